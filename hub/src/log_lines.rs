@@ -90,6 +90,11 @@ fn of_agents(index: EventIndex, event: &Event, key: &AskedBy) {
             let agent = AgentId::from_event(index);
             line!(info, index, "an agent was enrolled", %agent, provider = %e.provider, anchor = e.anchor);
         }
+        Event::VerificationChanged(e) => {
+            for (setting, value) in &e.settings {
+                line!(info, index, "a setting for checks changed", setting = setting.name(), value, key);
+            }
+        }
         Event::AgentKeyReplaced(e) => line!(warn, index, "an agent has another key", agent = %e.agent),
         Event::AgentConvicted(e) => {
             let shard = ShardId { job: e.job, shard: e.shard };
@@ -134,6 +139,9 @@ fn of_jobs(index: EventIndex, event: &Event, key: &AskedBy, ended: &BTreeMap<Job
             line!(info, index, "a job failed", job = %e.job, seconds, code = e.code, detail = e.detail);
         }
         Event::JobCancelled(e) => line!(info, index, "a job was cancelled", job = %e.job, reason = e.reason, key),
+        Event::StagesCompared(StagesCompared { job, changed: Some(stage) }) => {
+            line!(warn, index, "a stage had wrong results, so the later ones run again", %job, stage);
+        }
         Event::JobRecalled(e) => {
             line!(warn, index, "a job's result has parts from an agent that gives wrong ones", job = %e.job, agent = %e.agent);
         }

@@ -68,6 +68,14 @@ fn a_log_of_policy_6_is_derived_again() {
     assert_eq!((report.ledger_sum(), report.rechecked, report.fault), (0, 1917, None));
 }
 
+/// An agent in it is convicted after it computed several stages of jobs, and a stage that was planned on its results runs again.
+#[test]
+fn a_log_of_policy_7_is_derived_again() {
+    let report = verify(include_bytes!("../golden/policy_7.forge"));
+    let replanned = report.world.jobs.jobs.iter().filter(|(job, _)| report.world.is_discarded(**job, 1)).count();
+    assert_eq!((report.ledger_sum(), replanned, report.fault), (0, 1, None));
+}
+
 /// The report of a replay, and the digest of the resulting snapshot.
 fn state_of(log: &[u8]) -> String {
     let report = verify(log);

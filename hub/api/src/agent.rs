@@ -44,7 +44,7 @@ impl LearntRate {
 /// Why and when an agent's standing changed last.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct StandingChange {
-    /// `requested` (by an operator), `contradicted`, `convicted`, `provider` or `verified`; later versions may add others.
+    /// `requested` (by an operator), `contradicted`, `convicted`, `provider`, `suspended`, `failing` or `verified`; later versions may add others.
     #[schema(example = "convicted")]
     pub code: String,
     #[schema(example = "its result for j1842.17 was wrong: others computed the shard again (event 2051)")]

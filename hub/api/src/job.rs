@@ -29,7 +29,7 @@ pub struct Progress {
     pub failed: u64,
     /// Failed attempts, which are repeated.
     pub failed_attempts: u64,
-    /// Each stage counts equally, also those not planned yet. Never decreases, and reaches 100 only when the job succeeds.
+    /// Each stage counts equally, also those not planned yet. Decreases only if results are taken back, and reaches 100 only when the job succeeds.
     pub percent: u64,
     /// Estimated milliseconds until all shards have results, at the present speed. Absent while the speed or the number of shards
     /// is unknown.
@@ -82,6 +82,9 @@ pub struct JobResult {
     #[schema(example = "0.000183")]
     pub error_bound: String,
     pub verification: Verification,
+    /// Providers whose agents computed the shards, without those that only checked. Absent for jobs of older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub providers: Option<u32>,
     /// Checks that were due and that no other agent could do, or did.
     pub missed_checks: u64,
     /// Position of the last `job.recalled`: an agent that computed part of this result gave wrong results elsewhere. Run the job again.
@@ -168,7 +171,7 @@ impl Job {
         Job {
             state: world.state_of(id, job).name().into(),
             waiting_reason: waiting_reason(id, job, world),
-            progress: progress(job, families),
+            progress: progress(id, job, world, families),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
             result: result(id, job, world),
@@ -181,9 +184,9 @@ impl Job {
     }
 
     /// Adds `metadata` and `request`.
-    pub fn with_details(mut self, job: &Known, families: &dyn Families) -> Job {
+    pub fn with_details(mut self, id: JobId, job: &Known, world: &World, families: &dyn Families) -> Job {
         let family = families.family(&job.submitted.kind, job.submitted.family_version);
-        let plans: Vec<&[u8]> = job.stages.iter().map(|stage| &*stage.plan_body).collect();
+        let plans: Vec<&[u8]> = world.valid_stages(id).map(|(_, stage)| &*stage.plan_body).collect();
         self.metadata = family.map(|family| family.metadata(&job.submitted.spec, &plans));
         self.request = Some(submit::request_of(&job.submitted));
         self
@@ -195,7 +198,7 @@ impl Job {
     }
 }
 
-fn progress(job: &Known, families: &dyn Families) -> Progress {
+fn progress(id: JobId, job: &Known, world: &World, families: &dyn Families) -> Progress {
     let verified = job.accepted_count.min(job.shard_count);
     let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
     Progress {
@@ -205,25 +208,25 @@ fn progress(job: &Known, families: &dyn Families) -> Progress {
         verified,
         failed: u64::from(failed),
         failed_attempts: job.failed_attempt_count,
-        percent: percent(job, verified, families),
+        percent: percent(id, job, world, families),
         remaining_ms: job.remaining_ms(),
     }
 }
 
-fn percent(job: &Known, verified: u64, families: &dyn Families) -> u64 {
+fn percent(id: JobId, job: &Known, world: &World, families: &dyn Families) -> u64 {
     if job.state == JobState::Succeeded {
         return 100;
     }
-    let Some((last, done)) = job.stages.split_last() else { return 0 };
+    let Some((done, (_, last))) = (0u64..).zip(world.valid_stages(id)).last() else { return 0 };
     let family = families.family(&job.submitted.kind, job.submitted.family_version);
     let expected = family
         .filter(|_| !last.last)
         .map_or(1, |family| family.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
-    let (done, planned) = (done.len() as u64, job.stages.len() as u64);
+    let planned = done + 1;
     // After a stage that is not the last there is at least one more, whatever the family expected.
     let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
     let before: u64 = job.shard_count - last.shards.count();
-    let now = verified.saturating_sub(before).min(last.shards.count());
+    let now = job.accepted_count.saturating_sub(before).min(last.shards.count());
     let share = u128::from(now) * 100 / u128::from(last.shards.count().max(1));
     let percent = (u128::from(done) * 100 + share) / u128::from(stages);
     u64::try_from(percent).unwrap_or(99).min(99)
@@ -244,6 +247,7 @@ fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
         standard_error: summary.standard_error,
         version: result.version,
         bytes: result.bytes,
+        providers: world.added.provider_counts.get(&id).copied(),
         missed_checks: audits.missed_count,
         recalled_index: audits.recalled.map(|index| index.0),
         assurance: assurance.into(),

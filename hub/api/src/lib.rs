@@ -32,6 +32,7 @@ pub mod strict;
 pub mod submit;
 pub mod summary;
 pub mod text;
+pub mod verification;
 
 pub use code::Code;
 pub use problem::Problem;

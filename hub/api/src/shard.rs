@@ -101,6 +101,7 @@ impl Shard {
         let live = own().find(|a| outcome_is(a, None));
         let is_verifying = sees_audits && world.added.verification.audits.contains(&(id.job, id.shard));
         let state = match () {
+            () if world.is_discarded(id.job, stage as u16) => "closed",
             () if done && is_verifying => "verifying",
             () if done || job.state == JobState::Succeeded => "verified",
             () if job.state.is_final() => "closed",

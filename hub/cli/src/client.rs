@@ -73,6 +73,10 @@ impl Request {
         Request { method: Method::PUT, body: Some(body), ..Request::get(path) }
     }
 
+    pub fn patch(path: impl Into<String>, body: Value) -> Request {
+        Request { method: Method::PATCH, ..Request::post(path, body) }
+    }
+
     pub fn delete(path: impl Into<String>) -> Request {
         Request { method: Method::DELETE, ..Request::get(path) }
     }

@@ -55,8 +55,7 @@ fn ask_family<R>(
 ) -> Result<R, Fault> {
     let known = hub.read(|w| {
         let state = w.jobs.jobs.get(&job)?;
-        let accumulator = |number: usize| w.stage_accumulators(job, number as u16);
-        let stages = state.stages.iter().enumerate().map(|(number, stage)| (stage.clone(), accumulator(number)));
+        let stages = w.valid_stages(job).map(|(number, stage)| (stage.clone(), w.stage_accumulators(job, number)));
         Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
     });
     let (submitted, stages) =

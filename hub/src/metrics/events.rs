@@ -132,6 +132,7 @@ impl EventCounters {
                     }
                 }
             }
+            Event::CreditRefunded(e) => self.credit("refunded", e.amount),
             Event::CreditForfeited(e) => self.credit("forfeited", e.amount),
             Event::PayoutConfirmed(e) => self.credit("paid", e.amount),
             _ => {}

@@ -4,7 +4,7 @@ use super::jobs::{explained, is_final, submit_fact};
 use super::long_poll::LongPoll;
 use super::plan::check_inputs;
 use super::request::ApiRequest;
-use super::response::{self, ApiResult};
+use super::response::{self, ApiResult, mark_replayed};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -89,14 +89,7 @@ async fn apply(
     Ok(mark_replayed(response, replayed))
 }
 
-fn mark_replayed(mut response: Response, replayed: bool) -> Response {
-    if replayed {
-        response::set_header(response.headers_mut(), response::REPLAYED, "true");
-    }
-    response
-}
-
-/// Submits a failed or cancelled job again, as a new one.
+/// Submits a failed, cancelled or recalled job again, as a new one.
 ///
 /// The new job has the label `retry-of` with the id of the old one. The body may change its name, labels, priority and limits.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
@@ -107,8 +100,11 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let families = request.hub().families();
     let submission = request.hub().read(|world| {
         let (job, known) = request.job(world, &id)?;
-        if !matches!(known.state, JobState::Failed | JobState::Cancelled) {
-            let reason = format!("{job} is {}; only a failed or cancelled job is retried", known.state.name());
+        let is_recalled =
+            world.added.verification.of_succeeded.get(&job).is_some_and(|audits| audits.recalled.is_some());
+        if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
+            let reason =
+                format!("{job} is {}; only a failed, cancelled or recalled job is retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let again = change::retry(&body, job, &known.submitted).map_err(Problem::fields)?;

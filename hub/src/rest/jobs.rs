@@ -272,7 +272,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.recheck_key()?;
     }
     let families = request.hub().families();
-    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, families).with_details(j, families);
+    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, families).with_details(n, j, w, families);
     let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j), shown(n, j, w)));
     let (index, etag, job) = view.find(read)?;
     let body = || match wait {

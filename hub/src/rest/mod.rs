@@ -42,6 +42,7 @@ mod stream;
 mod tls;
 pub(crate) mod trace_context;
 mod values;
+mod verification;
 mod view;
 
 pub use limits::RestLimits;
@@ -233,6 +234,7 @@ fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(agents::sandbox))
         .routes(routes!(agents::release))
         .routes(routes!(agents::remove))
+        .routes(routes!(verification::show, verification::change))
         .routes(routes!(blobs::exists))
         .routes(routes!(blobs::sign))
         .routes(routes!(blob_bytes::create))

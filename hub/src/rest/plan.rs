@@ -14,7 +14,7 @@ use forge_projections::accounting::Account;
 use forge_projections::agents::Agent;
 use forge_projections::family::{Family, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
 use forge_projections::price::Price;
-use forge_projections::verification::{expected_checks_percent, ordered_checks_percent};
+use forge_projections::verification::ordered_checks_percent;
 use tokio::sync::Semaphore;
 
 /// Limits how many submissions and plans a node reads the inputs of at once.
@@ -108,7 +108,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let results = price.map_or(0, |price| price.of_stage(&family.shard_costs(&fact.spec, plan)));
     let cost = results + results * ordered_checks_percent(fact.verify) / 100;
     let available = world.accounting.balance(Account::ProjectAvailable(fact.project));
-    let checks_percent = expected_checks_percent(fact.verify);
+    let checks_percent = u128::from(world.checks_percent(fact.verify));
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
     if matching.is_empty() {

@@ -122,6 +122,14 @@ pub fn with_log_index(mut response: Response, index: EventIndex) -> Response {
     response
 }
 
+/// Says in a header if the request had been applied before.
+pub fn mark_replayed(mut response: Response, replayed: bool) -> Response {
+    if replayed {
+        set_header(response.headers_mut(), REPLAYED, "true");
+    }
+    response
+}
+
 /// Adds a header whose value consists of visible ASCII characters.
 pub fn set_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     match HeaderValue::from_str(value) {

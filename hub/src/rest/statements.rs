@@ -158,7 +158,7 @@ impl<'r> History<'r> {
         let types = match account {
             Account::ProjectAvailable(id) => {
                 project = Some(id);
-                "credits.issued,credit.held,credit.released,credit.voided"
+                "credits.issued,credit.held,credit.released,credit.refunded,credit.voided"
             }
             Account::JobEscrow(id) => {
                 job = Some(id);

@@ -50,6 +50,15 @@ pub struct JobRecalled {
     pub version: u32,
 }
 
+/// Results of a job's earlier stages were taken back and computed again. Later stages were planned on the old results.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct StagesCompared {
+    pub job: JobId,
+    /// The first stage whose results differ now. All stages after it are discarded and planned again, under new numbers. `None` if
+    /// the old results were right.
+    pub changed: Option<u16>,
+}
+
 named! {
     /// The purpose of an attempt.
     pub enum Role {
@@ -258,6 +267,13 @@ pub struct CreditReleased {
     pub amount: Credits,
 }
 
+/// The hub gives a project back what a job paid for discarded stages. Their agents keep their pay.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct CreditRefunded {
+    pub job: JobId,
+    pub amount: Credits,
+}
+
 named! {
     /// Why an agent's earnings are safe.
     pub enum PostedBecause {
@@ -400,6 +416,8 @@ named! {
         Verified = "verified",
         /// So many agents of the same provider were convicted that this one gets no work until an operator releases it.
         Suspended = "suspended",
+        /// It failed again and again at shards that other agents could do.
+        Failing = "failing",
     }
 }
 

@@ -6,6 +6,7 @@ use crate::fact::*;
 use crate::id::JobId;
 use crate::payout::*;
 use crate::quota::*;
+use crate::verification::VerificationChanged;
 use alloc::boxed::Box;
 use serde::{Deserialize, Serialize};
 
@@ -142,6 +143,9 @@ events! {
     JobRecalled Decision "job.recalled" (job),
     QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
     AgentKeyReplaced Fact "agent.key_replaced" boxed,
+    StagesCompared Decision "stages.compared" (job),
+    VerificationChanged Fact(ClusterAdmin) "verification.changed",
+    CreditRefunded Decision "credit.refunded" (job),
 }
 
 impl Event {

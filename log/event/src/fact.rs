@@ -388,6 +388,8 @@ pub struct ShardReportedFailed {
 impl ShardReportedFailed {
     /// The code for a full disk. The shard itself is fine and goes to another agent.
     pub const NO_ROOM: &str = "agent-disk-full";
+    /// Code of an agent that has another build of a program than the job's other shards were computed with.
+    pub const OTHER_BUILD: &str = "agent-class-differs";
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

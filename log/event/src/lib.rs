@@ -24,6 +24,7 @@ pub mod seal;
 pub mod time;
 pub mod turn;
 pub mod unit;
+pub mod verification;
 
 pub use chain::Head;
 pub use change::{JobChange, JobChanged};
@@ -39,3 +40,4 @@ pub use runs::{Run, Runs};
 pub use time::{DurationMs, Timestamp};
 pub use turn::{Fact, PolicyVersion, RequestOrigin, Turn};
 pub use unit::{Credits, Rate};
+pub use verification::{VerificationChanged, VerificationSetting};

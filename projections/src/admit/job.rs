@@ -51,16 +51,31 @@ impl World {
             let detail = "honest agents may get different results for this kind: use mode care";
             invalid("/verify/mode", "out-of-range", detail)
         })?;
-        let Some(Verify::Quorum { copies, .. }) = e.verify else { return Ok(()) };
+        let Some(needed) = self.providers_needed(e.verify) else { return Ok(()) };
         let mut providers = BTreeSet::new();
-        let mut sessions = self.agents.sessions.iter().map(|((_, agent), ())| self.agent(*agent).provider);
+        let agents = self.agents.sessions.iter().map(|((_, agent), ())| self.agent(*agent));
+        let able =
+            agents.filter(|agent| self.turn.policy < PolicyVersion(7) || self.agent_meets(agent, &e.requirements));
+        let mut sessions = able.map(|agent| agent.provider);
         // Ends early: most clusters have so many providers among their first agents.
         let enough = sessions.any(|provider| {
             providers.insert(provider);
-            providers.len() >= usize::from(copies)
+            providers.len() >= usize::from(needed)
         });
-        let detail = "fewer providers than copies have a connected agent";
-        ensure(enough, || invalid("/verify/copies", "out-of-range", detail))
+        ensure(enough, || {
+            let is_quorum = matches!(e.verify, Some(Verify::Quorum { .. }));
+            let found = providers.len();
+            Rejection::Invalid(alloc::vec![FieldFault {
+                pointer: if is_quorum { "/verify/copies" } else { "/verify/assurance" }.into(),
+                code: "out-of-range".into(),
+                detail: alloc::format!(
+                    "these checks need {needed} providers with a connected agent for this job; the hub has {found}"
+                ),
+                fix: Some(
+                    "connect agents of another provider, or use mode redundant, which any second agent can do".into()
+                ),
+            }])
+        })
     }
 
     pub(super) fn admit_submitted(

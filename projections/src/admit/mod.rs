@@ -111,6 +111,11 @@ impl World {
             Event::AgentDraining(e) => self.current_epoch(e.agent, e.epoch),
             Event::AgentLost(e) => self.current_epoch(e.agent, e.epoch),
             Event::StandingRequested(e) => self.admit_standing(e),
+            Event::VerificationChanged(e) => {
+                let are_ordered = !e.settings.is_empty() && e.settings.windows(2).all(|w| w[0].0 < w[1].0);
+                let fit = e.settings.iter().all(|(setting, value)| setting.range().contains(value));
+                ensure(are_ordered && fit, || internal("settings come in their order, each once and within its range"))
+            }
             Event::AgentsObserved(e) => {
                 self.known_node(e.node)?;
                 let known = e.agents.iter().all(|o| self.agents.agents.contains(&o.agent));
@@ -214,8 +219,10 @@ impl World {
             | Event::AgentSandboxed(_)
             | Event::AgentReleased(_)
             | Event::AgentRemoved(_)
+            | Event::CreditRefunded(_)
             | Event::CreditPosted(_)
             | Event::CreditForfeited(_)
+            | Event::StagesCompared(_)
             | Event::JobRecalled(_) => Err(internal("a decision is not admitted")),
         }
     }
@@ -429,7 +436,7 @@ impl World {
         self.current_effect(EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
         let job = self.jobs.jobs.get(&e.job).ok_or_else(|| not_found(e.job))?;
         let follows = u64::from(e.shards.first) == job.shard_count && e.shards.first <= e.shards.last;
-        let stages = job.stages.len() < STAGES_MAX;
+        let stages = self.valid_stages(e.job).count() < STAGES_MAX && e.stage < u16::MAX - 1;
         ensure(stages, || internal("a job's stages come to an end"))?;
         let within = u64::from(e.shards.last) < JOB_SHARDS_MAX && e.segments > 0;
         ensure(follows && within, || internal("stages follow one another without gap"))?;

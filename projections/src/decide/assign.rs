@@ -46,9 +46,14 @@ impl World {
 }
 
 impl World {
-    fn lease_duration(&self, id: JobId, agent: AgentId, role: Role, count: u64) -> DurationMs {
-        let job = self.job(id);
-        let usual = job.residence_16ms / 16;
+    fn lease_duration(&self, id: JobId, agent: AgentId, role: Role, shards: &Runs) -> DurationMs {
+        let (job, count) = (self.job(id), shards.count());
+        let mut usual = job.residence_16ms / 16;
+        if job.stages.len() > 1 && self.turn.policy >= PolicyVersion(7) {
+            // The last results may be of a stage with much shorter shards.
+            let units = shards.iter().filter_map(|shard| job.stage_of(shard)).map(|stage| stage.shard_cost_ns).max();
+            usual = usual.max(self.expected_ns(job, agent, units.unwrap_or(0)) / 1_000_000);
+        }
         let lease = match job.accepted_count {
             _ if !role.is_work() => (usual * CHECK_LEASE_TIMES).clamp(CHECK_LEASE_MS_MIN, LEASE_MS_MAX),
             0 if self.turn.policy < PolicyVersion(3) => LEASE_MS,
@@ -184,7 +189,7 @@ impl Decider<'_> {
 
     pub(super) fn assign(&mut self, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
         let epoch = self.world.agent(agent).epoch;
-        let deadline = self.world.at.after(self.world.lease_duration(job, agent, role, shards.count()));
+        let deadline = self.world.at.after(self.world.lease_duration(job, agent, role, &shards));
         self.push(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline });
     }
 }

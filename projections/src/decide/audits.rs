@@ -152,10 +152,31 @@ impl World {
     ///
     /// `search_all`: look at all sessions before it is clear that no agent can do it.
     fn auditor(&self, job: JobId, audit: &Audit, search_all: bool, planned: &Planned) -> Auditor {
+        let verify = self.job(job).submitted.verify;
+        let find = |must_be_foreign| self.find_auditor(job, audit, must_be_foreign, search_all, planned);
+        match verify {
+            Some(Verify::Quorum { .. }) => find(true),
+            // A critical job waits for another provider. If none is left, any check is better than none.
+            _ if self.providers_needed(verify).is_some() && !audit.is_disputed() => match find(true) {
+                Auditor::Nobody => find(false),
+                found => found,
+            },
+            _ => find(false),
+        }
+    }
+
+    /// `must_be_foreign`: only agents of providers that have not computed the shard yet. Else these are only preferred.
+    fn find_auditor(
+        &self,
+        job: JobId,
+        audit: &Audit,
+        must_be_foreign: bool,
+        search_all: bool,
+        planned: &Planned,
+    ) -> Auditor {
         let required = &self.audit_requirements(job, audit);
         let providers: Vec<ProviderId> = audit.results().map(|result| self.agent(result.agent).provider).collect();
         let is_foreign = |id: &AgentId| !providers.contains(&self.agent(*id).provider);
-        let must_be_foreign = matches!(self.job(job).submitted.verify, Some(Verify::Quorum { .. }));
         let may = |id: &AgentId| self.may_audit(*id, audit, required) && (!must_be_foreign || is_foreign(id));
         let has_gpus = |id: &AgentId| required.gpu.is_none() || self.room_for(*id, required) > 0;
         let has_room = |id: &AgentId| {

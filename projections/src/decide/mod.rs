@@ -38,9 +38,12 @@ pub use assign::LEASE_TIME_MAX;
 /// * 6 (2026-12-21) has results of trusted agents checked in groups, which begin every 50 ms while a job has other work. Version 5 took two
 ///   decisions for each result. An agent with many leases may hold more checks beside them, and a group has the time that all of its
 ///   shards need.
+/// * 7 (2026-12-25) takes a convicted agent's results out of earlier stages too, checks the other agents of its provider more often, also
+///   absent ones, and sandboxes agents that only fail. A `critical` job needs two providers.
+///   A lease has time for a shard that is longer than the last ones.
 ///
 /// What else changed depends on facts that older logs do not hold.
-pub const POLICY: PolicyVersion = PolicyVersion(6);
+pub const POLICY: PolicyVersion = PolicyVersion(7);
 
 /// Leases that one turn ends because of time, a lost agent or an ended job.
 const ENDED_LEASES_MAX: usize = 4096;
@@ -97,6 +100,7 @@ impl World {
         decider.requeue_ended_leases();
         decider.verdicts();
         decider.requested_standings();
+        decider.failing_agents();
         decider.audits();
         decider.successes();
         decider.cancellations();
@@ -110,6 +114,7 @@ impl World {
         decider.pay(None);
         decider.earnings();
         decider.assignments();
+        decider.comparisons();
         let decided = decider.decided;
         self.turn.assert_settled();
         decided

@@ -5,7 +5,7 @@ use crate::aggregator::UnsealedResult;
 use crate::jobs::Failure;
 use crate::scheduler::AVOID_COUNT_MAX;
 use crate::state::{EndedLease, ReportedFailure, UnpaidResults};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -166,6 +166,21 @@ impl Decider<'_> {
                 }
                 let (reason, attempt) = (RequeueReason::Recalled, recall.attempt);
                 self.push(ShardRequeued { job, shards, reason, attempt });
+            }
+        }
+    }
+
+    /// Compares earlier stages that were computed again with what they were before. Comes last, because any step may end a job's last audit.
+    pub(super) fn comparisons(&mut self) {
+        let jobs = self.world.added.earlier_stages.planned_on.iter().map(|((job, _), _)| *job);
+        for job in jobs.collect::<BTreeSet<JobId>>() {
+            if self.world.is_ready_to_compare(job) && !self.is_spent() {
+                let changed = self.world.first_changed_stage(job, self.families);
+                let refund = changed.map(|stage| self.world.paid_after(job, stage));
+                self.push(StagesCompared { job, changed });
+                if let Some(amount) = refund {
+                    self.push(CreditRefunded { job, amount });
+                }
             }
         }
     }

@@ -1,19 +1,17 @@
 //! Decisions about how far agents are trusted.
 
 use super::Decider;
+use crate::agents::Agent;
 use crate::verification::Reputation;
 use alloc::vec::Vec;
+use forge_event::VerificationSetting::{ReleasedAfter, SandboxedAfter, TrustedAfter};
 use forge_event::*;
 
-/// Confirmed results in a row after which an agent on probation is trusted.
-const TRUSTED_AFTER: u32 = 4;
-/// And after which one leaves the sandbox.
-const RELEASED_AFTER: u32 = 10;
 /// Convicted agents of a provider after which its others are suspended, and what they did in open jobs is taken back. One more for each
 /// [`AGENTS_FOR_STRIKE`] connected agents, because in a large provider some machines are broken.
 const STRIKES_MAX: usize = 2;
 const AGENTS_FOR_STRIKE: usize = 50;
-/// Connected agents of a provider that are suspected at once.
+/// Connected agents of a provider that are suspected at once, and as many that are not connected.
 const SUSPECTS_MAX: usize = 1024;
 
 impl Decider<'_> {
@@ -33,13 +31,30 @@ impl Decider<'_> {
         }
     }
 
+    /// Sandboxes agents that fail where others succeed.
+    pub(super) fn failing_agents(&mut self) {
+        for agent in self.world.turn.failing.clone().into_keys() {
+            // The count began anew if the agent has since given a result, or got another standing.
+            if self
+                .world
+                .added
+                .failures
+                .in_row
+                .get(&agent)
+                .is_some_and(|count| *count >= self.world.setting(SandboxedAfter))
+            {
+                self.push(AgentSandboxed { agent, reason: StandingReason::Failing });
+            }
+        }
+    }
+
     /// Promotes an agent whose results were confirmed often enough.
     pub(super) fn promote(&mut self, agent: AgentId) {
         let Reputation { standing, confirmed_in_row, is_suspended, .. } = self.world.reputation_of(agent);
         let to = match standing {
             _ if is_suspended => return,
-            Standing::Probation if confirmed_in_row >= TRUSTED_AFTER => Standing::Trusted,
-            Standing::Sandboxed if confirmed_in_row >= RELEASED_AFTER => Standing::Probation,
+            Standing::Probation if confirmed_in_row >= self.world.setting(TrustedAfter) => Standing::Trusted,
+            Standing::Sandboxed if confirmed_in_row >= self.world.setting(ReleasedAfter) => Standing::Probation,
             _ => return,
         };
         self.push(AgentReleased { agent, to, reason: StandingReason::Verified });
@@ -58,15 +73,23 @@ impl Decider<'_> {
             return;
         }
         let sessions = self.world.agents.sessions.iter().map(|((_, id), ())| *id);
-        let others = sessions.filter(|id| {
-            let other = self.world.agent(*id);
-            other.provider == provider && !other.anchor
-        });
-        let others: Vec<AgentId> = others.take(SUSPECTS_MAX).collect();
+        let is_suspect = |other: &Agent| other.provider == provider && !other.anchor;
+        let mut others: Vec<AgentId> =
+            sessions.filter(|id| is_suspect(self.world.agent(*id))).take(SUSPECTS_MAX).collect();
         let reason = match strikes >= STRIKES_MAX + others.len() / AGENTS_FOR_STRIKE {
             true => StandingReason::Suspended,
             false => StandingReason::Provider,
         };
+        if self.world.turn.policy >= PolicyVersion(7) {
+            // Else accomplices would only have to disconnect for the moment of the verdict.
+            let absent = self
+                .world
+                .agents
+                .agents
+                .iter()
+                .filter(|(id, other)| other.lost.is_some() && is_suspect(other) && !self.world.is_removed(**id));
+            others.extend(absent.map(|(id, _)| *id).take(SUSPECTS_MAX));
+        }
         for agent in others {
             let Reputation { standing, is_suspended, .. } = self.world.reputation_of(agent);
             let is_new = match standing {

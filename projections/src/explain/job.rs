@@ -45,7 +45,7 @@ impl World {
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |r| r.started);
-            let what = match job.stages.len() {
+            let what = match self.valid_stages(id).count() {
                 0 => String::new(),
                 done => format!("Stage {done} is done; the next is "),
             };

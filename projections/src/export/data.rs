@@ -135,6 +135,10 @@ pub(super) fn data(
         Event::JobFailed(e) => fields!(o, e, code detail),
         Event::JobCancelled(e) => fields!(o, e, reason),
         Event::JobRecalled(e) => fields!(o, e, agent version),
+        Event::StagesCompared(e) => fields!(o, e, changed),
+        Event::VerificationChanged(e) => {
+            o.object("settings", e.settings.iter().map(|(setting, value)| (setting.name(), value)))
+        }
         Event::ShardAssigned(e) => fields!(o, e, agent epoch shards attempt role)
             .field("probation", false)
             .field("segment", ())
@@ -155,6 +159,7 @@ pub(super) fn data(
             entries(fields!(o.field("transfer", transfer), e, of job results)).field("reason", e.reason)
         }
         Event::CreditReleased(e) => entries(fields!(o.field("transfer", transfer), e, of job amount)),
+        Event::CreditRefunded(e) => entries(fields!(o.field("transfer", transfer), e, job amount)),
         Event::CreditPosted(e) => {
             entries(fields!(o.field("transfer", transfer), e, agent amount)).field("because", e.because)
         }

@@ -146,12 +146,11 @@ impl Verifier<'_> {
         let job = self.report.world.job(e.job);
         let submitted = &job.submitted;
         let family = self.families.family(&submitted.kind, submitted.family_version);
-        let stage = e.shards.0.first().and_then(|run| job.stage_of(run.first));
-        let (Some(family), Some(stage)) = (family, stage) else { return Ok(()) };
+        let Some(family) = family else { return Ok(()) };
         let mut shards = e.shards.iter();
         for run in &e.results {
             for shard in shards.by_ref().take(run.count as usize) {
-                let Some(bytes) = &run.inline else { continue };
+                let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
                 let (spec, plan, local) = (&submitted.spec, &stage.plan_body, stage.local(shard));
                 // A later attempt may have done only the remaining cells of a shard. After its lease has ended, the state no
                 // longer says which cells, and the result does not count.

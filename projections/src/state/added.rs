@@ -3,6 +3,8 @@
 use super::aggregator::Partitions;
 use super::backups::Backups;
 use super::budgets::Budgets;
+use super::earlier_stages::EarlierStages;
+use super::failures::Failures;
 use super::numbers::Numbers;
 use super::placement::Placement;
 use super::recalls::Recalls;
@@ -40,6 +42,12 @@ pub struct Added {
     /// When jobs ended that changed later, for example because a result was recalled.
     pub(crate) ended_at: CowMap<JobId, Timestamp>,
     pub(crate) numbers: Numbers,
+    pub(crate) earlier_stages: EarlierStages,
+    pub(crate) failures: Failures,
+    /// The settings that an operator changed.
+    pub(crate) settings: CowMap<VerificationSetting, u32>,
+    /// Of succeeded jobs: providers whose agents computed the result.
+    pub provider_counts: CowMap<JobId, u32>,
 }
 
 /// Writes and reads the parts in this order.
@@ -76,7 +84,10 @@ macro_rules! parts {
     };
 }
 
-parts!(excused_counts verification partitions recalls paid_by_hub paused backups job_turns warranties placement budgets ended_at numbers);
+parts!(
+    excused_counts verification partitions recalls paid_by_hub paused backups job_turns warranties placement budgets ended_at numbers
+    earlier_stages failures settings provider_counts
+);
 
 struct AddedVisitor;
 

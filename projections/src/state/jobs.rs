@@ -166,8 +166,12 @@ impl Job {
     }
 
     pub fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
-        let at = self.stages.partition_point(|s| s.shards.last < shard);
-        self.stages.get(at)
+        self.stages.get(usize::from(self.stage_number_of(shard)))
+    }
+
+    /// The number of a shard's stage; the number of stages if the job has no such shard.
+    pub(crate) fn stage_number_of(&self, shard: ShardIndex) -> u16 {
+        self.stages.partition_point(|stage| stage.shards.last < shard) as u16
     }
 
     /// Estimated time until all planned shards have results. `None` before the first result, and while further stages are unknown.

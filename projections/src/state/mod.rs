@@ -12,6 +12,8 @@ mod blobs;
 pub mod budgets;
 pub mod cluster;
 mod digest;
+mod earlier_stages;
+mod failures;
 mod funding;
 pub mod jobs;
 mod numbers;
@@ -86,10 +88,12 @@ impl World {
 
     fn root_of(&mut self, part: Part) -> Digest {
         match part {
-            Part::Cluster => self.cluster.root(),
+            Part::Cluster if self.added.settings.is_empty() => self.cluster.root(),
+            Part::Cluster => digest_of(&(self.cluster.root(), self.added.settings.root())),
             Part::Projects if self.added.budgets.is_empty() => self.projects.root(),
             Part::Projects => digest_of(&(self.projects.root(), self.added.budgets.root())),
-            Part::Agents => self.agents.root(),
+            Part::Agents if self.added.failures.is_empty() => self.agents.root(),
+            Part::Agents => digest_of(&(self.agents.root(), self.added.failures.root())),
             Part::Jobs => self.jobs_root(),
             Part::Scheduler => self.scheduler_root(),
             Part::Aggregator if self.added.partitions.is_empty() => self.aggregator.root(),
@@ -101,9 +105,13 @@ impl World {
 
     /// Without the parts that are empty, because logs from before they existed recorded the root without them.
     fn jobs_root(&mut self) -> Digest {
-        let Added { paused, ended_at, .. } = &mut self.added;
+        let Added { paused, ended_at, earlier_stages, provider_counts, .. } = &mut self.added;
         let root = if paused.is_empty() { self.jobs.root() } else { digest_of(&(self.jobs.root(), paused.root())) };
-        if ended_at.is_empty() { root } else { digest_of(&(root, ended_at.root())) }
+        let root = if ended_at.is_empty() { root } else { digest_of(&(root, ended_at.root())) };
+        match earlier_stages.is_empty() && provider_counts.is_empty() {
+            true => root,
+            false => digest_of(&(root, earlier_stages.root(), provider_counts.root())),
+        }
     }
 
     /// See [`World::jobs_root`].

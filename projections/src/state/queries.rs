@@ -70,7 +70,11 @@ impl World {
 
     /// How long one of the agent's slots takes for a shard of the job's last stage, as far as is known. Units: nanoseconds.
     pub(crate) fn expected_shard_ns(&self, job: &Job, agent: AgentId) -> u64 {
-        let units = job.stages.last().map_or(0, |stage| stage.shard_cost_ns);
+        self.expected_ns(job, agent, job.stages.last().map_or(0, |stage| stage.shard_cost_ns))
+    }
+
+    /// How long one of the agent's slots takes for so many work units of the job. Units: nanoseconds.
+    pub(crate) fn expected_ns(&self, job: &Job, agent: AgentId, units: u64) -> u64 {
         let profile = self.agents.timing_profiles.get(&TimingProfileKey::new(&job.submitted, self.agent(agent)));
         profile.map_or(units, |profile| profile.estimate_ns(units))
     }

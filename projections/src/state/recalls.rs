@@ -1,11 +1,11 @@
-//! Shards whose results were taken out of a running stage, because an agent turned out to be wrong.
+//! Shards whose results were taken out of an open job, because an agent turned out to be wrong.
 
 use super::aggregator::ShardRuns;
 use crate::cow::CowMap;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// What was taken back of a job's running stage.
+/// What was taken back of a job since its running stage began.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Recall {
     /// Highest number of an attempt at any shard of the job when results were taken back last. Shards start over with the number

@@ -3,7 +3,7 @@
 use super::accounting::Entry;
 use super::jobs::Failure;
 use super::verification::DueAudit;
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -136,6 +136,8 @@ pub(crate) struct TurnContext {
     pub forfeits: VecDeque<(EventIndex, AgentId)>,
     /// Agents whose earlier earnings may be safe by a result that was confirmed in this turn.
     pub vouched: BTreeSet<AgentId>,
+    /// Agents that failed too often, with the event that proved that others can do their last shard.
+    pub failing: BTreeMap<AgentId, EventIndex>,
     /// Changes of standing that operators asked for.
     pub requested: Vec<(EventIndex, StandingRequested)>,
     /// The last event that said something about an agent's honesty.
@@ -183,6 +185,7 @@ impl TurnContext {
         self.answered.clear();
         self.forfeits.clear();
         self.vouched.clear();
+        self.failing.clear();
         self.requested.clear();
         self.standing_cause = None;
         self.convicted = None;

@@ -49,9 +49,7 @@ pub struct StandingChange {
     pub convicted: Option<(EventIndex, ShardId)>,
 }
 
-/// Percentage of standard results that are computed again. Chosen with `simulations/rules`: fewer let more lies through, more
-/// cost more than a tenth of the work.
-const STANDARD_PERCENT: u32 = 8;
+/// Percentage of results that are computed again for a job with high assurance. Part of its price, so it is not a setting.
 const HIGH_PERCENT: u32 = 20;
 
 /// Checks that a client orders and pays for, as a percentage of its job's results. Standard checks are paid by the hub.
@@ -62,14 +60,6 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
         Some(Verify::Care { assurance: Assurance::Critical }) => 100,
         Some(Verify::Redundant { percent }) => percent.into(),
         Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies - 1),
-    }
-}
-
-/// Percentage of a job's results that trusted agents' peers compute again, whoever pays for it.
-pub fn expected_checks_percent(verify: Option<Verify>) -> u128 {
-    match verify {
-        None | Some(Verify::Care { assurance: Assurance::Standard }) => STANDARD_PERCENT.into(),
-        ordered => ordered_checks_percent(ordered),
     }
 }
 
@@ -362,22 +352,57 @@ impl World {
         self.added.verification.swap_attempt_number(lease)
     }
 
+    /// The value that a setting has now.
+    pub fn setting(&self, setting: VerificationSetting) -> u32 {
+        self.added.settings.get(&setting).copied().unwrap_or(setting.default_value())
+    }
+
+    /// Percentage of a trusted agent's results in such a job that others compute again, whoever pays for it. Above 100 if several do.
+    pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
+        let ordered = ordered_checks_percent(verify) as u32;
+        match verify {
+            None | Some(Verify::Care { .. }) => ordered.max(self.setting(VerificationSetting::StandardPercent)),
+            Some(_) => ordered,
+        }
+    }
+
     /// Percentage of an agent's results in a job that others compute again. On probation, one more always is.
-    pub(crate) fn audit_percent(&self, job: &Job, agent: AgentId) -> u32 {
-        let verify = job.submitted.verify.unwrap_or(Verify::Care { assurance: Assurance::Standard });
-        let wanted = match verify {
-            Verify::None => 0,
-            Verify::Care { assurance: Assurance::Standard } => STANDARD_PERCENT,
-            Verify::Care { assurance: Assurance::High } => HIGH_PERCENT,
-            Verify::Care { assurance: Assurance::Critical } | Verify::Quorum { .. } => 100,
-            Verify::Redundant { percent } => percent.into(),
-        };
-        match self.reputation_of(agent).standing {
-            // Anchors are what others are compared with.
-            Standing::Trusted if self.agent(agent).anchor && wanted < 100 && matches!(verify, Verify::Care { .. }) => 0,
-            Standing::Probation if wanted == HIGH_PERCENT => 100,
-            Standing::Probation | Standing::Trusted => wanted,
+    pub(crate) fn audit_percent(&self, job: &Job, id: AgentId) -> u32 {
+        let verify = job.submitted.verify;
+        let (ordered, wanted) = (ordered_checks_percent(verify) as u32, self.checks_percent(verify).min(100));
+        let (agent, reputation) = (self.agent(id), self.reputation_of(id));
+        // Agents of one provider tend to be wrong together. One that lies seldom may pass the few checks of the sandbox.
+        let is_watched = self.turn.policy >= PolicyVersion(7)
+            && !agent.anchor
+            && self.added.verification.strikes.contains(&agent.provider)
+            && reputation.confirmed_in_row < self.setting(VerificationSetting::WatchedFor);
+        match reputation.standing {
             Standing::Sandboxed | Standing::Removed => 100,
+            // Anchors are what others are compared with.
+            Standing::Trusted
+                if agent.anchor && ordered < 100 && matches!(verify, None | Some(Verify::Care { .. })) =>
+            {
+                0
+            }
+            Standing::Probation if ordered == HIGH_PERCENT => 100,
+            _ if is_watched && wanted > 0 => wanted.max(self.setting(VerificationSetting::WatchedPercent)),
+            _ => wanted,
+        }
+    }
+
+    /// Whether a job may not go on before some of its results are computed again.
+    pub(crate) fn waits_for_audits(&self, id: JobId) -> bool {
+        self.job(id).submitted.verify != Some(Verify::None)
+            && (self.turn.audits_due.iter().any(|due| due.result.lease.job == id)
+                || self.added.verification.audits_of(id).next().is_some())
+    }
+
+    /// Different providers that must compute each shard of such a job; `None` if any agents will do.
+    pub(crate) fn providers_needed(&self, verify: Option<Verify>) -> Option<u8> {
+        match verify? {
+            Verify::Quorum { copies, .. } => Some(copies),
+            Verify::Care { assurance: Assurance::Critical } if self.turn.policy >= PolicyVersion(7) => Some(2),
+            _ => None,
         }
     }
 }

@@ -12,8 +12,6 @@ use forge_event::*;
 
 /// Sum of percentages at which a result is chosen.
 const DRAWN_AT: u32 = 100;
-/// Percentage of the audits that anchors do.
-const ANCHOR_PERCENT: u32 = 15;
 /// A result is implausible if its mean differs from that of others by more than so many standard errors.
 const SUSPICIOUS_ERRORS: f64 = 6.0;
 /// Results that one agent confirmed in one job and that are computed again if it is convicted. Older ones are forgotten.
@@ -54,6 +52,12 @@ impl World {
             let is_due = |found: &SignedResult| self.turn.audits_due.iter().any(|due| due.result.lease == found.lease);
             if let Some(found) = found.filter(|found| !is_due(found)) {
                 self.turn.audits_due.push_back(first_audit(found.clone()));
+                // A later draw must not choose it once more.
+                if self.turn.policy >= PolicyVersion(7)
+                    && let Some(draw) = self.added.verification.draws.get_mut(&(found.lease.job, found.agent))
+                {
+                    draw.candidate.take_if(|candidate| candidate == found);
+                }
             }
         }
     }
@@ -88,7 +92,8 @@ impl World {
             // Shards of a random job differ.
             let is_repeated = before.replace(result.digest) == Some(result.digest);
             let is_whole = !work.partial_shards.has_folded_cells(result.lease.shard);
-            is_whole && (is_repeated || is_far(result, bytes.as_deref().unwrap_or_default()))
+            let is_of_stage = result.lease.shard >= stage.shards.first;
+            is_of_stage && is_whole && (is_repeated || is_far(result, bytes.as_deref().unwrap_or_default()))
         });
         found.map(|(result, _)| result)
     }
@@ -105,8 +110,9 @@ impl World {
             let percent = self.audit_percent(known, agent);
             let reputation = self.reputation_of(agent);
             // One result of a new agent is always being computed again, so that it is soon known, and costs little.
-            let mut is_watched = reputation.standing != Standing::Probation || reputation.open_audits > 0;
-            if percent == 0 && is_watched {
+            let mut has_check = reputation.standing != Standing::Probation || reputation.open_audits > 0;
+            let tests = &self.added.failures.tests;
+            if percent == 0 && has_check && tests.of(job).next().is_none() {
                 continue;
             }
             let draws = &mut self.added.verification.draws;
@@ -117,7 +123,11 @@ impl World {
                 if partial.is_some_and(|partial| partial.has_folded_cells(result.lease.shard)) {
                     continue;
                 }
-                let percent = if core::mem::replace(&mut is_watched, true) { percent } else { DRAWN_AT };
+                if tests.contains(&(job, result.lease.shard)) {
+                    self.turn.audits_due.push_back(first_audit(result.clone()));
+                    continue;
+                }
+                let percent = if core::mem::replace(&mut has_check, true) { percent } else { DRAWN_AT };
                 draw.percent += percent;
                 if draw.candidate.is_none() || random.below(draw.percent) < percent {
                     draw.candidate = Some(result.clone());
@@ -148,10 +158,7 @@ impl World {
         }
         if self.turn.policy >= PolicyVersion(3) {
             self.draw_rest(id);
-            let is_held = self.job(id).submitted.verify != Some(Verify::None)
-                && (self.turn.audits_due.iter().any(|due| due.result.lease.job == id)
-                    || self.added.verification.audits_of(id).next().is_some());
-            if is_held {
+            if self.waits_for_audits(id) || self.added.earlier_stages.planned_on.of(id).next().is_some() {
                 self.job_mut(id).state = JobState::Verifying;
                 return;
             }
@@ -178,7 +185,8 @@ impl World {
                 asked: Vec::new(),
                 ready_at: None,
                 origin: self.turn.index,
-                by_anchor: random.below(100) < ANCHOR_PERCENT,
+                by_anchor: random.below(100) < self.setting(VerificationSetting::AnchorPercent)
+                    || self.added.failures.tests.contains(&(e.job, shard)),
                 seed: random.below(u32::MAX),
             };
             self.count_open_audits(e.agent, 1);
@@ -305,6 +313,7 @@ impl World {
             let is_vouched = audit.confirmations().any(|answer| self.can_vouch(answer.agent, audit.result.agent));
             if is_vouched {
                 self.turn.vouched.insert(audit.result.agent);
+                self.prove_doable(e.job, shard);
             }
             self.change_reputation(audit.result.agent, |reputation| {
                 reputation.vouched_count += u64::from(is_vouched);
@@ -355,8 +364,14 @@ impl World {
         let jobs: Vec<JobId> = by_sole_witness.map(|((job, _), _)| *job).collect();
         for job in jobs {
             let results = self.added.verification.by_sole_witness.remove(&(job, witness)).unwrap_or_default();
-            if self.job(job).state != JobState::Reducing {
-                self.turn.audits_due.extend(results.iter().cloned());
+            let known = self.job(job);
+            let is_reducing = known.state == JobState::Reducing;
+            if is_reducing && (known.result.is_some() || self.turn.policy < PolicyVersion(7)) {
+                continue;
+            }
+            self.turn.audits_due.extend(results.iter().cloned());
+            if is_reducing && self.waits_for_audits(job) {
+                self.cancel_effect(job).state = JobState::Verifying;
             }
         }
     }

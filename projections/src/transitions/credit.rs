@@ -123,6 +123,7 @@ impl World {
                 }
             }
             Event::CreditReleased(e) => transfer(Account::JobEscrow(e.job), available(e.job)?, e.amount),
+            Event::CreditRefunded(e) => transfer(Account::HubVerification, available(e.job)?, e.amount),
             Event::CreditPosted(e) => {
                 let provider = self.agents.agents.get(&e.agent)?.provider;
                 transfer(Account::ProviderHeld(provider), Account::ProviderPayable(provider), e.amount)
@@ -289,7 +290,8 @@ impl World {
         } else {
             let to = if is_over { Account::ProjectAvailable(project) } else { Account::JobEscrow(e.job) };
             self.post(Split::entries(to, accrual.provider, Some(before), after));
-            self.job_mut(e.job).charged -= before.charge - after.charge;
+            let job = self.job_mut(e.job);
+            job.charged = job.charged.saturating_sub(before.charge - after.charge);
         }
         self.update_payable(project);
         if let Some(accrual) = self.accounting.accruals.get_mut(&e.of) {
@@ -319,6 +321,19 @@ impl World {
         let received = self.void_result(agent, position);
         let ended = self.job(lease.job).ended;
         ended.or(Some(received).filter(|_| is_audit)).expect("an open job's shard is requeued first")
+    }
+
+    pub(super) fn credit_refunded(&mut self, event: &Event, e: &CreditRefunded) {
+        self.turn.because(self.job(e.job).updated);
+        let job = self.touch(e.job);
+        job.charged -= e.amount.0;
+        // The stages that run instead must fit into the job's limit of credits, and into the project's limit of the day.
+        let (project, hold) = (job.project(), job.hold.as_mut().expect("only an admitted job has paid"));
+        hold.amount.0 -= e.amount.0;
+        let admitted = hold.admitted;
+        self.added.budgets.released(project, admitted, e.amount);
+        self.post_of(event);
+        self.update_payable(project);
     }
 
     pub(super) fn credit_released(&mut self, event: &Event, e: &CreditReleased) {

@@ -9,6 +9,7 @@ use crate::price::PriceUnit;
 use crate::scheduler::{JobWork, UnassignedRun};
 use crate::state::{Inputs, PendingFailure, World};
 use crate::verification::{JobAudits, RecentChecks};
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use forge_event::*;
 
@@ -167,6 +168,11 @@ impl World {
         if confirmed_count + audits.missed_count + recent.count > 0 {
             self.added.verification.of_succeeded.insert(e.job, JobAudits { confirmed_count, recent, ..audits });
         }
+        if self.turn.policy >= PolicyVersion(7) {
+            let agents = self.added.partitions.agents_of(e.job).filter(|agent| !self.is_removed(*agent));
+            let providers: BTreeSet<ProviderId> = agents.map(|agent| self.agent(agent).provider).collect();
+            self.added.provider_counts.insert(e.job, providers.len() as u32);
+        }
         self.end_job(e.job, JobState::Succeeded);
         self.turn.because(reduced);
     }
@@ -245,11 +251,8 @@ impl World {
             self.jobs.deadlines.remove(&(deadline, id));
         }
         self.jobs.remove_effect(project, id);
-        for stage in 0..stages {
-            self.aggregator.accumulators.remove(&(id, stage));
-            self.accounting.costs.remove(&(id, stage));
-        }
-        self.added.partitions.remove_job(project, id, stages);
+        (0..stages).for_each(|stage| self.remove_results(project, (id, stage)));
+        self.added.earlier_stages.planned_on.take_of(id);
         self.added.recalls.remove(&id);
         self.added.paused.remove(&id);
         self.update_project(project, |project| {
@@ -267,6 +270,13 @@ impl World {
         if has_leases {
             self.scheduler.ended_jobs.insert(id, ());
         }
+    }
+
+    /// Frees the results of a stage, and the costs of its shards.
+    pub(super) fn remove_results(&mut self, project: ProjectId, stage: (JobId, u16)) {
+        self.aggregator.accumulators.remove(&stage);
+        self.accounting.costs.remove(&stage);
+        self.added.partitions.remove_stage(project, stage);
     }
 
     /// What a job counts for in its project's accumulator budget. A stage that waits for credits does not count yet.

@@ -213,6 +213,7 @@ impl World {
             let ended =
                 at.and_then(|at| self.turn.ended_leases.remove(at)).expect("requeued shards had lost their lease");
             self.turn.because(ended.ended);
+            self.count_failure(&ended);
             ended.agent
         };
         self.turn.requeued = self.turn.metadata.cause.map(|ended| (e.job, ended));

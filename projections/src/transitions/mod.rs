@@ -7,6 +7,7 @@ mod change;
 mod checkpoint;
 mod cluster;
 mod credit;
+mod failures;
 mod job;
 mod lease;
 mod payout;
@@ -69,6 +70,7 @@ impl World {
             Event::JobFailed(e) => self.job_failed(e),
             Event::JobCancelled(e) => self.job_cancelled(e),
             Event::JobRecalled(e) => self.job_recalled(e),
+            Event::StagesCompared(e) => self.stages_compared(e),
 
             Event::ShardAssigned(e) => self.shard_assigned(e),
             Event::LeaseExpired(e) => self.lease_expired(e),
@@ -84,6 +86,7 @@ impl World {
             Event::ResultRefused(e) => self.result_refused(e),
             Event::ResultsSealed(e) => self.results_sealed(e, families),
 
+            Event::VerificationChanged(e) => self.verification_changed(e),
             Event::AuditChosen(e) => self.audit_chosen(e),
             Event::AuditAbandoned(e) => self.audit_abandoned(e),
             Event::ShardVerified(e) => self.shard_verified(e),
@@ -98,6 +101,7 @@ impl World {
             Event::CreditAccrued(e) => self.credit_accrued(event, e),
             Event::CreditVoided(e) => self.credit_voided(e),
             Event::CreditReleased(e) => self.credit_released(event, e),
+            Event::CreditRefunded(e) => self.credit_refunded(event, e),
             Event::CreditPosted(e) => self.credit_posted(event, e),
             Event::CreditForfeited(e) => self.credit_forfeited(event, e),
             Event::PayoutRequested(e) => self.payout_requested(e),

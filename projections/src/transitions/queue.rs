@@ -90,5 +90,6 @@ impl World {
             self.scheduler.backoff.remove(&(retry.ready_at, job, *shard));
         }
         self.added.excused_counts.take_of(job);
+        self.added.failures.tests.take_of(job);
     }
 }

@@ -1,8 +1,8 @@
-//! Results that are taken out of a running stage again, because an agent that contributed to them turned out to be wrong.
+//! Results that are taken out of an open job again, because an agent that contributed to them turned out to be wrong.
 
 use crate::aggregator::{Outcome, Room, ShardRuns, StoredAccumulator};
 use crate::family::{Families, Family};
-use crate::jobs::{JobState, Stage};
+use crate::jobs::{Job, JobState, Stage};
 use crate::scheduler::UnassignedRun;
 use crate::state::{Recall, World};
 use alloc::vec::Vec;
@@ -11,7 +11,8 @@ use forge_event::*;
 impl World {
     /// Gives the last stage of a job as many partitions as there is room for. Call it once its credits are held.
     pub(super) fn add_partitions(&mut self, id: JobId, families: &dyn Families) {
-        let (family, stage, number) = self.running_stage(id, families);
+        let number = self.job(id).stages.len() as u16 - 1;
+        let (family, stage) = self.family_and_stage((id, number), families);
         let room = Room {
             free_bytes: 0,
             shard_count: stage.shards.count(),
@@ -23,27 +24,58 @@ impl World {
         self.added.partitions.add_stage(project, (id, number), Room { free_bytes, ..room });
     }
 
-    /// The last stage of a planned job, and its number. Stages run one after another, so no other one is running.
-    fn running_stage<'w>(&'w self, id: JobId, families: &'w dyn Families) -> (&'w dyn Family, &'w Stage, u16) {
+    fn family_and_stage<'w>(
+        &'w self,
+        (id, number): (JobId, u16),
+        families: &'w dyn Families,
+    ) -> (&'w dyn Family, &'w Stage) {
         let job = self.job(id);
         let JobSubmitted { kind, family_version, .. } = &*job.submitted;
         let family = families.family(kind, *family_version).expect("admitted with this family");
-        (family, job.stages.last().expect("the job is planned"), job.stages.len() as u16 - 1)
+        (family, &job.stages[usize::from(number)])
     }
 
-    /// Takes an agent's results out of a job's running stage. The next decisions queue their shards, and those of agents whose
+    /// Takes an agent's results out of a job. The next decisions queue their shards, and those of agents whose
     /// results were in the same accumulator. Does nothing if the job is over.
     ///
     /// Results that the agent has not signed yet stay: refuse its signatures from now on, and they are voided as usual.
     pub fn recall_results(&mut self, agent: AgentId, id: JobId, families: &dyn Families) {
-        let is_running = |job: &&crate::jobs::Job| job.ended.is_none() && job.result.is_none() && job.hold.is_some();
-        let Some(job) = self.jobs.jobs.get(&id).filter(is_running) else { return };
-        let stage = (id, job.stages.len() as u16 - 1);
+        let is_running = |job: &&Job| job.ended.is_none() && job.result.is_none() && job.hold.is_some();
+        if self.jobs.jobs.get(&id).filter(is_running).is_none() {
+            return;
+        }
         self.drop_checkpoints(agent, id);
-        let mut taken = match self.added.partitions.take(stage, agent) {
-            Some(shards) => shards,
-            None => self.empty_accumulator(id, families),
-        };
+        let mut earlier: Vec<u16> = self.valid_stages(id).map(|(number, _)| number).collect();
+        let last = earlier.pop().expect("an admitted job has a stage");
+        if self.turn.policy >= PolicyVersion(7) {
+            earlier.into_iter().for_each(|number| self.recall_from_earlier_stage(agent, (id, number), families));
+        }
+        let taken = self.take_results(agent, (id, last), families);
+        self.recall_shards(id, taken);
+    }
+
+    /// Takes an agent's results out of a finished stage, and notes what the next stage was planned on.
+    fn recall_from_earlier_stage(&mut self, agent: AgentId, stage: (JobId, u16), families: &dyn Families) {
+        if !self.added.partitions.has_agent(stage, agent) {
+            return;
+        }
+        let before = self.stage_accumulators(stage.0, stage.1).expect("an open job keeps the results of valid stages");
+        let taken = self.take_results(agent, stage, families);
+        // If `planned_on` has the stage, results of another agent are out already, and `before` is not what the plan saw.
+        if !taken.is_empty() && !self.added.earlier_stages.planned_on.contains(&stage) {
+            let digest = self.digest_of_results(stage, &before, families);
+            self.added.earlier_stages.planned_on.insert(stage, digest);
+        }
+        self.recall_shards(stage.0, taken);
+    }
+
+    /// Empties the accumulators of a stage that have results of an agent; gives the shards whose results were in them.
+    fn take_results(&mut self, agent: AgentId, stage: (JobId, u16), families: &dyn Families) -> Runs {
+        self.added.partitions.take(stage, agent).unwrap_or_else(|| self.empty_accumulator(stage, families))
+    }
+
+    /// Notes that shards whose results were taken out must be done again.
+    fn recall_shards(&mut self, id: JobId, mut taken: Runs) {
         if taken.is_empty() {
             return;
         }
@@ -65,21 +97,50 @@ impl World {
         if taken.is_empty() {
             return;
         }
-        let job = self.job_mut(id);
+        let job = self.cancel_effect(id);
         job.folded_count -= taken.count();
-        // All shards may have been folded: then a plan or a reduction is due or running, and its outcome must not count.
-        job.running = None;
         if matches!(job.state, JobState::Verifying | JobState::Reducing) {
             job.state = JobState::Running;
         }
-        let project = job.project();
-        self.jobs.remove_effect(project, id);
+    }
+
+    /// Stops a plan or a reduction that is due or running: its outcome will not count. Gives the job.
+    pub(super) fn cancel_effect(&mut self, id: JobId) -> &mut Job {
+        self.jobs.remove_effect(self.job(id).project(), id);
+        let job = self.job_mut(id);
+        job.running = None;
+        job
     }
 
     /// Takes back what a wrong agent contributed to all open jobs.
     pub(super) fn recall_all_results(&mut self, agent: AgentId, families: &dyn Families) {
         let jobs: Vec<JobId> = self.scheduler.work.iter().map(|(job, _)| *job).collect();
         jobs.into_iter().for_each(|job| self.recall_results(agent, job, families));
+    }
+
+    /// Lets a job go on whose earlier stages were computed again: without the stages that were planned on wrong results.
+    pub(super) fn stages_compared(&mut self, e: &StagesCompared) {
+        self.turn.because(self.added.recalls.get(&e.job).expect("results were taken back").cause);
+        self.touch(e.job);
+        self.added.earlier_stages.planned_on.take_of(e.job);
+        let valid = self.valid_stages(e.job).map(|(number, _)| number);
+        let later: Vec<u16> = valid.filter(|number| e.changed.is_some_and(|changed| *number > changed)).collect();
+        later.into_iter().for_each(|number| self.discard_stage((e.job, number)));
+        self.finish_stage(e.job);
+    }
+
+    fn discard_stage(&mut self, (id, number): (JobId, u16)) {
+        let job = self.job_mut(id);
+        let project = job.project();
+        let stage = &mut job.stages[usize::from(number)];
+        // Other stages follow now, even if this one was to be the last.
+        stage.last = false;
+        let (shards, bytes) = (stage.shards, core::mem::take(&mut stage.accumulator_bytes));
+        self.added.earlier_stages.discarded.insert((id, number), ());
+        self.remove_results(project, (id, number));
+        self.forget_audits_of(id, &Runs(alloc::vec![shards]));
+        self.update_project(project, |project| project.accumulator_bytes -= bytes);
+        self.update_payable(project);
     }
 
     /// Removes the checkpoints of an agent's running attempts at a job.
@@ -89,9 +150,9 @@ impl World {
         shards.iter().for_each(|shards| self.remove_checkpoints(id, shards));
     }
 
-    /// Empties the accumulator of a running stage that has only one; gives the shards whose results were in it.
-    fn empty_accumulator(&mut self, id: JobId, families: &dyn Families) -> Runs {
-        let (family, stage, number) = self.running_stage(id, families);
+    /// Empties the accumulator of a stage that has only one; gives the shards whose results were in it.
+    fn empty_accumulator(&mut self, (id, number): (JobId, u16), families: &dyn Families) -> Runs {
+        let (family, stage) = self.family_and_stage((id, number), families);
         let empty = family.new_accumulator(&self.job(id).submitted.spec, &stage.plan_body);
         let within = stage.shards;
         self.aggregator.accumulators.insert((id, number), StoredAccumulator::new(empty));
@@ -104,6 +165,7 @@ impl World {
             folded.subtract(&Runs(recall.unqueued.iter().collect()));
         }
         let partial = work.partial_shards.iter().filter(|(_, part)| part.cells_done > 0).map(|(shard, _)| shard);
+        let partial = partial.filter(|shard| (within.first..=within.last).contains(shard));
         let mut all = ShardRuns::default();
         folded.0.iter().for_each(|run| all.insert(*run));
         partial.for_each(|shard| all.insert(Run { first: shard, last: shard }));

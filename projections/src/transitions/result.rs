@@ -108,6 +108,7 @@ impl World {
             }
         });
         self.end_race(e);
+        self.added.failures.in_row.remove(&e.agent);
         assert!(ended == count, "a result counts only while its agent holds the lease");
         if let Some(grant) = finished_grant {
             self.learn_timing(e, grant);
@@ -336,6 +337,9 @@ impl World {
         });
         assert!(sealed == count, "a seal covers all results since the last one");
         paid.into_iter().for_each(|(accrual, count)| self.settle(e.agent, accrual, count));
+        if self.agent(e.agent).anchor {
+            signed.iter().for_each(|result| self.prove_doable(result.lease.job, result.lease.shard));
+        }
         self.draw(&signed, families);
         if self.turn.policy >= PolicyVersion(4) {
             let bytes = accepted.iter().map(|(_, bytes)| bytes.clone());
@@ -374,7 +378,7 @@ impl World {
         }
     }
 
-    /// Folds equal results of an agent into its accumulator of a job's running stage.
+    /// Folds equal results of an agent into its accumulators of a job.
     pub(super) fn fold_results(
         &mut self,
         id: JobId,
@@ -385,18 +389,18 @@ impl World {
     ) {
         let job = self.jobs.jobs.get(&id).expect("only an open job's results are folded");
         let submitted = &job.submitted;
-        // Stages run one after another, so the running one is the last.
-        let number = job.stages.len() - 1;
-        let stage = &job.stages[number];
         let family = families.family(&submitted.kind, submitted.family_version).expect("admitted with this family");
-        let decode = |bytes: &[u8]| family.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
-        let new = || family.new_accumulator(&submitted.spec, &stage.plan_body);
-        let place = (id, number as u16);
         let partial =
             self.scheduler.work.get(&id).map(|work| &work.partial_shards).filter(|partial| !partial.is_empty());
         let is_resumed = |shard| partial.is_some_and(|partial| partial.has_folded_cells(shard));
-        // Parts of a shard can come from several agents. Most jobs have none, and their results are folded in one step.
-        for group in shards.chunk_by(|a, b| !is_resumed(*a) && !is_resumed(*b)) {
+        // Parts of a shard can come from several agents, and shards that are done again from earlier stages. Most jobs have neither,
+        // and their results are folded in one step.
+        let are_alike = |a, b| !is_resumed(a) && !is_resumed(b) && job.stage_number_of(a) == job.stage_number_of(b);
+        for group in shards.chunk_by(|a, b| are_alike(*a, *b)) {
+            let place = (id, job.stage_number_of(group[0]));
+            let stage = &job.stages[usize::from(place.1)];
+            let decode = |bytes: &[u8]| family.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
+            let new = || family.new_accumulator(&submitted.spec, &stage.plan_body);
             let resumed = Some(group[0]).filter(|shard| is_resumed(*shard));
             let accumulator = match self.added.partitions.of_agent(place, agent, resumed, new) {
                 Some(partition) => {

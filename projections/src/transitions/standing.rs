@@ -19,7 +19,9 @@ impl World {
         let requested =
             self.turn.requested.iter().find(|(_, e)| e.agent == agent && reason == StandingReason::Requested);
         let requested = requested.map(|(index, e)| (*index, e.reason.clone()));
-        let cause = requested.as_ref().map(|(index, _)| *index).or(self.turn.standing_cause);
+        let failed = self.turn.failing.get(&agent).copied().filter(|_| reason == StandingReason::Failing);
+        let cause = requested.as_ref().map(|(index, _)| *index).or(failed).or(self.turn.standing_cause);
+        self.added.failures.in_row.remove(&agent);
         let cause = cause.or_else(|| self.last_contradiction(agent));
         cause.into_iter().for_each(|cause| self.turn.because(cause));
         let is_guilt =
@@ -56,6 +58,12 @@ impl World {
         let disputes =
             audits.filter(|audit| audit.is_disputed() && audit.results().any(|result| result.agent == agent));
         disputes.flat_map(|audit| audit.results().map(|result| result.received)).max()
+    }
+
+    pub(super) fn verification_changed(&mut self, e: &VerificationChanged) {
+        for (setting, value) in &e.settings {
+            self.added.settings.insert(*setting, *value);
+        }
     }
 
     pub(super) fn standing_requested(&mut self, e: &StandingRequested) {

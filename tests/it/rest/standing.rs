@@ -2,6 +2,7 @@
 
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stopped};
 use forge_tests::*;
+use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -87,4 +88,36 @@ async fn only_operators_see_which_results_are_computed_again() {
     assert_eq!(client.get(&explained).await.is(200).json()["decisive"]["code"], "done");
     agent.stop();
     drop(busy);
+}
+
+#[tokio::test]
+async fn an_operator_sets_how_many_results_are_computed_again() {
+    let mut cluster = LocalCluster::start().await;
+    let agents = [started(&stranger(&mut cluster).await).await, started(&stranger(&mut cluster).await).await];
+    let client = cluster.client();
+    let change = async |body: Value| client.send(Method::PATCH, "/v1/verification", &[], Some(body)).await;
+    assert_eq!(
+        change(json!({"standard_percent": 0})).await.is(422).json()["errors"][0]["pointer"],
+        "#/standard_percent"
+    );
+    let set = change(json!({"standard_percent": 100})).await.is(200).index();
+    let job = Job::submit(&client, null_job(200, 0)).await;
+    job.result(&client).await;
+    let result = &client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["result"];
+    assert_eq!((&result["verification"]["audited"], &result["providers"]), (&json!(200), &json!(2)));
+
+    assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 8);
+    assert_eq!(client.get(&format!("/v1/verification?at={set}")).await.is(200).json()["data"][0]["value"], 100);
+    agents.iter().for_each(AgentHandle::stop);
+}
+
+#[tokio::test]
+async fn a_critical_job_is_refused_until_two_providers_are_there() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "care", "assurance": "critical"}});
+    let refused = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
+    assert_eq!(refused.json()["errors"][0]["pointer"], "#/verify/assurance");
+    cluster.start_agents(1, 1).await;
+    cluster.client().post("/v1/jobs", job).await.is(201);
 }

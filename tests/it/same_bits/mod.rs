@@ -1,5 +1,6 @@
 //! A result's bytes depend on the spec alone, not on shards, nodes or crashes.
 
+mod convicted;
 mod jobs;
 
 use bytes::Bytes;

@@ -42,6 +42,16 @@ pub enum Verb {
     Release(StandingArguments),
     /// Remove an agent for good: its session ends, and it may not return
     Remove(StandingArguments),
+    /// Show or change how often results are checked, and how soon agents gain and lose trust
+    #[command(after_help = "Examples:
+  forge agents checks
+  forge agents checks standard_percent=15 trusted_after=10
+  forge agents checks standard_percent=default")]
+    Checks {
+        /// New values. They apply at once, also to running jobs
+        #[arg(value_name = "NAME=VALUE", value_parser = setting)]
+        settings: Vec<(String, Option<u32>)>,
+    },
     /// Create a one-time token that enrols one agent
     #[command(after_help = "Then, on the agent's machine:
   forge agent enrol TOKEN --data DIR
@@ -65,6 +75,13 @@ pub struct StandingArguments {
     /// Why; the agent's provider sees it
     #[arg(long)]
     reason: String,
+}
+
+/// `standard_percent=15`; `None` for `default`.
+fn setting(word: &str) -> Result<(String, Option<u32>), &'static str> {
+    let (name, value) = word.split_once('=').ok_or("write a name and a value, such as standard_percent=15")?;
+    let number = (value != "default").then(|| value.parse()).transpose();
+    Ok((name.into(), number.map_err(|_| "a value is a whole number, or `default`")?))
 }
 
 /// Columns of an agent.
@@ -194,6 +211,13 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Remove(arguments) => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;
             change_standing(session, "remove", arguments).await?;
+        }
+        Verb::Checks { settings } => {
+            let request = match settings.is_empty() {
+                true => Request::get("/v1/verification"),
+                false => Request::patch("/v1/verification", settings.into_iter().collect()),
+            };
+            output::list(format, &client.json(request).await?, &[fields("NAME VALUE DEFAULT MEANING")]);
         }
         Verb::Invite { provider, ttl, anchor } => {
             let provider = ids::PROVIDER.find(client, &provider).await?;

@@ -6,7 +6,6 @@ use crate::client::Request;
 use crate::fail::Failure;
 use crate::{ids, output, watch};
 use clap::Args;
-use reqwest::Method;
 use serde_json::{Value, json};
 
 /// What a client may change about a job after its submission.
@@ -62,7 +61,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
         return Err(Failure::usage("say what to change, such as --priority 7; `forge job set --help` lists all"));
     }
     let id = ids::JOB.find(&session.client, id).await?;
-    let request = Request { method: Method::PATCH, ..Request::post(format!("/v1/jobs/{id}"), body) };
+    let request = Request::patch(format!("/v1/jobs/{id}"), body);
     job::print(session.global.output, &session.client.json(request).await?);
     Ok(0)
 }

@@ -131,7 +131,7 @@ pub enum Verb {
     },
     /// Resume a paused job
     Resume { id: String },
-    /// Submit a failed or cancelled job again, as a new one
+    /// Submit a failed, cancelled or recalled job again, as a new one
     #[command(after_help = "Examples:\n  forge job retry last --wait\n  forge job retry j1842 --deadline 4h")]
     Retry {
         id: String,

@@ -131,6 +131,9 @@ fn progress_in_words(job: &Value) -> String {
         done if done == of("planned") => counted(done, "shard"),
         done => format!("{} of {}", grouped(done), counted(of("planned"), "shard")),
     };
+    if let Some(providers) = job["result"]["providers"].as_u64().filter(|count| *count > 1) {
+        words += &format!(", by agents of {providers} providers");
+    }
     if is_open(job) && of("running") > 0 {
         words += &format!(", {} running", grouped(of("running")));
     }
@@ -222,7 +225,8 @@ fn checked(job: &Value) -> String {
         ),
     };
     if !job["result"]["recalled_index"].is_null() {
-        return format!("an agent that computed part of it gave a wrong result elsewhere: run the job again. {done}");
+        let retry = format!("forge job retry {}", text(&job["id"]));
+        return format!("recalled: one of its agents gave a wrong result elsewhere; `{retry}` runs it again\n{done}");
     }
     // A new hub has made too few checks to say more.
     let limit = job["result"]["error_bound"].as_str().and_then(|text| text.parse::<f64>().ok());

@@ -11,6 +11,7 @@ use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Provider};
 use forge_api::page;
 use forge_api::summary::grouped;
+use forge_api::verification::Settings;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -55,6 +56,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
     let rest = [("limit", ROWS), ("page_token", &asked.page)];
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", filters.into_iter().chain(rest))).await?;
     let providers = providers(&session).await?;
+    let settings: Settings = session.api.get("/v1/verification").await?;
     let connected: u64 = summary.groups.iter().map(|group| group.connected).sum();
     let busy: u64 = summary.groups.iter().map(|group| group.busy).sum();
     // How many agents fit a filter is not known.
@@ -103,6 +105,7 @@ forge agents invite --provider v12
                     }
                 }
             }
+            section #checks { (checks(&settings)) }
         }
     };
     Ok(frame::page(
@@ -121,6 +124,32 @@ impl Asked {
 pub async fn providers(session: &Session) -> Result<BTreeMap<String, Provider>, forge_api::Problem> {
     let providers: Vec<Provider> = session.api.all("/v1/providers").await?;
     Ok(providers.into_iter().map(|provider| (provider.id.clone(), provider)).collect())
+}
+
+/// How agents are checked, and the numbers that an operator can change.
+fn checks(settings: &Settings) -> Markup {
+    html! {
+        h2 { "How agents are checked" }
+        p class="soft" {
+            "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
+            "New agents get few shards at a time. An agent that is not trusted is in the sandbox: it gets one, which is always checked. "
+            "To change a number, run " code { "forge agents checks NAME=VALUE" } "."
+        }
+        div class="scroll" {
+            table {
+                (headings(&[("Setting", ""), ("Value", "n"), ("Name", "opt")]))
+                tbody {
+                    @for setting in &settings.data {
+                        tr {
+                            td { (frame::sentence(&setting.meaning).trim_end_matches('.')) }
+                            td class="n" { (setting.value) }
+                            td class="id soft opt" { (setting.name) }
+                        }
+                    }
+                }
+            }
+        }
+    }
 }
 
 /// How many agents each region has of each class, and how many of them are at work.

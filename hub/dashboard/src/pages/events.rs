@@ -78,6 +78,9 @@ fn words(event: &CloudEvent) -> String {
         "job.changed" => changed(data),
         "job.reduced" => "All results added up, in order".into(),
         "stage.planned" => format!("Cut into {}", shards()),
+        "stages.compared" if data["changed"].is_null() => "Earlier stages computed again, with equal results".into(),
+        "stages.compared" => "An earlier stage had wrong results, so the later ones run again".into(),
+        "job.recalled" => format!("Recalled: {} computed a part, and gave a wrong result elsewhere", text("agent")),
         "shard.assigned" => {
             let purpose = if text("role") == "work" { "" } else { " to check a result" };
             format!("{} given to {}{purpose}", shards(), text("agent"))
@@ -97,6 +100,7 @@ fn words(event: &CloudEvent) -> String {
             format!("{} credits for {}", amount("charge"), counted(data["count"].as_u64().unwrap_or(0), "result"))
         }
         "credit.released" => format!("{} credits returned", amount("amount")),
+        "credit.refunded" => format!("{} credits refunded for stages that run again", amount("amount")),
         "credit.posted" => format!("{} credits of {} can be paid out", amount("amount"), text("agent")),
         "credit.forfeited" => format!("{} lost {} credits for a wrong result", text("agent"), amount("amount")),
         "payout.requested" => format!("Asked for {} credits", amount("amount")),
@@ -130,7 +134,9 @@ fn words(event: &CloudEvent) -> String {
         "agent.standing_requested" => format!("An operator decided “{}”: {}", text("to"), text("reason")),
         "results.sealed" => format!("Signed its results up to number {}", text("upto")),
         "credits.issued" => format!("{} credits issued: {}", amount("amount"), text("reference")),
-        "quota.changed" => "The project has other limits".into(),
+        "verification.changed" => format!("Checks changed: {}", short_fields(&data["settings"])),
+        "agent.key_replaced" => "Has another key".into(),
+        "quota.changed" | "quota.set" => "The project has other limits".into(),
         "policy.changed" => "Prices changed".into(),
         "state.rooted" => format!("Digest of the state after event {}", text("upto")),
         "attempt.logged" => format!("{} printed an error for shard {}", text("agent"), text("shard")),

@@ -26,7 +26,7 @@ use tokio::time::timeout;
 /// Latest events on the page, and their types: those that concern the whole job, or that went wrong.
 const EVENTS: &str = "12";
 const TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,lease.*,result.refused,agent.convicted,\
-    audit.abandoned,credit.held,credit.released";
+    audit.abandoned,stages.compared,credit.held,credit.released,credit.refunded";
 
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -124,7 +124,7 @@ fn head(session: &Session, job: &Job) -> Markup {
                 @if may_write && job.state == "paused" { (button(job, "resume", "btn main", "Resume")) }
                 @if may_write && !is_final(job) { (cancel_menu(job)) }
                 @if may_write && is_final(job) {
-                    @let can_retry = job.state != "succeeded";
+                    @let can_retry = job.result.as_ref().is_none_or(|result| result.recalled_index.is_some());
                     a class=(if can_retry { "btn" } else { "btn main" }) href={ "/jobs/new?from=" (job.id) } {
                         @if can_retry { "Change and run again" } @else { "Run again" }
                     }
@@ -305,6 +305,7 @@ fn verification(job: &Job) -> Markup {
     let failed = Some(job.progress.failed_attempts).filter(|count| *count > 0);
     let rows = Pairs::new()
         .add("Shards computed", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
+        .add_if_some("Providers", result.and_then(|result| result.providers))
         .add_if_some("Checked by another agent", result.map(|result| grouped(result.verification.audited)))
         .add_if_some("Checks nobody could do", missed.map(grouped))
         .add_if_some("Wrong results on this hub", result.and_then(|result| error_bound(&result.error_bound)))

@@ -16,7 +16,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 /// Events that change what the project has left. Payments come from what is reserved for a job.
-const TYPES: &str = "credits.issued,credit.held,credit.released";
+const TYPES: &str = "credits.issued,credit.held,credit.released,credit.refunded";
 const ROWS: &str = "50";
 
 /// What the address asks for.

@@ -309,7 +309,7 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
 
 /// How many results other agents compute again: values of `verify`, and what they mean.
 const CHECKS: [(&str, &str); 5] = [
-    ("", "8 %"),
+    ("", "The usual sample"),
     (r#"{"mode":"care","assurance":"high"}"#, "20 %"),
     (r#"{"mode":"care","assurance":"critical"}"#, "All"),
     (r#"{"mode":"quorum","copies":3,"agree":2}"#, "All twice; two of three must agree"),
@@ -372,7 +372,7 @@ fn options(typed: &[(String, String)], errors: &[(&str, &str)]) -> Markup {
                             option selected value=(chosen) { (chosen) }
                         }
                     }
-                    small { "Other agents compute them, to find wrong ones; more of new agents. You pay for what is above 8 %." }
+                    small { "Other agents compute them, to find wrong ones; more of new agents. The usual sample is free; you pay for other choices." }
                 }
             }
         }

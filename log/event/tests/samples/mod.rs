@@ -294,6 +294,10 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         AgentKeyReplaced { agent, replaces: [3; 32], public_key: [4; 32], signature: [[5; 32], [6; 32]] }.into(),
+        StagesCompared { job, changed: Some(2) }.into(),
+        VerificationChanged { settings: VerificationSetting::ALL.map(|name| (name, name.default_value())).into() }
+            .into(),
+        CreditRefunded { job, amount: Credits(750_000) }.into(),
     ]
 }
 

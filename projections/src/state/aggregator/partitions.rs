@@ -2,8 +2,8 @@
 //!
 //! A result cannot be subtracted from an accumulator: a minimum or a tail does not say what it would be without it. So a stage has
 //! several accumulators, called partitions, and an agent's results are in one of them. Taking an agent's results out empties its
-//! partition, and all shards in it are done again. The partitions are merged only where their sum is needed, outside the state
-//! machine.
+//! partition, and all shards in it are done again. The partitions are merged only where their sum is needed: outside the state
+//! machine, except when results are taken out of a finished stage.
 
 use super::{ShardRuns, StoredAccumulator};
 use crate::cow::CowMap;
@@ -186,20 +186,29 @@ impl Partitions {
         }
     }
 
-    /// Removes the partitions of a job that ended.
-    pub(crate) fn remove_job(&mut self, project: ProjectId, job: JobId, stage_count: u16) {
-        for stage in 0..stage_count {
-            let Some(partitioned) = self.stages.remove(&(job, stage)) else { continue };
-            let left = self.bytes.get(&project).map_or(0, |bytes| bytes - partitioned.bytes);
-            if left == 0 {
-                self.bytes.remove(&project);
-            } else {
-                self.bytes.insert(project, left);
-            }
-            let numbers: Vec<u16> = self.of_stage((job, stage)).map(|(number, _)| number).collect();
-            numbers.into_iter().for_each(|number| drop(self.partitions.remove(&(job, stage, number))));
-            self.forget_agents((job, stage));
+    /// Removes the partitions of a stage whose results nobody needs any more.
+    pub(crate) fn remove_stage(&mut self, project: ProjectId, (job, stage): StageId) {
+        let Some(partitioned) = self.stages.remove(&(job, stage)) else { return };
+        let left = self.bytes.get(&project).map_or(0, |bytes| bytes - partitioned.bytes);
+        if left == 0 {
+            self.bytes.remove(&project);
+        } else {
+            self.bytes.insert(project, left);
         }
+        let numbers: Vec<u16> = self.of_stage((job, stage)).map(|(number, _)| number).collect();
+        numbers.into_iter().for_each(|number| drop(self.partitions.remove(&(job, stage, number))));
+        self.forget_agents((job, stage));
+    }
+
+    /// Whether an agent gave results in a stage.
+    pub(crate) fn has_agent(&self, (job, stage): StageId, agent: AgentId) -> bool {
+        self.agents.contains(&(job, stage, agent))
+    }
+
+    /// Agents that gave results in an open job, once for each stage.
+    pub(crate) fn agents_of(&self, job: JobId) -> impl Iterator<Item = AgentId> {
+        let agents = self.agents.range_from(&(job, 0, AgentId(0)));
+        agents.take_while(move |((of, ..), _)| *of == job).map(|((.., agent), _)| *agent)
     }
 
     /// Memory in use on this node, by job. Units: bytes, roughly.

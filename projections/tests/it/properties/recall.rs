@@ -4,7 +4,7 @@ use super::{Act, Play, acts};
 use crate::rig::Hub;
 use crate::rig::fake::{self, CELLS, FAMILIES};
 use forge_event::*;
-use forge_projections::family::Family;
+use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
 use proptest::prelude::*;
 
 /// A job that agents work on in random order. The first agent lies.
@@ -16,6 +16,11 @@ struct Scene {
     random: u64,
 }
 
+/// The result of an honest agent. It depends on the plan, and so on all earlier stages.
+fn right_byte(plan: &[u8], shard: ShardIndex) -> u8 {
+    ((shard as u8).wrapping_mul(7) ^ plan[0]) & 0x3f
+}
+
 impl Scene {
     fn new(seed: u64) -> Scene {
         let (mut hub, project, first) = Hub::staffed();
@@ -24,15 +29,15 @@ impl Scene {
         let is_resumable = seed.is_multiple_of(3);
         let mut scene = Scene { hub, job: JobId(0), agents, is_resumable, random: seed | 1 };
         let mut submission = Hub::submission(project, 1);
-        let stages = 1 + scene.random(2);
-        let shards = if stages > 1 { 12 } else { 1 + scene.random(40) };
+        let stages = 1 + scene.random(3);
+        let shards = if stages > 1 { 5 } else { 1 + scene.random(40) };
         submission.spec = format!("{{\"shards\":{shards}").into_bytes();
         if stages > 1 {
             submission.spec.extend(format!(",\"stages\":{stages}").bytes());
         }
         // One accumulator for all agents, or one for each.
         if scene.random(3) == 0 {
-            submission.spec.extend(*b",\"accumulator_mib\":120");
+            submission.spec.extend(*b",\"accumulator_mib\":80");
         }
         submission.spec.extend(if is_resumable { *b",\"resumable\":true}" } else { *b"                 }" });
         let spec: serde_json::Value = serde_json::from_slice(&submission.spec).unwrap();
@@ -59,7 +64,8 @@ impl Scene {
         if self.is_resumable {
             return fake::part(1, CELLS - self.hub.leader.cells_done(self.job, shard));
         }
-        fake::good((shard as u8).wrapping_mul(7) ^ lie)
+        let stage = self.hub.leader.jobs.jobs.get(&self.job).unwrap().stage_of(shard).unwrap();
+        fake::good(right_byte(&stage.plan_body, stage.local(shard)) ^ lie)
     }
 
     /// Something that one of the agents does. An agent that `is_gone` does nothing.
@@ -97,16 +103,26 @@ impl Scene {
         self.hub.pass(ms, |_| {});
     }
 
-    /// The document of a job whose agents were all honest.
-    fn honest_document(&self) -> Vec<u8> {
-        let job = self.hub.leader.jobs.jobs.get(&self.job).unwrap();
-        let stage = job.stages.last().unwrap();
-        let mut accumulator = FAMILIES.new_accumulator(&job.submitted.spec, &stage.plan_body);
-        for shard in stage.shards.first..=stage.shards.last {
-            let result = if self.is_resumable { fake::part(1, CELLS) } else { self.result(self.agents[1], shard) };
-            accumulator.fold(stage.local(shard), &result);
+    /// The job's document and number of shards if all agents are honest, computed without a hub.
+    fn honest_run(&self) -> (Vec<u8>, u64) {
+        let spec = &self.hub.leader.jobs.jobs.get(&self.job).unwrap().submitted.spec;
+        let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
+        while done.last().is_none_or(|(plan, _)| !plan.last) {
+            let stages = done.iter().map(|(plan, results)| FinishedStage {
+                plan: &plan.body,
+                shard_count: plan.shard_count,
+                accumulator: results.as_ref(),
+            });
+            let past = JobProgress { spec, stages: &stages.collect::<Vec<_>>() };
+            let plan = FAMILIES.plan(&past, PlanHints::default(), &NoBlobs).unwrap();
+            let mut results = FAMILIES.new_accumulator(spec, &plan.body);
+            for shard in 0..plan.shard_count as u32 {
+                let whole = fake::good(right_byte(&plan.body, shard));
+                results.fold(shard, &if self.is_resumable { fake::part(1, CELLS) } else { whole });
+            }
+            done.push((plan, results));
         }
-        accumulator.finish().unwrap()
+        (done.last().unwrap().1.finish().unwrap(), done.iter().map(|(plan, _)| plan.shard_count).sum())
     }
 }
 
@@ -130,7 +146,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_job_ends_with_the_same_document_without_a_liar(seed in any::<u64>(), steps in 0..120u32) {
+    fn a_job_ends_with_the_same_document_without_a_liar(seed in any::<u64>(), steps in 0..160u32, again_at in [0..200usize, 0..200]) {
         let mut scene = Scene::new(seed);
         let (liar, job) = (scene.agents[0], scene.job);
         for _ in 0..steps {
@@ -155,9 +171,13 @@ proptest! {
             let admitted = scene.hub.turn(vec![outcome.into()]);
             prop_assert_eq!(admitted.is_err(), is_changed, "a document with results that were taken back does not count");
         }
-        for _ in 0..20_000 {
+        for step in 0..20_000 {
             if scene.is_over() {
                 break;
+            }
+            // More results are taken back while the first ones are done again.
+            if again_at.contains(&step) {
+                scene.hub.recall_results(scene.agents[1 + step % 3], job);
             }
             scene.step(|agent| agent == liar);
             scene.hub.run_effect(job).unwrap();
@@ -165,10 +185,12 @@ proptest! {
         let ended = scene.hub.leader.jobs.jobs.get(&job).unwrap();
         prop_assert_eq!(ended.state.name(), "succeeded", "{:?}", ended.error);
         let document = ended.result.as_ref().and_then(|result| result.document.as_deref()).unwrap();
-        let honest = scene.honest_document();
+        let (honest, shard_count) = scene.honest_run();
         prop_assert_eq!(core::str::from_utf8(document), core::str::from_utf8(&honest));
-        let price = ended.hold.unwrap().rate.of(u128::from(ended.shard_count));
+        let price = ended.hold.unwrap().rate.of(u128::from(shard_count));
         prop_assert_eq!(ended.charged, price, "the job pays for each shard once");
+        let project = scene.hub.leader.projects.projects.get(&ended.project()).unwrap();
+        prop_assert_eq!((project.accumulator_bytes, project.remaining_count, project.escrow), (0, 0, 0));
     }
 
     /// `Play` checks all counters after each turn.

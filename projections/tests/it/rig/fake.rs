@@ -92,7 +92,9 @@ impl Family for Fake {
             let all = (stage.shard_count * each).to_le_bytes();
             assert_eq!(stage.accumulator.encode()[..8], all, "all results of an earlier stage are folded once");
         }
-        Ok(Plan { shard_count: shards.max(1), segments: 1, body: vec![7], last })
+        // As in real families, a plan depends on the results before it.
+        let seen = past.stages.last().map_or(7, |stage| Digest::of(&stage.accumulator.encode()).0[0]);
+        Ok(Plan { shard_count: shards.max(1), segments: 1, body: vec![seen], last })
     }
 
     fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {

@@ -264,12 +264,13 @@ impl Hub {
         let job = self.leader.jobs.jobs.get(&effect.job()).expect("an effect's job exists");
         match effect {
             EffectId::Plan { job: id, stage } => {
-                let accumulators: Vec<_> = (0..stage).map(|done| self.accumulator(id, done)).collect();
-                let done: Vec<_> = job
-                    .stages
-                    .iter()
+                let accumulators: Vec<_> =
+                    self.leader.valid_stages(id).map(|(done, _)| self.accumulator(id, done)).collect();
+                let done: Vec<_> = self
+                    .leader
+                    .valid_stages(id)
                     .zip(&accumulators)
-                    .map(|(s, accumulator)| FinishedStage {
+                    .map(|((_, s), accumulator)| FinishedStage {
                         plan: &s.plan_body,
                         shard_count: s.shards.count(),
                         accumulator: accumulator.as_ref(),

@@ -89,6 +89,12 @@ impl Player {
                 };
                 self.hub.asked(StandingRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
+            ["checks"] => {
+                let named =
+                    VerificationSetting::ALL.into_iter().filter(|setting| sentence.text(setting.name()).is_some());
+                let settings = named.map(|setting| (setting, sentence.number(setting.name(), 0) as u32)).collect();
+                self.hub.asked(VerificationChanged { settings })
+            }
             [provider, "asks", "for", amount, "credits"] => {
                 self.hub.asked(PayoutRequested { provider: self.providers[provider], amount: credits(amount) })
             }

@@ -68,12 +68,14 @@ impl Player {
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
             "result.refused" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
             "credit.held" => format!("{} for {job}", text("amount")),
-            "credit.released" => format!("{} of {job}", text("amount")),
+            "credit.released" | "credit.refunded" => format!("{} of {job}", text("amount")),
             "credit.accrued" => {
                 let (results, provider) = (counted(&data["count"], "result"), self.name_of(&text("provider")));
                 format!("{} for {results} of {job}, {} of it to provider {provider}", text("charge"), text("payout"))
             }
             "job.recalled" => format!("{job} because of {agent}"),
+            "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
+            "stages.compared" => format!("{job} has other results in stage {}", text("changed")),
             "credit.posted" => format!("{} of {agent}, {}", text("amount"), text("because")),
             "credit.forfeited" => format!("{} of {agent}", text("amount")),
             "credit.voided" => {

@@ -33,7 +33,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
             "begun by agents of class {}, this one is {own_class}: require one `cpu_class`",
             payload.agent_class
         );
-        return Err(Stop::failed("agent-class-differs", detail));
+        return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
     }
     match payload.task {
         Task::Probe { input, options } => probe::run(&input, &options, own_class, host),

@@ -1,0 +1,63 @@
+//! The operator's settings for checks of results.
+
+use crate::named;
+use alloc::vec::Vec;
+use core::ops::RangeInclusive;
+use serde::{Deserialize, Serialize};
+
+named! {
+    /// A number that decides how often results are checked, or how soon agents gain and lose trust.
+    pub enum VerificationSetting {
+        StandardPercent = "standard_percent",
+        AnchorPercent = "anchor_percent",
+        TrustedAfter = "trusted_after",
+        ReleasedAfter = "released_after",
+        SandboxedAfter = "sandboxed_after",
+        WatchedPercent = "watched_percent",
+        WatchedFor = "watched_for",
+    }
+}
+
+impl VerificationSetting {
+    /// The value until an operator sets another. Recorded logs depend on it.
+    ///
+    /// Source: `simulations/rules`. Fewer checks let more lies through, and more cost over a tenth of the work.
+    pub fn default_value(self) -> u32 {
+        match self {
+            Self::StandardPercent => 8,
+            Self::AnchorPercent => 15,
+            Self::TrustedAfter => 4,
+            Self::ReleasedAfter | Self::SandboxedAfter => 10,
+            Self::WatchedPercent => 50,
+            Self::WatchedFor => 40,
+        }
+    }
+
+    /// The values that it may have. No setting may be 0, so that checks cannot be switched off.
+    pub fn range(self) -> RangeInclusive<u32> {
+        match self {
+            Self::StandardPercent | Self::AnchorPercent | Self::WatchedPercent => 1..=100,
+            Self::TrustedAfter | Self::ReleasedAfter | Self::SandboxedAfter | Self::WatchedFor => 1..=10_000,
+        }
+    }
+
+    /// What it means, for people.
+    pub fn meaning(self) -> &'static str {
+        match self {
+            Self::StandardPercent => "percentage of a trusted agent's results that are computed again",
+            Self::AnchorPercent => "percentage of the checks that go to the operator's own agents (anchors)",
+            Self::TrustedAfter => "confirmed results in a row after which a new agent is trusted",
+            Self::ReleasedAfter => "confirmed results in a row after which an agent leaves the sandbox",
+            Self::SandboxedAfter => "failures in a row that sandbox an agent, if others can do the last shard",
+            Self::WatchedPercent => "percentage computed again if another agent of the same provider was convicted",
+            Self::WatchedFor => "confirmed results of a trusted agent after which that higher percentage ends",
+        }
+    }
+}
+
+/// An operator changes some settings. The others keep their values.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct VerificationChanged {
+    /// In the order of [`VerificationSetting::ALL`], each at most once.
+    pub settings: Vec<(VerificationSetting, u32)>,
+}

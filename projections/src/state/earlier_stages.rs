@@ -1,0 +1,75 @@
+//! Finished stages of a job whose results were taken back, and the later stages that were planned on them.
+//!
+//! The shards are computed again, beside the running stage. Most results of a convicted agent are right, so mostly the stage adds up to
+//! the same bytes as before, and the job goes on. If it does not, the later stages are discarded and planned again. The new stages get
+//! new numbers and new shards, so that no late result of a discarded shard can pass for a new one.
+
+use super::World;
+use super::aggregator::StageAccumulators;
+use super::jobs::{JobState, Stage};
+use crate::cow::CowMap;
+use crate::digest::digest_of;
+use crate::family::Families;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct EarlierStages {
+    /// Stages that are partly computed again: the digest of the results on which the next stage was planned.
+    pub(crate) planned_on: CowMap<(JobId, u16), Digest>,
+    /// Stages that were planned on wrong results, also of jobs that are over.
+    pub(crate) discarded: CowMap<(JobId, u16), ()>,
+}
+
+impl EarlierStages {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.planned_on.is_empty() && self.discarded.is_empty()
+    }
+
+    pub(crate) fn root(&mut self) -> Digest {
+        digest_of(&[self.planned_on.root(), self.discarded.root()])
+    }
+}
+
+impl World {
+    /// The stages of a job with their numbers, in order, without discarded ones. Plans and the job's result come from these.
+    pub fn valid_stages(&self, id: JobId) -> impl Iterator<Item = (u16, &Stage)> {
+        let stages = (0..).zip(self.jobs.jobs.get(&id).into_iter().flat_map(|job| &job.stages));
+        stages.filter(move |(number, _)| !self.is_discarded(id, *number))
+    }
+
+    /// Whether a stage was planned on wrong results, and counts for nothing.
+    pub fn is_discarded(&self, job: JobId, stage: u16) -> bool {
+        self.added.earlier_stages.discarded.contains(&(job, stage))
+    }
+
+    /// Whether a job waits for nothing but the comparison of its earlier stages.
+    pub(crate) fn is_ready_to_compare(&self, id: JobId) -> bool {
+        self.job(id).state == JobState::Verifying && !self.waits_for_audits(id)
+    }
+
+    /// The first stage whose results differ from those on which the next one was planned. Costs a merge of each compared stage.
+    pub(crate) fn first_changed_stage(&self, id: JobId, families: &dyn Families) -> Option<u16> {
+        let is_changed = |(stage, before): &(&u16, &Digest)| {
+            let results = self.stage_accumulators(id, **stage).expect("an open job keeps the results of valid stages");
+            self.digest_of_results((id, **stage), &results, families) != **before
+        };
+        self.added.earlier_stages.planned_on.of(id).find(is_changed).map(|(stage, _)| *stage)
+    }
+
+    /// Digest of all results of a stage, whichever agents gave them. It may depend on where checkpoints cut a shard: then later
+    /// stages run again without need.
+    pub(crate) fn digest_of_results(
+        &self,
+        (id, stage): (JobId, u16),
+        results: &StageAccumulators,
+        families: &dyn Families,
+    ) -> Digest {
+        let job = self.job(id);
+        let JobSubmitted { kind, family_version, spec, .. } = &*job.submitted;
+        let family = families.family(kind, *family_version).expect("admitted with this family");
+        let plan = &job.stages[usize::from(stage)].plan_body;
+        let merged = results.merged(|bytes| family.decode_accumulator(spec, plan, bytes));
+        Digest::of(&merged.expect("a family reads every accumulator that its version wrote").encode())
+    }
+}
