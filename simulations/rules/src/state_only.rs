@@ -2,10 +2,12 @@
 
 use crate::START_MS;
 use crate::rng::SimRng;
+use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
 use forge_projections::decide::POLICY;
 use forge_projections::family::{Accumulator, Families, FinishedStage, JobProgress, NoBlobs, PlanHints};
 use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_turn};
+use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedTurn, World};
 
 /// The only node.
@@ -18,11 +20,18 @@ pub struct StateOnly<F: 'static> {
     rng: SimRng,
     named: u64,
     decisions: Vec<Event>,
+    /// An archive of all turns, without its trailer. `None` unless somebody wants to replay it.
+    log: Option<Vec<u8>>,
 }
 
 impl<F: Families> StateOnly<F> {
     /// A hub with one project, which has plenty of credits.
     pub fn new(seed: u64, families: &'static F) -> Self {
+        StateOnly { log: None, ..Self::with_log(seed, families) }
+    }
+
+    /// As [`StateOnly::new`], and keeps its log for [`StateOnly::replay`].
+    pub fn with_log(seed: u64, families: &'static F) -> Self {
         let founding = Genesis {
             addresses: Addresses::default(),
             public_key: [1; 32],
@@ -32,11 +41,26 @@ impl<F: Families> StateOnly<F> {
         let mut rng = SimRng::of(seed, "salts");
         let turn = first_turn(&founding, Timestamp(START_MS), rng.bytes(), families).expect("its facts are valid");
         let mut world = World::default();
-        world.fold(RecordedTurn::new(&turn, &codec::encode_turn(&turn)), families);
-        let mut hub = StateOnly { world, families, rng, named: 0, decisions: Vec::new() };
+        let frame = codec::encode_turn(&turn);
+        world.fold(RecordedTurn::new(&turn, &frame), families);
+        let header = Header { magic: *b"FORGELOG", cluster: world.genesis, before: Head::default() };
+        let log = Some([encode_header(&header), frame].concat());
+        let mut hub = StateOnly { world, families, rng, named: 0, decisions: Vec::new(), log };
         let money = CreditsIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
         hub.request(money.into());
         hub
+    }
+
+    /// Derives every decision again from the log, as `forge log verify` does; gives their number.
+    ///
+    /// # Panics
+    /// If one differs, or the log was not kept.
+    pub fn replay(self) -> u64 {
+        let (mut log, head) = (self.log.expect("the hub kept its log"), self.world.head);
+        log.extend(encode_trailer(&Trailer { turns: head.turns, events: head.events, head }));
+        let report = verify(&log, self.families, Options::default());
+        assert_eq!(report.fault, None, "every decision follows from the log");
+        report.rederived
     }
 
     /// The decisions since the last call, in order.
@@ -59,7 +83,10 @@ impl<F: Families> StateOnly<F> {
         let facts = admitted.collect();
         let decisions = world.decide(self.families);
         let turn = Turn { expected: world.head, at, salt, policy: POLICY, facts, decisions };
-        world.finish_turn(&turn);
+        if !turn.is_empty() {
+            let (frame, _) = world.finish_turn(&turn);
+            self.log.iter_mut().for_each(|log| log.extend_from_slice(&frame));
+        }
         let first = (turn.first(), turn.facts.len());
         self.decisions.extend(turn.decisions);
         first
@@ -118,8 +145,9 @@ impl<F: Families> StateOnly<F> {
         let job = self.world.jobs.jobs.get(&id).expect("an effect's job exists");
         let JobSubmitted { kind, family_version, spec, .. } = &*job.submitted;
         let family = self.families.family(kind, *family_version).expect("admitted with this family");
-        let results: Vec<Box<dyn Accumulator>> = (0..stage).map(|done| self.results(id, done)).collect();
-        let stages = job.stages.iter().zip(&results).map(|(stage, results)| FinishedStage {
+        let results: Vec<Box<dyn Accumulator>> =
+            self.world.valid_stages(id).map(|(done, _)| self.results(id, done)).collect();
+        let stages = self.world.valid_stages(id).zip(&results).map(|((_, stage), results)| FinishedStage {
             plan: &stage.plan_body,
             shard_count: stage.shards.count(),
             accumulator: results.as_ref(),

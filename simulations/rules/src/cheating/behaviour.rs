@@ -1,11 +1,14 @@
 //! What agents of each kind answer.
 
+use super::Scenario;
 use crate::rng::SimRng;
 use forge_event::{AttemptNumber, JobId, ShardIndex};
 use std::collections::BTreeMap;
 
 /// Results that a sleeper gives before it cheats.
 const SLEEPS_FOR: u64 = 400;
+/// Results that an agent gives before it breaks: enough to be trusted.
+const BREAKS_AFTER: u64 = 50;
 /// Jobs up to this size are small. Units: shards.
 pub const SMALL_JOB: u64 = 200;
 /// The wrong result that a ring agrees on.
@@ -13,7 +16,7 @@ const RING_MARK: u64 = 1;
 
 /// A kind of agent.
 ///
-/// All but the first four cheat. They know which shards are checks of others, which a real agent can only guess.
+/// All but the first five cheat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Honest,
@@ -21,15 +24,14 @@ pub enum Kind {
     Slow,
     /// Honest, but every fifth attempt fails.
     Flaky,
+    /// Honest, but every attempt fails after a good start.
+    Broken,
     /// Honest, but often loses its connection for a minute.
     Vanishing,
     /// Cheats alone: each wrong result is a different one.
     Liar,
-    /// Cheats together with the others of its kind: they give equal wrong results, and confirm each other. They belong to few
-    /// providers.
+    /// Cheats together with the others of its kind: they give equal wrong results, and confirm each other.
     Ring,
-    /// As [`Kind::Ring`], but under the names of many providers.
-    SpreadRing,
     /// As [`Kind::Liar`], after a long honest start.
     SleepingLiar,
     /// As [`Kind::Ring`], after a long honest start.
@@ -51,15 +53,7 @@ pub enum Kind {
 impl Kind {
     /// Whether the agent means well, even if it is of little use.
     pub fn is_honest(self) -> bool {
-        matches!(self, Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Vanishing)
-    }
-
-    /// Agents that belong to one provider.
-    pub fn agents_of_provider(self) -> usize {
-        match self {
-            Kind::Ring | Kind::SleepingRing | Kind::LastShards | Kind::SmallJobs => 50,
-            _ => 4,
-        }
+        matches!(self, Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing)
     }
 }
 
@@ -89,15 +83,22 @@ pub enum Answer {
 /// What the members of a ring tell each other, and how often cheats cheat.
 #[derive(Debug)]
 pub struct Cheats {
-    pub permille: u32,
+    permille: u32,
+    knows_checks: bool,
     /// Shards with a wrong result of the ring.
     shards: BTreeMap<(JobId, ShardIndex), ()>,
     rng: SimRng,
 }
 
 impl Cheats {
-    pub fn new(permille: u32, rng: SimRng) -> Cheats {
-        Cheats { permille, shards: BTreeMap::new(), rng }
+    pub fn new(scenario: &Scenario) -> Cheats {
+        let rng = SimRng::of(scenario.seed, "cheats");
+        Cheats {
+            permille: scenario.cheating_permille,
+            knows_checks: scenario.knows_checks,
+            shards: BTreeMap::new(),
+            rng,
+        }
     }
 
     /// The answer of an agent that has given `results` results before.
@@ -105,11 +106,12 @@ impl Cheats {
         let is_last = u64::from(task.shard) * 20 >= task.shard_count * 19;
         match kind {
             Kind::Flaky if self.rng.chance(200) => Answer::Failed,
+            Kind::Broken if results >= BREAKS_AFTER => Answer::Failed,
             Kind::Vanishing if self.rng.chance(20) => Answer::Leaves,
-            Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Vanishing => Answer::Right,
+            Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing => Answer::Right,
             Kind::Liar => self.alone(task),
             Kind::SleepingLiar if results >= SLEEPS_FOR => self.alone(task),
-            Kind::Ring | Kind::SpreadRing => self.together(task, true),
+            Kind::Ring => self.together(task, true),
             Kind::SleepingLiar => Answer::Right,
             Kind::SleepingRing => self.together(task, results >= SLEEPS_FOR),
             Kind::LastShards => self.together(task, is_last),
@@ -121,15 +123,19 @@ impl Cheats {
         }
     }
 
+    /// Whether a cheat lies this time. A lie in a check gains it nothing.
+    fn lies(&mut self, task: &Task) -> bool {
+        !(task.is_check && self.knows_checks) && self.rng.chance(self.permille)
+    }
+
     fn alone(&mut self, task: &Task) -> Answer {
-        let cheats = !task.is_check && self.rng.chance(self.permille);
-        if cheats { Answer::Wrong(self.rng.between(2, u64::MAX)) } else { Answer::Right }
+        if self.lies(task) { Answer::Wrong(self.rng.between(2, u64::MAX)) } else { Answer::Right }
     }
 
     /// `may_cheat`: whether the agent begins a lie here. It confirms those of the others anyway.
     fn together(&mut self, task: &Task, may_cheat: bool) -> Answer {
         let shard = (task.job, task.shard);
-        if !task.is_check && may_cheat && self.rng.chance(self.permille) {
+        if may_cheat && self.lies(task) {
             self.shards.insert(shard, ());
         }
         if self.shards.contains_key(&shard) { Answer::Wrong(RING_MARK) } else { Answer::Right }

@@ -28,12 +28,12 @@ pub fn run_with_duplication(scenario: Scenario) -> Outcome {
     let bad_count = scenario.agents * scenario.bad_percent / 100;
     let kind = |number| if number < bad_count { scenario.bad } else { Kind::Honest };
     // Providers have the number of their first agent.
-    let provider = |number: usize| number - number % kind(number).agents_of_provider();
+    let provider = |number: usize| number - number % scenario.agents_per_provider(kind(number));
     let worker = |number| Worker { kind: kind(number), provider: provider(number), results: 0 };
     let mut simulation = Duplication {
         workers: (0..scenario.agents).map(worker).collect(),
         providers: scenario.agents,
-        cheats: Cheats::new(scenario.cheating_permille, SimRng::of(scenario.seed, "cheats")),
+        cheats: Cheats::new(&scenario),
         rng: SimRng::of(scenario.seed, "duplication"),
         outcome: Outcome::default(),
     };

@@ -1,6 +1,6 @@
 //! How many wrong results get into finished jobs? Agents that cheat in many ways work beside honest ones, under the hub's real rules.
 //!
-//! Only the replicated state runs: no log, no network. A shard takes about ten seconds of simulated time.
+//! Only the replicated state runs: no disk, no network. A shard takes about ten seconds of simulated time.
 
 mod behaviour;
 mod chart;
@@ -29,6 +29,8 @@ const SHARD_MS: u64 = 10_000;
 const AWAY_MS: u64 = 60_000;
 /// After this much simulated time, a job that has not ended hangs. Units: ms.
 const TIME_MAX_MS: u64 = 30 * 86_400_000;
+/// Honest agents that belong to one provider.
+const HONEST_PER_PROVIDER: usize = 4;
 
 /// Who works, and how much.
 #[derive(Clone, Copy, Debug)]
@@ -41,8 +43,12 @@ pub struct Scenario {
     pub shards_per_agent: u64,
     pub bad: Kind,
     pub bad_percent: usize,
+    /// Cheats that belong to one provider.
+    pub bad_per_provider: usize,
     /// How often a cheat cheats where it could. Units: permille.
     pub cheating_permille: u32,
+    /// Whether liars know which of their shards are checks of others. Else they lie in checks too, and are caught twice as fast.
+    pub knows_checks: bool,
     /// Whether removed agents return at once under new names. Else honest ones take their places.
     pub returning: bool,
     pub verify: Option<Verify>,
@@ -58,10 +64,18 @@ impl Default for Scenario {
             shards_per_agent: 800,
             bad: Kind::Honest,
             bad_percent: 0,
+            bad_per_provider: HONEST_PER_PROVIDER,
             cheating_permille: 0,
+            knows_checks: true,
             returning: false,
             verify: None,
         }
+    }
+}
+
+impl Scenario {
+    fn agents_per_provider(&self, kind: Kind) -> usize {
+        if kind.is_honest() { HONEST_PER_PROVIDER } else { self.bad_per_provider }
     }
 }
 
@@ -86,6 +100,8 @@ pub struct Outcome {
     pub failed_jobs: u64,
     /// Jobs that had not ended after thirty days.
     pub hanging_jobs: u64,
+    /// Decisions that were derived again from the log. All are equal.
+    pub rederived: u64,
 }
 
 impl Outcome {
@@ -132,7 +148,10 @@ struct Simulation {
     outcome: Outcome,
 }
 
-/// Runs a scenario under the hub's rules.
+/// Runs a scenario under the hub's rules, and verifies its log.
+///
+/// # Panics
+/// If a decision cannot be derived again.
 pub fn run(scenario: Scenario) -> Outcome {
     let mut simulation = Simulation::new(scenario);
     let end = Timestamp(START_MS + TIME_MAX_MS);
@@ -145,18 +164,17 @@ pub fn run(scenario: Scenario) -> Outcome {
 
 impl Simulation {
     fn new(scenario: Scenario) -> Simulation {
-        let rng = |purpose| SimRng::of(scenario.seed, purpose);
         let mut simulation = Simulation {
             scenario,
-            hub: StateOnly::new(scenario.seed, &Marked),
+            hub: StateOnly::with_log(scenario.seed, &Marked),
             now: Timestamp(START_MS),
             workers: BTreeMap::new(),
             due: BTreeSet::new(),
             unsigned: BTreeSet::new(),
             open_jobs: BTreeSet::new(),
             submitted_shards: 0,
-            cheats: Cheats::new(scenario.cheating_permille, rng("cheats")),
-            rng: rng("jobs and agents"),
+            cheats: Cheats::new(&scenario),
+            rng: SimRng::of(scenario.seed, "jobs and agents"),
             outcome: Outcome::default(),
         };
         let bad_count = scenario.agents * scenario.bad_percent / 100;
@@ -170,7 +188,7 @@ impl Simulation {
         let mut provider = None;
         for number in 0..count {
             let provider = match provider {
-                Some(provider) if number % kind.agents_of_provider() != 0 || is_anchor => provider,
+                Some(provider) if number % self.scenario.agents_per_provider(kind) != 0 || is_anchor => provider,
                 _ => *provider.insert(self.hub.provider()),
             };
             let id = self.hub.agent(provider, is_anchor, 1);
@@ -339,6 +357,6 @@ impl Simulation {
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;
         self.outcome.hanging_jobs = self.open_jobs.len() as u64;
-        self.outcome
+        Outcome { rederived: self.hub.replay(), ..self.outcome }
     }
 }

@@ -22,7 +22,7 @@ fn assert_jobs_end(outcome: &Outcome, what: &str) {
 
 #[test]
 fn agents_that_agree_on_lies_get_fewer_wrong_results_through_than_where_a_tenth_is_done_twice() {
-    let scenario = small(Kind::Ring, 20, 60);
+    let scenario = Scenario { bad_per_provider: 20, ..small(Kind::Ring, 20, 60) };
     let (hub, duplication) = (run(scenario), run_with_duplication(scenario));
     assert_jobs_end(&hub, "a ring");
     assert!(hub.wrong * 3 <= duplication.wrong, "{hub:?} against {duplication:?}");
@@ -42,8 +42,15 @@ fn no_job_hangs_because_of_agents_that_misbehave() {
     for kind in [Kind::Framer, Kind::Refuser, Kind::Delayer, Kind::Saboteur, Kind::Slow, Kind::Flaky, Kind::Vanishing] {
         let outcome = run(small(kind, 30, 0));
         assert_jobs_end(&outcome, &format!("{kind:?}"));
-        assert_eq!(outcome.wrong, 0, "{kind:?}: {outcome:?}");
+        assert_eq!((outcome.wrong, outcome.honest_distrusted), (0, 0), "{kind:?}: {outcome:?}");
     }
+}
+
+#[test]
+fn agents_that_break_are_sandboxed_and_no_others() {
+    let outcome = run(small(Kind::Broken, 10, 0));
+    assert_jobs_end(&outcome, "broken agents");
+    assert_eq!(outcome.honest_distrusted, 10, "{outcome:?}");
 }
 
 #[test]
