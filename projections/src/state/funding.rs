@@ -2,7 +2,7 @@
 
 use super::World;
 use super::accounting::Account;
-use super::jobs::{Failure, Job};
+use super::jobs::{Failure, Job, Stage};
 use super::projects::Project;
 use crate::price::{Price, ShardCosts};
 use crate::verification::ordered_checks_percent;
@@ -37,21 +37,9 @@ impl World {
 
     /// Charge for all results of the job's last stage, without checks.
     pub(crate) fn stage_price(&self, id: JobId, price: Price) -> Credits {
-        self.price_of_stage((id, self.job(id).stages.len() as u16 - 1), price)
-    }
-
-    /// What a job paid for the results of all valid stages after this one. They must be finished.
-    pub(crate) fn paid_after(&self, id: JobId, stage: u16) -> Credits {
-        let (_, price) = self.price_of(id).expect("an admitted job has a price");
-        let later = self.valid_stages(id).filter(|(number, _)| *number > stage);
-        let sum: u128 = later.map(|(number, _)| self.price_of_stage((id, number), price).0).sum();
-        // Old price tables round each payment down.
-        Credits(sum.min(self.job(id).charged))
-    }
-
-    fn price_of_stage(&self, (id, number): (JobId, u16), price: Price) -> Credits {
-        let stage = &self.job(id).stages[usize::from(number)];
-        let known = self.accounting.costs.get(&(id, number));
+        let stages = &self.job(id).stages;
+        let stage = stages.last().expect("only a planned job has a cost");
+        let known = self.accounting.costs.get(&(id, stages.len() as u16 - 1));
         // A stage that was planned while results had a flat price has no costs on record.
         let usual = || ShardCosts::even(stage.shards.count(), 1, stage.shard_cost_ns);
         Credits(known.map_or_else(|| price.of_stage(&usual()), |costs| price.of_stage(costs)))
@@ -66,8 +54,8 @@ impl World {
     /// Shards of a job, grouped by the charge for each one's result.
     pub(crate) fn by_charge(&self, id: JobId, shards: &Runs) -> BTreeMap<Rate, Runs> {
         let (_, price) = self.price_of(id).expect("an admitted job has a price");
-        let job = self.job(id);
-        let (stages, number_of) = (&job.stages, |shard| usize::from(job.stage_number_of(shard)));
+        let stages = &self.job(id).stages;
+        let number_of = |shard| stages.partition_point(|stage: &Stage| stage.shards.last < shard);
         let costs_of = |number: usize| self.accounting.costs.get(&(id, number as u16));
         let (Some(first), Some(last)) = (shards.0.first(), shards.0.last()) else { return BTreeMap::new() };
         let number = number_of(first.first);

@@ -7,6 +7,7 @@
 use super::table::{Header, Row, fault, is_missing};
 use super::time::iso;
 use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, Time, VMAX_KN_MAX};
+use alloc::format;
 use alloc::vec::Vec;
 use forge_projections::family::Fault;
 
@@ -65,18 +66,20 @@ pub struct Reader {
 
 impl Columns {
     fn new(header: Header) -> Result<Columns, Fault> {
-        let all = |names: &[&str]| names.iter().filter_map(|name| header.find(&[name])).collect::<Vec<_>>();
+        let all = |names: &[&str]| {
+            names.iter().filter_map(|name| header.find(&[name]).transpose()).collect::<Result<Vec<_>, _>>()
+        };
         let columns = Columns {
-            id: header.find(&["sid", "ibtracsid", "storm_id", "id"]),
-            time: header.find(&["iso_time", "isotime", "time", "date"]),
-            step: header.find(&["tint", "time_step"]),
+            id: header.find(&["sid", "ibtracsid", "storm_id", "id"])?,
+            time: header.find(&["iso_time", "isotime", "time", "date"])?,
+            step: header.find(&["tint", "time_step"])?,
             lat: header.need(&["cgps_lat", "lat", "usa_lat", "latitude"])?,
             lon: header.need(&["cgps_lon", "lon", "usa_lon", "longitude"])?,
-            basin: header.find(&["basin", "gen_basin"]),
-            vmax: all(&VMAX),
-            pcen: all(&PCEN),
-            penv: all(&["penv", "environmental_pressure", "usa_poci"]),
-            rmax: all(&["rmax", "radius_max_wind", "usa_rmw"]),
+            basin: header.find(&["basin", "gen_basin"])?,
+            vmax: all(&VMAX)?,
+            pcen: all(&PCEN)?,
+            penv: all(&["penv", "environmental_pressure", "usa_poci"])?,
+            rmax: all(&["rmax", "radius_max_wind", "usa_rmw"])?,
             header,
         };
         if columns.time.is_none() && columns.step.is_none() {
@@ -140,8 +143,9 @@ impl FormatReader for Reader {
                 if lat.is_none() && is_missing(text) {
                     return Ok(());
                 }
-                let detail = "a time is written as `1992-08-16 18:00:00` or as `1992081618`";
-                Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", detail))?)
+                let forms = "write `1992-08-16 18:00:00` or `1992081618`";
+                let detail = || format!("the time is `{}`: {forms}", crate::faults::shown(text));
+                Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", &detail()))?)
             }
             (None, Some(at)) => match row.optional("tint", at, 0.0, super::tracks::STEP_H_MAX)? {
                 Some(hours) => Time::Step(hours),

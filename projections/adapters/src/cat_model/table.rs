@@ -328,16 +328,25 @@ impl Header {
     }
 
     /// The column with one of these names; earlier names are preferred.
-    pub fn find(&self, names: &[&str]) -> Option<usize> {
-        names.iter().find_map(|name| self.0.iter().position(|column| column == name))
+    ///
+    /// # Errors
+    /// `duplicate-column`. Columns that nobody asks for may share a name.
+    pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
+        let found = names.iter().find_map(|name| self.0.iter().position(|column| column == name));
+        match found.filter(|at| self.0[at + 1..].contains(&self.0[*at])) {
+            Some(at) => {
+                Err(Fault::new("duplicate-column", format!("several columns are named `{}`: keep one", self.0[at])))
+            }
+            None => Ok(found),
+        }
     }
 
     /// As [`Header::find`].
     ///
     /// # Errors
-    /// `missing-column`.
+    /// `missing-column`, `duplicate-column`.
     pub fn need(&self, names: &[&str]) -> Result<usize, Fault> {
-        self.find(names).ok_or_else(|| {
+        self.find(names)?.ok_or_else(|| {
             let there: Vec<&str> = self.0.iter().take(12).map(String::as_str).collect();
             let detail = format!(
                 "there is no column `{}`; the first line has `{}`",

@@ -31,7 +31,8 @@ impl Columns {
             *place = header.need(&[name])?;
         }
         header.need(&["pcen_mb", "vmax_kn"])?;
-        let others = ["vmax_kn", "pcen_mb", "penv_mb", "rmax_nm"].map(|name| header.find(&[name]));
+        let find = |name| header.find(&[name]);
+        let others = [find("vmax_kn")?, find("pcen_mb")?, find("penv_mb")?, find("rmax_nm")?];
         Ok(Columns { header, needed, others })
     }
 }

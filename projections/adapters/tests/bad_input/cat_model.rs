@@ -188,6 +188,7 @@ fn exposures(cases: &mut Cases, good: &Value) {
         ("no exposure", "lat,lon,value\n", "no-points"),
         ("a file of other columns", "lat,lon\n1,2\n", "missing-column"),
         ("lines that do not read", "lat,lon,value\n1,2,3,4\n", "bad-line"),
+        ("a file of other columns", "lat,lon,value,Value\n1,2,3,4\n", "duplicate-column"),
         ("a value missing", "lat,lon,value\n1,2\n", "missing-value"),
         ("lines that do not read", "lat,lon,value\n1,2,x\n", "bad-number"),
         ("negative values", "lat,lon,value\n1,2,-5\n", "out-of-range"),
