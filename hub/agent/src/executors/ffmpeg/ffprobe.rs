@@ -134,10 +134,12 @@ impl Source {
         microseconds(&self.format.start_time)
     }
 
-    /// The first video stream that is not cover art.
+    /// The first video stream that is not cover art. Remuxing loses the mark of cover art, so streams of still pictures come last.
     pub fn video(&self) -> Option<&Stream> {
         let attached = |s: &Stream| s.disposition.get("attached_pic") == Some(&1);
-        self.streams.iter().find(|s| s.codec_type == "video" && !attached(s) && s.width > 0 && s.height > 0)
+        let videos =
+            self.streams.iter().filter(|s| s.codec_type == "video" && !attached(s) && s.width > 0 && s.height > 0);
+        videos.min_by_key(|s| ["mjpeg", "png", "bmp"].contains(&s.codec_name.as_str()))
     }
 
     pub fn audio_streams(&self) -> impl Iterator<Item = &Stream> {
