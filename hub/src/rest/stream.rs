@@ -111,6 +111,7 @@ fn reveals_audit(event: &Event, world: &World) -> bool {
         | Event::PayoutReturned(_)
         | Event::JobRecalled(_)
         | Event::StagesCompared(_)
+        | Event::ShardSkipped(_)
         | Event::CreditRefunded(_)
         | Event::VerificationChanged(_)
         | Event::JobAdmitted(_)

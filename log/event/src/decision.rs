@@ -59,6 +59,14 @@ pub struct StagesCompared {
     pub changed: Option<u16>,
 }
 
+/// Nobody can do these shards, and they were planned on results that were taken back. Instead of failing, the job goes on without them,
+/// and the stage of those results counts as changed: see [`StagesCompared`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ShardSkipped {
+    pub job: JobId,
+    pub shards: Runs,
+}
+
 named! {
     /// The purpose of an attempt.
     pub enum Role {

@@ -146,6 +146,7 @@ events! {
     StagesCompared Decision "stages.compared" (job),
     VerificationChanged Fact(ClusterAdmin) "verification.changed",
     CreditRefunded Decision "credit.refunded" (job),
+    ShardSkipped Decision "shard.skipped" (job),
 }
 
 impl Event {
@@ -156,6 +157,7 @@ impl Event {
             Event::ShardReportedFailed(e) => e.shards.is_canonical(),
             Event::ShardAssigned(e) => e.shards.is_canonical(),
             Event::ShardRequeued(e) => e.shards.is_canonical(),
+            Event::ShardSkipped(e) => e.shards.is_canonical(),
             Event::LeaseExpired(e) => e.shards.is_canonical(),
             Event::LeaseRevoked(e) => e.shards.is_canonical(),
             Event::ResultAccepted(e) => e.shards.is_canonical(),

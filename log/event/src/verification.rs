@@ -49,8 +49,10 @@ impl VerificationSetting {
             Self::TrustedAfter => "confirmed results in a row after which a new agent is trusted",
             Self::ReleasedAfter => "confirmed results in a row after which an agent leaves the sandbox",
             Self::SandboxedAfter => "failures in a row that sandbox an agent, if others can do the last shard",
-            Self::WatchedPercent => "percentage computed again if another agent of the same provider was convicted",
-            Self::WatchedFor => "confirmed results of a trusted agent after which that higher percentage ends",
+            Self::WatchedPercent => {
+                "percentage computed again for agents that are watched, because one of their provider's was convicted"
+            }
+            Self::WatchedFor => "confirmed results after which a trusted agent is no longer watched",
         }
     }
 }

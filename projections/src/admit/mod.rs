@@ -222,6 +222,7 @@ impl World {
             | Event::CreditRefunded(_)
             | Event::CreditPosted(_)
             | Event::CreditForfeited(_)
+            | Event::ShardSkipped(_)
             | Event::StagesCompared(_)
             | Event::JobRecalled(_) => Err(internal("a decision is not admitted")),
         }

@@ -40,7 +40,7 @@ pub use assign::LEASE_TIME_MAX;
 ///   shards need.
 /// * 7 (2026-12-25) takes a convicted agent's results out of earlier stages too, checks the other agents of its provider more often, also
 ///   absent ones, and sandboxes agents that only fail. A `critical` job needs two providers.
-///   A lease has time for a shard that is longer than the last ones.
+///   A lease has time for a shard that is longer than the last ones. What only a removed agent confirmed is checked again.
 ///
 /// What else changed depends on facts that older logs do not hold.
 pub const POLICY: PolicyVersion = PolicyVersion(7);
@@ -114,6 +114,9 @@ impl World {
         decider.pay(None);
         decider.earnings();
         decider.assignments();
+        // The steps since the first call can choose results too. These get their agents in the next turn.
+        decider.world.turn.leftover |= !decider.world.turn.audits_due.is_empty();
+        decider.audits();
         decider.comparisons();
         let decided = decider.decided;
         self.turn.assert_settled();

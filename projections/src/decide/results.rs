@@ -119,6 +119,7 @@ impl Decider<'_> {
         let recalled = self.world.recall_of(job, first).map_or(0, |recall| recall.attempt);
         let backups = self.world.added.backups.attempts.get(&(job, first)).map_or(0, |attempts| attempts.backup_count);
         let attempts = attempt.saturating_sub(recalled + self.excused_count(job, shards) + backups);
+        let shards = shards.clone();
         self.push(requeued);
         for resumed in resumed {
             self.push(resumed);
@@ -134,12 +135,13 @@ impl Decider<'_> {
         let quoted = reported.as_ref().map(quoted_log).unwrap_or_default();
         let permanent = reported.filter(|_| attempts >= PERMANENT_ATTEMPTS && self.is_heard_twice(job, first));
         let permanent = permanent.and_then(|last| self.advice(job, &last.code).map(|advice| (last.code, advice)));
-        if let Some((code, advice)) = permanent {
+        let is_exhausted = is_failure && attempts >= attempts_max && self.is_widely_tried(job, first);
+        if (permanent.is_some() || is_exhausted) && self.world.doubted_stage_before(job, first).is_some() {
+            self.push(ShardSkipped { job, shards });
+        } else if let Some((code, advice)) = permanent {
             let detail = alloc::format!("shard {job}.{first} ended with {code} {attempts} times: {advice}{quoted}");
             self.fail(job, Failure { code, detail });
-        } else if (is_failure && attempts >= attempts_max && self.is_widely_tried(job, first))
-            || attempt >= last_attempt
-        {
+        } else if is_exhausted || attempt >= last_attempt {
             let reason = reason.name();
             let detail = alloc::format!(
                 "shard {job}.{first} ended without a result {attempts} times, the last one {reason}{quoted}"
@@ -176,9 +178,9 @@ impl Decider<'_> {
         for job in jobs.collect::<BTreeSet<JobId>>() {
             if self.world.is_ready_to_compare(job) && !self.is_spent() {
                 let changed = self.world.first_changed_stage(job, self.families);
-                let refund = changed.map(|stage| self.world.paid_after(job, stage));
+                let refund = changed.map(|stage| self.world.charged_after(job, stage));
                 self.push(StagesCompared { job, changed });
-                if let Some(amount) = refund {
+                if let Some(amount) = refund.filter(|amount| amount.0 > 0) {
                     self.push(CreditRefunded { job, amount });
                 }
             }

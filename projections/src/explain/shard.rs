@@ -134,11 +134,9 @@ impl World {
                 "Waiting: no agent is enrolled yet; `forge agents invite` prints a token for one".to_string(),
             ),
             Some(Reason::AllAgentsLost) => {
-                (Reason::AllAgentsLost, "Waiting: no agent that could do it has a session".to_string())
+                (Reason::AllAgentsLost, "Waiting: no agent that could do it is connected".to_string())
             }
-            Some(Reason::NoMatchingAgent) => {
-                (Reason::NoMatchingAgent, format!("Waiting: no agent with a session meets {by}"))
-            }
+            Some(Reason::NoMatchingAgent) => (Reason::NoMatchingAgent, format!("Waiting: no connected agent has {by}")),
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |r| r.ready_at.after(DurationMs(AVOID_MS)));
                 let left = span(self.at, until);

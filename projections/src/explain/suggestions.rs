@@ -1,7 +1,7 @@
 //! Suggestions: which single relaxed requirement would bring in more agents.
 
 use super::funnel::Funnel;
-use super::{SUGGESTIONS_MAX, Suggestion};
+use super::{Reason, SUGGESTIONS_MAX, Suggestion};
 use crate::agents::Agent;
 use crate::state::World;
 use alloc::collections::BTreeMap;
@@ -29,7 +29,11 @@ impl World {
             relax(format!("lower requirements.mem_bytes_min to {half}"), &|r| r.mem_bytes_min = half);
         }
         if !required.regions.is_empty() {
-            for region in self.other_regions(&required.regions) {
+            let others = self.other_regions(&required.regions);
+            if others.is_empty() {
+                relax("leave out requirements.regions".to_string(), &|r| r.regions.clear());
+            }
+            for region in others {
                 relax(format!("add {region} to requirements.regions"), &|r| r.regions.push(region.clone()));
             }
         }
@@ -40,7 +44,10 @@ impl World {
             let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
             (adds > 0).then(|| Suggestion { change, adds: Some(adds), ..Suggestion::default() })
         });
-        tried.collect()
+        let missing = funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent));
+        let connect =
+            missing.map(|by| Suggestion { change: format!("connect an agent with {by}"), ..Suggestion::default() });
+        tried.chain(connect).collect()
     }
 
     fn matching_count(&self, required: &Requirements) -> u64 {

@@ -135,6 +135,7 @@ pub(super) fn data(
         Event::JobFailed(e) => fields!(o, e, code detail),
         Event::JobCancelled(e) => fields!(o, e, reason),
         Event::JobRecalled(e) => fields!(o, e, agent version),
+        Event::ShardSkipped(e) => fields!(o, e, shards),
         Event::StagesCompared(e) => fields!(o, e, changed),
         Event::VerificationChanged(e) => {
             o.object("settings", e.settings.iter().map(|(setting, value)| (setting.name(), value)))

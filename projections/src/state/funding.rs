@@ -2,7 +2,7 @@
 
 use super::World;
 use super::accounting::Account;
-use super::jobs::{Failure, Job, Stage};
+use super::jobs::{Failure, Job};
 use super::projects::Project;
 use crate::price::{Price, ShardCosts};
 use crate::verification::ordered_checks_percent;
@@ -54,8 +54,8 @@ impl World {
     /// Shards of a job, grouped by the charge for each one's result.
     pub(crate) fn by_charge(&self, id: JobId, shards: &Runs) -> BTreeMap<Rate, Runs> {
         let (_, price) = self.price_of(id).expect("an admitted job has a price");
-        let stages = &self.job(id).stages;
-        let number_of = |shard| stages.partition_point(|stage: &Stage| stage.shards.last < shard);
+        let job = self.job(id);
+        let (stages, number_of) = (&job.stages, |shard| usize::from(job.stage_number_of(shard)));
         let costs_of = |number: usize| self.accounting.costs.get(&(id, number as u16));
         let (Some(first), Some(last)) = (shards.0.first(), shards.0.last()) else { return BTreeMap::new() };
         let number = number_of(first.first);

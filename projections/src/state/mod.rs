@@ -30,6 +30,7 @@ mod warranty;
 
 pub use added::Added;
 pub use digest::StateDigest;
+pub(crate) use earlier_stages::CostSoFar;
 pub(crate) use placement::Inputs;
 pub(crate) use recalls::Recall;
 pub(crate) use timing_profile::Sample;

@@ -359,9 +359,12 @@ impl World {
 
     /// Percentage of a trusted agent's results in such a job that others compute again, whoever pays for it. Above 100 if several do.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
-        let ordered = ordered_checks_percent(verify) as u32;
+        let (ordered, standard) = (ordered_checks_percent(verify) as u32, VerificationSetting::StandardPercent);
+        let raised_by = self.setting(standard).saturating_sub(standard.default_value());
         match verify {
-            None | Some(Verify::Care { .. }) => ordered.max(self.setting(VerificationSetting::StandardPercent)),
+            None | Some(Verify::Care { assurance: Assurance::Standard }) => self.setting(standard),
+            // A client who pays for more checks gets more, also where the operator raised the standard.
+            Some(Verify::Care { .. }) => (ordered + raised_by).min(100),
             Some(_) => ordered,
         }
     }

@@ -358,7 +358,7 @@ impl World {
         }
     }
 
-    /// Has all results computed again that only a convicted agent had confirmed.
+    /// Has all results computed again that only this agent had confirmed.
     pub(super) fn recheck_results_of_witness(&mut self, witness: AgentId) {
         let by_sole_witness = self.added.verification.by_sole_witness.iter().filter(|((_, by), _)| *by == witness);
         let jobs: Vec<JobId> = by_sole_witness.map(|((job, _), _)| *job).collect();

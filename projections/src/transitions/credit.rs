@@ -6,7 +6,7 @@ use crate::family::Families;
 use crate::jobs::Hold;
 use crate::price::Price;
 use crate::scheduler::UnassignedRun;
-use crate::state::{UnpaidResults, World};
+use crate::state::{CostSoFar, UnpaidResults, World};
 use alloc::vec::Vec;
 use forge_event::*;
 
@@ -174,6 +174,7 @@ impl World {
         let index = self.turn.index;
         let (prices, price) = self.price_of(e.job).expect("credits are held only for a job with a price");
         let Price { rate, .. } = price;
+        self.note_cost_so_far(e.job);
         let for_checks = self.checks_price(e.job, self.stage_price(e.job, price));
         if for_checks.0 > 0 {
             let mut audits = self.added.verification.jobs.get(&e.job).cloned().unwrap_or_default();
@@ -207,6 +208,15 @@ impl World {
             self.jobs.payable.remove(&id);
         }
         self.turn.because(planned);
+    }
+
+    /// Notes what a job has cost before its newest stage, in case that stage is discarded.
+    fn note_cost_so_far(&mut self, id: JobId) {
+        let job = self.job(id);
+        let Some(hold) = job.hold.filter(|_| self.turn.policy >= PolicyVersion(7)) else { return };
+        let cost = CostSoFar { charged: Credits(job.charged), held: hold.amount };
+        let finished = (0..job.stages.len() as u16 - 1).rfind(|stage| !self.is_discarded(id, *stage));
+        self.added.earlier_stages.costs_after.insert((id, finished.expect("the first stage is never discarded")), cost);
     }
 
     pub(super) fn credit_accrued(&mut self, event: &Event, e: &CreditAccrued) {
@@ -327,10 +337,7 @@ impl World {
         self.turn.because(self.job(e.job).updated);
         let job = self.touch(e.job);
         job.charged -= e.amount.0;
-        // The stages that run instead must fit into the job's limit of credits, and into the project's limit of the day.
-        let (project, hold) = (job.project(), job.hold.as_mut().expect("only an admitted job has paid"));
-        hold.amount.0 -= e.amount.0;
-        let admitted = hold.admitted;
+        let (project, admitted) = (job.project(), job.hold.expect("only an admitted job has paid").admitted);
         self.added.budgets.released(project, admitted, e.amount);
         self.post_of(event);
         self.update_payable(project);

@@ -4,11 +4,13 @@ use crate::state::{EndedLease, World};
 use forge_event::*;
 
 impl World {
-    /// Counts leases that ended without a result, unless the agent has an excuse.
+    /// Counts leases that ended without a result, unless the agent was lost, or has another build of a program than the job needs.
     pub(super) fn count_failure(&mut self, ended: &EndedLease) {
         let EndedLease { job, agent, reason, .. } = *ended;
-        let is_failure = matches!(reason, RequeueReason::Failed | RequeueReason::Refused | RequeueReason::Expired)
-            && ended.reported.as_ref().is_none_or(|reported| reported.code != ShardReportedFailed::OTHER_BUILD);
+        let has_other_build =
+            ended.reported.as_ref().is_some_and(|reported| reported.code == ShardReportedFailed::OTHER_BUILD)
+                && self.builds_for(agent, &self.job(job).submitted.requirements).next().is_some();
+        let is_failure = reason != RequeueReason::Revoked && !has_other_build;
         // A sandboxed anchor could not decide disputes.
         let is_exempt = self.agent(agent).anchor || self.reputation_of(agent).is_suspect();
         if !is_failure || is_exempt || self.turn.policy < PolicyVersion(7) {

@@ -253,6 +253,7 @@ impl World {
         self.jobs.remove_effect(project, id);
         (0..stages).for_each(|stage| self.remove_results(project, (id, stage)));
         self.added.earlier_stages.planned_on.take_of(id);
+        self.added.earlier_stages.costs_after.take_of(id);
         self.added.recalls.remove(&id);
         self.added.paused.remove(&id);
         self.update_project(project, |project| {

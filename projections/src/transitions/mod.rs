@@ -78,6 +78,7 @@ impl World {
             Event::AttemptLogged(e) => self.attempt_logged(e),
             Event::ShardReportedFailed(e) => self.shard_reported_failed(e),
             Event::ShardRequeued(e) => self.shard_requeued(e),
+            Event::ShardSkipped(e) => self.shard_skipped(e),
             Event::CheckpointReceived(e) => self.checkpoint_received(e),
             Event::ShardResumed(e) => self.shard_resumed(e, families),
 

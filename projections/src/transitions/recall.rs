@@ -64,7 +64,7 @@ impl World {
         // If `planned_on` has the stage, results of another agent are out already, and `before` is not what the plan saw.
         if !taken.is_empty() && !self.added.earlier_stages.planned_on.contains(&stage) {
             let digest = self.digest_of_results(stage, &before, families);
-            self.added.earlier_stages.planned_on.insert(stage, digest);
+            self.added.earlier_stages.planned_on.insert(stage, Some(digest));
         }
         self.recall_shards(stage.0, taken);
     }
@@ -112,8 +112,11 @@ impl World {
         job
     }
 
-    /// Takes back what a wrong agent contributed to all open jobs.
+    /// Takes back what a wrong agent contributed to all open jobs: its results, and its confirmations of others.
     pub(super) fn recall_all_results(&mut self, agent: AgentId, families: &dyn Families) {
+        if self.turn.policy >= PolicyVersion(7) {
+            self.recheck_results_of_witness(agent);
+        }
         let jobs: Vec<JobId> = self.scheduler.work.iter().map(|(job, _)| *job).collect();
         jobs.into_iter().for_each(|job| self.recall_results(agent, job, families));
     }
@@ -123,9 +126,50 @@ impl World {
         self.turn.because(self.added.recalls.get(&e.job).expect("results were taken back").cause);
         self.touch(e.job);
         self.added.earlier_stages.planned_on.take_of(e.job);
-        let valid = self.valid_stages(e.job).map(|(number, _)| number);
-        let later: Vec<u16> = valid.filter(|number| e.changed.is_some_and(|changed| *number > changed)).collect();
-        later.into_iter().for_each(|number| self.discard_stage((e.job, number)));
+        if let Some(changed) = e.changed {
+            self.discard_stages_after(e.job, changed);
+        }
+        self.finish_stage(e.job);
+    }
+
+    fn discard_stages_after(&mut self, id: JobId, changed: u16) {
+        let later: Vec<u16> =
+            self.valid_stages(id).map(|(number, _)| number).filter(|number| *number > changed).collect();
+        later.into_iter().for_each(|number| self.discard_stage((id, number)));
+        // The stages that run instead must fit into the job's limit of credits. What is left in escrow returns when the job ends.
+        if let Some(before) = self.added.earlier_stages.costs_after.get(&(id, changed)).copied() {
+            self.job_mut(id).hold.iter_mut().for_each(|hold| hold.amount = before.held);
+        }
+        if let Some(audits) = self.added.verification.jobs.get_mut(&id) {
+            audits.credits = Credits(0);
+        }
+    }
+
+    /// Counts requeued shards as done, without a result. Their stage will be discarded.
+    pub(super) fn shard_skipped(&mut self, e: &ShardSkipped) {
+        let doubted = e.shards.iter().next().and_then(|first| self.doubted_stage_before(e.job, first));
+        self.added
+            .earlier_stages
+            .planned_on
+            .insert((e.job, doubted.expect("only shards of a doubted plan are skipped")), None);
+        let work = self.scheduler.work.get_mut(&e.job).expect("only an open job's shards are skipped");
+        for shard in e.shards.iter() {
+            let retry = work.retries.remove(&shard).expect("skipped shards were requeued just before");
+            self.scheduler.backoff.remove(&(retry.ready_at, e.job, shard));
+            self.turn.because(retry.origin);
+            work.accepted.insert(shard);
+        }
+        self.remove_partial_shards(e.job, e.shards.iter());
+        self.added.backups.forget_shards(e.job, &e.shards);
+        let (count, job) = (e.shards.count(), self.touch(e.job));
+        job.started_count -= count;
+        job.accepted_count += count;
+        job.folded_count += count;
+        let project = job.project();
+        self.update_project(project, |project| {
+            project.started_count -= count;
+            project.remaining_count -= count;
+        });
         self.finish_stage(e.job);
     }
 

@@ -74,6 +74,7 @@ const FIELDS: &[(&str, &str)] = &[
         "credits shards blob_bytes blob_count vmem_bytes uploads credits_per_day submissions_per_minute replaces",
     ),
     ("credit.refunded", "transfer amount entries"),
+    ("shard.skipped", "shards"),
     ("stages.compared", "changed"),
     ("verification.changed", "settings"),
     ("agent.key_replaced", "replaces public_key signature"),

@@ -86,6 +86,7 @@ fn words(event: &CloudEvent) -> String {
             format!("{} given to {}{purpose}", shards(), text("agent"))
         }
         "shard.requeued" => format!("{} must run again: {}", shards(), text("reason")),
+        "shard.skipped" => format!("{} skipped: the stage will be planned again", shards()),
         "shard.reported_failed" => format!("{} could not compute {}: {}", text("agent"), shards(), text("code")),
         "shard.verified" => format!("{} computed again, with equal results", shards()),
         "result.received" => format!("{} sent {}", text("agent"), results_of(&data["shards"])),

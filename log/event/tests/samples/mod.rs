@@ -298,6 +298,7 @@ pub fn events() -> Vec<Event> {
         VerificationChanged { settings: VerificationSetting::ALL.map(|name| (name, name.default_value())).into() }
             .into(),
         CreditRefunded { job, amount: Credits(750_000) }.into(),
+        ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
     ]
 }
 

@@ -7,12 +7,17 @@ use forge_event::*;
 use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
 use proptest::prelude::*;
 
+/// Shards of the first stage, if a job has several.
+const STAGE_SHARDS: u64 = 5;
+
 /// A job that agents work on in random order. The first agent lies.
 struct Scene {
     hub: Hub,
     job: JobId,
     agents: Vec<AgentId>,
     is_resumable: bool,
+    /// Shards below this number that are not of the first stage can fail: a lie made them impossible.
+    impossible_below: u64,
     random: u64,
 }
 
@@ -27,10 +32,10 @@ impl Scene {
         let provider = hub.provider();
         let agents: Vec<AgentId> = core::iter::once(first).chain((0..3).map(|_| hub.agent(provider))).collect();
         let is_resumable = seed.is_multiple_of(3);
-        let mut scene = Scene { hub, job: JobId(0), agents, is_resumable, random: seed | 1 };
+        let mut scene = Scene { hub, job: JobId(0), agents, is_resumable, impossible_below: 0, random: seed | 1 };
         let mut submission = Hub::submission(project, 1);
         let stages = 1 + scene.random(3);
-        let shards = if stages > 1 { 5 } else { 1 + scene.random(40) };
+        let shards = if stages > 1 { STAGE_SHARDS } else { 1 + scene.random(40) };
         submission.spec = format!("{{\"shards\":{shards}").into_bytes();
         if stages > 1 {
             submission.spec.extend(format!(",\"stages\":{stages}").bytes());
@@ -93,8 +98,13 @@ impl Scene {
             1..8 if !leases.is_empty() => {
                 let picked = self.random(leases.len() as u64) as usize;
                 let LeaseId { job, shard, attempt } = leases[picked];
-                let result = self.result(agent, shard);
-                self.hub.received(agent, job, attempt, Runs::one(shard), result)
+                let shards = Runs::one(shard);
+                if (STAGE_SHARDS..self.impossible_below).contains(&shard.into()) && shard % 3 > 0 {
+                    let (epoch, code) = (self.hub.epoch(agent), "bad-input".into());
+                    ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into()
+                } else {
+                    self.hub.received(agent, job, attempt, shards, self.result(agent, shard))
+                }
             }
             _ => self.hub.sealed(agent, position),
         };
@@ -165,7 +175,11 @@ proptest! {
         let before = scene.hub.leader.jobs.jobs.get(&job).unwrap();
         let was_folded = before.folded_count;
         let outcome = before.running.map(|running| scene.hub.outcome(running.effect, running.try_number));
+        let (first_stage, planned) = ((before.stages.len() > 1).then(|| scene.hub.accumulator(job, 0).encode()), before.shard_count);
         scene.hub.recall_results(liar, job);
+        if steps % 2 == 0 && first_stage.is_some_and(|results| results != scene.hub.accumulator(job, 0).encode()) {
+            scene.impossible_below = planned;
+        }
         let is_changed = scene.hub.leader.jobs.jobs.get(&job).unwrap().folded_count < was_folded;
         if let Some(outcome) = outcome {
             let admitted = scene.hub.turn(vec![outcome.into()]);

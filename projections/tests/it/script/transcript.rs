@@ -63,6 +63,7 @@ impl Player {
                 format!("{} to {agent} until {}s, attempt {attempt}{role}", shards(), seconds(&text("deadline")))
             }
             "shard.requeued" => format!("{} after attempt {attempt}: {}", shards(), text("reason")),
+            "shard.skipped" => shards(),
             "lease.expired" => format!("{} of {agent}, attempt {attempt}", shards()),
             "lease.revoked" => format!("{} of {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
