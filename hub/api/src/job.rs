@@ -289,6 +289,10 @@ pub struct JobSummary {
     pub by_state: Map<String, Value>,
     #[schema(value_type = Object)]
     pub by_kind: Map<String, Value>,
+    /// What these jobs have cost so far, together.
+    #[schema(example = "1.400000")]
+    #[serde(default)]
+    pub credits_spent: String,
     /// Jobs that wait, by reason, and those of their shards without an agent: `{"no-free-slot": {"jobs": 2, "shards": 310}}`.
     #[schema(value_type = Object)]
     #[serde(default)]

@@ -4,6 +4,9 @@ use crate::histogram::Histogram;
 use crate::job::Job;
 use serde::Serialize;
 
+/// The states of jobs that people call waiting, as the parameter `state` takes them.
+pub const WAITING: &str = "planning,queued,paused";
+
 /// Names of the histograms in `/metrics`, and what they measure.
 const STEPS: [(&str, &str); 4] = [
     ("http_server_request_duration_seconds", "Answer a request"),

@@ -73,6 +73,8 @@ pub enum Command {
     Agent(local::AgentVerb),
     /// Submit a job (same as `job submit`)
     Submit(job::Submit),
+    /// List jobs (same as `job list`)
+    Jobs(job::List),
     /// Follow a job (same as `job watch`)
     Watch(job::IdArgument),
     /// Explain why a job, shard or agent waits

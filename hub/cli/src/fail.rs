@@ -65,6 +65,8 @@ impl Failure {
             let given = field.and_then(|(name, value)| Some(arguments(name, &serde_json::from_str(value).ok()?)));
             if let Some(given) = given {
                 *fix = format!("add {given}").into();
+            } else if let Some(purpose) = fix.as_str().and_then(|text| text.strip_prefix("set \"allow_wait\": true")) {
+                *fix = format!("add --allow-wait{purpose}").into();
             }
         }
         self

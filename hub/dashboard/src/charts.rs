@@ -218,9 +218,10 @@ pub fn curves(title: &str, main: &[(f64, f64)], other: &[(f64, f64)], band: &[Ve
 pub fn steps(title: &str, values: &[f64], ends: &[Markup; 2]) -> Markup {
     let most = values.iter().copied().fold(0.0, f64::max);
     let y = Scale::linear(0.0, if most > 0.0 { most } else { 1.0 });
-    let last = values.len().saturating_sub(1).max(1) as f64;
+    // Each value holds for its whole step, so that a single one is a level line.
+    let x = |at: usize| at as f64 * 1000.0 / values.len() as f64;
     let points =
-        values.iter().enumerate().map(|(at, value)| format!("{:.1},{}", at as f64 * 1000.0 / last, y_of(&y, *value)));
+        values.iter().enumerate().map(|(at, value)| format!("{:.1},{2} {:.1},{2}", x(at), x(at + 1), y_of(&y, *value)));
     let line = points.collect::<Vec<_>>().join(" ");
     html! {
         svg class="plot" height=(HEIGHT) role="img" {

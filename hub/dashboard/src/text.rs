@@ -4,9 +4,9 @@ pub use forge_api::readable::*;
 
 use forge_api::text;
 use forge_event::Timestamp;
-use jiff::Zoned;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
+use jiff::{ToSpan, Zoned};
 use maud::{Markup, html};
 
 /// The present, and the time zone of the person who reads the page.
@@ -24,6 +24,12 @@ impl Times {
     fn local(&self, time: Timestamp) -> Option<Zoned> {
         let milliseconds = i64::try_from(time.0).ok()?;
         Some(jiff::Timestamp::from_millisecond(milliseconds).ok()?.to_zoned(self.zone.clone()))
+    }
+
+    /// The beginning of the reader's day, or of so many days before.
+    pub fn midnight(&self, days_ago: i64) -> Timestamp {
+        let day = self.local(self.now).and_then(|now| now.checked_sub(days_ago.days()).ok()?.start_of_day().ok());
+        Timestamp(day.map_or(0, |day| day.timestamp().as_millisecond().max(0) as u64))
     }
 
     /// Milliseconds from a time of the API until now.
@@ -101,6 +107,16 @@ mod tests {
         for (given, meant) in cases {
             assert_eq!(berlin.moment(given), meant);
         }
+    }
+
+    #[test]
+    fn a_day_begins_in_the_zone_of_the_reader() {
+        // In Berlin it is Monday already, and Sunday had 25 hours.
+        let berlin = Times::new(text::time("2026-10-25T23:30:00Z").expect("a time"), Some("Europe/Berlin"));
+        assert_eq!(
+            [1, 0].map(|days| berlin.midnight(days).to_string()),
+            ["2026-10-24T22:00:00.000Z", "2026-10-25T23:00:00.000Z"]
+        );
     }
 
     #[test]

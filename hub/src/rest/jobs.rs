@@ -154,7 +154,7 @@ impl<'r> JobFilter<'r> {
     }
 }
 
-/// Whether a text is a job's id, a label such as `team=ocean`, or a part of its name, its kind or a label.
+/// Whether a text is a job's id, a label such as `team=ocean`, a word that is a value in its spec, or a part of its name, its kind or a label.
 fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
     let has = |field: &str| field.to_lowercase().contains(text);
     let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
@@ -162,6 +162,7 @@ fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
         || has(&fact.kind)
         || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
         || id.to_string() == text
+        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.contains(&format!(":\"{text}\"")))
 }
 
 /// Lists jobs, newest first.
@@ -169,7 +170,7 @@ fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
     params(("state" = Option<String>, Query, description = "States, separated by commas"), ("kind" = Option<String>, Query),
         ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query, description = "Beginning of the name"),
         ("created_after" = Option<String>, Query), ("created_before" = Option<String>, Query),
-        ("search" = Option<String>, Query, description = "An id, a label such as `team=ocean`, or a part of the name, the kind or a label"),
+        ("search" = Option<String>, Query, description = "An id, a label such as `team=ocean`, a value in the spec such as `european`, or a part of the name, the kind or a label"),
         ("label.NAME" = Option<String>, Query, description = "The label NAME has this value"),
         ("key" = Option<String>, Query, description = "Id of an API key, or `self`: jobs submitted with it"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
@@ -217,7 +218,7 @@ fn newest_first<'w>(
     })
 }
 
-/// Counts jobs by state, by kind, and by the reason why they wait. Takes the filters of the list.
+/// Counts jobs by state, by kind, and by the reason why they wait, and adds up their cost. Takes the filters of the list.
 #[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
     params(("state" = Option<String>, Query), ("kind" = Option<String>, Query), ("name" = Option<String>, Query),
         ("name_prefix" = Option<String>, Query), ("search" = Option<String>, Query), ("key" = Option<String>, Query),
@@ -229,11 +230,12 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     let filter = JobFilter::parse(&request)?;
     let view = request.view().await?.fixed();
     view.respond(|world| {
-        let (mut states, mut kinds, mut total) = (BTreeMap::new(), BTreeMap::new(), 0u64);
+        let (mut states, mut kinds, mut total, mut spent) = (BTreeMap::new(), BTreeMap::new(), 0u64, Credits(0));
         let (mut reasons, mut waiting) = (world.waiting_reasons(), BTreeMap::new());
         let jobs = newest_first(world, project, None, &filter);
         for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job, world)) {
             total += 1;
+            spent.0 += job.charged;
             *states.entry(world.state_of(id, job).name()).or_insert(0u64) += 1;
             *kinds.entry(job.submitted.kind.as_str()).or_insert(0u64) += 1;
             if let Some(reason) = reasons.of(id, job) {
@@ -246,7 +248,14 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
             .map(|(reason, (jobs, shards))| (reason.name().to_string(), json!({"jobs": jobs, "shards": shards})));
         let counts = |m: BTreeMap<&str, u64>| m.into_iter().map(|(k, n)| (k.into(), n.into())).collect::<Map<_, _>>();
         let (by_state, by_kind) = (counts(states), counts(kinds));
-        Ok(JobSummary { total, by_state, by_kind, waiting: waiting.collect(), as_of_index: world.head.events })
+        Ok(JobSummary {
+            total,
+            by_state,
+            by_kind,
+            credits_spent: spent.to_string(),
+            waiting: waiting.collect(),
+            as_of_index: world.head.events,
+        })
     })
 }
 

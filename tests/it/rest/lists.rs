@@ -183,3 +183,19 @@ async fn an_unknown_filter_or_state_is_refused_by_name() {
         assert!(said("detail", &format!("`{name}`")) && said("fix", fix), "{path}: {refused}");
     }
 }
+
+#[tokio::test]
+async fn jobs_are_found_by_their_model_and_their_cost_is_added_up() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let client = cluster.client();
+    for body in [call_option_job(1_000, json!(null)), call_option_job(9_000, json!(null)), null_job(3, 0)] {
+        Job::submit(&client, body).await.result(&client).await;
+    }
+    let micro = |amount: &str| amount.replace('.', "").parse::<u64>().expect("an amount");
+    let found = client.get("/v1/jobs?search=european").await.is(200).json();
+    let jobs = found["data"].as_array().expect("a list");
+    let each = jobs.iter().map(|job| micro(job["credits"]["spent"].as_str().expect("a text")));
+    let together = client.get("/v1/jobs/summary?search=european").await.is(200).text("credits_spent");
+    assert_eq!((jobs.len(), micro(&together)), (2, each.sum()));
+}

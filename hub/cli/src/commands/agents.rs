@@ -6,7 +6,9 @@ use crate::fail::Failure;
 use crate::ids;
 use crate::output::{self, column, fields, text, wide, wide_fields};
 use clap::{Args, Subcommand};
+use forge_api::fields::suggestion;
 use forge_api::readable::{counted, credits};
+use forge_event::VerificationSetting;
 use serde_json::{Value, json};
 
 const LIST_MAX: usize = 500;
@@ -78,9 +80,13 @@ pub struct StandingArguments {
 }
 
 /// `standard_percent=15`; `None` for `default`.
-fn setting(word: &str) -> Result<(String, Option<u32>), &'static str> {
+fn setting(word: &str) -> Result<(String, Option<u32>), String> {
     let (name, value) = word.split_once('=').ok_or("write a name and a value, such as standard_percent=15")?;
-    let number = (value != "default").then(|| value.parse()).transpose();
+    let names = VerificationSetting::ALL.map(VerificationSetting::name);
+    if !names.contains(&name) {
+        return Err(format!("there is no such setting: {}", suggestion(name, &names)));
+    }
+    let number = (value != "default").then(|| value.trim_end_matches('%').parse()).transpose();
     Ok((name.into(), number.map_err(|_| "a value is a whole number, or `default`")?))
 }
 
@@ -102,7 +108,7 @@ const IN_LISTS: &[output::Column] =
 
 /// Lines about one agent's standing, after those of [`FIELDS`].
 pub const STANDING: &[output::Column] = &[
-    column("confirmed", |a| format!("{} results, by other agents", text(&a["confirmed"]))),
+    column("confirmed", |a| format!("{}, by other agents", counted(a["confirmed"].as_u64().unwrap_or(0), "result"))),
     column("lease limit", |a| match (a["lease_limit"].as_u64(), a["standing"].as_str()) {
         (Some(limit), Some(standing)) => format!("{limit}, because it is {}", word_for(standing)),
         _ => String::new(),

@@ -23,19 +23,7 @@ pub enum Verb {
     /// Submit a job
     Submit(Submit),
     /// List jobs, newest first
-    #[command(after_help = "Examples:
-  forge job list --state running
-  forge job list --label team=ocean --since 2d
-  forge job list --name strike --all -o csv > results.csv")]
-    List {
-        #[command(flatten)]
-        filters: Filters,
-        #[arg(long, default_value_t = 50)]
-        limit: usize,
-        /// List all jobs
-        #[arg(long)]
-        all: bool,
-    },
+    List(List),
     /// Show a job
     Show(IdArgument),
     /// Follow a job until it ends; Ctrl-C stops following, not the job
@@ -47,7 +35,7 @@ pub enum Verb {
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
         /// j1842, `last`, or the beginning of a name; repeatable
-        #[arg(required_unless_present_any = ["name", "labels", "kind", "state", "since", "search"])]
+        #[arg(required_unless_present_any = ["name", "labels", "kind", "state", "since", "until", "search"])]
         ids: Vec<String>,
         #[command(flatten)]
         filters: Filters,
@@ -141,8 +129,24 @@ pub enum Verb {
         #[arg(long)]
         wait: bool,
     },
-    /// Count jobs by state and kind
+    /// Count jobs by state and kind, and add up their cost
     Summary(Filters),
+}
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge job list --state running
+  forge job list --since yesterday --until today
+  forge job list --label team=ocean --since 2d
+  forge job list --name strike --all -o csv > results.csv")]
+pub struct List {
+    #[command(flatten)]
+    filters: Filters,
+    #[arg(long, default_value_t = 50)]
+    limit: usize,
+    /// List all jobs
+    #[arg(long)]
+    all: bool,
 }
 
 #[derive(Args)]
@@ -155,7 +159,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Plan(request) => plan::run(session, request).await,
         Verb::Submit(request) => submit(session, request).await,
-        Verb::List { filters, limit, all } => list(session, &filters, if all { usize::MAX } else { limit }).await,
+        Verb::List(List { filters, limit, all }) => list(session, &filters, if all { usize::MAX } else { limit }).await,
         Verb::Show(argument) => show(session, &argument.id).await,
         Verb::Watch(argument) => watch(session, &argument.id).await,
         Verb::Wait { ids, filters, timeout } => {
@@ -184,6 +188,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 fields("total"),
                 column("by state", |s| counts(&s["by_state"])),
                 column("by kind", |s| counts(&s["by_kind"])),
+                column("cost", |s| format!("{} credits", forge_api::readable::credits(&text(&s["credits_spent"])))),
             ];
             output::object(session.global.output, &body, &fields);
             Ok(0)

@@ -27,7 +27,9 @@ const FIELDS: &[Column] = &[
     fields("kind"),
     column("parameters", parameters),
     column("state", |j| output::state(&j["state"])),
-    column("waiting", |j| j["waiting_reason"]["text"].as_str().unwrap_or_default().into()),
+    column("waiting", |j| {
+        j["waiting_reason"]["text"].as_str().unwrap_or_default().trim_start_matches("Waiting: ").into()
+    }),
     column("result", |j| {
         let summary = j["result"]["summary"].as_str().unwrap_or_default();
         if summary.contains(" ± ") { format!("{summary} (standard error)") } else { summary.into() }
@@ -135,7 +137,7 @@ fn progress_in_words(job: &Value) -> String {
         words += &format!(", by agents of {providers} providers");
     }
     if is_open(job) && of("running") > 0 {
-        words += &format!(", {} running", grouped(of("running")));
+        words += &format!(", {} with agents", grouped(of("running")));
     }
     if of("failed_attempts") > 0 {
         words += &format!(", {}", counted(of("failed_attempts"), "failed attempt"));
@@ -248,7 +250,7 @@ mod tests {
             "progress": {"planned": 71, "verified": 44, "running": 4, "remaining_ms": 8300}});
         let now = time("2026-12-20T12:00:12Z").expect("a time");
         job[ELAPSED] = elapsed_ms(&job, now).into();
-        assert_eq!(progress_in_words(&job), "44 of 71 shards, 4 running");
+        assert_eq!(progress_in_words(&job), "44 of 71 shards, 4 with agents");
         assert_eq!((times(&job), outcome(&job)), ("12 s so far, about 9 s left".into(), "in about 9 s".into()));
         (job["state"], job["ended_at"]) = ("succeeded".into(), "2026-12-20T12:00:05Z".into());
         assert_eq!(elapsed_ms(&job, now), 5000, "an ended job takes no more time");

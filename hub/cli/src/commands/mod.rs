@@ -92,6 +92,7 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
         Command::Submit(submit) => job::submit(session, submit).await,
         Command::Watch(argument) => job::watch(session, &argument.id).await,
         Command::Explain(argument) => job::explain(session, &argument.id).await,
+        Command::Jobs(list) => job::run(session, job::Verb::List(list)).await,
         Command::Top => top::run(session).await,
         Command::Job(verb) => job::run(session, verb).await,
         Command::Log(verb) => log::run(session, verb).await,

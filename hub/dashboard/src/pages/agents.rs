@@ -132,18 +132,19 @@ fn checks(settings: &Settings) -> Markup {
         h2 { "How agents are checked" }
         p class="soft" {
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
-            "New agents get few shards at a time. An agent that is not trusted is in the sandbox: it gets one, which is always checked. "
+            "New agents are on probation and get few shards at a time. An agent that is not trusted is sandboxed: all its results are checked. "
             "To change a number, run " code { "forge agents checks NAME=VALUE" } "."
         }
         div class="scroll" {
             table {
-                (headings(&[("Setting", ""), ("Value", "n"), ("Name", "opt")]))
+                (headings(&[("Name", ""), ("Value", "n"), ("Default", "n opt"), ("Meaning", "")]))
                 tbody {
                     @for setting in &settings.data {
                         tr {
-                            td { (frame::sentence(&setting.meaning).trim_end_matches('.')) }
-                            td class="n" { (setting.value) }
-                            td class="id soft opt" { (setting.name) }
+                            th scope="row" class="id tight" { (setting.name) }
+                            td class="n" { strong { (setting.value) } }
+                            td class="n soft opt" { (setting.default) }
+                            td { (frame::sentence(&setting.meaning)) }
                         }
                     }
                 }
@@ -269,6 +270,7 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                         tr #(agent.id) {
                             th scope="row" {
                                 a class="id" href={ "/agents/" (agent.id) } { (agent.id) }
+                                @if agent.anchor { small { "anchor" } }
                             }
                             td class="soft opt" {
                                 @let provider = providers.get(&agent.provider);

@@ -16,11 +16,11 @@ const ROWS_MAX: usize = 20_000;
 
 /// All jobs that the search finds, as CSV.
 pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
-    let (since, mut token) = (asked.created_after(&session.times), String::new());
+    let (period, mut token) = (asked.period(&session.times), String::new());
     let mut text = String::from(JOB_HEADING);
     let mut count = 0;
     while count < ROWS_MAX {
-        let filters = asked.filters(&since).into_iter().chain([("limit", "500"), ("page_token", &*token)]);
+        let filters = asked.filters(&period).into_iter().chain([("limit", "500"), ("page_token", &*token)]);
         let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", filters)).await?;
         text.extend(jobs.data.iter().map(job_row));
         count += jobs.data.len();

@@ -6,7 +6,7 @@ use crate::parts::{self, headings};
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::spec_form::KINDS;
-use crate::text::{Times, credits, span};
+use crate::text::{Times, counted, credits, span};
 use axum::extract::Query;
 use forge_api::job::{Job, JobSummary};
 use forge_api::page;
@@ -17,12 +17,14 @@ use serde::Deserialize;
 
 /// Rows of a page, unless the address says another number.
 const ROWS: &str = "100";
-/// Value, name and length of each period. Units: hours.
-const PERIODS: [(&str, &str, u64); 4] = [
-    ("hour", "Last hour", 1),
-    ("day", "Last 24 hours", 24),
-    ("week", "Last 7 days", 168),
-    ("month", "Last 30 days", 720),
+/// Value and name of each period.
+const PERIODS: [(&str, &str); 6] = [
+    ("hour", "Last hour"),
+    ("today", "Today"),
+    ("yesterday", "Yesterday"),
+    ("day", "Last 24 hours"),
+    ("week", "Last 7 days"),
+    ("month", "Last 30 days"),
 ];
 /// Name of each tab, and the states of its jobs.
 const TABS: [(&str, &[&str]); 6] = [
@@ -41,6 +43,7 @@ pub struct Asked {
     search: String,
     kind: String,
     since: String,
+    until: String,
     state: String,
     limit: String,
     page: String,
@@ -48,48 +51,71 @@ pub struct Asked {
 
 impl Asked {
     fn is_filtered(&self) -> bool {
-        [&self.search, &self.kind, &self.since, &self.state].iter().any(|value| !value.is_empty())
+        [&self.search, &self.kind, &self.since, &self.until, &self.state].iter().any(|value| !value.is_empty())
     }
 
     /// The address of this page with another state.
     fn tab(&self, state: &str) -> String {
-        let Asked { search, kind, since, limit, .. } = self;
+        let Asked { search, kind, since, until, limit, .. } = self;
         with_query(
             "/jobs",
-            [("search", &**search), ("kind", kind), ("since", since), ("state", state), ("limit", limit)],
+            [
+                ("search", &**search),
+                ("kind", kind),
+                ("since", since),
+                ("until", until),
+                ("state", state),
+                ("limit", limit),
+            ],
         )
     }
 
-    fn hours(&self) -> Option<u64> {
-        PERIODS.iter().find(|(value, ..)| *value == self.since).map(|(_, _, hours)| *hours)
+    /// The times after and before which the jobs were submitted; empty for any.
+    pub fn period(&self, times: &Times) -> [String; 2] {
+        let ago = |hours: u64| Timestamp(times.now.0.saturating_sub(hours * 3_600_000)).to_string();
+        let after = match &*self.since {
+            "hour" => ago(1),
+            "today" => times.midnight(0).to_string(),
+            "yesterday" => return [1, 0].map(|days| times.midnight(days).to_string()),
+            "day" => ago(24),
+            "week" => ago(7 * 24),
+            "month" => ago(30 * 24),
+            time => time.into(),
+        };
+        [after, self.until.clone()]
     }
 
-    /// The time after which the jobs were submitted; empty for any.
-    pub fn created_after(&self, times: &Times) -> String {
-        let after = self.hours().map(|hours| Timestamp(times.now.0.saturating_sub(hours * 3_600_000)).to_string());
-        after.unwrap_or_else(|| self.since.clone())
-    }
-
-    /// The parameters of REST's list.
-    pub fn filters<'a>(&'a self, created_after: &'a str) -> [(&'static str, &'a str); 4] {
+    /// The parameters of REST's list, the state first.
+    pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
         let Asked { search, kind, state, .. } = self;
-        [("search", search.trim()), ("kind", kind), ("state", state), ("created_after", created_after)]
+        [
+            ("state", state),
+            ("search", search.trim()),
+            ("kind", kind),
+            ("created_after", after),
+            ("created_before", before),
+        ]
     }
 
-    /// The address of the next page. A token belongs to the exact time that `since` meant.
-    fn next_page(&self, since: &str, token: &str) -> String {
-        let Asked { search, kind, state, limit, .. } = self;
-        let filters = [("search", &**search), ("kind", kind), ("since", since), ("state", state)];
-        with_query("/jobs", filters.into_iter().chain([("limit", &**limit), ("page", token)]))
+    /// The same filters as this page's address and the command line name them.
+    fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
+        let Asked { search, kind, state, .. } = self;
+        [("search", search.trim()), ("kind", kind), ("state", state), ("since", since), ("until", until)]
+    }
+
+    /// The address of the next page. A token belongs to the exact times that `since` meant.
+    fn next_page(&self, period: &[String; 2], token: &str) -> String {
+        with_query("/jobs", self.options(period).into_iter().chain([("limit", &*self.limit), ("page", token)]))
     }
 }
 
 pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
-    let after = asked.created_after(&session.times);
-    let filters = [("search", asked.search.trim()), ("kind", &asked.kind), ("created_after", &after)];
-    let counts: JobSummary = session.api.get(with_query("/v1/jobs/summary", filters)).await?;
+    let period = asked.period(&session.times);
+    let filters = asked.filters(&period);
+    let [_, of_all_states @ ..] = filters;
+    let counts: JobSummary = session.api.get(with_query("/v1/jobs/summary", of_all_states)).await?;
     let limit = if asked.limit.is_empty() { ROWS } else { &asked.limit };
-    let rest = [("state", &*asked.state), ("limit", limit), ("page_token", &asked.page)];
+    let rest = [("limit", limit), ("page_token", &asked.page)];
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", filters.into_iter().chain(rest))).await?;
     let in_tab = |states: &[&str]| -> u64 {
         let all = counts.by_state.iter().filter(|(state, _)| states.is_empty() || states.contains(&state.as_str()));
@@ -99,7 +125,12 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
     let rows: Vec<&Job> = jobs.data.iter().collect();
     let main = html! {
         div class="head" {
-            h1 { "Jobs" }
+            div {
+                h1 { "Jobs" }
+                @if counts.total > 0 {
+                    p class="soft" { (counted(counts.total, "job")) " cost " (credits(&counts.credits_spent)) " credits." }
+                }
+            }
             @if session.may_change("jobs:write") {
                 a class="btn main" href="/jobs/new" { "New job" }
             }
@@ -124,13 +155,11 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
                 a href=(asked.tab(&asked.state).replacen("/jobs", "/jobs.csv", 1)) download { "Results as CSV" }
             }
             @if let Some(token) = &jobs.next_page_token {
-                a class="btn" href=(asked.next_page(&after, token)) { "Older jobs" }
+                a class="btn" href=(asked.next_page(&period, token)) { "Older jobs" }
             }
         }
     };
-    let since = asked.hours().map_or_else(|| asked.since.clone(), |hours| format!("{hours}h"));
-    let filters = [("search", asked.search.trim()), ("kind", &asked.kind), ("state", &asked.state), ("since", &since)];
-    let filters = filters.into_iter().filter(|(_, value)| !value.is_empty());
+    let filters = asked.options(&period).into_iter().filter(|(_, value)| !value.is_empty());
     let filters = filters.map(|(name, value)| format!(" --{name} '{}'", value.replace('\'', "")));
     let command = format!("forge job list{}", filters.collect::<String>());
     // Pages of older jobs stay as they are.
@@ -152,7 +181,7 @@ fn search_form(asked: &Asked) -> Markup {
                     type="search"
                     name="search"
                     value=(asked.search)
-                    placeholder="Name, id or label, such as team=ocean"
+                    placeholder="Name, id, model or label, such as team=ocean"
                     spellcheck="false";
             }
             label {
@@ -168,7 +197,7 @@ fn search_form(asked: &Asked) -> Markup {
                 "Submitted"
                 select name="since" {
                     option value="" { "Any time" }
-                    @for (value, name, _) in PERIODS {
+                    @for (value, name) in PERIODS {
                         option value=(value) selected[value == asked.since] { (name) }
                     }
                 }

@@ -60,7 +60,8 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
                     (credits(&project.escrow))
                     " more are reserved for jobs of "
                     (project.name)
-                    ". What a job does not use comes back."
+                    ". What a job does not use comes back. "
+                    a href="/jobs" { "What the jobs cost" }
                 }
             }
         }

@@ -15,7 +15,7 @@ use forge_api::agent::{Agent, AgentSummary};
 use forge_api::cluster::Cluster;
 use forge_api::job::{Job, JobSummary};
 use forge_api::ledger::Payout;
-use forge_api::overview::{Waiting, waiting};
+use forge_api::overview::{WAITING, Waiting, waiting};
 use forge_api::page;
 use forge_api::summary::{grouped, rounded};
 use forge_event::Timestamp;
@@ -23,7 +23,6 @@ use maud::{Markup, html};
 
 const DAY_MS: u64 = 86_400_000;
 const MINUTE_MS: u64 = 60_000;
-const WAITING: &str = "planning,queued,paused";
 const RUNNING: &str = "running,verifying,reducing";
 /// Below it, a node's disk needs attention. Units: bytes.
 const DISK_FREE_MIN: u64 = 5 << 30;
@@ -205,7 +204,7 @@ async fn notes(
     }
     let has_no_agent = |job: &&Job| job.waiting_reason.as_ref().is_some_and(|why| why.code == "no-matching-agent");
     for job in waiting.iter().filter(has_no_agent).take(JOBS_NOTED_MAX) {
-        let what = format!("No agent can do {}", job.name.as_ref().unwrap_or(&job.id));
+        let what = format!("No agent can do the job “{}”", job.name.as_ref().unwrap_or(&job.id));
         let why = "It needs what no connected agent has.";
         add("warn", what, why.into(), &format!("/jobs/{}", job.id), "See what would help");
     }
@@ -225,7 +224,13 @@ async fn notes(
     }
     if let Some(failed) = today.by_state.get("failed").and_then(|count| count.as_u64()) {
         let what = format!("{} failed in the last 24 hours", counted(failed, "job"));
-        add("warn", what, "Each says why.".into(), "/jobs?state=failed&since=day", "See them");
+        add(
+            "warn",
+            what,
+            "A failed job can be changed and run again.".into(),
+            "/jobs?state=failed&since=day",
+            "See why",
+        );
     }
     if session.project.available.parse().is_ok_and(|left: f64| left < CREDITS_MIN) {
         let what = format!("{} has {} credits left", session.project.name, credits(&session.project.available));
@@ -253,7 +258,7 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
     let time = |minute: Option<&forge_api::activity::Minute>| {
         minute.map_or_else(|| html! {}, |minute| session.times.at(&minute.at))
     };
-    let ends = [time(minutes.first()), time(minutes.last())];
+    let ends = [time(minutes.first()), time(activity.data.last())];
     let rows =
         minutes.iter().map(|minute| vec![minute.at.clone(), grouped(minute.shards), grouped(minute.jobs_succeeded)]);
     if rates.iter().all(|rate| *rate == 0.0) {
@@ -278,7 +283,8 @@ fn last_day(session: &Session, today: &JobSummary) -> Markup {
         .add("Jobs started", link("/jobs?since=day", grouped(today.total)))
         .add("Done", count("succeeded"))
         .add("Failed", count("failed"))
-        .add("Cancelled", count("cancelled"));
+        .add("Cancelled", count("cancelled"))
+        .add("Credits they cost", credits(&today.credits_spent));
     let left = Pairs::new()
         .add("Left", credits(&session.project.available))
         .add("Reserved for jobs", credits(&session.project.escrow));

@@ -40,12 +40,14 @@ struct Failure {
 impl Why {
     /// The reason, how the hub looked for an agent, and what would help.
     pub fn show(&self) -> Markup {
+        // The first step that leaves no agent is the reason. Those after it would only mislead.
+        let steps = self.funnel.split_inclusive(|step| step.n == 0).next().unwrap_or_default();
         html! {
             h2 { (sentence(&self.headline)) }
             @if let Some(all) = self.funnel.first().map(|first| first.n).filter(|n| *n > 0) {
                 p class="soft" { "This is how the hub looked for an agent:" }
                 ol class="funnel" {
-                    @for step in &self.funnel {
+                    @for step in steps {
                         li {
                             (grouped(step.n))
                             small { (step.step) }
