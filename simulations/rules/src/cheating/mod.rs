@@ -31,6 +31,7 @@ const AWAY_MS: u64 = 60_000;
 const TIME_MAX_MS: u64 = 30 * 86_400_000;
 /// Honest agents that belong to one provider.
 const HONEST_PER_PROVIDER: usize = 4;
+const RARE_CLASS: &str = "avx512";
 
 /// Who works, and how much.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +52,8 @@ pub struct Scenario {
     pub knows_checks: bool,
     /// Whether removed agents return at once under new names. Else honest ones take their places.
     pub returning: bool,
+    /// Agents of a class that no anchor has, and that all small jobs need. Every second one cheats.
+    pub rare_agents: usize,
     pub verify: Option<Verify>,
 }
 
@@ -68,6 +71,7 @@ impl Default for Scenario {
             cheating_permille: 0,
             knows_checks: true,
             returning: false,
+            rare_agents: 0,
             verify: None,
         }
     }
@@ -181,7 +185,22 @@ impl Simulation {
         simulation.enrol(scenario.anchors, Kind::Honest, true);
         simulation.enrol(bad_count, scenario.bad, false);
         simulation.enrol(scenario.agents - bad_count, Kind::Honest, false);
+        for kind in [Kind::Honest, scenario.bad].into_iter().cycle().take(scenario.rare_agents) {
+            simulation.enrol_rare(kind);
+        }
         simulation
+    }
+
+    /// Enrols an agent, and lets it join again with the rare class.
+    fn enrol_rare(&mut self, kind: Kind) {
+        self.enrol(1, kind, false);
+        let (agent, worker) = self.workers.iter_mut().next_back().expect("enrolled just now");
+        worker.epoch += 1;
+        let mut rejoined = joined(*agent, worker.epoch, 1);
+        if let Event::AgentJoined(e) = &mut rejoined {
+            e.capabilities.cpu_class = RARE_CLASS.into();
+        }
+        self.hub.turn(self.now, vec![rejoined.into()]);
     }
 
     fn enrol(&mut self, count: usize, kind: Kind, is_anchor: bool) {
@@ -213,7 +232,9 @@ impl Simulation {
                 false => self.rng.between(1_000, 5_000),
             };
             let size = size.min(all - self.submitted_shards);
-            let submitted = submission(marked::KIND, 1, marked::spec(size), self.scenario.verify);
+            let mut submitted = submission(marked::KIND, 1, marked::spec(size), self.scenario.verify);
+            submitted.requirements.cpu_class =
+                (self.scenario.rare_agents > 0 && size <= SMALL_JOB).then(|| RARE_CLASS.into());
             let job = JobId::from_event(self.hub.request(submitted.into()));
             self.hub.run_effect(job);
             self.open_jobs.insert(job);

@@ -59,6 +59,9 @@ fn jobs_end_where_nobody_can_check() {
     assert_jobs_end(&run(one), "a single agent");
     let without_anchor = Scenario { anchors: 0, ..small(Kind::Refuser, 30, 0) };
     assert_jobs_end(&run(without_anchor), "without an anchor");
+    for rare_agents in [1, 2] {
+        assert_jobs_end(&run(Scenario { rare_agents, ..small(Kind::Refuser, 30, 0) }), "a rare class");
+    }
 }
 
 #[test]
