@@ -303,7 +303,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 
     /// The items from a random one on. Each is equally likely to be the first.
-    pub(crate) fn from_random(&self, mut random: Random) -> impl Iterator<Item = (&K, &V)> {
+    pub(crate) fn range_from_random(&self, mut random: Random) -> impl Iterator<Item = (&K, &V)> {
         // Counting all items would take long. A place in a chunk may be empty; then another one is tried.
         let mut places = (0..1000).map(|_| {
             let (chunk, item) = (random.below(self.chunks.len() as u32), random.below(CHUNK_ITEMS_MAX as u32));
@@ -402,8 +402,8 @@ mod tests {
                 assert!(map.iter().eq(model.iter()));
                 assert!(map.range_from(&key).eq(model.range(key..)));
                 assert!(map.before(&key).eq(model.range(..key).rev()));
-                if let Some((first, _)) = map.from_random(Random(n)).next() {
-                    assert!(map.from_random(Random(n)).eq(model.range(first..)));
+                if let Some((first, _)) = map.range_from_random(Random(n)).next() {
+                    assert!(map.range_from_random(Random(n)).eq(model.range(first..)));
                 }
                 assert_eq!(map.last_upto(&key), model.range(..=key).next_back());
                 assert_eq!(map.first(), model.first_key_value());

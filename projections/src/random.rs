@@ -33,7 +33,7 @@ mod tests {
         }
         let mut counts: BTreeMap<u64, u64> = map.iter().map(|(n, ())| (*n, 0)).collect();
         for seed in 0..200 * map.len() {
-            let (chosen, ()) = map.from_random(Random(seed)).next().expect("an item");
+            let (chosen, ()) = map.range_from_random(Random(seed)).next().expect("an item");
             *counts.get_mut(chosen).expect("it is in the map") += 1;
         }
         assert!(counts.values().all(|count| (130..280).contains(count)), "{counts:?}");

@@ -91,7 +91,7 @@ impl Quota {
                 credits_per_day: budget.credits_per_day.map(|_| budget.spent(world.at).to_string()),
                 submissions_per_minute: budget.submissions_per_minute.map(|_| budget.submitted(world.at)),
             },
-            quota: quota,
+            quota,
         }
     }
 

@@ -220,7 +220,7 @@ mod tests {
     fn a_file_needs_an_at_sign() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let pair = format!("A={}", file.path().display());
-        assert!(spec("blas", &[pair.clone()]).is_err());
+        assert!(spec("blas", std::slice::from_ref(&pair)).is_err());
         assert!(spec("blas", &[pair.replace('=', "=@")]).is_ok());
     }
 

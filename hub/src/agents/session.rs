@@ -326,7 +326,7 @@ impl<'a, C: Connection> Session<'a, C> {
         let seen = self.hub.read(|world| resume::live_leases(world, who, place));
         match seen {
             Ok((as_of, leases)) => {
-                self.machine.handle_live(as_of, leases.into_iter());
+                self.machine.handle_live(as_of, leases);
             }
             Err(code) => self.end(code),
         }

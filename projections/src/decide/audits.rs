@@ -224,7 +224,7 @@ impl World {
                 let place = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
                 Box::new(sessions.iter().skip((place % count) as usize)) as Box<dyn Iterator<Item = _>>
             }
-            false => Box::new(sessions.from_random(Random(seed))),
+            false => Box::new(sessions.range_from_random(Random(seed))),
         };
         let all = near.chain(sessions.iter()).take(SESSIONS_SEEN_MAX.min(count as usize));
         Box::new(all.map(|((_, id), ())| *id))
@@ -245,7 +245,7 @@ impl World {
                 Box::new(waiting.range_from(&some_time)) as Box<dyn Iterator<Item = _>>
             }
             // Not from a random time: audits of a large job may all wait since the same moment.
-            false => Box::new(waiting.from_random(Random(random))),
+            false => Box::new(waiting.range_from_random(Random(random))),
         };
         let others = others.take_while(ready).take(AUDITS_SEEN_MAX);
         oldest.chain(others).map(|((_, job, shard), ())| (*job, *shard)).collect()

@@ -136,8 +136,11 @@ impl Scene {
     }
 }
 
+/// The numbers of an agent and of a job.
+type Taken = (u8, u8);
+
 /// After each turn, the results of an agent in a job may be taken back.
-fn play_and_recall(turns: &[(Vec<Act>, Option<(u8, u8)>)]) {
+fn play_and_recall(turns: &[(Vec<Act>, Option<Taken>)]) {
     let mut play = Play::new();
     for (acts, taken) in turns {
         play.play(acts);
