@@ -162,7 +162,7 @@ fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
         || has(&fact.kind)
         || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
         || id.to_string() == text
-        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.contains(&format!(":\"{text}\"")))
+        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
 }
 
 /// Lists jobs, newest first.

@@ -424,7 +424,7 @@ named! {
         Verified = "verified",
         /// So many agents of the same provider were convicted that this one gets no work until an operator releases it.
         Suspended = "suspended",
-        /// It failed again and again at shards that other agents could do.
+        /// It failed again and again, also at a shard that other agents could do.
         Failing = "failing",
     }
 }

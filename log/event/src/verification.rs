@@ -50,7 +50,7 @@ impl VerificationSetting {
             Self::ReleasedAfter => "confirmed results in a row after which an agent leaves the sandbox",
             Self::SandboxedAfter => "failures in a row that sandbox an agent, if others can do the last shard",
             Self::WatchedPercent => {
-                "percentage computed again for agents that are watched, because one of their provider's was convicted"
+                "percentage computed again for watched agents: those whose provider had an agent convicted"
             }
             Self::WatchedFor => "confirmed results after which a trusted agent is no longer watched",
         }

@@ -103,8 +103,12 @@ impl World {
         };
         if !audit.is_disputed() {
             // An agent may have been removed after it answered, in the same turn. Then its answer confirms nothing.
-            let is_valid =
-                |result: &&SignedResult| self.turn.policy < PolicyVersion(6) || !self.is_removed(result.agent);
+            // Nor does that of a suspended agent, which may still hold leases.
+            let is_valid = |result: &&SignedResult| match self.turn.policy.0 {
+                ..6 => true,
+                6 => !self.is_removed(result.agent),
+                _ => !self.is_removed(result.agent) && !self.reputation_of(result.agent).is_suspended,
+            };
             return if audit.results().filter(is_valid).count() < copies { Verdict::Open } else { Verdict::Confirmed };
         }
         let mut votes: BTreeMap<Digest, Vec<&SignedResult>> = BTreeMap::new();

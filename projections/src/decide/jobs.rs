@@ -59,8 +59,8 @@ impl Decider<'_> {
         }
     }
 
-    /// Returns the credits that an ended job did not use.
-    fn release(&mut self, job: JobId) {
+    /// Returns the credits that a job reserved and did not use.
+    pub(super) fn release(&mut self, job: JobId) {
         let Some(hold) = self.world.job(job).hold else { return };
         // Results that were accepted in this turn must be paid from the escrow first.
         self.pay(Some(job));

@@ -38,9 +38,10 @@ pub use assign::LEASE_TIME_MAX;
 /// * 6 (2026-12-21) has results of trusted agents checked in groups, which begin every 50 ms while a job has other work. Version 5 took two
 ///   decisions for each result. An agent with many leases may hold more checks beside them, and a group has the time that all of its
 ///   shards need.
-/// * 7 (2026-12-25) takes a convicted agent's results out of earlier stages too, checks the other agents of its provider more often, also
-///   absent ones, and sandboxes agents that only fail. A `critical` job needs two providers.
-///   A lease has time for a shard that is longer than the last ones. What only a removed agent confirmed is checked again.
+/// * 7 (2026-12-25) takes a removed agent's results out of earlier stages too, and discards and refunds stages that were planned on
+///   wrong ones. What only that agent confirmed is checked again. The other agents of a convict's provider are sandboxed also if they
+///   just left, and checked more often afterwards. Agents that only fail are sandboxed. A `critical` job needs two providers. A lease
+///   has time for a shard that is longer than those of the stage before.
 ///
 /// What else changed depends on facts that older logs do not hold.
 pub const POLICY: PolicyVersion = PolicyVersion(7);
@@ -114,7 +115,7 @@ impl World {
         decider.pay(None);
         decider.earnings();
         decider.assignments();
-        // The steps since the first call can choose results too. These get their agents in the next turn.
+        // The later steps can also pick results for checking. These checks get their agents in the next turn.
         decider.world.turn.leftover |= !decider.world.turn.audits_due.is_empty();
         decider.audits();
         decider.comparisons();

@@ -1,6 +1,7 @@
 //! Decisions about results, shards that must be tried again, and payments.
 
 use super::Decider;
+use crate::accounting::Account;
 use crate::aggregator::UnsealedResult;
 use crate::jobs::Failure;
 use crate::scheduler::AVOID_COUNT_MAX;
@@ -178,12 +179,20 @@ impl Decider<'_> {
         for job in jobs.collect::<BTreeSet<JobId>>() {
             if self.world.is_ready_to_compare(job) && !self.is_spent() {
                 let changed = self.world.first_changed_stage(job, self.families);
-                let refund = changed.map(|stage| self.world.charged_after(job, stage));
                 self.push(StagesCompared { job, changed });
-                if let Some(amount) = refund.filter(|amount| amount.0 > 0) {
-                    self.push(CreditRefunded { job, amount });
-                }
+                changed.into_iter().for_each(|stage| self.refund_after(job, stage));
             }
+        }
+    }
+
+    /// Gives a project back what a job paid and reserved for discarded stages, so that it can pay for the new ones.
+    fn refund_after(&mut self, job: JobId, stage: u16) {
+        let amount = self.world.charged_after(job, stage);
+        if amount.0 > 0 {
+            self.push(CreditRefunded { job, amount });
+        }
+        if self.world.accounting.balance(Account::JobEscrow(job)) > 0 {
+            self.release(job);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Decisions about how far agents are trusted.
 
 use super::Decider;
-use crate::agents::Agent;
+use crate::agents::{Agent, Lost};
 use crate::verification::Reputation;
 use alloc::vec::Vec;
 use forge_event::VerificationSetting::{ReleasedAfter, SandboxedAfter, TrustedAfter};
@@ -13,6 +13,8 @@ const STRIKES_MAX: usize = 2;
 const AGENTS_FOR_STRIKE: usize = 50;
 /// Connected agents of a provider that are suspected at once, and as many that are not connected.
 const SUSPECTS_MAX: usize = 1024;
+/// An agent that left longer ago is no suspect. It may never return, and the sandbox would hold back its pay for ever.
+const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 
 impl Decider<'_> {
     /// What operators asked for.
@@ -82,13 +84,11 @@ impl Decider<'_> {
         };
         if self.world.turn.policy >= PolicyVersion(7) {
             // Else accomplices would only have to disconnect for the moment of the verdict.
-            let absent = self
-                .world
-                .agents
-                .agents
-                .iter()
-                .filter(|(id, other)| other.lost.is_some() && is_suspect(other) && !self.world.is_removed(**id));
-            others.extend(absent.map(|(id, _)| *id).take(SUSPECTS_MAX));
+            let world = &*self.world;
+            let is_recent = |lost: Lost| world.cluster.deadline_of(lost.grace_base).after(ABSENT_MAX) > world.at;
+            let absent =
+                world.agents.agents.iter().filter(|(_, other)| is_suspect(other) && other.lost.is_some_and(is_recent));
+            others.extend(absent.map(|(id, _)| *id).filter(|id| !world.is_removed(*id)).take(SUSPECTS_MAX));
         }
         for agent in others {
             let Reputation { standing, is_suspended, .. } = self.world.reputation_of(agent);

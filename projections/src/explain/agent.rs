@@ -43,7 +43,9 @@ impl World {
             (StandingReason::Provider | StandingReason::Suspended, None) => {
                 "other agents of its provider gave wrong results".into()
             }
-            (StandingReason::Failing, _) => "it failed again and again at shards that other agents could do".into(),
+            (StandingReason::Failing, _) => {
+                "it failed again and again, also at a shard that other agents could do".into()
+            }
             (StandingReason::Verified, _) => "other agents confirmed enough of its results".into(),
         })
     }

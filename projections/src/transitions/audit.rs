@@ -1,6 +1,7 @@
 //! Results that are computed again: how they are chosen, and what comes of it.
 
 use crate::agents::SEAL_WAIT;
+use crate::cow_list::CowList;
 use crate::family::Families;
 use crate::jobs::JobState;
 use crate::random::Random;
@@ -14,8 +15,10 @@ use forge_event::*;
 const DRAWN_AT: u32 = 100;
 /// A result is implausible if its mean differs from that of others by more than so many standard errors.
 const SUSPICIOUS_ERRORS: f64 = 6.0;
-/// Results that one agent confirmed in one job and that are computed again if it is convicted. Older ones are forgotten.
+/// Results that one agent confirmed in one job and that are computed again if its work is taken back. Older ones are forgotten.
 const VOUCHED_MAX: usize = 1024;
+/// Such results that one turn has room for. The others count as missed checks, which the job's result shows.
+const RECHECKS_MAX: usize = 2048;
 /// Time between two groups of checks, see [`World::audit_time`]. Units: ms.
 const AUDIT_INTERVAL_MS: u64 = 50;
 
@@ -321,7 +324,7 @@ impl World {
                 reputation.confirmed_count += 1;
                 reputation.doublings = reputation.doublings.saturating_add(1);
             });
-            // If the only witness is convicted later, the result is computed again.
+            // If the work of the only witness is taken back later, the result is computed again.
             let mut witnesses = audit.confirmations();
             if let (Some(witness), None) = (witnesses.next(), witnesses.next()) {
                 let by_sole_witness = &mut self.added.verification.by_sole_witness;
@@ -364,15 +367,27 @@ impl World {
         let jobs: Vec<JobId> = by_sole_witness.map(|((job, _), _)| *job).collect();
         for job in jobs {
             let results = self.added.verification.by_sole_witness.remove(&(job, witness)).unwrap_or_default();
-            let known = self.job(job);
-            let is_reducing = known.state == JobState::Reducing;
-            if is_reducing && (known.result.is_some() || self.turn.policy < PolicyVersion(7)) {
-                continue;
+            if self.turn.policy >= PolicyVersion(7) {
+                self.recheck(job, &results);
+            } else if self.job(job).state != JobState::Reducing {
+                self.turn.audits_due.extend(results.iter().cloned());
             }
-            self.turn.audits_due.extend(results.iter().cloned());
-            if is_reducing && self.waits_for_audits(job) {
-                self.cancel_effect(job).state = JobState::Verifying;
-            }
+        }
+    }
+
+    /// Withdraws the confirmations of some results, and lets their job wait for new ones.
+    fn recheck(&mut self, job: JobId, results: &CowList<DueAudit>) {
+        if self.job(job).result.is_some() {
+            return;
+        }
+        let room = RECHECKS_MAX.saturating_sub(self.turn.audits_due.len());
+        self.turn.audits_due.extend(results.iter().take(room).cloned());
+        if let Some(audits) = self.added.verification.jobs.get_mut(&job) {
+            audits.confirmed_count = audits.confirmed_count.saturating_sub(results.len() as u64);
+            audits.missed_count += results.len().saturating_sub(room) as u64;
+        }
+        if self.job(job).is_complete() && self.waits_for_audits(job) {
+            self.cancel_effect(job).state = JobState::Verifying;
         }
     }
 

@@ -344,12 +344,14 @@ impl World {
     }
 
     pub(super) fn credit_released(&mut self, event: &Event, e: &CreditReleased) {
+        // The job ended, or its stages were discarded just now.
+        let cause = self.job(e.job).ended.unwrap_or(self.job(e.job).updated);
         let job = self.touch(e.job);
-        let (project, ended) = (job.project(), job.ended.expect("credits are released only when the job is over"));
-        let held = job.hold.map_or(ended, |hold| hold.admitted);
+        let project = job.project();
+        let held = job.hold.map_or(cause, |hold| hold.admitted);
         self.added.budgets.released(project, held, e.amount);
         self.post_of(event);
         self.update_payable(project);
-        self.turn.because(ended);
+        self.turn.because(cause);
     }
 }

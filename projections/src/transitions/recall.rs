@@ -136,7 +136,7 @@ impl World {
         let later: Vec<u16> =
             self.valid_stages(id).map(|(number, _)| number).filter(|number| *number > changed).collect();
         later.into_iter().for_each(|number| self.discard_stage((id, number)));
-        // The stages that run instead must fit into the job's limit of credits. What is left in escrow returns when the job ends.
+        // The stages that run instead must fit into the job's limit of credits.
         if let Some(before) = self.added.earlier_stages.costs_after.get(&(id, changed)).copied() {
             self.job_mut(id).hold.iter_mut().for_each(|hold| hold.amount = before.held);
         }

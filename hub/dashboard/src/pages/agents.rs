@@ -132,7 +132,7 @@ fn checks(settings: &Settings) -> Markup {
         h2 { "How agents are checked" }
         p class="soft" {
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
-            "New agents are on probation and get few shards at a time. An agent that is not trusted is sandboxed: all its results are checked. "
+            "New agents are on probation and get few shards at a time. “Not trusted” means sandboxed: all results are checked. "
             "To change a number, run " code { "forge agents checks NAME=VALUE" } "."
         }
         div class="scroll" {
