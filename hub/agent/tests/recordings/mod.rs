@@ -214,6 +214,6 @@ fn audio_tags_and_chapters_are_kept_by_default() {
 fn a_cover_picture_in_front_is_not_the_film() {
     let Some(folder) = MediaFolder::open() else { return };
     let (cover, film) = ("-f lavfi -i color=s=128x128:r=1:d=1", "-f lavfi -i testsrc2=s=64x48:r=10:d=1");
-    folder.ffmpeg(&format!("{cover} {film} -map 0 -map 1 -c:v:0 mjpeg -c:v:1 ffv1 covered.mkv"));
+    folder.ffmpeg(&format!("{cover} {film} -map 0 -map 1 -c:v ffv1 covered.mkv"));
     assert_eq!(transcode(&folder, "covered.mkv", spec(EXACT, "mov"), &[None])["frames"], 10);
 }

@@ -46,6 +46,9 @@ pub struct Stream {
     codec_tag_string: String,
     disposition: BTreeMap<String, u8>,
     tags: BTreeMap<String, String>,
+    /// Known only if there are several video streams.
+    #[serde(skip)]
+    is_single_picture: bool,
 }
 
 impl Stream {
@@ -121,7 +124,15 @@ impl Source {
             return Err(error.into_stop(code));
         }
         let text = scratch.text("stdout")?;
-        serde_json::from_str(&text).map_err(|e| Stop::failed("input-unreadable", format!("ffprobe's answer: {e}")))
+        let unreadable = |e| Stop::failed("input-unreadable", format!("ffprobe's answer: {e}"));
+        let mut source: Source = serde_json::from_str(&text).map_err(unreadable)?;
+        if source.videos().count() > 1 {
+            let packets = source.packets("v", scratch, host)?;
+            for stream in &mut source.streams {
+                stream.is_single_picture = packets.iter().filter(|packet| packet.stream == stream.index).count() == 1;
+            }
+        }
+        Ok(source)
     }
 
     /// ffmpeg's name of the container.
@@ -134,12 +145,14 @@ impl Source {
         microseconds(&self.format.start_time)
     }
 
-    /// The first video stream that is not cover art. Remuxing loses the mark of cover art, so streams of still pictures come last.
+    /// The first video stream that is not cover art. Remuxing loses the mark of cover art, so single pictures come last.
     pub fn video(&self) -> Option<&Stream> {
+        self.videos().min_by_key(|stream| stream.is_single_picture)
+    }
+
+    fn videos(&self) -> impl Iterator<Item = &Stream> {
         let attached = |s: &Stream| s.disposition.get("attached_pic") == Some(&1);
-        let videos =
-            self.streams.iter().filter(|s| s.codec_type == "video" && !attached(s) && s.width > 0 && s.height > 0);
-        videos.min_by_key(|s| ["mjpeg", "png", "bmp"].contains(&s.codec_name.as_str()))
+        self.streams.iter().filter(move |s| s.codec_type == "video" && !attached(s) && s.width > 0 && s.height > 0)
     }
 
     pub fn audio_streams(&self) -> impl Iterator<Item = &Stream> {
