@@ -290,7 +290,7 @@ fn cost(session: &Session, job: &Job) -> Markup {
         .add(if has_ended { "Credits" } else { "Credits so far" }, credits(&job.credits.spent))
         .add_if_some("Reserved", (!has_ended).then(|| credits(&job.credits.escrow)))
         .add_if_some("Your limit", limit.map(credits))
-        .add("Time", span(parts::elapsed_ms(&session.times, job) / 100 * 100));
+        .add("Time", span(parts::elapsed_ms(&session.times, job)));
     html! {
         section #cost {
             h2 { "Cost" }
