@@ -74,7 +74,9 @@ def after_call(ctx, case, response):
     """Cancels new jobs: a project may have so many open ones."""
     if response.status_code == 201 and case.operation.definition.raw.get("operationId") in ("submitJob", "retryJob"):
         url = f"{URL}/v1/jobs/{response.json()['id']}/cancel"
-        requests.post(url, headers=HEADERS, timeout=10).raise_for_status()
+        cancelled = requests.post(url, headers=HEADERS, timeout=10)
+        if cancelled.status_code != 409:  # It has failed already, for example because of its deadline.
+            cancelled.raise_for_status()
 
 
 @schemathesis.check

@@ -11,6 +11,8 @@ use utoipa::ToSchema;
 
 /// Most digests of one request.
 pub const DIGESTS_MAX: usize = 1000;
+/// Largest size that a signed URL may name. Up to here, a JSON number is exact however it is written.
+pub const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
 /// Lifetime of a signed URL. It ends earlier if the API key that signed it is revoked.
 pub const URL_TTL_DEFAULT: DurationMs = DurationMs(15 * 60_000);
 pub const URL_TTL_MAX: DurationMs = DurationMs(3_600_000);
@@ -113,7 +115,7 @@ pub fn sign(body: &Value) -> Result<(Digest, SignedOperation, DurationMs), Vec<F
             Ok(ttl) if ttl > URL_TTL_MAX || ttl.0 == 0 => Err("a URL is good for 1 ms to 1 h"),
             other => other,
         });
-        let bytes = integer(fields, "bytes", 0, 1 << 53);
+        let bytes = integer(fields, "bytes", 0, SIGNED_BYTES_MAX);
         let range = fields.optional("range").map(|value| {
             let pair = value.as_array().filter(|pair| pair.len() == 2);
             let pair = pair.and_then(|pair| Some((whole_number(&pair[0])?, whole_number(&pair[1])?)));

@@ -1,7 +1,7 @@
 //! What values the fields of requests and the parameters take, for the API description. Equal names take equal values.
 
 use forge_adapters::Registry;
-use forge_api::blob::{DIGESTS_MAX, URL_TTL_MAX};
+use forge_api::blob::{DIGESTS_MAX, SIGNED_BYTES_MAX, URL_TTL_MAX};
 use forge_api::requests::TOKEN_TTL_MAX;
 use forge_api::submit::{ATTEMPTS_MAX, CPU_CLASSES};
 use forge_api::{page, shard};
@@ -154,7 +154,7 @@ fn field_values(schema: &str, field: &str) -> Option<Value> {
         "weight" => numbers(1, 1000),
         "uploads" => numbers(0, UPLOADS_MAX.into()),
         "shard_cells" => numbers(1, u64::MAX),
-        "bytes" => numbers(0, 1 << 53),
+        "bytes" => numbers(0, SIGNED_BYTES_MAX),
         "mem_bytes_min" | "shards" | "blob_bytes" | "blob_count" | "vmem_bytes" => numbers(0, u64::MAX),
         "expect_plan" => json!({"pattern": "^(blake3:)?[0-9a-f]{4,64}$"}),
         "digest" => json!({"pattern": DIGEST}),
