@@ -65,6 +65,7 @@ def before_call(ctx, case, kwargs):
         case.query.pop("page_token", None)
         if "wait" in case.query:
             case.query["wait"] = "10ms"
+            case.query.pop("at", None)  # The description says in words that these exclude each other.
     if operation == "revokeKey":
         case.path_parameters["id"] = "k1"
 

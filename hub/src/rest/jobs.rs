@@ -261,7 +261,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 
 /// Shows a job. With `wait`, responds when it has changed or ended.
 #[utoipa::path(get, path = "/v1/jobs/{id}", operation_id = "getJob", tag = "jobs",
-    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "At most 60s"),
+    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "At most 60s; not together with `at`"),
         ("until" = Option<String>, Query, description = "terminal"), ("since" = Option<u64>, Query)),
     responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
