@@ -4,7 +4,7 @@ use super::{Outcome, Row};
 use std::fmt::Write;
 
 const WIDTH: f64 = 760.0;
-const LEFT: f64 = 300.0;
+const LEFT: f64 = 320.0;
 const RIGHT: f64 = 30.0;
 const TOP: f64 = 76.0;
 const ROW: f64 = 24.0;
