@@ -9,10 +9,8 @@ forge=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}"
 chromium=$(command -v chromium) && "$chromium" --version >/dev/null 2>&1 || { echo "SKIPPED: install chromium"; exit 0; }
 command -v ffmpeg >/dev/null || { echo "SKIPPED: install ffmpeg"; exit 0; }
 folder=$(mktemp -d)
-check=
-trap '[ -z "$check" ] || kill "$check" 2>/dev/null; wait; rm -rf "$folder"' EXIT
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
 python=$("$here/../python" "$here/requirements.txt" "$folder/python") ||
     { echo "SKIPPED: Playwright needs Python and a package index"; exit 0; }
 "$python" -B "$here/check.py" "$forge" "$chromium" "$folder" "$@" &
-check=$!
-wait "$check"
+wait $!

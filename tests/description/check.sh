@@ -6,13 +6,11 @@ here=$(cd "$(dirname "$0")" && pwd)
 forge=$(realpath "${FORGE:-$here/../../target/debug/forge}")
 export PYTHONDONTWRITEBYTECODE=1 SCHEMATHESIS_HOOKS=$here/hooks.py
 folder=$(mktemp -d)
-hub=
-trap '[ -z "$hub" ] || kill "$hub" 2>/dev/null; wait; rm -rf "$folder"' EXIT
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
 python=$("$here/../python" "$here/requirements.txt" "$folder/python") ||
     { echo "SKIPPED: schemathesis needs Python and a package index"; exit 0; }
 export FORGE_CONFIG_DIR=$folder/config
 "$forge" dev --agents 1 --listen 127.0.0.1:0 --data "$folder/hub" -o json >"$folder/ready" 2>"$folder/log" &
-hub=$!
 for _ in $(seq 300); do
     [ -s "$folder/ready" ] && break
     sleep 0.1
