@@ -20,6 +20,7 @@ pub mod histogram;
 pub mod job;
 pub mod key;
 pub mod ledger;
+pub mod map;
 pub mod overview;
 pub mod page;
 pub mod plan;

@@ -104,17 +104,6 @@ impl Client {
         Ok(())
     }
 
-    /// Bytes `first` to `last` of a blob. Their digest is not checked.
-    ///
-    /// # Errors
-    /// The hub's problem, or that no node responds.
-    pub async fn get_range(&self, digest: &Digest, first: u64, last: u64) -> Result<Vec<u8>, Failure> {
-        let request = self.request_to_current_node(Method::GET, &format!("/v1/blobs/{digest}"));
-        let request = request.header("range", format!("bytes={first}-{last}"));
-        let response = checked(self.within(RESPONSE_TIMEOUT, request.send()).await?).await?;
-        Ok(self.within(PART_TIMEOUT, response.bytes()).await?.to_vec())
-    }
-
     /// Length of a blob; `None` if the project does not have it. Units: bytes.
     ///
     /// # Errors

@@ -1,5 +1,6 @@
 //! The dashboard: logging in, what its pages hold, and what they must not.
 
+use forge_event::Digest;
 use forge_tests::*;
 use reqwest::Method;
 use serde_json::json;
@@ -203,4 +204,24 @@ async fn only_forms_of_the_hub_itself_have_an_effect() {
     assert!(linked.status == 200 && linked.text.contains("http-equiv=\"refresh\""), "{}", linked.text);
     let wrong = nobody.send(Method::POST, "/login", &[("sec-fetch-site", "same-origin")], "key=fk_wrong").await;
     assert!(wrong.status == 401 && wrong.text.contains("an API key looks like"), "{}", wrong.text);
+}
+
+/// The hub reads such a file only in a converted copy, which is gone when the job ends.
+#[tokio::test]
+async fn patterns_of_a_netcdf4_file_are_drawn_at_its_coordinates() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let (client, file) = (cluster.client(), include_bytes!("../../oracles/data/netcdf/packed.nc"));
+    let member = Digest::of(file).to_string();
+    put_blob(&client, &member, file.to_vec()).await;
+    let spec = json!({"members": [member], "layout": "netcdf", "var": "t", "weights": "none", "modes": 2, "mask": "fill",
+        "outputs": ["eofs"]});
+    let job = Job::submit(&client, json!({"kind": "climate_pca", "spec": spec})).await;
+    job.result(&client).await;
+    let browser = Browser::log_in(&client).await;
+    let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
+    // The file has the longitudes 0 to 6, and the latitudes 80 to -80 in steps of 40.
+    assert!(page.contains(r#"viewBox="-5.0 -900.0 70.0 1800.0""#) && page.contains("#coast"), "{page}");
+    assert_eq!(browser.get(&format!("/jobs/{}/pictures/eofs/1", job.id)).await.status, 200);
+    assert_eq!(browser.get(&format!("/jobs/{}/pictures/eofs/2", job.id)).await.status, 404);
 }

@@ -183,7 +183,8 @@ fn wrapped(words: &[String]) -> String {
 
 /// Details from the spec and the plans.
 fn details(job: &Value) -> String {
-    let known = job["metadata"].as_object().into_iter().flatten();
+    // The grid is for drawing maps.
+    let known = job["metadata"].as_object().into_iter().flatten().filter(|(name, _)| *name != "grid");
     known.map(|(name, value)| format!("{name} {}", text(value))).collect::<Vec<_>>().join(", ")
 }
 

@@ -1,8 +1,9 @@
 //! Arrays drawn as coloured cells: maps and matrices.
 
 use super::svg::{Sheet, short};
-use super::{PlotError, Rows, double};
+use super::{PlotError, double};
 use forge_api::array::Array;
+use forge_api::map::Map;
 use serde_json::Value;
 
 /// Rows and columns that are drawn at most. Larger arrays are drawn from every nth row or column.
@@ -25,29 +26,19 @@ struct Panels<'a> {
     values: &'a [f64],
     shape: (usize, usize),
     names: Vec<String>,
-    /// Draws the first row at the bottom.
-    upwards: bool,
 }
 
 /// Draws each EOF as a map.
-pub fn patterns(document: &Value, array: &[u8], order: Rows) -> Result<String, PlotError> {
+pub fn patterns(document: &Value, array: &[u8], map: &Map) -> Result<String, PlotError> {
     let array = Array::read(array).map_err(PlotError::Array)?;
-    let (modes, rows, columns) = match array.shape[..] {
-        [modes, points] => (modes, 1, points),
-        [modes, rows, columns] => (modes, rows, columns),
-        _ => return Err(PlotError::Array("it does not have two or three axes".into())),
-    };
+    let modes = array.shape.first().copied().unwrap_or(0);
+    let pictures: Option<Vec<Vec<f64>>> =
+        (0..modes.min(PANELS_MAX)).map(|mode| map.pixels(&array.values, mode)).collect();
+    let pictures = pictures.ok_or_else(|| PlotError::Array("it does not fit the job's grid".into()))?;
     let share = |mode: usize| double(&document["variance_fraction"][mode]).map(|f| format!(" · {:.1} %", f * 100.0));
     let name = |mode: usize| format!("mode {}{}", mode + 1, share(mode).unwrap_or_default());
-    let upwards = rows > 1 && order != Rows::NorthFirst;
-    let direction = match order {
-        _ if rows == 1 => "points in the order of the members",
-        Rows::SouthFirst | Rows::NorthFirst => "north is up",
-        Rows::Unknown => "row 0 is at the bottom; the latitudes are unknown",
-    };
-    let panels =
-        Panels { values: &array.values, shape: (rows, columns), names: (0..modes).map(name).collect(), upwards };
-    Ok(panels.draw("Patterns of variability (EOFs)", &["red: positive · blue: negative · grey: masked", direction]))
+    let panels = Panels { values: &pictures.concat(), shape: map.shape(), names: (0..modes).map(name).collect() };
+    Ok(panels.draw("Patterns of variability (EOFs)", &["red: positive · blue: negative · grey: masked", &map.note()]))
 }
 
 /// Draws one or several matrices, the first row at the top.
@@ -61,11 +52,12 @@ pub fn matrix(array: &[u8]) -> Result<String, PlotError> {
     };
     let batched = array.shape.len() == 3;
     let name = |at: usize| if batched { format!("matrix {at} of the batch") } else { String::new() };
-    let panels =
-        Panels { values: &array.values, shape: (rows, columns), names: (0..count).map(name).collect(), upwards: false };
+    let panels = Panels { values: &array.values, shape: (rows, columns), names: (0..count).map(name).collect() };
     let shape = if batched { format!("{count} of {rows} × {columns}") } else { format!("{rows} × {columns}") };
     let title = if batched { "Entries of the matrices" } else { "Entries of the matrix" };
-    Ok(panels.draw(title, &[&shape, "red: positive · blue: negative"]))
+    let subsampling = panels.subsampling_note();
+    let notes = [&shape, "red: positive · blue: negative"].into_iter().chain(subsampling.as_deref());
+    Ok(panels.draw(title, &notes.collect::<Vec<_>>()))
 }
 
 impl Panels<'_> {
@@ -76,7 +68,6 @@ impl Panels<'_> {
         if self.names.len() > shown {
             notes.push(format!("the first {shown} of {}", self.names.len()));
         }
-        notes.extend(self.subsampling_note());
         // Each line has room for one note above each panel.
         let lines = notes.len().div_ceil(across);
         let top = TOP + (lines - 1) as f64 * 15.0;
@@ -125,8 +116,7 @@ impl Panels<'_> {
         for row in 0..down {
             for column in 0..across {
                 let value = field[row * skip_rows * columns + column * skip_columns];
-                let at = if self.upwards { down - 1 - row } else { row };
-                let place = (x + column as f64 * width, y + at as f64 * height);
+                let place = (x + column as f64 * width, y + row as f64 * height);
                 sheet.rect("cell", place, (width + 0.2, height + 0.2), &colour(value, max));
             }
         }

@@ -5,7 +5,7 @@ mod histogram;
 mod map;
 mod svg;
 
-use forge_api::array::Array;
+use forge_api::map::Map;
 use serde_json::Value;
 
 /// Why a result cannot be drawn.
@@ -19,30 +19,6 @@ pub enum PlotError {
     Array(String),
 }
 
-/// The order of a map's rows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Rows {
-    SouthFirst,
-    NorthFirst,
-    Unknown,
-}
-
-impl Rows {
-    /// The order of rows with these latitudes.
-    pub fn of(latitudes: &[f64]) -> Rows {
-        match (latitudes.first(), latitudes.last()) {
-            (Some(first), Some(last)) if first < last => Rows::SouthFirst,
-            (Some(first), Some(last)) if first > last => Rows::NorthFirst,
-            _ => Rows::Unknown,
-        }
-    }
-}
-
-/// The values of a `.npy` file with one axis; `None` for any other file.
-pub fn values(array: &[u8]) -> Option<Vec<f64>> {
-    Array::read(array).ok().filter(|array| array.shape.len() == 1).map(|array| array.values)
-}
-
 /// The digest of the blob that is drawn; `None` if the result document alone is drawn.
 pub fn blob_of(document: &Value) -> Option<&str> {
     let field = match document["kind"].as_str() {
@@ -53,17 +29,18 @@ pub fn blob_of(document: &Value) -> Option<&str> {
     document[field]["digest"].as_str()
 }
 
-/// Draws a result. `array` is the blob named by [`blob_of`]; `rows` is the order of a map's rows.
+/// Draws a result. `array` is the blob named by [`blob_of`]; `map` says where the points of patterns lie.
 ///
 /// # Errors
 /// [`PlotError`].
-pub fn draw(document: &Value, array: Option<&[u8]>, rows: Rows) -> Result<String, PlotError> {
+pub fn draw(document: &Value, array: Option<&[u8]>, map: Option<&Map>) -> Result<String, PlotError> {
     match document["kind"].as_str() {
         Some("monte_carlo") => histogram::draw(document),
         Some("cat_model") => curve::draw(document),
         Some("climate_pca") => {
             let missing = PlotError::MissingOutput { output: "eofs", hint: "outputs=[\"eigenvalues\",\"eofs\"]" };
-            map::patterns(document, array.ok_or(missing)?, rows)
+            let (array, map) = array.zip(map).ok_or(missing)?;
+            map::patterns(document, array, map)
         }
         Some("blas") => map::matrix(array.ok_or_else(|| PlotError::Array("it is missing".into()))?),
         kind => Err(PlotError::Kind(kind.unwrap_or("?").to_string())),
@@ -86,7 +63,7 @@ mod tests {
     }
 
     fn drawn(document: &Value) -> String {
-        draw(document, None, Rows::Unknown).expect("the result can be drawn")
+        draw(document, None, None).expect("the result can be drawn")
     }
 
     fn npy(shape: &[u64], values: &[f64]) -> Vec<u8> {
@@ -107,7 +84,7 @@ mod tests {
         let svg = drawn(&holes);
         assert!(svg.contains("4 of 10 samples are not a number") && svg.contains(">0 of 10 samples outside"), "{svg}");
         let without = json!({"kind": "monte_carlo", "hist": null});
-        assert!(matches!(draw(&without, None, Rows::Unknown), Err(PlotError::MissingOutput { output: "hist", .. })));
+        assert!(matches!(draw(&without, None, None), Err(PlotError::MissingOutput { output: "hist", .. })));
     }
 
     #[test]
@@ -139,8 +116,10 @@ mod tests {
         let array = npy(&[2, 2, 3], &[1.0, -1.0, f64::NAN, 0.5, 0.0, 2.0, 1.0, 1.0, f64::NAN, 1.0, 1.0, 1.0]);
         let document = json!({"kind": "climate_pca", "eofs": {"digest": "blake3:00", "bytes": 1},
             "variance_fraction": [f(0.6), f(0.2)]});
-        let map = |rows: Rows| draw(&document, Some(&array), rows).expect("it has patterns");
-        let south = map(Rows::of(&[-10.0, 10.0]));
+        let grid = |latitudes: Value| Map::of(&json!({"shape": [2, 3], "latitudes": latitudes}));
+        let rows = |degrees: [f64; 2]| json!({"axis": 0, "step": 1, "degrees": degrees});
+        let map = |latitudes| draw(&document, Some(&array), grid(latitudes).as_ref()).expect("it has patterns");
+        let south = map(rows([-10.0, 10.0]));
         assert_eq!(south.matches("<rect class=\"cell\"").count(), 12);
         assert!(south.contains("north is up") && south.contains("<rect class=\"scale\""));
         // The first row has one masked cell. It is drawn at the bottom if the first row is the south.
@@ -148,22 +127,22 @@ mod tests {
             |svg: &str| svg.lines().find(|line| line.contains("#ddd")).map(str::to_owned).expect("one is masked");
         let (top, bottom) = ("y=\"82.00\"", "y=\"182.00\"");
         assert!(masked(&south).contains(bottom), "{}", masked(&south));
-        let north = map(Rows::of(&[10.0, -10.0]));
+        let north = map(rows([10.0, -10.0]));
         assert!(masked(&north).contains(top), "{}", masked(&north));
-        assert!(map(Rows::Unknown).contains("the latitudes are unknown"));
-        assert!(draw(&document, Some(b"no array"), Rows::Unknown).is_err());
+        assert!(map(Value::Null).contains("the latitudes are unknown"));
+        assert!(draw(&document, Some(b"no array"), grid(Value::Null).as_ref()).is_err());
     }
 
     #[test]
     fn a_matrix_names_rows_and_columns_that_are_left_out() {
         let document = json!({"kind": "blas"});
-        let whole = draw(&document, Some(&npy(&[2, 2], &[1.0, 2.0, 3.0, 4.0])), Rows::Unknown).expect("it is drawn");
+        let whole = draw(&document, Some(&npy(&[2, 2], &[1.0, 2.0, 3.0, 4.0])), None).expect("it is drawn");
         assert!(whole.contains("2 × 2") && !whole.contains("drawn from"));
         let wide = npy(&[1, 400], &vec![1.0; 400]);
-        let wide = draw(&document, Some(&wide), Rows::Unknown).expect("it is drawn");
+        let wide = draw(&document, Some(&wide), None).expect("it is drawn");
         assert!(wide.contains("drawn from every row and every 3rd column"), "{wide}");
         let batch = npy(&[8, 1, 2], &[1.0; 16]);
-        let batch = draw(&document, Some(&batch), Rows::Unknown).expect("it is drawn");
+        let batch = draw(&document, Some(&batch), None).expect("it is drawn");
         assert!(batch.contains("8 of 1 × 2") && batch.contains("the first 6 of 8"));
         assert_eq!(batch.matches("<rect class=\"cell\"").count(), 12);
     }

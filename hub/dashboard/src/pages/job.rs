@@ -65,6 +65,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 }
                 p { (shown.meaning) }
             }
+            (shown.warnings())
         }
         div class="cols" {
             div {
@@ -199,10 +200,14 @@ fn progress(session: &Session, job: &Job) -> Markup {
                     " done"
                     @if progress.running > 0 { ", " (grouped(progress.running)) " running" }
                 }
+                // Only then is the job less far than its planned shards are.
+                @if is_planned && progress.percent + 1 < progress.verified * 100 / progress.planned {
+                    li class="st" { "Further stages" }
+                }
                 @if progress.failed_attempts > 0 {
                     li class="st warn" { (text::counted(progress.failed_attempts, "failed attempt")) ", tried again" }
                 }
-                li class=(step(false, job.state == "reducing")) { "Add up" }
+                li class=(step(false, job.state == "reducing")) { "Combine the results" }
             }
         }
     }
@@ -308,7 +313,7 @@ fn verification(job: &Job) -> Markup {
         .add_if_some("Providers", result.and_then(|result| result.providers))
         .add_if_some("Checked by another agent", result.map(|result| grouped(result.verification.audited)))
         .add_if_some("Checks nobody could do", missed.map(grouped))
-        .add_if_some("Wrong results on this hub", result.and_then(|result| error_bound(&result.error_bound)))
+        .add_if_some("Wrong results, by recent checks", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Failed attempts", failed.map(grouped));
     html! {
         section #verification {

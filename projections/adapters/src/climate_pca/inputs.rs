@@ -113,26 +113,28 @@ impl Inputs {
 /// Latitudes of a variable in a NetCDF file; `None` if it has none or the file cannot be read.
 pub fn latitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<Latitudes> {
     let header = Header::read(blobs, blob).ok()?;
-    let variable = header.variable(variable)?;
-    let shape = header.shape(variable);
-    let axes: Vec<usize> = (0..shape.len())
-        .filter(|i| shape[*i] != 1 || header.dimensions[variable.dimensions[*i]].record)
-        .map(|i| variable.dimensions[i])
-        .collect();
-    let (axis, list) = (1..axes.len()).find_map(|k| Some((k - 1, latitude_variable(&header, axes[k])?)))?;
-    let count = header.dimensions[axes[axis + 1]].length;
+    let axes = space_dimensions(&header, header.variable(variable)?);
+    let (axis, list) = axes.iter().enumerate().find_map(|(axis, of)| Some((axis, latitude_variable(&header, *of)?)))?;
+    let count = header.dimensions[axes[axis]].length;
     let (list, _) = to_member(false, &header, list, blob, 1, count).ok()?;
     Some(Latitudes { axis, values: values(blobs, &list, count).ok()? })
 }
 
-/// Longitudes of a variable in a NetCDF file, if its last axis has them. Units: degrees east.
-pub fn longitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<Vec<f64>> {
+/// The axis of a sample along which longitude varies, and its values, as [`latitudes_in`]. Units: degrees east.
+pub fn longitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<(usize, Vec<f64>)> {
     let header = Header::read(blobs, blob).ok()?;
-    longitudes_of(blobs, blob, &header, header.variable(variable)?)
+    let axes = space_dimensions(&header, header.variable(variable)?);
+    axes.into_iter().enumerate().find_map(|(axis, of)| Some((axis, longitudes_of(blobs, blob, &header, of)?)))
 }
 
-fn longitudes_of(blobs: &dyn Blobs, blob: &Digest, header: &Header, variable: &Variable) -> Option<Vec<f64>> {
-    let dimension = *variable.dimensions.last()?;
+/// The dimension of each axis of a sample: all but the first, without those of length 1.
+fn space_dimensions(header: &Header, variable: &Variable) -> Vec<usize> {
+    let all = variable.dimensions.iter().copied().zip(header.shape(variable));
+    let kept = all.filter(|(dimension, length)| *length != 1 || header.dimensions[*dimension].record);
+    kept.skip(1).map(|(dimension, _)| dimension).collect()
+}
+
+fn longitudes_of(blobs: &dyn Blobs, blob: &Digest, header: &Header, dimension: usize) -> Option<Vec<f64>> {
     let is_named = |name: &str| ["lon", "longitude"].iter().any(|known| known.eq_ignore_ascii_case(name));
     let is_longitude = |v: &&Variable| {
         let is_unit = |units: &str| units.to_ascii_lowercase().starts_with("degrees_e");
@@ -368,7 +370,7 @@ fn read_variable(
         member,
         space: kept[1..].iter().map(|i| shape[*i]).collect(),
         latitudes,
-        longitudes: longitudes_of(blobs, blob, header, variable),
+        longitudes: variable.dimensions.last().and_then(|last| longitudes_of(blobs, blob, header, *last)),
         warnings,
     })
 }

@@ -10,6 +10,7 @@ pub mod eigen;
 pub mod ensemble;
 pub(crate) mod fields;
 pub mod gram;
+pub mod grid;
 pub mod inputs;
 pub mod mean;
 pub mod netcdf;
@@ -33,8 +34,9 @@ use forge_projections::family::{
     self, Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
+use grid::Grid;
 use serde_json::Value;
-use spec::{Latitude, Spec};
+use spec::{Output, Spec};
 use stage::{Payload, PlanBody, SHARD_RESULT_BYTES_MAX, ShardResult, Stage};
 
 /// Members up to this total size are scanned for invalid values when the job is submitted; larger ones in the first
@@ -93,20 +95,13 @@ impl Family for ClimatePca {
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
         let mut known = json::object([("members", spec.members.len().into()), ("modes", spec.modes.into())]);
-        let last = plans.last().map(|plan| PlanBody::decode(plan));
-        // The first member, in a form that the hub can read.
-        let member =
-            last.as_ref().and_then(|body| body.ensemble.members.first()).map_or(spec.members[0], |first| first.blob);
-        // Where clients find the latitudes for a map.
-        let grid = match (spec.lat, &spec.var) {
-            (Some(Latitude::Blob(blob)), _) => json::object([("latitudes", format!("{blob}").into())]),
-            (_, Some(var)) => {
-                json::object([("latitudes_in", format!("{member}").into()), ("variable", var.as_str().into())])
+        if let Some((PlanBody { ensemble, stage, .. }, grid)) =
+            plans.last().map(|plan| PlanBody::decode_with_grid(plan))
+        {
+            if spec.wants(Output::Eofs) && matches!(stage, Stage::Project { .. }) {
+                let grid = grid.unwrap_or_else(|| Grid { shape: ensemble.space.clone(), ..Grid::default() });
+                known.insert("grid".into(), serde_json::to_value(grid).expect("a grid is JSON"));
             }
-            (_, None) => Metadata::new(),
-        };
-        known.extend(grid);
-        if let Some(PlanBody { ensemble, stage, .. }) = last {
             if !ensemble.members.is_empty() {
                 known.extend(json::object([
                     ("samples", ensemble.samples().into()),

@@ -7,6 +7,7 @@ use super::centering;
 use super::eigen::{EigenPairs, Symmetric, packed_len};
 use super::ensemble::Ensemble;
 use super::gram::Basis;
+use super::grid::Grid;
 use super::inputs::{Inputs, check_modes};
 use super::spec::{Output, Spec};
 use super::stage::{PlanBody, ShardResult, Stage, tile_of};
@@ -56,7 +57,11 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     };
     let last =
         matches!(body.stage, Stage::Project { .. }) || (matches!(body.stage, Stage::Eigen { .. }) && !spec.projects());
-    Ok(Plan { shard_count: body.shards(), segments: 1, body: body.encode(), last })
+    let bytes = match last && spec.wants(Output::Eofs) {
+        true => body.encode_with_grid(&Grid::read(&spec, &body.ensemble, blobs)),
+        false => body.encode(),
+    };
+    Ok(Plan { shard_count: body.shards(), segments: 1, body: bytes, last })
 }
 
 /// Estimated time of a shard. Units: nanoseconds.

@@ -2,10 +2,12 @@
 
 use super::ensemble::{Ensemble, InvalidValue, ValueRules};
 use super::gram::Basis;
+use super::grid::Grid;
 use crate::encoding::{decode, encode};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
@@ -103,14 +105,31 @@ impl PlanBody {
         self.with_rules(encode(self))
     }
 
-    /// Decodes the output of [`PlanBody::encode`].
+    /// As [`PlanBody::encode`], followed by the grid if it has coordinates and a plan has room for them. Payloads do not have the grid.
+    pub fn encode_with_grid(&self, grid: &Grid) -> Vec<u8> {
+        let both = [self.encode(), encode(grid)].concat();
+        let has_coordinates = grid.latitudes.is_some() || grid.longitudes.is_some();
+        if has_coordinates && both.len() <= INLINE_BYTES_MAX { both } else { self.encode() }
+    }
+
+    /// Decodes the output of [`PlanBody::encode`] or [`PlanBody::encode_with_grid`].
     ///
     /// # Panics
     /// On any other input.
     pub fn decode(bytes: &[u8]) -> PlanBody {
+        PlanBody::split(bytes).0
+    }
+
+    /// As [`PlanBody::decode`], and the grid if the plan has one.
+    pub fn decode_with_grid(bytes: &[u8]) -> (PlanBody, Option<Grid>) {
+        let (body, rest) = PlanBody::split(bytes);
+        (body, decode(rest))
+    }
+
+    fn split(bytes: &[u8]) -> (PlanBody, &[u8]) {
         let (mut body, rest) = postcard::take_from_bytes::<PlanBody>(bytes).expect("the body of a plan");
-        assert!(body.take_rules(rest), "a plan of this version");
-        body
+        let rest = body.take_rules(rest).expect("a plan of this version");
+        (body, rest)
     }
 
     /// Appends the members' value rules, if there are any.
@@ -122,18 +141,18 @@ impl PlanBody {
         bytes
     }
 
-    /// Decodes the value rules after a plan; false if `rest` is invalid.
-    fn take_rules(&mut self, rest: &[u8]) -> bool {
+    /// Decodes the value rules after a plan; gives the bytes behind them, or `None` if they are invalid.
+    fn take_rules<'b>(&mut self, rest: &'b [u8]) -> Option<&'b [u8]> {
         match self.format {
-            FORMAT => rest.is_empty(),
+            FORMAT => Some(rest),
             FORMAT_WITH_RULES => match postcard::take_from_bytes::<Vec<ValueRules>>(rest) {
-                Ok((rules, [])) if rules.len() == self.ensemble.members.len() => {
+                Ok((rules, rest)) if rules.len() == self.ensemble.members.len() => {
                     self.ensemble.members.iter_mut().zip(rules).for_each(|(member, rules)| member.rules = rules);
-                    true
+                    Some(rest)
                 }
-                _ => false,
+                _ => None,
             },
-            _ => false,
+            _ => None,
         }
     }
 
@@ -221,7 +240,7 @@ impl Payload {
     /// Decodes a payload of this version.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         let (mut payload, rest) = postcard::take_from_bytes::<Payload>(bytes).ok()?;
-        payload.body.take_rules(rest).then_some(payload)
+        payload.body.take_rules(rest)?.is_empty().then_some(payload)
     }
 }
 

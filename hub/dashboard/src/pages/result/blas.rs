@@ -1,12 +1,12 @@
 //! Results of `blas`: the size of the matrix, its extremes, and a picture of its entries.
 
-use super::{Shown, files};
-use crate::pages::pictures::{FILE_BYTES_MAX, Sheets, size};
+use super::{Shown, files, not_finite};
+use crate::pages::pictures::{FILE_BYTES_MAX, ResultArray, size};
 use crate::parts::Pairs;
 use crate::session::Session;
 use crate::text::value;
 use forge_api::job::Job;
-use forge_api::summary::rounded;
+use forge_api::summary::{grouped, rounded};
 use maud::html;
 use serde_json::Value;
 
@@ -20,9 +20,12 @@ pub async fn show(session: &Session, job: &Job, spec: &Value, document: &Value) 
     let shown = Shown { meaning: meaning.into(), ..files::show(job, document) };
     let small = document["C"]["bytes"].as_u64().is_some_and(|bytes| bytes <= FILE_BYTES_MAX);
     let Some(digest) = document["C"]["digest"].as_str().filter(|_| small) else { return shown };
-    let Ok(sheets) = Sheets::of(session, digest).await else { return shown };
-    let first = sheets.sheet(0);
-    let ends = |better: fn(f64, f64) -> f64| sheets.values.iter().copied().reduce(better).map(rounded);
+    let Ok(loaded) = ResultArray::of(session, digest).await else { return shown };
+    let Some((first, _)) = loaded.matrix(0) else { return shown };
+    let entries = &loaded.array.values;
+    let ends = |better: fn(f64, f64) -> f64| entries.iter().copied().reduce(better).map(rounded);
+    let count = |is: fn(&&f64) -> bool| entries.iter().filter(is).count() as u64;
+    let warnings = not_finite("entries", count(|entry| entry.is_nan()), count(|entry| entry.is_infinite()));
     let extremes = Pairs::new()
         .add("Type", value(&document["dtype"]))
         .add_if_some("Smallest", ends(f64::min))
@@ -36,11 +39,15 @@ pub async fn show(session: &Session, job: &Job, spec: &Value, document: &Value) 
                 span class="key f-below" { "below zero" }
                 "The strongest colour is "
                 (rounded(size(first)))
+                @if entries.len() > first.len() {
+                    ". The picture shows the first of " (grouped((entries.len() / first.len()) as u64)) " matrices"
+                }
+                "."
             }
             img class="sheet" src={ "/jobs/" (job.id) "/pictures/C/0" } alt="Entries of the matrix as colours";
         }
     };
-    let mut shown = Shown { figures, ..shown };
+    let mut shown = Shown { figures, warnings, ..shown };
     shown.side.insert(0, ("Entries", extremes));
     shown
 }

@@ -16,14 +16,27 @@ pub fn show(document: &Value) -> Shown {
         rows.iter().filter_map(|row| Some((row["return_period"].as_f64()?, float(&row[field])?))).collect()
     };
     let (one, all) = (places(&storms, "loss"), places(&years, "loss"));
-    let band = [places(&years, "low"), places(&years, "high")];
+    // Too few simulated years give no upper bound for long return periods.
+    let bounded = &years[..years.iter().take_while(|row| float(&row["high"]).is_some()).count()];
+    let band = [places(bounded, "low"), places(bounded, "high")];
+    let interval = |row: Option<&Value>| match row.map(|row| (float(&row["low"]), float(&row["high"]))) {
+        Some((Some(low), Some(high))) => format!("{} and {}", large(low), large(high)),
+        Some((Some(low), None)) => format!("{}, no upper bound", large(low)),
+        _ => "–".into(),
+    };
     let figures = html! {
         @if let (Some(worst), true) = (one.last(), one.len() > 1) {
             figure {
                 figcaption {
-                    h2 { "Once in " (rounded(worst.0)) " years, one storm destroys more than " (large(worst.1)) }
+                    h2 { "Once in " (rounded(worst.0)) " years, one storm destroys at least " (large(worst.1)) }
                     "Loss by return period in years (log scale). "
-                    span class="key f" { "all storms of a year, with its 95 % band" }
+                    @if all.len() > 1 {
+                        span class="key f" {
+                            "all storms of a year"
+                            @if bounded.len() > 1 { ", with a 95 % band" }
+                            @if bounded.len() > 1 && bounded.len() < years.len() { " as far as it has an upper bound" }
+                        }
+                    }
                     span class="key f-soft" { "the largest storm" }
                 }
                 (curves("Loss by return period", &all, &one, &band))
@@ -42,7 +55,7 @@ pub fn show(document: &Value) -> Shown {
                                 }
                                 td class="n" { (loss(Some(row), "loss")) }
                                 td class="n" { (loss(years.get(at), "loss")) }
-                                td class="n opt" { (loss(years.get(at), "low")) " and " (loss(years.get(at), "high")) }
+                                td class="n opt" { (interval(years.get(at))) }
                             }
                         }
                     }
@@ -54,5 +67,6 @@ pub fn show(document: &Value) -> Shown {
         .add_if_some("Storms, with copies", document["cells"].as_u64().map(grouped))
         .add_if_some("Total value", float(&document["total_value"]).map(large));
     let side = vec![("Exposure", exposure)];
-    Shown { meaning: "Expected annual loss, with its standard error".into(), figures, side }
+    let error = if float(&document["aal_stderr"]).is_some() { ", with its standard error" } else { "" };
+    Shown { meaning: format!("Expected annual loss{error}"), figures, side, ..Shown::default() }
 }

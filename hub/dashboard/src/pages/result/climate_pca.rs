@@ -1,11 +1,10 @@
 //! Results of `climate_pca`: how much each mode explains.
 
-use super::map::{self, Grid};
-use super::{Shown, files, floats};
+use super::{Shown, files, floats, map};
 use crate::charts::bar;
-use crate::pages::pictures::FILE_BYTES_MAX;
+use crate::frame::sentence;
+use crate::pages::pictures::{FILE_BYTES_MAX, map_of};
 use crate::parts::headings;
-use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::summary::estimate;
 use maud::html;
@@ -14,15 +13,14 @@ use serde_json::Value;
 /// Modes that are drawn.
 const MAPS_MAX: usize = 6;
 
-pub async fn show(session: &Session, job: &Job, document: &Value) -> Shown {
+pub fn show(job: &Job, document: &Value) -> Shown {
     let (shares, values) = (floats(&document["variance_fraction"]), floats(&document["eigenvalues"]));
     let errors = floats(&document["north_error"]);
     let most = shares.iter().copied().fold(0.0, f64::max).max(f64::MIN_POSITIVE);
-    let (count, has_maps) =
-        (shares.len().min(MAPS_MAX), document["eofs"]["bytes"].as_u64().is_some_and(|bytes| bytes <= FILE_BYTES_MAX));
-    let grid = if has_maps { Grid::of(session, job).await } else { None };
+    let count = shares.len().min(MAPS_MAX);
+    let is_small = document["eofs"]["bytes"].as_u64().is_some_and(|bytes| bytes <= FILE_BYTES_MAX);
     let figures = html! {
-        @if has_maps {
+        @if let Some(layout) = map_of(job).filter(|_| is_small) {
             section {
                 h2 { "Where the data vary together" }
                 p class="soft" {
@@ -34,10 +32,11 @@ pub async fn show(session: &Session, job: &Job, document: &Value) -> Shown {
                         @let name = format!("Mode {}, {:.1} %", mode + 1, shares[mode] * 100.0);
                         figure {
                             figcaption { (name) }
-                            (map::show(grid.as_ref(), &format!("/jobs/{}/pictures/eofs/{mode}", job.id), &name))
+                            (map::show(&layout, &format!("/jobs/{}/pictures/eofs/{mode}", job.id), &name))
                         }
                     }
                 }
+                p class="soft small" { (sentence(&layout.note())) }
             }
         }
         section {

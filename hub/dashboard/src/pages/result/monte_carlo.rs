@@ -1,6 +1,6 @@
 //! Results of `monte_carlo`: what was estimated, how the samples are distributed, and their quantiles.
 
-use super::{Shown, float, floats};
+use super::{Shown, float, floats, not_finite};
 use crate::charts::{figure, histogram};
 use crate::parts::Pairs;
 use crate::text::{counted, value};
@@ -18,7 +18,11 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
     let rows = rows
         .add_if_some("Smallest", float(&document["min"]).map(rounded))
         .add_if_some("Largest", float(&document["max"]).map(rounded));
-    Shown { meaning: meaning(spec), figures: distribution(job, document), side: vec![("Samples", rows)] }
+    let count = |field: &str| document[field].as_u64().unwrap_or(0);
+    let warnings = not_finite("samples", count("nan"), count("inf"));
+    let has_error = float(&document["mean"]).and(float(&document["stderr"])).is_some();
+    let meaning = meaning(spec) + if has_error { " The second number is the standard error." } else { "" };
+    Shown { meaning, warnings, figures: distribution(job, document), side: vec![("Samples", rows)] }
 }
 
 /// What the mean is, in words.
@@ -40,7 +44,7 @@ fn meaning(spec: &Value) -> String {
         "bootstrap" => format!("Mean of the {} over random resamples", of("statistic")),
         other => format!("Mean of {other}"),
     };
-    format!("{what}, from {samples} samples. The second number is the standard error.")
+    format!("{what}, from {samples} samples.")
 }
 
 fn distribution(job: &Job, document: &Value) -> Markup {
@@ -67,12 +71,19 @@ fn distribution(job: &Job, document: &Value) -> Markup {
         None => "Most samples lie outside the bins".into(),
     };
     let outside = hist["under"].as_u64().unwrap_or(0) + hist["over"].as_u64().unwrap_or(0);
-    let unit = match outside {
-        0 => "Share of the samples by value".into(),
-        count => format!("Share of the samples by value; {} lie outside", counted(count, "sample")),
+    // The area of a bar is its share: else wide bins would look more likely than narrow ones.
+    let widths: Vec<f64> = edges.windows(2).map(|bin| bin[1] - bin[0]).collect();
+    let narrowest = widths.iter().copied().fold(f64::INFINITY, f64::min);
+    let heights: Vec<f64> = shares.iter().zip(&widths).map(|(share, width)| share * narrowest / width).collect();
+    let mut unit = match widths.iter().all(|width| *width < narrowest * 1.001) {
+        true => "Share of the samples by value".into(),
+        false => format!("Share of the samples in each {} of value", rounded(narrowest)),
     };
+    if outside > 0 {
+        unit += &format!("; {} lie outside", counted(outside, "sample"));
+    }
     let mean = float(&document["mean"]).map(|mean| (mean, format!("mean {}", rounded(mean))));
-    let chart = histogram("Histogram of the samples", &edges, &shares, mean);
+    let chart = histogram("Histogram of the samples", &edges, &heights, mean);
     let rows = edges.windows(2).zip(&counts).map(|(bin, count)| {
         vec![rounded(bin[0]), rounded(bin[1]), grouped(*count as u64), format!("{:.2} %", count / total * 100.0)]
     });
