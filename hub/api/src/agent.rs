@@ -44,7 +44,7 @@ impl LearntRate {
 /// Why and when an agent's standing changed last.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct StandingChange {
-    /// `requested` (by an operator), `contradicted`, `convicted`, `provider`, `suspended`, `failing` or `verified`; later versions may add others.
+    /// `requested` (by an operator), `contradicted`, `outvoted`, `refuted`, `convicted`, `provider`, `suspended`, `failing` or `verified`; later versions may add others.
     #[schema(example = "convicted")]
     pub code: String,
     #[schema(example = "its result for j1842.17 was wrong: others computed the shard again (event 2051)")]
@@ -88,6 +88,13 @@ pub struct Agent {
     pub leases: u32,
     /// Leases it may hold now, by its speed and `lease_limit`.
     pub window: u32,
+    /// Time that it takes for a shard, as a percentage of the usual time of its class. Absent until it is measured, on shards of 20 ms or more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 110)]
+    pub pace_percent: Option<u32>,
+    /// Whether it is connected and takes at least twice the usual time of its class. Its last shards of a job are then given to a second agent.
+    #[serde(default)]
+    pub slow: bool,
     pub rtt_ms: f64,
     pub load_permille: u16,
     pub reliability_permille: u16,
@@ -109,7 +116,7 @@ impl Agent {
             text: world.explain_standing(id).unwrap_or_default(),
             since: change.at.to_string(),
             index: change.index.0,
-            conviction_index: change.convicted.map(|(index, _)| index.0),
+            conviction_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
         });
         Agent {
             id: id.to_string(),
@@ -130,6 +137,8 @@ impl Agent {
             slots: agent.session.map_or(0, |s| s.slots),
             leases: agent.leases,
             window: agent.window,
+            pace_percent: Some(reputation.pace_percent).filter(|percent| *percent > 0),
+            slow: world.is_slow(id),
             rtt_ms: f64::from(agent.latency_us) / 1000.0,
             load_permille: agent.load_permille,
             reliability_permille: agent.reliability_permille,
@@ -170,6 +179,9 @@ pub struct AgentSummary {
     pub by_state: Map<String, Value>,
     #[schema(value_type = Object)]
     pub by_standing: Map<String, Value>,
+    /// Connected agents that take at least twice the usual time of their class.
+    #[serde(default)]
+    pub slow: u64,
     pub groups: Vec<AgentGroup>,
     pub as_of_index: u64,
 }

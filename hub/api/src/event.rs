@@ -18,6 +18,13 @@ pub struct CloudEvent {
     pub subject: Option<String>,
     pub time: String,
     pub datacontenttype: String,
+    /// `api_key`, if a request caused the event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authtype: Option<String>,
+    /// The API key of that request: who decided.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "k9")]
+    pub authid: Option<String>,
     /// The fields depend on the type: see `log/event/README.md`.
     #[schema(value_type = Object)]
     pub data: Value,

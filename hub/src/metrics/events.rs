@@ -119,7 +119,7 @@ impl EventCounters {
             Event::JobCancelled(e) => self.job_ended(e.job, JobState::Cancelled, now, world),
             Event::ShardVerified(e) => self.check("confirmed", e.shards.count()),
             Event::AgentConvicted(_) => self.check("wrong", 1),
-            Event::AgentSandboxed(e) if e.reason == StandingReason::Contradicted => self.check("disputed", 1),
+            Event::AgentSandboxed(e) if e.reason.is_dispute() => self.check("disputed", 1),
             Event::AuditAbandoned(e) => self.check("abandoned", e.shards.count()),
             Event::CreditsIssued(e) => self.credit("issued", e.amount),
             Event::CreditHeld(e) => self.credit("reserved", e.amount),

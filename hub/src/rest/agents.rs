@@ -23,20 +23,23 @@ use std::collections::BTreeMap;
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
     params(("state" = Option<String>, Query, description = "States, separated by commas"), ("provider" = Option<String>, Query),
         ("standing" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
+        ("slow" = Option<bool>, Query, description = "`true`: connected agents that take at least twice the usual time of their class"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "provider", "standing", "class", "region"], false)?;
+    let paging = PageRequest::parse(&request, &["state", "provider", "standing", "class", "region", "slow"], false)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
     let standings = request.parameter_list_of("standing", &Standing::ALL.map(Standing::name))?;
     let (class, region) = (request.parameter("class"), request.parameter("region"));
+    let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "it is true or false"))?;
     request
         .respond(|world| {
             let agents = paging.in_order(world.agents.agents.iter()).filter(|(id, _)| paging.includes(id.0));
             let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
             let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
+            let agents = agents.filter(|(id, _)| slow.is_none_or(|slow| world.is_slow(**id) == slow));
             let agents = agents.map(|(id, a)| (id.0, Agent::of(*id, a, world)));
             let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.as_str())));
             let agents = agents.filter(|(_, a)| standings.as_ref().is_none_or(|s| s.contains(&a.standing.as_str())));
@@ -73,6 +76,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
                 total: world.agents.agents.iter().count() as u64,
                 by_state: counts(states),
                 by_standing: counts(standings),
+                slow: world.agents.sessions.iter().filter(|((_, id), ())| world.is_slow(*id)).count() as u64,
                 groups: groups.into_iter().map(group).collect(),
                 as_of_index: world.head.events,
             })

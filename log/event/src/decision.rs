@@ -41,7 +41,7 @@ pub struct JobCancelled {
     pub reason: Option<String>,
 }
 
-/// Part of a finished job's result came from an agent that was convicted later. The result stays, but nobody vouches for it.
+/// Part of a finished job's result came from an agent that was later convicted or refuted. The result stays, but nobody vouches for it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobRecalled {
     pub job: JobId,
@@ -300,7 +300,7 @@ pub struct CreditPosted {
     pub because: PostedBecause,
 }
 
-/// A convicted agent loses what was not posted yet.
+/// A convicted or refuted agent loses what was not posted yet.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditForfeited {
     pub agent: AgentId,
@@ -415,7 +415,8 @@ named! {
     pub enum StandingReason {
         /// An operator asked for it.
         Requested = "requested",
-        /// Others got another result, but not enough of them to convict the agent.
+        /// Another agent got another result, and nobody could say which is right. Versions 3 to 6 of the rules also use it in place of
+        /// `Outvoted` and `Refuted`.
         Contradicted = "contradicted",
         Convicted = "convicted",
         /// Another agent of the same provider was convicted.
@@ -426,6 +427,19 @@ named! {
         Suspended = "suspended",
         /// It failed again and again, also at a shard that other agents could do.
         Failing = "failing",
+        /// Others won a dispute against it, but that is no proof: they may be its rivals, or their program may differ. An agent that
+        /// was in the sandbox already gets no work until an operator releases it.
+        Outvoted = "outvoted",
+        /// An anchor got another result where all must be equal, but no second agent was there to convict it. As `Outvoted`, and the
+        /// agent loses its open earnings.
+        Refuted = "refuted",
+    }
+}
+
+impl StandingReason {
+    /// Whether others got another result than the agent, without a conviction.
+    pub fn is_dispute(self) -> bool {
+        matches!(self, Self::Contradicted | Self::Outvoted | Self::Refuted)
     }
 }
 

@@ -19,6 +19,8 @@ const LEASE_TIMES: u64 = 16;
 /// The job waits for its checks, and another agent can do them: their leases are shorter.
 const CHECK_LEASE_TIMES: u64 = 8;
 const CHECK_LEASE_MS_MIN: u64 = 5_000;
+/// After an agent did not answer a check, the next one has this many times as long: the shard may take longer than expected.
+const CHECK_LEASE_GROWTH: u64 = 4;
 /// After its pause, a requeued shard avoids the agents that failed at it for this long. Then any agent may have it.
 pub(crate) const AVOID_MS: u64 = 5_000;
 
@@ -49,13 +51,22 @@ impl World {
     fn lease_duration(&self, id: JobId, agent: AgentId, role: Role, shards: &Runs) -> DurationMs {
         let (job, count) = (self.job(id), shards.count());
         let mut usual = job.residence_16ms / 16;
-        if job.stages.len() > 1 && self.turn.policy >= PolicyVersion(7) {
-            // The last results may be of a stage with much shorter shards.
-            let units = shards.iter().filter_map(|shard| job.stage_of(shard)).map(|stage| stage.shard_cost_ns).max();
+        let mut unanswered = 0;
+        if self.turn.policy >= PolicyVersion(7) {
+            // The last results may be of a stage with much shorter shards, or of a liar that answers at once so that its checks expire.
+            let stages = shards.0.iter().flat_map(|run| [run.first, run.last]).filter_map(|shard| job.stage_of(shard));
+            let units = stages.map(|stage| stage.shard_cost_ns).max();
             usual = usual.max(self.expected_ns(job, agent, units.unwrap_or(0)) / 1_000_000);
+            if !role.is_work() {
+                let audits = shards.iter().filter_map(|shard| self.added.verification.audits.get(&(id, shard)));
+                unanswered = audits.map(|audit| audit.unanswered() as u32).max().unwrap_or(0);
+            }
         }
         let lease = match job.accepted_count {
-            _ if !role.is_work() => (usual * CHECK_LEASE_TIMES).clamp(CHECK_LEASE_MS_MIN, LEASE_MS_MAX),
+            _ if !role.is_work() => {
+                let first = (usual * CHECK_LEASE_TIMES).max(CHECK_LEASE_MS_MIN);
+                first.saturating_mul(CHECK_LEASE_GROWTH.pow(unanswered)).min(LEASE_MS_MAX)
+            }
             0 if self.turn.policy < PolicyVersion(3) => LEASE_MS,
             0 => {
                 let expected = self.expected_shard_ns(job, agent) / 1_000_000;

@@ -5,6 +5,7 @@
 
 use super::Decider;
 use crate::agents::Agent;
+use crate::family::Families;
 use crate::random::Random;
 use crate::state::World;
 use crate::transitions::are_comparable;
@@ -78,25 +79,30 @@ enum Auditor {
 
 impl World {
     /// Whether an anchor computed the shard, or could.
-    fn has_anchor(&self, job: JobId, audit: &Audit) -> bool {
-        let required = &self.audit_requirements(job, audit);
+    fn has_anchor(&self, job: JobId, audit: &Audit, families: &dyn Families) -> bool {
+        let required = self.audit_requirements(job, audit, families);
         let mut anchors = self.added.verification.anchors.iter().map(|(id, ())| *id);
         audit.results().any(|result| self.agent(result.agent).anchor)
-            || anchors.any(|id| self.may_audit(id, audit, required))
+            || required.is_some_and(|required| anchors.any(|id| self.may_audit(id, audit, &required)))
     }
 
-    /// What an agent needs to compute a shard again: as the job, and the same builds of programs as the first agent.
-    fn audit_requirements(&self, job: JobId, audit: &Audit) -> Requirements {
+    /// What an agent needs to compute a shard again: as the job, and if results depend on the builds of programs, the same builds as
+    /// the first agent. `None` if that agent does not name them.
+    fn audit_requirements(&self, job: JobId, audit: &Audit, families: &dyn Families) -> Option<Requirements> {
         let work = self.scheduler.work.get(&job).expect("audits end with their job");
         let mut required = self.scheduler.shapes[work.shape as usize].clone();
-        if self.turn.policy >= PolicyVersion(4) {
-            let builds: Vec<String> = self.builds_for(audit.result.agent, &required).cloned().collect();
-            required.software.extend(builds);
+        let builds: Vec<String> = self.builds_for(audit.result.agent, &required).cloned().collect();
+        match self.turn.policy.0 {
+            ..4 => {}
+            // Else an agent could evade all checks with a build that nobody else has.
+            7.. if are_comparable(&self.job(job).submitted, families) => {}
+            7.. if builds.is_empty() => return None,
+            _ => required.software.extend(builds),
         }
-        required
+        Some(required)
     }
 
-    fn verdict(&self, job: JobId, audit: &Audit) -> Verdict {
+    fn verdict(&self, job: JobId, audit: &Audit, families: &dyn Families) -> Verdict {
         let (copies, agree) = match self.job(job).submitted.verify {
             Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
             _ => (2, 2),
@@ -118,7 +124,7 @@ impl World {
         if let Some((right, _)) = proven {
             return Verdict::Decided { right: *right, is_proven: true };
         }
-        if self.has_anchor(job, audit) {
+        if self.has_anchor(job, audit, families) {
             return Verdict::Open;
         }
         let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, votes)| (votes.len(), *digest)).collect();
@@ -155,9 +161,17 @@ impl World {
     /// Chooses at random, not the agent that is free first: else idle accomplices of a liar would get most of its audits.
     ///
     /// `search_all`: look at all sessions before it is clear that no agent can do it.
-    fn auditor(&self, job: JobId, audit: &Audit, search_all: bool, planned: &Planned) -> Auditor {
+    fn auditor(
+        &self,
+        job: JobId,
+        audit: &Audit,
+        search_all: bool,
+        planned: &Planned,
+        families: &dyn Families,
+    ) -> Auditor {
+        let Some(required) = self.audit_requirements(job, audit, families) else { return Auditor::Nobody };
         let verify = self.job(job).submitted.verify;
-        let find = |must_be_foreign| self.find_auditor(job, audit, must_be_foreign, search_all, planned);
+        let find = |must_be_foreign| self.find_auditor(job, audit, &required, must_be_foreign, search_all, planned);
         match verify {
             Some(Verify::Quorum { .. }) => find(true),
             // A critical job waits for another provider. If none is left, any check is better than none.
@@ -174,11 +188,11 @@ impl World {
         &self,
         job: JobId,
         audit: &Audit,
+        required: &Requirements,
         must_be_foreign: bool,
         search_all: bool,
         planned: &Planned,
     ) -> Auditor {
-        let required = &self.audit_requirements(job, audit);
         let providers: Vec<ProviderId> = audit.results().map(|result| self.agent(result.agent).provider).collect();
         let is_foreign = |id: &AgentId| !providers.contains(&self.agent(*id).provider);
         let may = |id: &AgentId| self.may_audit(*id, audit, required) && (!must_be_foreign || is_foreign(id));
@@ -278,7 +292,7 @@ impl Decider<'_> {
         let mut confirmed = BTreeMap::new();
         while let Some((job, shard)) = self.world.turn.answered.pop_front() {
             let Some(audit) = self.world.added.verification.audits.get(&(job, shard)).cloned() else { continue };
-            match self.world.verdict(job, &audit) {
+            match self.world.verdict(job, &audit, self.families) {
                 Verdict::Open => {}
                 Verdict::Confirmed if self.world.turn.policy < PolicyVersion(6) => self.confirm(job, shard, &audit),
                 Verdict::Confirmed => {
@@ -287,8 +301,6 @@ impl Decider<'_> {
                 Verdict::Decided { right, is_proven } => {
                     // A convicted agent confirms nothing any more.
                     self.confirm_all(core::mem::take(&mut confirmed));
-                    // Builds of one name may still differ, in the libraries of a program.
-                    let is_proven = is_proven && are_comparable(&self.world.job(job).submitted, self.families);
                     self.decide_dispute((job, shard), &audit, right, is_proven);
                 }
             }
@@ -324,18 +336,25 @@ impl Decider<'_> {
             audit.results().partition(|result| result.digest == right);
         let by_anchor = honest.iter().any(|result| self.world.agent(result.agent).anchor);
         let against = received_events(honest);
+        // Builds of one name may still differ, in the libraries of a program.
+        let must_be_equal = are_comparable(&self.world.job(job).submitted, self.families);
+        let reason = match self.world.turn.policy.0 {
+            ..7 => StandingReason::Contradicted,
+            _ if by_anchor && must_be_equal => StandingReason::Refuted,
+            _ => StandingReason::Outvoted,
+        };
         for result in wrong {
             let (agent, result) = (result.agent, result.received);
             if self.world.is_removed(agent) {
                 continue;
             }
-            if is_proven {
+            if is_proven && must_be_equal {
                 let provider = self.world.agent(agent).provider;
                 let strike = self.world.added.verification.strikes.get(&provider).copied().unwrap_or(0) + 1;
                 let against = against.clone();
                 self.convict(AgentConvicted { agent, job, shard, result, against, strike }, by_anchor);
             } else {
-                self.push(AgentSandboxed { agent, reason: StandingReason::Contradicted });
+                self.push(AgentSandboxed { agent, reason });
             }
         }
         // Only now, because a stage may end with its last audit, and results that the wrong agents confirmed are checked again first.
@@ -401,7 +420,7 @@ impl Decider<'_> {
                 self.abandon(job, shard, &audit, AbandonReason::Unanswered);
                 continue;
             };
-            match self.world.auditor(job, &audit, busy.len() < SEARCHES_MAX, &planned) {
+            match self.world.auditor(job, &audit, busy.len() < SEARCHES_MAX, &planned, self.families) {
                 Auditor::Free(agent) => {
                     *left -= 1;
                     planned.add((job, shard), agent, attempt);

@@ -9,7 +9,8 @@ use forge_event::*;
 const POSTED_MAX: usize = 1024;
 
 impl Decider<'_> {
-    pub(super) fn earnings(&mut self) {
+    /// Takes the open earnings of agents that a verdict of this turn is against, and recalls the jobs that they were for.
+    pub(super) fn forfeits(&mut self) {
         while let Some((_, agent)) = self.world.turn.forfeits.front().copied() {
             for job in self.world.added.warranties.jobs_of(agent) {
                 let known = self.world.job(job);
@@ -23,6 +24,10 @@ impl Decider<'_> {
                 amount => self.push(CreditForfeited { agent, amount }),
             }
         }
+    }
+
+    /// Makes earnings payable that have become safe.
+    pub(super) fn earnings(&mut self) {
         let vouched: BTreeSet<AgentId> = core::mem::take(&mut self.world.turn.vouched);
         for agent in vouched {
             self.post_safe(agent, PostedBecause::Verified);

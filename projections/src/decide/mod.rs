@@ -41,7 +41,8 @@ pub use assign::LEASE_TIME_MAX;
 /// * 7 (2026-12-25) takes a removed agent's results out of earlier stages too, and discards and refunds stages that were planned on
 ///   wrong ones. What only that agent confirmed is checked again. The other agents of a convict's provider are sandboxed also if they
 ///   just left, and checked more often afterwards. Agents that only fail are sandboxed. A `critical` job needs two providers. A lease
-///   has time for a shard that is longer than those of the stage before.
+///   has at least the time that the cost model asks for. An agent that an anchor refutes loses its pay, and one that loses a dispute
+///   in the sandbox gets no more work. Builds of programs matter only for checks of films. New agents get the partitions of removed ones.
 ///
 /// What else changed depends on facts that older logs do not hold.
 pub const POLICY: PolicyVersion = PolicyVersion(7);
@@ -113,8 +114,11 @@ impl World {
         decider.recalls();
         decider.admissions();
         decider.pay(None);
+        decider.forfeits();
         decider.earnings();
         decider.assignments();
+        // Assigning audits can end a dispute, and cost an agent its pay.
+        decider.forfeits();
         // The later steps can also pick results for checking. These checks get their agents in the next turn.
         decider.world.turn.leftover |= !decider.world.turn.audits_due.is_empty();
         decider.audits();

@@ -13,6 +13,8 @@ use forge_event::*;
 
 /// Attempts at a shard, unless the job says otherwise.
 const ATTEMPTS_MAX: u16 = 5;
+/// A job fails when a shard reaches this attempt, for whatever reason. The higher numbers are left for checks.
+const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// Attempts that must report a permanent error before it ends the job: a single agent cannot end a job.
 const PERMANENT_ATTEMPTS: u16 = 2;
 /// Sessions that are searched for an agent of another provider.
@@ -126,10 +128,9 @@ impl Decider<'_> {
             self.push(resumed);
         }
         let retries = self.world.scheduler.work.get(&job).map_or(0, |w| w.retries.len());
-        // Checks count on from the last attempt.
         let last_attempt = match self.world.turn.policy < PolicyVersion(3) {
             true => AttemptNumber::MAX - 1,
-            false => AttemptNumber::MAX / 2,
+            false => LAST_ATTEMPT,
         };
         // An agent that was lost, did not sign, or has a full disk says nothing about the shard.
         let is_failure = !matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::NoRoom);
@@ -169,6 +170,10 @@ impl Decider<'_> {
                 }
                 let (reason, attempt) = (RequeueReason::Recalled, recall.attempt);
                 self.push(ShardRequeued { job, shards, reason, attempt });
+                if attempt >= LAST_ATTEMPT && self.world.turn.policy >= PolicyVersion(7) {
+                    let detail = "its shards were computed again too often, because agents gave wrong results".into();
+                    self.fail(job, Failure { code: Failure::ATTEMPTS.into(), detail });
+                }
             }
         }
     }

@@ -25,13 +25,19 @@ impl World {
             Standing::Sandboxed => "sandboxed it",
             Standing::Probation | Standing::Trusted => "released it",
         };
-        Some(match (change.reason, change.convicted) {
+        Some(match (change.reason, change.evidence) {
             (StandingReason::Requested, _) => {
                 format!("an operator {what}: {}", change.note.as_deref().unwrap_or_default())
             }
             (StandingReason::Contradicted, _) => {
                 "another agent got a different result for the same shard, and too few others could say who is right"
                     .into()
+            }
+            (StandingReason::Outvoted | StandingReason::Refuted, Some((event, shard))) => {
+                format!("others computed {shard} again and got another result (event {event})")
+            }
+            (StandingReason::Outvoted | StandingReason::Refuted, None) => {
+                "others computed one of its shards again and got another result".into()
             }
             (StandingReason::Convicted, Some((event, shard))) => {
                 format!("its result for {shard} was wrong: others computed the shard again (event {event})")
@@ -103,15 +109,20 @@ impl World {
             return Why::new(Reason::Offline, lost.index, headline);
         };
         if session.draining {
-            let headline =
-                format!("The agent takes no more work until it is restarted; it still holds {} leases", agent.leases);
+            let headline = match agent.leases {
+                0 => "The agent takes no more work until it is restarted; it can be stopped now".into(),
+                count => format!("The agent takes no more work until it is restarted; it still holds {count} leases"),
+            };
             return Why::new(Reason::Draining, None, headline);
         }
         if agent.free_leases() == 0 {
             if let Some(why) = self.why_limited_agent(id, agent) {
                 return why;
             }
-            let headline = format!("The agent holds {} leases, as many as its window allows", agent.leases);
+            let headline = format!(
+                "The agent is busy: it holds {} leases, and gets the next one when it finishes a shard",
+                agent.leases
+            );
             return Why::new(Reason::WindowFull, agent.freed_by, headline);
         }
         self.why_idle(id, agent, sees_agents)
@@ -132,7 +143,12 @@ impl World {
             (0, _) => {
                 (Reason::NothingPending, format!("Nothing is pending; the agent holds {leases} of {window} leases"))
             }
-            (n, 0) => (Reason::NoMatchingWork, format!("{} pending shards, none that this agent can do", jobs_have(n))),
+            (n, 0) => {
+                let lacks = self.first_unmet(agent, &self.scheduler.shapes[pending[0].1.shape as usize]);
+                let lacks =
+                    lacks.map_or_else(String::new, |lacks| format!(": for the first, it lacks the required {lacks}"));
+                (Reason::NoMatchingWork, format!("{} pending shards, none that this agent can do{lacks}", jobs_have(n)))
+            }
             (_, n) if now == 0 => (
                 Reason::GpusTaken,
                 format!("{} pending shards for GPUs, and all of the agent's are taken", jobs_have(n)),

@@ -99,6 +99,13 @@ impl World {
         }
     }
 
+    /// The kind of the first requirement that an agent does not meet, such as `gpu`. Its value belongs to the job's project.
+    pub(super) fn first_unmet(&self, agent: &Agent, required: &Requirements) -> Option<String> {
+        let unmet =
+            conditions_of(required).into_iter().find(|condition| !self.agent_meets(agent, &condition.required))?;
+        Some(unmet.name.chars().take_while(char::is_ascii_alphabetic).collect())
+    }
+
     /// Number of the last step that an agent passes. `failed`: whether it failed at the shard before.
     fn passes(&self, agent: &Agent, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
         let Some(session) = &agent.session else { return 0 };

@@ -74,16 +74,20 @@ impl Exported {
 
     /// The event as a CloudEvent 1.0. `source` names the cluster, e.g. `/clusters/4b1d…`.
     pub fn cloud_event(&self, source: &str) -> String {
-        Object::new()
+        let event = Object::new()
             .field("specversion", "1.0")
             .field("id", self.place.index.to_string())
             .field("source", source)
             .field("type", format_args!("hub.forge.{}.v1", self.name))
             .field("subject", &self.subject)
             .field("time", self.place.at)
-            .field("datacontenttype", "application/json")
-            .json("data", &self.data)
-            .end()
+            .field("datacontenttype", "application/json");
+        // Source: the extension "Auth Context" of CloudEvents.
+        let event = match self.key {
+            Some(key) => event.field("authtype", "api_key").field("authid", key),
+            None => event,
+        };
+        event.json("data", &self.data).end()
     }
 }
 

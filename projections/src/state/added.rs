@@ -1,6 +1,6 @@
 //! Parts of the state that older snapshots do not have.
 
-use super::aggregator::Partitions;
+use super::aggregator::{Partitions, VacantPartitions};
 use super::backups::Backups;
 use super::budgets::Budgets;
 use super::earlier_stages::EarlierStages;
@@ -48,6 +48,7 @@ pub struct Added {
     pub(crate) settings: CowMap<VerificationSetting, u32>,
     /// Of succeeded jobs: providers whose agents computed the result.
     pub provider_counts: CowMap<JobId, u32>,
+    pub(crate) vacant_partitions: VacantPartitions,
 }
 
 /// Writes and reads the parts in this order.
@@ -86,7 +87,7 @@ macro_rules! parts {
 
 parts!(
     excused_counts verification partitions recalls paid_by_hub paused backups job_turns warranties placement budgets ended_at numbers
-    earlier_stages failures settings provider_counts
+    earlier_stages failures settings provider_counts vacant_partitions
 );
 
 struct AddedVisitor;

@@ -97,8 +97,7 @@ impl World {
             Part::Agents => digest_of(&(self.agents.root(), self.added.failures.root())),
             Part::Jobs => self.jobs_root(),
             Part::Scheduler => self.scheduler_root(),
-            Part::Aggregator if self.added.partitions.is_empty() => self.aggregator.root(),
-            Part::Aggregator => digest_of(&(self.aggregator.root(), self.added.partitions.root())),
+            Part::Aggregator => self.aggregator_root(),
             Part::Accounting => self.accounting_root(),
             Part::Verification => self.added.verification.root(),
         }
@@ -129,6 +128,14 @@ impl World {
         };
         let root = if placement.is_empty() { root } else { digest_of(&(root, placement.root())) };
         if numbers.is_empty() { root } else { digest_of(&(root, numbers.root())) }
+    }
+
+    /// See [`World::jobs_root`].
+    fn aggregator_root(&mut self) -> Digest {
+        let Added { partitions, vacant_partitions, .. } = &mut self.added;
+        let root = self.aggregator.root();
+        let root = if partitions.is_empty() { root } else { digest_of(&(root, partitions.root())) };
+        if vacant_partitions.is_empty() { root } else { digest_of(&(root, vacant_partitions.root())) }
     }
 
     /// See [`World::jobs_root`].

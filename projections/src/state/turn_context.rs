@@ -132,7 +132,7 @@ pub(crate) struct TurnContext {
     pub audits_due: VecDeque<DueAudit>,
     /// Audits with new results.
     pub answered: VecDeque<(JobId, ShardIndex)>,
-    /// Convicted agents whose earnings are not taken back yet, with the `agent.convicted`.
+    /// Agents whose earnings are not taken back yet, with the `agent.convicted` or `agent.sandboxed`.
     pub forfeits: VecDeque<(EventIndex, AgentId)>,
     /// Agents whose earlier earnings may be safe by a result that was confirmed in this turn.
     pub vouched: BTreeSet<AgentId>,
@@ -255,7 +255,7 @@ impl TurnContext {
         assert!(self.undecided.is_empty(), "every result is accepted or refused in the turn that received it");
         assert!(self.ended_leases.is_empty(), "every shard that lost its lease is requeued in the same turn");
         assert!(self.raced.is_empty(), "every attempt ends in the turn that accepted another one's result");
-        assert!(self.forfeits.is_empty(), "a convicted agent loses its earnings in the same turn");
+        assert!(self.forfeits.is_empty(), "an agent loses its earnings in the turn of the verdict");
         assert!(self.unpaid.is_empty(), "every accepted result is paid in the same turn");
         assert!(self.voided.is_empty(), "every voided result loses its payment in the same turn");
         assert!(self.audits_due.is_empty(), "every chosen result gets its audit in the same turn");

@@ -28,7 +28,7 @@ pub struct Reputation {
     pub doublings: u8,
     /// Results of the agent that others are computing again.
     pub open_audits: u32,
-    /// Gets no work until an operator decides, because several agents of its provider gave wrong results.
+    /// Gets no work until an operator decides, because it was outvoted in the sandbox, or several agents of its provider were convicted.
     pub is_suspended: bool,
     /// `None` if the agent has the standing that it began with.
     pub changed: Option<Arc<StandingChange>>,
@@ -45,8 +45,8 @@ pub struct StandingChange {
     pub reason: StandingReason,
     /// What the operator wrote who asked for it.
     pub note: Option<String>,
-    /// The `agent.convicted` that led to it, and the shard whose result was wrong.
-    pub convicted: Option<(EventIndex, ShardId)>,
+    /// The shard whose result was wrong, and the event that shows it: an `agent.convicted`, or the last result that outvoted the agent.
+    pub evidence: Option<(EventIndex, ShardId)>,
 }
 
 /// Percentage of results that are computed again for a job with high assurance. Part of its price, so it is not a setting.
@@ -320,10 +320,16 @@ impl World {
         self.reputation_of(agent).standing == Standing::Removed
     }
 
+    /// Whether an agent is connected, and takes much longer than others of its class.
+    pub fn is_slow(&self, id: AgentId) -> bool {
+        self.agents.agents.get(&id).is_some_and(|agent| agent.session.is_some()) && self.reputation_of(id).is_slow()
+    }
+
     /// How carefully a succeeded job was really checked, and the upper limit of its share of wrong results, at 95 % confidence.
     /// `none` and 1 if it was not.
     ///
-    /// The limit comes from all recent checks in the cluster. It assumes that the job's agents are not worse than the others.
+    /// The limit comes from all recent checks in the cluster. It assumes that the job's agents are not worse than the others. Checks
+    /// of the job that nobody did count as failed, because an agent may have evaded them.
     pub fn assurance_of(&self, id: JobId) -> (&'static str, String) {
         let verify = self.jobs.jobs.get(&id).and_then(|job| job.submitted.verify);
         let is_checked = |audits: &&JobAudits| {
@@ -340,8 +346,10 @@ impl World {
             Some(Verify::Quorum { .. }) => Assurance::Critical,
             None | Some(Verify::None | Verify::Redundant { .. }) => Assurance::Standard,
         };
-        let text = match audits.recent.wrong_ppm_max() {
-            1_000_000 => "1".into(),
+        let missed_ppm =
+            (audits.missed_count * 1_000_000).div_ceil((audits.missed_count + audits.confirmed_count).max(1));
+        let text = match audits.recent.wrong_ppm_max() + missed_ppm {
+            1_000_000.. => "1".into(),
             ppm => alloc::format!("0.{ppm:06}").trim_end_matches('0').into(),
         };
         (assurance.name(), text)

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const VOUCHED_MIN: u64 = 2;
 /// The earnings of so long a time are kept as one lot, which becomes safe so long after its last moment.
 const LOT_TIME: DurationMs = DurationMs(86_400_000);
-/// Jobs of one lot that are recalled if the agent is convicted. More are forgotten.
+/// Jobs of one lot that are recalled if the agent loses the lot. More are forgotten.
 const JOBS_MAX: usize = 1024;
 
 /// What an agent earned between two results that others vouched for, and within a day.

@@ -39,10 +39,14 @@ impl World {
         Random(u64::from_le_bytes(*seed.as_bytes().first_chunk().expect("a hash has 32 bytes")))
     }
 
-    /// Whether others can get the same result as this agent.
-    fn can_compare(&self, job: &JobSubmitted, agent: AgentId, families: &dyn Families) -> bool {
-        let has_build = || self.builds_for(agent, &job.requirements).next().is_some();
-        are_comparable(job, families) || (self.turn.policy >= PolicyVersion(4) && has_build())
+    /// Whether results of an agent in a job are drawn. Since version 7 of the rules all are, so that a check that nobody can do
+    /// counts as missed.
+    fn is_drawn(&self, job: &JobSubmitted, agent: AgentId, families: &dyn Families) -> bool {
+        match self.turn.policy.0 {
+            ..4 => are_comparable(job, families),
+            4..7 => are_comparable(job, families) || self.builds_for(agent, &job.requirements).next().is_some(),
+            7.. => true,
+        }
     }
 
     /// Chooses a result of each job that is implausible beside those of another agent. That proves nothing: a rare honest result is
@@ -107,7 +111,7 @@ impl World {
         for group in signed.chunk_by(|a, b| a.lease.job == b.lease.job) {
             let (job, agent) = (group[0].lease.job, group[0].agent);
             let known = self.job(job);
-            if known.ended.is_some() || !self.can_compare(&known.submitted, agent, families) {
+            if known.ended.is_some() || !self.is_drawn(&known.submitted, agent, families) {
                 continue;
             }
             let percent = self.audit_percent(known, agent);
@@ -284,16 +288,21 @@ impl World {
         }
     }
 
-    pub(super) fn audit_abandoned(&mut self, e: &AuditAbandoned) {
+    pub(super) fn audit_abandoned(&mut self, e: &AuditAbandoned, families: &dyn Families) {
         self.touch(e.job);
         self.turn.standing_cause = Some(self.turn.index);
         for shard in e.shards.iter() {
             let audit = self.remove_audit((e.job, shard)).expect("only open audits are abandoned");
             self.turn.because(audit.origin);
             let agent = audit.result.agent;
-            let has_build = || self.builds_for(agent, &self.job(e.job).submitted.requirements).next().is_some();
+            let job = &self.job(e.job).submitted;
             // An agent could invent a build, so that nobody has the same.
-            if e.reason == AbandonReason::NoAgent && !(self.turn.policy >= PolicyVersion(4) && has_build()) {
+            let may_have_evaded = match self.turn.policy.0 {
+                ..4 => false,
+                4..7 => self.builds_for(agent, &job.requirements).next().is_some(),
+                7.. => !are_comparable(job, families),
+            };
+            if e.reason == AbandonReason::NoAgent && !may_have_evaded {
                 // Where nobody can check the agent, fewer leases would protect nobody.
                 self.change_reputation(audit.result.agent, |reputation| {
                     reputation.doublings = reputation.doublings.saturating_add(1)

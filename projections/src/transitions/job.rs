@@ -182,8 +182,8 @@ impl World {
         let mut audits = self.added.verification.of_succeeded.get(&e.job).cloned().unwrap_or_default();
         audits.recalled = Some(self.turn.index);
         self.added.verification.of_succeeded.insert(e.job, audits);
-        let convicted = self.turn.forfeits.iter().find(|(_, agent)| *agent == e.agent);
-        self.turn.because(convicted.expect("only a convict's results are recalled").0);
+        let verdict = self.turn.forfeits.iter().find(|(_, agent)| *agent == e.agent);
+        self.turn.because(verdict.expect("only a verdict recalls a job").0);
     }
 
     pub(super) fn job_failed(&mut self, e: &JobFailed) {
@@ -278,6 +278,7 @@ impl World {
         self.aggregator.accumulators.remove(&stage);
         self.accounting.costs.remove(&stage);
         self.added.partitions.remove_stage(project, stage);
+        self.added.vacant_partitions.take_of(stage);
     }
 
     /// What a job counts for in its project's accumulator budget. A stage that waits for credits does not count yet.

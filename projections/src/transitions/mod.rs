@@ -89,7 +89,7 @@ impl World {
 
             Event::VerificationChanged(e) => self.verification_changed(e),
             Event::AuditChosen(e) => self.audit_chosen(e),
-            Event::AuditAbandoned(e) => self.audit_abandoned(e),
+            Event::AuditAbandoned(e) => self.audit_abandoned(e, families),
             Event::ShardVerified(e) => self.shard_verified(e),
             Event::StandingRequested(e) => self.standing_requested(e),
             Event::AgentConvicted(e) => self.agent_convicted(e),

@@ -46,9 +46,9 @@ impl World {
         let mut earnings = self.accounting.earnings.get(&provider).copied().unwrap_or_default();
         earnings.clawed_back += e.amount.0;
         self.accounting.earnings.insert(provider, earnings);
-        let convicted = self.turn.forfeits.iter().position(|(_, agent)| *agent == e.agent);
-        let convicted = convicted.and_then(|at| self.turn.forfeits.remove(at)).expect("only convicts lose earnings");
-        self.turn.because(convicted.0);
+        let place = self.turn.forfeits.iter().position(|(_, agent)| *agent == e.agent);
+        let (verdict, _) = place.and_then(|at| self.turn.forfeits.remove(at)).expect("only a verdict costs earnings");
+        self.turn.because(verdict);
     }
 
     pub(super) fn payout_requested(&mut self, e: &PayoutRequested) {

@@ -71,6 +71,9 @@ impl World {
 
     /// Empties the accumulators of a stage that have results of an agent; gives the shards whose results were in them.
     fn take_results(&mut self, agent: AgentId, stage: (JobId, u16), families: &dyn Families) -> Runs {
+        if self.turn.policy >= PolicyVersion(7) && self.reputation_of(agent).lease_limit() == 0 {
+            self.added.partitions.vacate(stage, agent, &mut self.added.vacant_partitions);
+        }
         self.added.partitions.take(stage, agent).unwrap_or_else(|| self.empty_accumulator(stage, families))
     }
 

@@ -402,7 +402,8 @@ impl World {
             let decode = |bytes: &[u8]| family.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
             let new = || family.new_accumulator(&submitted.spec, &stage.plan_body);
             let resumed = Some(group[0]).filter(|shard| is_resumed(*shard));
-            let accumulator = match self.added.partitions.of_agent(place, agent, resumed, new) {
+            let vacant = &mut self.added.vacant_partitions;
+            let accumulator = match self.added.partitions.of_agent(place, agent, resumed, vacant, new) {
                 Some(partition) => {
                     partition.shards.extend(group);
                     &mut partition.accumulator

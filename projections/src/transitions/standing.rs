@@ -2,7 +2,7 @@
 
 use crate::family::Families;
 use crate::state::World;
-use crate::verification::{Reputation, StandingChange};
+use crate::verification::{Reputation, SignedResult, StandingChange};
 use alloc::sync::Arc;
 use forge_event::*;
 
@@ -22,16 +22,24 @@ impl World {
         let failed = self.turn.failing.get(&agent).copied().filter(|_| reason == StandingReason::Failing);
         let cause = requested.as_ref().map(|(index, _)| *index).or(failed).or(self.turn.standing_cause);
         self.added.failures.in_row.remove(&agent);
-        let cause = cause.or_else(|| self.last_contradiction(agent));
+        let cause = cause.or_else(|| self.last_dispute(agent).map(|last| last.received));
         cause.into_iter().for_each(|cause| self.turn.because(cause));
-        let is_guilt =
-            matches!(reason, StandingReason::Convicted | StandingReason::Provider | StandingReason::Suspended);
-        let convicted = self.turn.convicted.filter(|_| is_guilt);
+        let evidence = match reason {
+            StandingReason::Convicted | StandingReason::Provider | StandingReason::Suspended => self.turn.convicted,
+            StandingReason::Outvoted | StandingReason::Refuted => self
+                .last_dispute(agent)
+                .map(|last| (last.received, ShardId { job: last.lease.job, shard: last.lease.shard })),
+            _ => None,
+        };
         let (index, at, note) = (self.turn.index, self.at, requested.map(|(_, note)| note));
-        let is_suspended = reason == StandingReason::Suspended
-            || (standing == Standing::Sandboxed && self.reputation_of(agent).is_suspended);
-        let changed = Some(Arc::new(StandingChange { index, at, reason, note, convicted }));
-        let was_suspect = self.reputation_of(agent).is_suspect();
+        let before = self.reputation_of(agent);
+        let is_suspended = match reason {
+            StandingReason::Suspended => true,
+            // Else it would get the same shard again and again, and the job would never end.
+            StandingReason::Outvoted | StandingReason::Refuted => before.standing == Standing::Sandboxed,
+            _ => standing == Standing::Sandboxed && before.is_suspended,
+        };
+        let changed = Some(Arc::new(StandingChange { index, at, reason, note, evidence }));
         self.change_reputation(agent, |old| {
             *old = Reputation {
                 standing,
@@ -45,19 +53,19 @@ impl World {
                 pace_percent: old.pace_percent,
             };
         });
-        match (was_suspect, self.reputation_of(agent).is_suspect()) {
+        match (before.is_suspect(), self.reputation_of(agent).is_suspect()) {
             (false, true) => self.added.warranties.freeze(agent),
             (true, false) => self.added.warranties.thaw(agent),
             _ => {}
         }
     }
 
-    /// The last result in a dispute with an agent.
-    fn last_contradiction(&self, agent: AgentId) -> Option<EventIndex> {
+    /// The last result in an open dispute with an agent.
+    fn last_dispute(&self, agent: AgentId) -> Option<&SignedResult> {
         let audits = self.added.verification.audits.iter().map(|(_, audit)| audit);
         let disputes =
             audits.filter(|audit| audit.is_disputed() && audit.results().any(|result| result.agent == agent));
-        disputes.flat_map(|audit| audit.results().map(|result| result.received)).max()
+        disputes.flat_map(|audit| audit.results()).max_by_key(|result| result.received)
     }
 
     pub(super) fn verification_changed(&mut self, e: &VerificationChanged) {
@@ -72,17 +80,23 @@ impl World {
 
     pub(super) fn agent_sandboxed(&mut self, e: &AgentSandboxed, families: &dyn Families) {
         self.change_standing(e.agent, Standing::Sandboxed, e.reason);
-        if e.reason == StandingReason::Contradicted {
+        if e.reason.is_dispute() {
             // Most likely its result was wrong, though nobody could prove it.
             self.added.verification.recent.add(1, 1);
         }
-        if matches!(e.reason, StandingReason::Contradicted | StandingReason::Suspended) {
+        if e.reason == StandingReason::Refuted {
+            // Else its lies would be paid once it is released.
+            self.turn.forfeits.push_back((self.turn.index, e.agent));
+        }
+        if e.reason.is_dispute() || e.reason == StandingReason::Suspended {
             self.recall_all_results(e.agent, families);
         }
     }
 
     pub(super) fn agent_released(&mut self, e: &AgentReleased) {
-        if self.reputation_of(e.agent).is_suspended {
+        let Reputation { is_suspended, changed, .. } = self.reputation_of(e.agent);
+        let is_for_provider = changed.is_some_and(|change| change.reason == StandingReason::Suspended);
+        if is_suspended && (is_for_provider || self.turn.policy < PolicyVersion(7)) {
             // An operator looked into it: the provider starts anew.
             let provider = self.agent(e.agent).provider;
             self.added.verification.strikes.remove(&provider);

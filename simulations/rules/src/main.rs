@@ -148,8 +148,7 @@ fn print_returning(&Arguments { scenario, threads, ref only, .. }: &Arguments) -
     let mut runs = Vec::new();
     for (bad, bad_per_provider, what) in RETURNING.into_iter().filter(|(.., what)| what.starts_with(only)) {
         let returning = Scenario { bad, bad_percent: 20, bad_per_provider, returning: true, ..scenario };
-        // Without cheats that always lie: that run did not end (see `hub/docs/cheating.md`).
-        let cell = worst_cell(returning, &RATES[..3], 1, threads, run);
+        let cell = worst_cell(returning, &RATES, 1, threads, run);
         let outcome = cell.runs[0];
         println!(
             "| {what} | 20 % | {} % | {:.0} | {:.0} | {:.1} % | {} |",

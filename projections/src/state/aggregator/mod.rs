@@ -5,8 +5,8 @@ mod result_queue;
 mod shard_runs;
 mod stored_accumulator;
 
-pub(crate) use partitions::Room;
 pub use partitions::{Partition, Partitions, StageAccumulators};
+pub(crate) use partitions::{Room, VacantPartitions};
 pub use result_queue::{ResultQueue, ResultQueues};
 pub use shard_runs::ShardRuns;
 pub use stored_accumulator::StoredAccumulator;

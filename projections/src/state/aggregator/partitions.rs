@@ -39,13 +39,17 @@ pub struct Partition {
 struct Partitioned {
     /// 1: the stage has one accumulator for all agents, in [`Aggregator::accumulators`](super::Aggregator::accumulators).
     partition_count: u16,
-    /// Agents with results so far.
+    /// Agents with results so far, without those that got a vacant partition.
     agent_count: u32,
     /// Upper bound of the memory that the partitions take. Units: bytes.
     bytes: u64,
 }
 
 type StageId = (JobId, u16);
+
+/// Partitions of removed and suspended agents, by stage and number. The next new agents of the stage get them. If these took turns like the others,
+/// cheats that keep returning under new names would get into every partition, and no result would last until the job ends.
+pub(crate) type VacantPartitions = CowMap<(StageId, u16), ()>;
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Partitions {
@@ -106,10 +110,11 @@ impl Partitions {
         (job, stage): StageId,
         agent: AgentId,
         resumed: Option<ShardIndex>,
+        vacant: &mut VacantPartitions,
         new: impl FnOnce() -> Box<dyn Accumulator>,
     ) -> Option<&mut Partition> {
         let partition_count = self.stages.get(&(job, stage))?.partition_count;
-        let own = self.number_of((job, stage), agent);
+        let own = self.number_of((job, stage), agent, vacant);
         if partition_count == 1 {
             return None;
         }
@@ -139,15 +144,31 @@ impl Partitions {
     }
 
     /// The number of an agent's partition. Agents take turns, so that few of them share one.
-    fn number_of(&mut self, (job, stage): StageId, agent: AgentId) -> u16 {
+    fn number_of(&mut self, (job, stage): StageId, agent: AgentId, vacant: &mut VacantPartitions) -> u16 {
         if let Some(number) = self.agents.get(&(job, stage, agent)) {
             return *number;
         }
         let partitioned = self.stages.get_mut(&(job, stage)).expect("the stage has partitions");
-        let number = (partitioned.agent_count % u32::from(partitioned.partition_count)) as u16;
-        partitioned.agent_count += 1;
+        let first_vacant = vacant.of((job, stage)).next().map(|(number, ())| *number);
+        let number = match first_vacant {
+            Some(number) => {
+                vacant.remove(&((job, stage), number));
+                number
+            }
+            None => {
+                partitioned.agent_count += 1;
+                ((partitioned.agent_count - 1) % u32::from(partitioned.partition_count)) as u16
+            }
+        };
         self.agents.insert((job, stage, agent), number);
         number
+    }
+
+    /// Notes that an agent will give no more results in a stage.
+    pub(crate) fn vacate(&self, (job, stage): StageId, agent: AgentId, vacant: &mut VacantPartitions) {
+        if let Some(number) = self.agents.get(&(job, stage, agent)) {
+            vacant.insert(((job, stage), *number), ());
+        }
     }
 
     /// The partitions of a stage that have results, with their numbers.

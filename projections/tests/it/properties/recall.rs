@@ -5,6 +5,7 @@ use crate::rig::Hub;
 use crate::rig::fake::{self, CELLS, FAMILIES};
 use forge_event::*;
 use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
+use forge_projections::verification::JobAudits;
 use proptest::prelude::*;
 
 /// Shards of the first stage, if a job has several.
@@ -270,4 +271,26 @@ fn many_shards_are_queued_again_in_portions() {
     }
     let ended = job_of(&hub);
     assert_eq!((ended.state.name(), ended.folded_count, ended.accepted_count), ("succeeded", SHARDS, SHARDS));
+}
+
+#[test]
+fn a_job_fails_before_its_attempts_run_out_of_numbers() {
+    let (mut hub, project, agent) = Hub::staffed();
+    let fact = hub.asked(Hub::submission(project, 1));
+    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    hub.run_effect(job).unwrap();
+    hub.turn(vec![hub.joined(agent, NodeId(1), 1, Hub::capabilities())]).unwrap();
+    hub.turn(vec![hub.received(agent, job, 1, Runs::one(0), fake::good(3))]).unwrap();
+    hub.turn(vec![hub.sealed(agent, 1)]).unwrap();
+    // As after ten thousand convictions.
+    for world in [&mut hub.leader, &mut hub.follower] {
+        world
+            .added
+            .verification
+            .jobs
+            .insert(job, JobAudits { last_attempt: AttemptNumber::MAX, ..JobAudits::default() });
+    }
+    hub.recall_results(agent, job);
+    let error = hub.leader.jobs.jobs.get(&job).unwrap().error.clone();
+    assert_eq!(error.map(|error| error.code).as_deref(), Some("attempts-exhausted"));
 }

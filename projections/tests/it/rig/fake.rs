@@ -9,9 +9,13 @@ use forge_projections::family::{
 use forge_projections::price::ShardCosts;
 
 #[derive(Debug)]
-pub struct Fake;
+pub struct Fake {
+    pub version: u16,
+}
 
-pub static FAMILIES: Fake = Fake;
+pub static FAMILIES: Fake = Fake { version: 1 };
+/// The results of this version depend on the builds of programs, as those of films do.
+pub static FILMS: Fake = Fake { version: 2 };
 
 /// Bytes of a result that passes the checks.
 pub fn good(byte: u8) -> Vec<u8> {
@@ -44,7 +48,7 @@ impl Families for Fake {
     }
 
     fn family(&self, kind: &str, version: u16) -> Option<&dyn Family> {
-        (version == 1).then_some(()).and_then(|()| self.newest(kind))
+        [&FAMILIES, &FILMS].into_iter().find(|family| family.version == version)?.newest(kind)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -58,7 +62,11 @@ impl Family for Fake {
     }
 
     fn version(&self) -> u16 {
-        1
+        self.version
+    }
+
+    fn has_equal_results(&self) -> bool {
+        self.version != FILMS.version
     }
 
     fn check_spec(&self, spec: &serde_json::Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

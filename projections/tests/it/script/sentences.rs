@@ -191,6 +191,9 @@ impl Player {
         }
         job.priority = sentence.number("priority", 5) as u8;
         job.allow_wait = sentence.has("wait");
+        if sentence.has("film") {
+            job.family_version = fake::FILMS.version;
+        }
         job.limits.max_credits = sentence.options.get("max").map(|m| credits(m));
         job.limits.deadline_ms = sentence.options.get("deadline").map(|d| milliseconds(d));
         job.limits.max_attempts = sentence.options.get("attempts").map(|n| n.parse().unwrap());

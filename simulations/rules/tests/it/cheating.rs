@@ -47,6 +47,14 @@ fn no_job_hangs_because_of_agents_that_misbehave() {
 }
 
 #[test]
+fn jobs_end_although_liars_return_under_new_names() {
+    let outcome =
+        run(Scenario { returning: true, bad_per_provider: 1, shards_per_agent: 100, ..small(Kind::Liar, 20, 1000) });
+    assert_jobs_end(&outcome, "returning liars");
+    assert!(outcome.bad_removed > 100, "{outcome:?}");
+}
+
+#[test]
 fn agents_that_break_are_sandboxed_and_no_others() {
     let outcome = run(small(Kind::Broken, 10, 0));
     assert_jobs_end(&outcome, "broken agents");
