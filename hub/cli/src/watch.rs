@@ -34,6 +34,7 @@ pub const EVENT_COLUMNS: &[Column] = &[
     fields("TIME"),
     column("TYPE", |e| event_name(e).into()),
     fields("SUBJECT"),
+    column("BY KEY", |e| text(&e["authid"])),
     column("DATA", |e| shortened(&e["data"]).to_string()),
 ];
 

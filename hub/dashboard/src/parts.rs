@@ -109,6 +109,12 @@ pub fn link(address: &str, text: impl Render) -> Markup {
     }
 }
 
+/// Options of a command, such as ` --kind 'blas'`, without those whose value is empty.
+pub fn options<'a>(options: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let given = options.into_iter().filter(|(_, value)| !value.is_empty());
+    given.map(|(name, value)| format!(" --{name} '{}'", value.replace('\'', ""))).collect()
+}
+
 /// The head of a table: a name and a class for each column.
 pub fn headings(columns: &[(&str, &str)]) -> Markup {
     html! {

@@ -1,6 +1,7 @@
 //! How far agents are trusted: what operators decide about it, and who sees what.
 
-use forge_agent::{AgentConfig, AgentHandle, Fleet, Stopped};
+use forge_agent::host::{Host, Stop};
+use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
 use forge_tests::*;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -57,6 +58,9 @@ async fn an_operator_sandboxes_and_releases_an_agent_and_says_why() {
     let sandboxed = ask("sandbox", json!({"reason": "it was late"})).await.is(200).json();
     assert_eq!((&sandboxed["standing"], &sandboxed["lease_limit"]), (&json!("sandboxed"), &json!(1)));
     assert_eq!(sandboxed["standing_change"]["text"], "an operator sandboxed it: it was late");
+    let asked = client.get("/v1/events?type=agent.standing_requested").await.is(200).json();
+    let key = forge_api::key::parse(&client.key).expect("it is a key").id;
+    assert_eq!(asked["data"][0]["authid"], key.to_string(), "the log says who decided");
     let listed = client.get("/v1/agents?standing=sandboxed").await.is(200).json();
     assert_eq!(listed["data"][0]["id"], agent);
     assert_eq!(ask("release", json!({"reason": "it was the network"})).await.is(200).text("standing"), "probation");
@@ -120,4 +124,41 @@ async fn a_critical_job_is_refused_until_two_providers_are_there() {
     assert_eq!(refused.json()["errors"][0]["pointer"], "#/verify/assurance");
     cluster.start_agents(1, 1).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
+}
+
+/// Takes much longer than other agents.
+struct Slow;
+
+impl Executor for Slow {
+    fn kind(&self) -> &str {
+        "null"
+    }
+
+    fn version(&self) -> u16 {
+        1
+    }
+
+    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        let usual = Registry::standard();
+        let runs = (0..30).map(|_| usual.find("null", 1).expect("it is built in").run(payload, host));
+        runs.last().expect("it ran")
+    }
+}
+
+#[tokio::test]
+async fn an_operator_sees_who_is_slow() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(2, 1).await;
+    let config = AgentConfig::new(stranger(&mut cluster).await);
+    let config = AgentConfig { registry: Registry::standard().with(Slow), ..config };
+    let slow = Fleet::default().start(config).await.expect("it dials");
+    let client = cluster.client();
+    let listed = until("the hub notices", async || {
+        Job::submit(&client, null_job(40, 25_000)).await.ended(&client).await;
+        let listed = client.get("/v1/agents?slow=true").await.is(200).json();
+        listed["data"].as_array()?.iter().find(|agent| agent["id"] == slow.agent_id().to_string()).cloned()
+    });
+    let listed = listed.await;
+    assert!(listed["slow"] == true && listed["pace_percent"].as_u64() >= Some(200), "{listed}");
+    assert!(client.get("/v1/agents/summary").await.is(200).json()["slow"].as_u64() >= Some(1));
 }

@@ -7,13 +7,13 @@ use crate::ids;
 use crate::output::{self, column, fields, text, wide, wide_fields};
 use clap::{Args, Subcommand};
 use forge_api::fields::suggestion;
-use forge_api::readable::{counted, credits};
+use forge_api::readable::{counted, credits, pace};
 use forge_event::VerificationSetting;
 use serde_json::{Value, json};
 
 const LIST_MAX: usize = 500;
 /// `forge agents` alone.
-pub const LIST: Verb = Verb::List { state: None, standing: None, limit: LIST_MAX };
+pub const LIST: Verb = Verb::List { state: None, standing: None, slow: false, limit: LIST_MAX };
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -25,6 +25,9 @@ pub enum Verb {
         /// probation, trusted, sandboxed or removed
         #[arg(long)]
         standing: Option<String>,
+        /// Only those that take at least twice the usual time of their class
+        #[arg(long)]
+        slow: bool,
         #[arg(long, default_value_t = LIST_MAX)]
         limit: usize,
     },
@@ -38,7 +41,7 @@ pub enum Verb {
         #[arg(long)]
         reason: Option<String>,
     },
-    /// Give an agent one shard at a time, and have all its results computed again
+    /// Give an agent one shard at a time, and have all its results computed again, until ten in a row are confirmed
     Sandbox(StandingArguments),
     /// Release an agent from the sandbox; it is then treated as a new one
     Release(StandingArguments),
@@ -97,6 +100,7 @@ pub const FIELDS: &[output::Column] = &[
         if a["anchor"] == true { format!("{}, anchor", text(&a["standing"])) } else { text(&a["standing"]) }
     }),
     fields("CLASS REGION SLOTS LEASES NODE ACCEPTED FAILED"),
+    column("TAKES", takes),
     wide("RTT ms", |a| text(&a["rtt_ms"])),
     wide_fields("SEALED SOFTWARE"),
     wide("RATES", rates),
@@ -134,6 +138,7 @@ pub const OWN: &[output::Column] = &[
             if of("failed") > 0 { format!(", {}", counted(of("failed"), "failed attempt")) } else { String::new() };
         format!("{}{failed}", counted(of("accepted"), "shard"))
     }),
+    column("takes", takes),
     column("standing", standing),
     column("earned", |a| {
         let (earned, owner) = (&a["earnings"]["earned"], text(&a["earnings"]["name"]));
@@ -151,6 +156,12 @@ pub const OWN: &[output::Column] = &[
     wide("rates", rates),
 ];
 
+/// An agent's time for a shard, compared with the usual time of its class.
+fn takes(agent: &Value) -> String {
+    let slow = if agent["slow"] == true { ", slow" } else { "" };
+    agent["pace_percent"].as_u64().map_or_else(String::new, |percent| format!("{} usual{slow}", pace(percent)))
+}
+
 /// An amount of the provider's earnings, and what it means; nothing for zero.
 fn owed(agent: &Value, field: &str, meaning: &str) -> String {
     match agent["earnings"][field].as_str().map(credits) {
@@ -163,9 +174,9 @@ fn owed(agent: &Value, field: &str, meaning: &str) -> String {
 
 fn standing(agent: &Value) -> String {
     let name = text(&agent["standing"]);
-    let limit = agent["lease_limit"]
-        .as_u64()
-        .map_or_else(String::new, |limit| format!(", {} at once", counted(limit, "shard")));
+    // The limit of a trusted agent is far above what its slots can use.
+    let limit = agent["lease_limit"].as_u64().filter(|_| name != "trusted");
+    let limit = limit.map_or_else(String::new, |limit| format!(", {} at once", counted(limit, "shard")));
     let confirmed = agent["confirmed"].as_u64().unwrap_or(0);
     let since = match &agent["standing_change"] {
         Value::Null => String::new(),
@@ -194,8 +205,9 @@ fn rates(agent: &Value) -> String {
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let (client, format) = (&session.client, session.global.output);
     match verb {
-        Verb::List { state, standing, limit } => {
-            let page = client.pages("/v1/agents", &[("state", state), ("standing", standing)], limit).await?;
+        Verb::List { state, standing, slow, limit } => {
+            let filters = [("state", state), ("standing", standing), ("slow", slow.then(|| "true".into()))];
+            let page = client.pages("/v1/agents", &filters, limit).await?;
             output::list(format, &page, &[FIELDS, IN_LISTS].concat());
             if page["next_page_token"].is_string() {
                 output::hint(format, "more agents are not shown (use --limit)");

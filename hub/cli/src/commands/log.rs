@@ -132,6 +132,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let entry = session.client.json(Request::get(format!("/v1/log/{index}"))).await?;
             let fields = [
                 fields("index type at subject cause"),
+                column("by key", |e| e["key"].as_str().unwrap_or_default().into()),
                 column("data", |e| e["data"].to_string()),
                 fields("hash"),
                 column("previous", |e| text(&e["previous_hash"])),

@@ -24,7 +24,7 @@ const ACTIONS: [(&str, &str, &str, &[&str]); 3] = [
     (
         "sandbox",
         "Stop trusting it",
-        "It gets one shard at a time, and others compute all of its results again.",
+        "It gets one shard at a time, and others compute all of its results again. Enough confirmed ones release it.",
         &["trusted", "probation"],
     ),
     (
@@ -70,7 +70,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 }
                 section #history {
                     h2 { "What happened" }
-                    p { (link(&history, "When it connected, left, or was trusted more or less")) }
+                    p { (link(&history, "When it connected or left, when it was trusted more or less, and who decided")) }
                 }
             }
             div {
@@ -91,7 +91,7 @@ fn actions(agent: &Agent) -> Markup {
     html! {
         @if matches!(agent.state.as_str(), "ready" | "busy") {
             form method="post" action={ "/agents/" (agent.id) "/drain" } {
-                button title="It finishes its shards and gets no new ones" { "Let it finish and leave" }
+                button title="It finishes its shards, and gets no new ones until it is restarted" { "Give it no new work" }
             }
         }
         @for (verb, name, meaning, standings) in ACTIONS {
@@ -117,7 +117,9 @@ fn work(agent: &Agent) -> Markup {
         .add("Shards done", grouped(agent.accepted))
         .add("Failed", agents::failures(agent))
         .add("Confirmed by others", grouped(agent.confirmed))
-        .add("Computes now", format!("{} of {}", agent.leases, agent.window))
+        .add("Time for a shard, usual = 1", agents::takes(agent))
+        .add("Computes now", agent.leases.min(agent.slots))
+        .add("Has in its queue", agent.leases.saturating_sub(agent.slots))
         .add("Load", format!("{} %", agent.load_permille / 10))
         .add("Latency", format!("{:.1} ms", agent.rtt_ms));
     html! {

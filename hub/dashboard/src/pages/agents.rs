@@ -1,5 +1,6 @@
 //! All agents: where they are, what they do, and which of them need attention.
 
+use super::log::FAILED_CHECKS;
 use crate::api::with_query;
 use crate::charts::bar;
 use crate::frame::{self, Page};
@@ -10,6 +11,7 @@ use crate::text::counted;
 use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Provider};
 use forge_api::page;
+use forge_api::readable::pace;
 use forge_api::summary::grouped;
 use forge_api::verification::Settings;
 use maud::{Markup, html};
@@ -22,13 +24,13 @@ const ROWS: &str = "100";
 const STATES: [(&str, &str, &str); 4] = [
     ("busy", "At work", "run"),
     ("ready", "Ready", ""),
-    ("draining", "Leaving", "wait"),
+    ("draining", "Takes no new work", "wait"),
     ("offline", "Not connected", "off"),
 ];
 const STANDINGS: [(&str, &str, &str); 4] = [
     ("trusted", "Trusted", "ok"),
     ("probation", "New", ""),
-    ("sandboxed", "Not trusted", "warn"),
+    ("sandboxed", "Sandboxed", "warn"),
     ("removed", "Removed", "bad"),
 ];
 
@@ -41,6 +43,7 @@ pub struct Asked {
     region: String,
     class: String,
     provider: String,
+    slow: String,
     page: String,
 }
 
@@ -52,6 +55,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
         ("region", &asked.region),
         ("class", &asked.class),
         ("provider", &asked.provider),
+        ("slow", &asked.slow),
     ];
     let rest = [("limit", ROWS), ("page_token", &asked.page)];
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", filters.into_iter().chain(rest))).await?;
@@ -65,14 +69,22 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
         div class="head" {
             div {
                 h1 {
-                    (counted(connected, "agent"))
+                    (counted(connected, "agent")) " connected"
                     @if connected > 0 { ", " (busy * 100 / connected) "\u{a0}% at work" }
                 }
                 p class="soft" {
                     (counted(summary.total, "agent"))
-                    " enrolled. Agents compute the shards of jobs, and belong to "
-                    a href="/providers" { (counted(providers.len() as u64, "provider")) }
-                    "."
+                    " enrolled. Agents compute the shards of jobs, and their owners are "
+                    a href="/providers" { "providers" }
+                    ". "
+                    @match summary.slow {
+                        0 => "None is slow. ",
+                        1 => { a href="/agents?slow=true" { "One is slow" } ". " }
+                        count => { a href="/agents?slow=true" { (grouped(count)) " are slow" } ". " }
+                    }
+                    @if session.may(&["audit:read"]) {
+                        a href=(with_query("/log", [("type", FAILED_CHECKS)])) { "Which checks failed?" }
+                    }
                 }
             }
         }
@@ -116,7 +128,9 @@ forge agents invite --provider v12
 
 impl Asked {
     fn is_filtered(&self) -> bool {
-        [&self.state, &self.standing, &self.region, &self.class, &self.provider].iter().any(|value| !value.is_empty())
+        [&self.state, &self.standing, &self.region, &self.class, &self.provider, &self.slow]
+            .iter()
+            .any(|value| !value.is_empty())
     }
 }
 
@@ -132,7 +146,7 @@ fn checks(settings: &Settings) -> Markup {
         h2 { "How agents are checked" }
         p class="soft" {
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
-            "New agents are on probation and get few shards at a time. “Not trusted” means sandboxed: all results are checked. "
+            "New agents are on probation and get few shards at a time. A sandboxed agent gets one, and all of its results are checked. "
             "To change a number, run " code { "forge agents checks NAME=VALUE" } "."
         }
         div class="scroll" {
@@ -217,6 +231,13 @@ fn search_form(asked: &Asked, summary: &AgentSummary) -> Markup {
             }
             (choice("State", "state", &STATES, &asked.state, &summary.by_state))
             (choice("Standing", "standing", &STANDINGS, &asked.standing, &summary.by_standing))
+            label {
+                "Speed"
+                select name="slow" {
+                    option value="" { "Any" }
+                    option value="true" selected[asked.slow == "true"] { "Slow (" (grouped(summary.slow)) ")" }
+                }
+            }
             button { "Search" }
             @if asked.is_filtered() {
                 a class="btn" href="/agents" { "Show all" }
@@ -262,7 +283,8 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                     ("State", ""),
                     ("Standing", ""),
                     ("Shards done", "n opt"),
-                    ("Failed", "n"),
+                    ("Time, usual = 1", "n"),
+                    ("Failed", "n opt"),
                     ("Latency", "n opt2"),
                 ]))
                 tbody {
@@ -290,7 +312,8 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                                 }
                             }
                             td class="n opt" { (grouped(agent.accepted)) }
-                            td class="n" { (failures(agent)) }
+                            td class="n" { (takes(agent)) }
+                            td class="n opt" { (failures(agent)) }
                             td class="n opt2" { (format!("{:.1} ms", agent.rtt_ms)) }
                         }
                     }
@@ -303,6 +326,14 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
 /// Region and CPU class.
 pub fn place(agent: &Agent) -> String {
     if agent.region.is_empty() { agent.class.clone() } else { format!("{}, {}", agent.region, agent.class) }
+}
+
+/// Its time for a shard, compared with the usual time of its class.
+pub fn takes(agent: &Agent) -> Markup {
+    let times = agent.pace_percent.map_or_else(|| "–".into(), |percent| pace(percent.into()));
+    html! {
+        @if agent.slow { span class="st warn" { "Slow, " (times) } } @else { (times) }
+    }
 }
 
 /// The share of its attempts that failed.

@@ -25,6 +25,15 @@ pub fn index(event: &CloudEvent) -> Markup {
     }
 }
 
+/// The API key whose request caused an event, if one did. It leads to the key's own events, which have its label.
+pub fn by_key(event: &CloudEvent) -> Markup {
+    html! {
+        @if let Some(key) = &event.authid {
+            small { "by key " a href={ "/log?subject=" (key) } { (key) } }
+        }
+    }
+}
+
 /// A table of events, latest first.
 pub fn table(session: &Session, events: &[CloudEvent]) -> Markup {
     html! {
@@ -37,7 +46,7 @@ pub fn table(session: &Session, events: &[CloudEvent]) -> Markup {
                             td class="id opt" { (index(event)) }
                             td class="tight" { (session.times.exactly_at(&event.time)) }
                             td class="id soft opt" { (name(event)) }
-                            td { (what(event)) }
+                            td { (what(event)) (by_key(event)) }
                         }
                     }
                 }
@@ -74,7 +83,7 @@ fn words(event: &CloudEvent) -> String {
         "job.failed" => sentence(&text("detail")),
         "job.cancelled" if data["reason"].is_string() => format!("Cancelled: “{}”", text("reason")),
         "job.cancelled" => "Cancelled".into(),
-        "job.cancel_requested" => "Somebody asked to cancel it".into(),
+        "job.cancel_requested" => "Asked to cancel it".into(),
         "job.changed" => changed(data),
         "job.reduced" => "All results added up, in order".into(),
         "stage.planned" => format!("Cut into {}", shards()),
@@ -125,13 +134,13 @@ fn words(event: &CloudEvent) -> String {
         "enrolment.created" => format!("A token for an agent of {} was made", text("provider")),
         "agent.enrolled" => format!("Enrolled for {}", text("provider")),
         "agent.joined" => format!("Connected to {}", text("node")),
-        "agent.draining" => "Finishes its shards and leaves".into(),
+        "agent.draining" => "Finishes its shards and takes no new ones".into(),
         "agent.lost" => format!("Connection lost: {}", text("reason")),
         "agents.observed" => format!("{} measured the agents' speed and latency", text("node")),
         "agent.convicted" => format!("Gave a wrong result for shard {} of {}", text("shard"), text("job")),
-        "agent.sandboxed" => format!("No longer trusted: {}", text("reason")),
-        "agent.released" => format!("Trusted more than before: {}", text("reason")),
-        "agent.removed" => format!("Removed for good: {}", text("reason")),
+        "agent.sandboxed" => format!("No longer trusted: {}", standing_reason(&text("reason"))),
+        "agent.released" => format!("Trusted more than before: {}", standing_reason(&text("reason"))),
+        "agent.removed" => format!("Removed for good: {}", standing_reason(&text("reason"))),
         "agent.standing_requested" => format!("An operator decided “{}”: {}", text("to"), text("reason")),
         "results.sealed" => format!("Signed its results up to number {}", text("upto")),
         "credits.issued" => format!("{} credits issued: {}", amount("amount"), text("reference")),
@@ -144,6 +153,20 @@ fn words(event: &CloudEvent) -> String {
         "checkpoint.received" => format!("{} sent a part of shard {}", text("agent"), text("shard")),
         "shard.resumed" => format!("{} goes on with shard {} where another stopped", text("agent"), text("shard")),
         _ => short_fields(data),
+    }
+}
+
+/// Why an agent's standing changed, in words.
+fn standing_reason(code: &str) -> &str {
+    match code {
+        "requested" => "an operator asked for it",
+        "contradicted" | "outvoted" => "others got another result",
+        "refuted" => "an anchor got another result",
+        "convicted" => "it gave a wrong result",
+        "provider" | "suspended" => "other agents of its provider gave wrong results",
+        "verified" => "others confirmed its results",
+        "failing" => "it failed again and again",
+        other => other,
     }
 }
 

@@ -159,9 +159,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
             }
         }
     };
-    let filters = asked.options(&period).into_iter().filter(|(_, value)| !value.is_empty());
-    let filters = filters.map(|(name, value)| format!(" --{name} '{}'", value.replace('\'', "")));
-    let command = format!("forge job list{}", filters.collect::<String>());
+    let command = format!("forge job list{}", parts::options(asked.options(&period)));
     // Pages of older jobs stay as they are.
     Ok(frame::page(
         &session,
@@ -236,6 +234,7 @@ fn row(session: &Session, job: &Job) -> Markup {
         tr #(job.id) {
             th scope="row" {
                 a href={ "/jobs/" (job.id) } { (parts::name_of(job)) }
+                small class="narrow" { (credits(&job.credits.spent)) " credits" br; (session.times.at(&job.created_at)) }
             }
             td class="id soft opt" { (job.id) }
             td { (parts::state(&job.state)) }

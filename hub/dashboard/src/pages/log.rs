@@ -3,7 +3,7 @@
 use super::{diff, events};
 use crate::api::with_query;
 use crate::frame::{self, Page};
-use crate::parts::headings;
+use crate::parts::{self, headings};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
@@ -15,12 +15,19 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 const ROWS: &str = "60";
+/// Types of the events that tell of a check that found a wrong result, or that nobody did.
+pub const FAILED_CHECKS: &str = "agent.convicted,agent.sandboxed,audit.abandoned,job.recalled";
 /// Names and types of events that belong together.
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 9] = [
     ("Jobs", "job.*,stage.planned"),
     ("Shards", "shard.*,lease.*"),
     ("Results", "result.*,results.*"),
     ("Checks", "audit.*,shard.verified,agent.convicted,agent.sandboxed,agent.released,agent.removed"),
+    ("Failed checks", FAILED_CHECKS),
+    (
+        "Operators’ decisions",
+        "agent.standing_requested,agent.draining,verification.changed,quota.*,payout.*,key.*,credits.issued",
+    ),
     ("Agents", "agent.*"),
     ("Credits", "credit.*,credits.issued"),
     ("Cluster", "node.*,leader.started,policy.changed"),
@@ -121,11 +128,8 @@ pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResul
             }
         }
     };
-    let command = match subject {
-        "" if session.past.is_some() => "forge log tail --no-follow".into(),
-        "" => "forge log tail".into(),
-        subject => format!("forge job events {subject}"),
-    };
+    let follow = if session.past.is_some() { " --no-follow" } else { "" };
+    let command = format!("forge log tail{follow}{}", parts::options([("subject", subject), ("type", types)]));
     Ok(frame::page(
         &session,
         Page { title: "Log", tab: "/log", command: &command, is_live: page.is_empty() && compared.is_empty(), main },
@@ -172,6 +176,7 @@ fn table(session: &Session, found: &[CloudEvent]) -> Markup {
                                     summary { (events::what(event)) }
                                     pre tabindex="0" { (data) }
                                 }
+                                (events::by_key(event))
                             }
                         }
                     }

@@ -191,7 +191,7 @@ async fn notes(
             let why = agent.standing_change.as_ref().map_or_else(String::new, |change| sentence(&change.text));
             add(
                 "warn",
-                format!("Agent {} is not trusted", agent.id),
+                format!("Agent {} is sandboxed", agent.id),
                 why,
                 &format!("/agents/{}", agent.id),
                 "See the evidence",
