@@ -204,7 +204,7 @@ fn progress(id: JobId, job: &Known, world: &World, families: &dyn Families) -> P
     Progress {
         planned: job.shard_count,
         queued: job.queued_count(),
-        running: job.in_flight_count,
+        running: job.running_count(),
         verified,
         failed: u64::from(failed),
         failed_attempts: job.failed_attempt_count,

@@ -96,7 +96,7 @@ impl Counts {
                 continue;
             }
             let queued = job.queued_count();
-            for (state, count) in [("queued", queued), ("running", job.in_flight_count), ("done", job.accepted_count)] {
+            for (state, count) in [("queued", queued), ("running", job.running_count()), ("done", job.accepted_count)] {
                 *self.shards.entry(state).or_default() += count;
             }
             if let Some(reason) = reasons.of(*id, job) {

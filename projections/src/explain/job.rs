@@ -37,7 +37,7 @@ impl World {
             return Why::new(Reason::JobOver, ended, outcome(job));
         }
         if job.state == JobState::Verifying {
-            return self.why_verifying(id);
+            return self.why_verifying(id, sees_agents);
         }
         if let Some(why) = self.why_paused(id, job) {
             return why;
@@ -70,7 +70,7 @@ impl World {
     /// `None` unless the job is paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
         let since = *self.added.paused.get(&id).filter(|_| self.state_of(id, job) == JobState::Paused)?;
-        let running = match job.in_flight_count {
+        let running = match job.running_count() {
             0 => String::new(),
             1 => ", and the last running one is being finished".into(),
             n => format!(", and {n} running ones are being finished"),
@@ -81,7 +81,7 @@ impl World {
         Some(why)
     }
 
-    fn why_verifying(&self, id: JobId) -> Why {
+    fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
         let audits = &self.added.verification;
         let (count, since) = audits.audits_of(id).fold((0, None), |(count, first), (_, audit)| {
             (count + 1, Some(first.map_or(audit.origin, |first: EventIndex| first.min(audit.origin))))
@@ -90,7 +90,7 @@ impl World {
             1 => "All results are in; another agent computes one of them again, to check it".into(),
             _ => format!("All results are in; other agents compute {count} of them again, to check them"),
         };
-        Why::new(Reason::Verifying, since, headline)
+        Why::new(Reason::Verifying, since.filter(|_| sees_agents), headline)
     }
 
     fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
@@ -130,7 +130,7 @@ impl World {
         let work = self.scheduler.work.get(&id).expect("an admitted, open job has work");
         let pending = work.retries.iter().find(|(_, r)| r.pending).map(|(shard, _)| *shard);
         let pending = pending.or(work.unassigned.first().map(|f| f.next));
-        let leased = job.in_flight_count;
+        let leased = job.running_count();
         if let Some(shard) = pending {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
             if leased > 0 {
@@ -140,7 +140,8 @@ impl World {
             return why;
         }
         if leased > 0 {
-            let since = self.scheduler.leases.of_job(id).next().map(|(_, grant)| grant.assigned);
+            let since = self.scheduler.leases.of_job(id).find(|(_, grant)| grant.role.is_work());
+            let since = since.map(|(_, grant)| grant.assigned);
             let given = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
             return Why::new(Reason::Leased, since, format!("No shard waits; {given} with agents"));
         }

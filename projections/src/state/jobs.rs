@@ -129,7 +129,7 @@ pub struct Job {
     pub accepted_count: u64,
     /// Shards whose result is signed and folded into an accumulator.
     pub folded_count: u64,
-    /// Shards that are currently leased.
+    /// Leases that agents hold, also for checks and backups.
     pub in_flight_count: u64,
     pub failed_attempt_count: u64,
     /// Usual time from assignment to acceptance: a moving median, or before version 3 of the policy a mean. Units: 1/16 ms.
@@ -157,11 +157,16 @@ impl Job {
         self.hold.is_some() && self.folded_count == self.shard_count
     }
 
+    /// Shards without a result that agents have now. Checks are left out, because clients must not learn of them.
+    pub fn running_count(&self) -> u64 {
+        self.in_flight_count.min(self.started_count)
+    }
+
     /// Planned shards without a result that no agent has now. 0 once the job is over.
     pub fn queued_count(&self) -> u64 {
         match self.state.is_final() {
             true => 0,
-            false => self.shard_count.saturating_sub(self.accepted_count).saturating_sub(self.in_flight_count),
+            false => self.shard_count.saturating_sub(self.accepted_count).saturating_sub(self.running_count()),
         }
     }
 
@@ -179,9 +184,9 @@ impl Job {
     /// Shards that take a time t, of which n are computed at once, end at the rate n/t (Little's law). Units: ms.
     pub fn remaining_ms(&self) -> Option<u64> {
         let left = self.shard_count.saturating_sub(self.accepted_count);
-        let is_known = self.in_flight_count > 0 && self.residence_16ms > 0 && !self.has_next_stage();
+        let is_known = self.running_count() > 0 && self.residence_16ms > 0 && !self.has_next_stage();
         let total = u128::from(left) * u128::from(self.residence_16ms) / 16;
-        is_known.then(|| u64::try_from(total / u128::from(self.in_flight_count)).unwrap_or(u64::MAX))
+        is_known.then(|| u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
     }
 
     /// Whether another stage must be planned after the current one.
