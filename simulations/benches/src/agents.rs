@@ -35,6 +35,7 @@ pub async fn run(options: &Agents, folder: &Path) -> Result<Value> {
     let rss_before = settled_rss(pid).await?;
     cluster.enrol_agents(options.count, 1).await?;
     let joined = cluster.join_agents().await?;
+    let rss_joined = settled_rss(pid).await?;
     let mut unused = options.count;
     for _ in 0..JOBS_MAX {
         cluster.run_null_job(options.count as u64, SHARD_US, 0).await?;
@@ -56,14 +57,15 @@ pub async fn run(options: &Agents, folder: &Path) -> Result<Value> {
         seconds: started.elapsed().as_secs_f64(),
         ..before.of(&cluster, &report)
     };
-    let grown = rss_after.saturating_sub(rss_before);
+    let per_agent = |rss: u64| rounded(rss.saturating_sub(rss_before) as f64 / options.count as f64);
     Ok(common.with(json!({
         "bench": "agents",
         "sessions": sessions,
         "unused": unused,
         "rss_kib_before": rss_before,
         "rss_kib_after": rss_after,
-        "rss_kib_per_agent": rounded(grown as f64 / options.count as f64),
+        "rss_kib_per_joined_agent": per_agent(rss_joined),
+        "rss_kib_per_agent": per_agent(rss_after),
         "joins_per_s": rate(options.count as u64, joined.as_secs_f64()),
     })))
 }
