@@ -234,11 +234,13 @@ fn row(session: &Session, job: &Job) -> Markup {
         tr #(job.id) {
             th scope="row" {
                 a href={ "/jobs/" (job.id) } { (parts::name_of(job)) }
-                small class="narrow" { (credits(&job.credits.spent)) " credits" br; (session.times.at(&job.created_at)) }
             }
             td class="id soft opt" { (job.id) }
             td { (parts::state(&job.state)) }
-            td class="finding" { (outcome(job)) }
+            td class="finding" {
+                (outcome(job))
+                small class="narrow" { (credits(&job.credits.spent)) " credits, " (session.times.at(&job.created_at)) }
+            }
             td class="opt" { (job.kind) }
             td class="soft opt2" {
                 @for label in labels {
