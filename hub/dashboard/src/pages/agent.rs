@@ -117,7 +117,7 @@ fn work(agent: &Agent) -> Markup {
         .add("Shards done", grouped(agent.accepted))
         .add("Failed", agents::failures(agent))
         .add("Confirmed by others", grouped(agent.confirmed))
-        .add("Time for a shard, usual = 1", agents::takes(agent))
+        .add("A shard takes", agents::takes(agent))
         .add("Computes now", agent.leases.min(agent.slots))
         .add("Has in its queue", agent.leases.saturating_sub(agent.slots))
         .add("Load", format!("{} %", agent.load_permille / 10))

@@ -24,7 +24,7 @@ const ROWS: &str = "100";
 const STATES: [(&str, &str, &str); 4] = [
     ("busy", "At work", "run"),
     ("ready", "Ready", ""),
-    ("draining", "Takes no new work", "wait"),
+    ("draining", "Draining", "wait"),
     ("offline", "Not connected", "off"),
 ];
 const STANDINGS: [(&str, &str, &str); 4] = [
@@ -283,7 +283,7 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                     ("State", ""),
                     ("Standing", ""),
                     ("Shards done", "n opt"),
-                    ("Time, usual = 1", "n"),
+                    ("Takes", "n"),
                     ("Failed", "n opt"),
                     ("Latency", "n opt2"),
                 ]))
@@ -330,9 +330,12 @@ pub fn place(agent: &Agent) -> String {
 
 /// Its time for a shard, compared with the usual time of its class.
 pub fn takes(agent: &Agent) -> Markup {
-    let times = agent.pace_percent.map_or_else(|| "–".into(), |percent| pace(percent.into()));
+    let Some(percent) = agent.pace_percent else { return html! { "–" } };
     html! {
-        @if agent.slow { span class="st warn" { "Slow, " (times) } } @else { (times) }
+        (pace(percent.into())) " "
+        small {
+            @if agent.slow { span class="st warn" { "slow" } } @else { "usual" }
+        }
     }
 }
 
