@@ -126,7 +126,7 @@ fn from_the_west(longitudes: &Coordinates) -> Vec<(f64, usize)> {
     let before = around.last().into_iter().chain(&around);
     let mut gaps: Vec<(f64, usize)> = before.zip(&around).map(|(a, b)| ((b.0 - a.0).rem_euclid(360.0), b.1)).collect();
     gaps.sort_by(|a, b| a.0.total_cmp(&b.0));
-    // The number in the file: after any rounding, its own cell could end up in the far east.
+    // Exactly as in the file: if rounding raised it, the westernmost cell would wrap around to the east.
     let west = f64::from(match gaps[..] {
         [.., (second, _), (widest, cell)] if widest > GAP_RATIO * second => longitudes.degrees[cell / longitudes.step],
         _ => longitudes.degrees.iter().copied().fold(f32::INFINITY, f32::min),

@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// The kind of the first requirement that an agent does not meet, such as `gpu`. Its value belongs to the job's project.
+    /// The kind of the first requirement that an agent does not meet, such as `gpu`. Without its value, which is private.
     pub(super) fn first_unmet(&self, agent: &Agent, required: &Requirements) -> Option<String> {
         let unmet =
             conditions_of(required).into_iter().find(|condition| !self.agent_meets(agent, &condition.required))?;

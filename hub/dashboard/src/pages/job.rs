@@ -200,7 +200,7 @@ fn progress(session: &Session, job: &Job) -> Markup {
                     " done"
                     @if progress.running > 0 { ", " (grouped(progress.running)) " running" }
                 }
-                // Only then is the job less far than its planned shards are.
+                // The percentage also counts stages that are not planned yet.
                 @if is_planned && progress.percent + 1 < progress.verified * 100 / progress.planned {
                     li class="st" { "Further stages" }
                 }
