@@ -27,7 +27,7 @@ pub use command::{Command, CommandError, Committed, Delivery, Refusing};
 pub use family::Families;
 pub use rejection::{FieldFault, Rejection};
 pub use state::{
-    EventMetadata, Payout, StateDigest, World, accounting, agents, aggregator, budgets, cluster, jobs, projects,
+    EventMetadata, Payout, StateDigest, World, accounting, agents, aggregator, alert, budgets, cluster, jobs, projects,
     scheduler, verification,
 };
 pub use transitions::{RecordedTurn, TreeGrowth};

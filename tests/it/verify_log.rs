@@ -76,6 +76,16 @@ fn a_log_of_policy_7_is_derived_again() {
     assert_eq!((report.ledger_sum(), replanned, report.fault), (0, 1, None));
 }
 
+/// A wrong result in it begins an alert, and the next job is checked more often.
+#[test]
+fn a_log_of_policy_8_is_derived_again() {
+    let report = verify(include_bytes!("../golden/policy_8.forge"));
+    assert_eq!(
+        (report.ledger_sum(), report.world.alert_until(report.world.at).is_some(), report.fault),
+        (0, true, None)
+    );
+}
+
 /// The report of a replay, and the digest of the resulting snapshot.
 fn state_of(log: &[u8]) -> String {
     let report = verify(log);

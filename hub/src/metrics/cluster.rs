@@ -2,7 +2,7 @@
 
 use super::readings::Readings;
 use crate::handle::Hub;
-use forge_event::Standing;
+use forge_event::{Standing, Timestamp};
 use forge_projections::World;
 use forge_projections::agents::AgentState;
 use forge_projections::aggregator::{ACCUMULATOR_BYTES_MAX, AccumulatorUsage};
@@ -30,13 +30,13 @@ impl ClusterReadings {
         if let Some((_, readings)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return readings.clone();
         }
-        let kinds = hub.families().kinds();
+        let (kinds, now) = (hub.families().kinds(), hub.clock().now());
         // A clone is cheap, and the log goes on while it is counted.
         let world = hub.read(World::clone);
         // It holds the lock until it is done, even if nobody waits for it any more: there is never a second count.
         let counting = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
-            let readings = Counts::of(&world, &kinds).readings();
+            let readings = Counts::of(&world, &kinds, now).readings();
             let pause = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
             *last = Some((Instant::now() + pause, readings.clone()));
             readings
@@ -57,6 +57,7 @@ pub(super) struct Counts {
     slots: u64,
     busy_slots: u64,
     open_checks: u64,
+    checks_percent: u64,
     open_payouts: u64,
     ledger_sum: i128,
     accumulators: AccumulatorUsage,
@@ -64,9 +65,10 @@ pub(super) struct Counts {
 
 impl Counts {
     /// Costs a pass over all jobs and agents.
-    pub fn of(world: &World, kinds: &[&'static str]) -> Counts {
+    pub fn of(world: &World, kinds: &[&'static str], now: Timestamp) -> Counts {
         let mut counts = Counts {
             open_checks: world.added.verification.audits.len(),
+            checks_percent: world.current_percent(now).into(),
             open_payouts: world.added.warranties.payouts.len(),
             ledger_sum: world.accounting.sum(),
             accumulators: world.accumulator_usage(),
@@ -151,6 +153,11 @@ impl Counts {
                 self.slow_agents,
             ),
             ("forge_checks_open", "Results that other agents have to compute again", self.open_checks),
+            (
+                "forge_checks_percent",
+                "Percentage of a trusted agent's results that are computed again; higher after a wrong result",
+                self.checks_percent,
+            ),
             ("forge_payouts_open", "Payouts that providers asked for and nobody decided on", self.open_payouts),
             ("forge_vmem_mid_states", "Stages of open jobs that keep intermediate results", accumulator_count),
             ("forge_vmem_bytes", "Memory that intermediate results take on this node", used_bytes),

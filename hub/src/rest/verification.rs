@@ -10,7 +10,7 @@ use forge_api::verification::{self, Settings, SettingsPatch};
 #[utoipa::path(get, path = "/v1/verification", operation_id = "getVerification", tag = "agents",
     responses((status = 200, body = Settings)), security(("key" = ["agents:admin"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    request.respond(|world| Ok(Settings::of(world))).await
+    respond(request.view().await?)
 }
 
 /// Changes some of these settings. They apply at once, also to running jobs.
@@ -20,6 +20,11 @@ pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let changed = verification::read(&body)?;
     let replayed = !changed.settings.is_empty() && request.commit(&body, changed).await?.replayed;
-    let settings = View::present(request.hub()).respond(|world| Ok(Settings::of(world)))?;
+    let settings = respond(View::present(request.hub()))?;
     Ok(response::mark_replayed(settings, replayed))
+}
+
+fn respond(view: View) -> ApiResult {
+    let now = view.now();
+    view.respond(|world| Ok(Settings::of(world, now)))
 }

@@ -15,29 +15,37 @@ named! {
         SandboxedAfter = "sandboxed_after",
         WatchedPercent = "watched_percent",
         WatchedFor = "watched_for",
+        AlertPercent = "alert_percent",
+        AlertMinutes = "alert_minutes",
+        AlertChecks = "alert_checks",
     }
 }
 
 impl VerificationSetting {
-    /// The value until an operator sets another. Recorded logs depend on it.
+    /// The value until an operator sets another. Recorded logs depend on it, so a change needs a new version of the rules.
     ///
-    /// Source: `simulations/rules`. Fewer checks let more lies through, and more cost over a tenth of the work.
+    /// Source: `simulations/rules`. With more checks during an alert, the extra work would exceed a tenth.
     pub fn default_value(self) -> u32 {
         match self {
-            Self::StandardPercent => 8,
+            Self::StandardPercent => 5,
             Self::AnchorPercent => 15,
             Self::TrustedAfter => 4,
             Self::ReleasedAfter | Self::SandboxedAfter => 10,
             Self::WatchedPercent => 50,
             Self::WatchedFor => 40,
+            Self::AlertPercent => 8,
+            Self::AlertMinutes => 30,
+            Self::AlertChecks => 12,
         }
     }
 
-    /// The values that it may have. No setting may be 0, so that checks cannot be switched off.
+    /// The values that it may have. Alerts can be switched off with 0, checks cannot.
     pub fn range(self) -> RangeInclusive<u32> {
         match self {
             Self::StandardPercent | Self::AnchorPercent | Self::WatchedPercent => 1..=100,
             Self::TrustedAfter | Self::ReleasedAfter | Self::SandboxedAfter | Self::WatchedFor => 1..=10_000,
+            Self::AlertPercent => 0..=100,
+            Self::AlertMinutes | Self::AlertChecks => 0..=10_000,
         }
     }
 
@@ -53,6 +61,13 @@ impl VerificationSetting {
                 "percentage computed again for watched agents: those whose provider had an agent convicted"
             }
             Self::WatchedFor => "confirmed results after which a trusted agent is no longer watched",
+            Self::AlertPercent => {
+                "percentage computed again during an alert, which follows a wrong result; 0 for no alerts"
+            }
+            Self::AlertMinutes => "minutes that an alert lasts after the last wrong result",
+            Self::AlertChecks => {
+                "most extra checks of each agent when an alert begins; they build up again between alerts"
+            }
         }
     }
 }

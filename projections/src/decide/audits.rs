@@ -155,7 +155,15 @@ impl World {
         let is_able = self.scheduler.classes[agent.class() as usize].meets_by(self.turn.policy, required)
             && agent.capabilities.mem_bytes >= required.mem_bytes_min;
         let is_witness = matches!(self.reputation_of(id).standing, Standing::Probation | Standing::Trusted);
-        is_able && is_witness && audit.result.agent != id && !audit.asked.contains(&id)
+        let may_be_asked = match audit.asked.iter().filter(|asked| **asked == id).count() {
+            0 => true,
+            // Only an anchor can settle a dispute, so it gets a second chance, with more time.
+            1 if agent.anchor && self.turn.policy >= PolicyVersion(8) => {
+                audit.is_disputed() && audit.answers.iter().all(|answer| answer.agent != id)
+            }
+            _ => false,
+        };
+        is_able && is_witness && audit.result.agent != id && may_be_asked
     }
 
     /// Chooses at random, not the agent that is free first: else idle accomplices of a liar would get most of its audits.
@@ -204,8 +212,9 @@ impl World {
         };
         if audit.by_anchor || audit.is_disputed() || audit.unanswered() > 0 {
             let anchors = || self.added.verification.anchors.iter().map(|(id, ())| *id).filter(may);
-            if let Some(anchor) =
-                anchors().filter(has_room).min_by_key(|id| self.agent(*id).leases + planned.count(*id))
+            if let Some(anchor) = anchors()
+                .filter(has_room)
+                .min_by_key(|id| (audit.asked.contains(id), self.agent(*id).leases + planned.count(*id)))
             {
                 return Auditor::Free(anchor);
             }

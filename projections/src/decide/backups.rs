@@ -45,6 +45,13 @@ impl World {
         groups
     }
 
+    fn may_back_up(&self, agent: AgentId) -> bool {
+        let reputation = self.reputation_of(agent);
+        // A liar answers at once, and would win every race for a shard that was just taken from it.
+        let is_suspect = self.turn.policy >= PolicyVersion(8) && reputation.is_suspect();
+        !reputation.is_slow() && !is_suspect
+    }
+
     /// When the next running attempt becomes slow.
     pub(super) fn next_slow_time(&self) -> Option<Timestamp> {
         self.added.backups.next_slow(self.cluster.base_of(self.at)).map(|base| self.cluster.deadline_of(base))
@@ -80,7 +87,7 @@ impl Decider<'_> {
                 let Some(attempt) = last_attempt.checked_add(1).filter(|_| !busy[shape as usize]) else { continue };
                 let mut rest = &shards[..];
                 while !rest.is_empty() && *left > 0 && !self.is_spent() {
-                    let may = |id| !without.contains(&id) && !self.world.reputation_of(id).is_slow();
+                    let may = |id| !without.contains(&id) && self.world.may_back_up(id);
                     let Some(agent) = self.world.best_agent(job, may) else {
                         busy[shape as usize] = self.world.best_agent(job, |_| true).is_none();
                         break;

@@ -43,9 +43,12 @@ pub use assign::LEASE_TIME_MAX;
 ///   just left, and checked more often afterwards. Agents that only fail are sandboxed. A `critical` job needs two providers. A lease
 ///   has at least the time that the cost model asks for. An agent that an anchor refutes loses its pay, and one that loses a dispute
 ///   in the sandbox gets no more work. Builds of programs matter only for checks of films. New agents get the partitions of removed ones.
+/// * 8 (2026-12-25) checks 5 % of the results instead of 8 %, and more for a while after a wrong one was found. Confirmations in the sandbox no
+///   longer count for a job's error bound. Agents that answer at once cannot shorten the leases of their class. In a dispute, an anchor
+///   that did not answer is asked once more. Sandboxed agents get no backups.
 ///
 /// What else changed depends on facts that older logs do not hold.
-pub const POLICY: PolicyVersion = PolicyVersion(7);
+pub const POLICY: PolicyVersion = PolicyVersion(8);
 
 /// Leases that one turn ends because of time, a lost agent or an ended job.
 const ENDED_LEASES_MAX: usize = 4096;

@@ -1,6 +1,7 @@
 //! Parts of the state that older snapshots do not have.
 
 use super::aggregator::{Partitions, VacantPartitions};
+use super::alert::Alert;
 use super::backups::Backups;
 use super::budgets::Budgets;
 use super::earlier_stages::EarlierStages;
@@ -49,6 +50,7 @@ pub struct Added {
     /// Of succeeded jobs: providers whose agents computed the result.
     pub provider_counts: CowMap<JobId, u32>,
     pub(crate) vacant_partitions: VacantPartitions,
+    pub(crate) alert: Alert,
 }
 
 /// Writes and reads the parts in this order.
@@ -87,7 +89,7 @@ macro_rules! parts {
 
 parts!(
     excused_counts verification partitions recalls paid_by_hub paused backups job_turns warranties placement budgets ended_at numbers
-    earlier_stages failures settings provider_counts vacant_partitions
+    earlier_stages failures settings provider_counts vacant_partitions alert
 );
 
 struct AddedVisitor;

@@ -7,6 +7,7 @@ pub mod accounting;
 mod added;
 pub mod agents;
 pub mod aggregator;
+pub mod alert;
 mod backups;
 mod blobs;
 pub mod budgets;
@@ -99,7 +100,8 @@ impl World {
             Part::Scheduler => self.scheduler_root(),
             Part::Aggregator => self.aggregator_root(),
             Part::Accounting => self.accounting_root(),
-            Part::Verification => self.added.verification.root(),
+            Part::Verification if self.added.alert.is_empty() => self.added.verification.root(),
+            Part::Verification => digest_of(&(self.added.verification.root(), self.added.alert.root())),
         }
     }
 

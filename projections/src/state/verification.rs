@@ -52,6 +52,11 @@ pub struct StandingChange {
 /// Percentage of results that are computed again for a job with high assurance. Part of its price, so it is not a setting.
 const HIGH_PERCENT: u32 = 20;
 
+/// What `standard_percent` has above this is added to [`HIGH_PERCENT`].
+const HIGH_RISES_FROM_PERCENT: u32 = 8;
+/// The default of `standard_percent` before version 8 of the rules.
+const OLD_STANDARD_PERCENT: u32 = 8;
+
 /// Checks that a client orders and pays for, as a percentage of its job's results. Standard checks are paid by the hub.
 pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
     match verify {
@@ -60,6 +65,17 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
         Some(Verify::Care { assurance: Assurance::Critical }) => 100,
         Some(Verify::Redundant { percent }) => percent.into(),
         Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies - 1),
+    }
+}
+
+/// See [`World::checks_percent`]. `standard`: the setting `standard_percent`.
+fn checks_percent(verify: Option<Verify>, standard: u32) -> u32 {
+    let ordered = ordered_checks_percent(verify) as u32;
+    match verify {
+        None | Some(Verify::Care { assurance: Assurance::Standard }) => standard,
+        // A client who pays for more checks gets more, also where the operator raised the standard.
+        Some(Verify::Care { .. }) => (ordered + standard.saturating_sub(HIGH_RISES_FROM_PERCENT)).min(100),
+        Some(_) => ordered,
     }
 }
 
@@ -73,6 +89,11 @@ impl Reputation {
     /// Whether the agent's earnings wait until its standing is clear.
     pub fn is_suspect(&self) -> bool {
         matches!(self.standing, Standing::Sandboxed | Standing::Removed)
+    }
+
+    /// Whether the agent is suspect, and already was at this event.
+    pub(crate) fn was_suspect_at(&self, index: EventIndex) -> bool {
+        self.is_suspect() && self.changed.as_ref().is_some_and(|change| change.index < index)
     }
 
     /// Whether the agent takes much longer than others of its class.
@@ -135,7 +156,7 @@ pub struct Audit {
     pub answers: Vec<SignedResult>,
     /// Number of the last attempt at the shard.
     pub attempt: AttemptNumber,
-    /// Agents that took it. None gets it twice.
+    /// Agents that took it. None gets it twice, except an anchor that did not answer.
     pub asked: Vec<AgentId>,
     /// When another agent can take it; `None` while one computes it.
     pub ready_at: Option<Timestamp>,
@@ -155,7 +176,8 @@ impl Audit {
 
     /// Agents that gave no signed result, or not yet.
     pub fn unanswered(&self) -> usize {
-        self.asked.len() - self.answers.len()
+        let is_first = |(at, agent): &(usize, &AgentId)| !self.asked[..*at].contains(agent);
+        self.asked.iter().enumerate().filter(is_first).count() - self.answers.len()
     }
 
     /// Answers that are equal to the first result.
@@ -365,22 +387,20 @@ impl World {
         self.added.settings.get(&setting).copied().unwrap_or(setting.default_value())
     }
 
-    /// Percentage of a trusted agent's results in such a job that others compute again, whoever pays for it. Above 100 if several do.
+    /// Percentage of a trusted agent's results in such a job that others compute again, whoever pays for it, without an alert.
+    /// Above 100 if several do.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
-        let (ordered, standard) = (ordered_checks_percent(verify) as u32, VerificationSetting::StandardPercent);
-        let raised_by = self.setting(standard).saturating_sub(standard.default_value());
-        match verify {
-            None | Some(Verify::Care { assurance: Assurance::Standard }) => self.setting(standard),
-            // A client who pays for more checks gets more, also where the operator raised the standard.
-            Some(Verify::Care { .. }) => (ordered + raised_by).min(100),
-            Some(_) => ordered,
-        }
+        checks_percent(verify, self.setting(VerificationSetting::StandardPercent))
     }
 
     /// Percentage of an agent's results in a job that others compute again. On probation, one more always is.
     pub(crate) fn audit_percent(&self, job: &Job, id: AgentId) -> u32 {
         let verify = job.submitted.verify;
-        let (ordered, wanted) = (ordered_checks_percent(verify) as u32, self.checks_percent(verify).min(100));
+        let standard = match self.added.settings.get(&VerificationSetting::StandardPercent) {
+            None if self.turn.policy < PolicyVersion(8) => OLD_STANDARD_PERCENT,
+            _ => self.setting(VerificationSetting::StandardPercent),
+        };
+        let (ordered, wanted) = (ordered_checks_percent(verify) as u32, checks_percent(verify, standard).min(100));
         let (agent, reputation) = (self.agent(id), self.reputation_of(id));
         // Agents of one provider tend to be wrong together. One that lies seldom may pass the few checks of the sandbox.
         let is_watched = self.turn.policy >= PolicyVersion(7)

@@ -122,6 +122,9 @@ impl World {
             if percent == 0 && has_check && tests.of(job).next().is_none() {
                 continue;
             }
+            let mut savings =
+                (percent > 0 && self.turn.policy >= PolicyVersion(8)).then(|| self.savings(job, agent)).flatten();
+            let saved_before = savings.map(|savings| savings.amount);
             let draws = &mut self.added.verification.draws;
             let mut draw = draws.get(&(job, agent)).cloned().unwrap_or_default();
             let partial = self.scheduler.work.get(&job).map(|work| &work.partial_shards).filter(|p| !p.is_empty());
@@ -135,6 +138,7 @@ impl World {
                     continue;
                 }
                 let percent = if core::mem::replace(&mut has_check, true) { percent } else { DRAWN_AT };
+                let percent = savings.as_mut().map_or(percent, |savings| savings.count_result(percent));
                 draw.percent += percent;
                 if draw.candidate.is_none() || random.below(draw.percent) < percent {
                     draw.candidate = Some(result.clone());
@@ -145,6 +149,9 @@ impl World {
                 }
             }
             draws.insert((job, agent), draw);
+            if let Some(savings) = savings.filter(|savings| Some(savings.amount) != saved_before) {
+                self.added.alert.savings.insert(savings.key, savings.amount);
+            }
         }
     }
 
@@ -321,7 +328,7 @@ impl World {
         self.turn.standing_cause = Some(self.turn.index);
         for shard in e.shards.iter() {
             let audit = self.remove_audit((e.job, shard)).expect("only open audits end");
-            self.added.verification.recent.add(1, 0);
+            self.count_check(&audit.result, false);
             let is_vouched = audit.confirmations().any(|answer| self.can_vouch(answer.agent, audit.result.agent));
             if is_vouched {
                 self.turn.vouched.insert(audit.result.agent);
@@ -352,6 +359,26 @@ impl World {
         work.confirmed_count += e.shards.count();
         self.added.verification.jobs.insert(e.job, work);
         self.finish_stage(e.job);
+    }
+
+    /// Notes what the check of a result found, for the error bound that jobs report.
+    pub(super) fn count_check(&mut self, result: &SignedResult, is_wrong: bool) {
+        if self.turn.policy < PolicyVersion(8) || self.is_fair_sample(result) {
+            self.added.verification.recent.add(1, is_wrong.into());
+        }
+    }
+
+    /// Whether a checked result stands for the unchecked ones.
+    fn is_fair_sample(&self, result: &SignedResult) -> bool {
+        let SignedResult { agent, lease: LeaseId { job, shard, .. }, received, .. } = *result;
+        // In the sandbox all results are checked.
+        if self.reputation_of(agent).was_suspect_at(received) {
+            return false;
+        }
+        // Of an alert's checks only as many count as a quiet time has. Else cheats that pause during alerts would lower the bound.
+        let usual = self.checks_percent(self.job(job).submitted.verify);
+        let raised = self.savings(job, agent).map_or(usual, |savings| savings.percent_with_alert(usual));
+        raised == usual || Random(self.random().0 ^ u64::from(shard)).below(raised) < usual
     }
 
     /// Whether an agent's word makes another one's earnings safe: an anchor's, or where there is none, that of another provider. Else two

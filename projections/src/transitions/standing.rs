@@ -81,8 +81,9 @@ impl World {
     pub(super) fn agent_sandboxed(&mut self, e: &AgentSandboxed, families: &dyn Families) {
         self.change_standing(e.agent, Standing::Sandboxed, e.reason);
         if e.reason.is_dispute() {
-            // Most likely its result was wrong, though nobody could prove it.
+            // Most likely its result was wrong, though nobody could prove it. It always counts, so the error bound errs on the safe side.
             self.added.verification.recent.add(1, 1);
+            self.raise_alert();
         }
         if e.reason == StandingReason::Refuted {
             // Else its lies would be paid once it is released.
@@ -107,6 +108,7 @@ impl World {
     pub(super) fn agent_removed(&mut self, e: &AgentRemoved, families: &dyn Families) {
         self.change_standing(e.agent, Standing::Removed, e.reason);
         self.lose_agent(e.agent);
+        self.added.alert.savings.take_of(e.agent);
         if self.agent(e.agent).leases > 0 {
             self.scheduler.left_agents.insert(e.agent, ());
         }
@@ -121,9 +123,10 @@ impl World {
         self.turn.forfeits.push_back((self.turn.index, e.agent));
         self.turn.convicted = Some((self.turn.index, ShardId { job: e.job, shard: e.shard }));
         let audit = self.added.verification.audits.get(&(e.job, e.shard));
-        if audit.is_some_and(|audit| audit.result.received == e.result) {
-            self.added.verification.recent.add(1, 1);
+        if let Some(result) = audit.map(|audit| audit.result.clone()).filter(|result| result.received == e.result) {
+            self.count_check(&result, true);
         }
+        self.raise_alert();
         let provider = self.agent(e.agent).provider;
         self.added.verification.strikes.insert(provider, e.strike);
         self.recheck_results_of_witness(e.agent);

@@ -110,9 +110,43 @@ async fn an_operator_sets_how_many_results_are_computed_again() {
     let result = &client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["result"];
     assert_eq!((&result["verification"]["audited"], &result["providers"]), (&json!(200), &json!(2)));
 
-    assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 8);
+    assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 5);
     assert_eq!(client.get(&format!("/v1/verification?at={set}")).await.is(200).json()["data"][0]["value"], 100);
     agents.iter().for_each(AgentHandle::stop);
+}
+
+#[tokio::test]
+async fn more_results_are_checked_after_a_wrong_one() {
+    let mut cluster = LocalCluster::start().await;
+    let mut honest = Vec::new();
+    for _ in 0..3 {
+        honest.push(started(&stranger(&mut cluster).await).await);
+    }
+    let client = cluster.client();
+    let checks = async || client.get("/v1/verification").await.is(200).json();
+    let audited = async || {
+        let job = Job::submit(&client, null_job(200, 0)).await;
+        job.result(&client).await;
+        let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
+        shown["result"]["verification"]["audited"].as_u64().expect("a count")
+    };
+    let settings = json!({"trusted_after": 1, "alert_percent": 50});
+    client.send(Method::PATCH, "/v1/verification", &[], Some(settings)).await.is(200);
+    audited().await;
+    assert!((7..=14).contains(&audited().await), "5 % of 200");
+    assert_eq!((&checks().await["current_percent"], &checks().await["alert_until"]), (&json!(5), &Value::Null));
+
+    let config = AgentConfig { registry: Registry::lying(), ..AgentConfig::new(stranger(&mut cluster).await) };
+    let liar = Fleet::default().start(config).await.expect("it dials");
+    liar.ready().await.expect("its session is up");
+    let is_alert = async || {
+        Job::submit(&client, call_option_job(6_000, json!(500))).await.result(&client).await;
+        checks().await["alert_until"].is_string().then_some(())
+    };
+    until("the liar is convicted", is_alert).await;
+    liar.stop();
+    assert!((98..=140).contains(&audited().await), "half of 200, and some extra checks");
+    honest.iter().for_each(AgentHandle::stop);
 }
 
 #[tokio::test]

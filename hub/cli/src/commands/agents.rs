@@ -4,7 +4,7 @@ use super::{CommandResult, Session, confirm};
 use crate::client::Request;
 use crate::fail::Failure;
 use crate::ids;
-use crate::output::{self, column, fields, text, wide, wide_fields};
+use crate::output::{self, Format, column, fields, text, wide, wide_fields};
 use clap::{Args, Subcommand};
 use forge_api::fields::suggestion;
 use forge_api::readable::{counted, credits, pace};
@@ -51,7 +51,8 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge agents checks
   forge agents checks standard_percent=15 trusted_after=10
-  forge agents checks standard_percent=default")]
+  forge agents checks standard_percent=default
+  forge agents checks alert_percent=0    # never check more after a wrong result")]
     Checks {
         /// New values. They apply at once, also to running jobs
         #[arg(value_name = "NAME=VALUE", value_parser = setting)]
@@ -235,7 +236,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 true => Request::get("/v1/verification"),
                 false => Request::patch("/v1/verification", settings.into_iter().collect()),
             };
-            output::list(format, &client.json(request).await?, &[fields("NAME VALUE DEFAULT MEANING")]);
+            let body = client.json(request).await?;
+            if matches!(format, Format::Table | Format::Wide) {
+                output::out(&format!("{}\n\n", text(&body["summary"])));
+            }
+            output::list(format, &body, &[fields("NAME VALUE DEFAULT MEANING")]);
         }
         Verb::Invite { provider, ttl, anchor } => {
             let provider = ids::PROVIDER.find(client, &provider).await?;

@@ -145,6 +145,8 @@ fn checks(settings: &Settings) -> Markup {
     html! {
         h2 { "How agents are checked" }
         p class="soft" {
+            strong { (settings.summary.replace(" %", "\u{a0}%")) }
+            " "
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
             "New agents are on probation and get few shards at a time. A sandboxed agent gets one, and all of its results are checked. "
             "To change a number, run " code { "forge agents checks NAME=VALUE" } "."

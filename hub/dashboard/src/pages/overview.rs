@@ -18,6 +18,7 @@ use forge_api::ledger::Payout;
 use forge_api::overview::{WAITING, Waiting, waiting};
 use forge_api::page;
 use forge_api::summary::{grouped, rounded};
+use forge_api::verification::Settings;
 use forge_event::Timestamp;
 use maud::{Markup, html};
 
@@ -160,6 +161,10 @@ async fn notes(
     let mut add = |class, what: String, why: String, link: &str, name| {
         notes.push(Note { class, what, why, link: (link.into(), name) });
     };
+    let checks: Option<Settings> = session.api.get_if_allowed("/v1/verification").await?;
+    if let Some(checks) = checks.filter(|checks| checks.alert_until.is_some()) {
+        add("warn", "More results are checked".into(), checks.summary, "/agents", "See the agents");
+    }
     if let Some(cluster) = cluster {
         if cluster.leader.is_none() {
             let why = "Jobs that run go on. New ones are taken as soon as a majority of the nodes answers.";

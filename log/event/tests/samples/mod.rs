@@ -295,8 +295,10 @@ pub fn events() -> Vec<Event> {
         .into(),
         AgentKeyReplaced { agent, replaces: [3; 32], public_key: [4; 32], signature: [[5; 32], [6; 32]] }.into(),
         StagesCompared { job, changed: Some(2) }.into(),
-        VerificationChanged { settings: VerificationSetting::ALL.map(|name| (name, name.default_value())).into() }
-            .into(),
+        VerificationChanged {
+            settings: VerificationSetting::ALL.into_iter().zip([8, 15, 4, 10, 10, 50, 40]).collect(),
+        }
+        .into(),
         CreditRefunded { job, amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
     ]

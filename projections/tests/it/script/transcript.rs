@@ -141,6 +141,12 @@ impl Player {
                     None => format!("key {key} is not remembered"),
                 }
             }
+            ["checks"] => {
+                let alert = world
+                    .alert_until(self.hub.now)
+                    .map(|at| format!(", alert until {}s", at.since(crate::rig::START).0 / 1000));
+                format!("checks {} %{}", world.current_percent(self.hub.now), alert.unwrap_or_default())
+            }
             ["rates"] => {
                 let rates = world.agents.timing_profiles.iter().map(|(key, profile)| {
                     let (kind, class, rate) = (&key.kind, &key.cpu_class, profile.units_per_second());

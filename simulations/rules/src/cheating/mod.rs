@@ -94,6 +94,8 @@ pub struct Outcome {
     pub stated_wrong_max: f64,
     /// Results that agents computed.
     pub computed: u64,
+    /// Those that were checks.
+    pub checks: u64,
     /// Results that anchors computed for checks.
     pub checked_by_anchors: u64,
     pub honest: u64,
@@ -276,7 +278,9 @@ impl Simulation {
             let Some(task) = worker.tasks.pop_front() else { continue };
             let Task { job, attempt, shard, .. } = task;
             let epoch = worker.epoch;
-            let answer = self.cheats.answer(worker.kind, &task, worker.results);
+            let is_waiting = worker.kind == Kind::PatientLiar && self.hub.world.has_extra_checks(job, agent);
+            let answer =
+                if is_waiting { Answer::Right } else { self.cheats.answer(worker.kind, &task, worker.results) };
             match answer {
                 Answer::Right => results.push((agent, task, 0)),
                 Answer::Wrong(mark) => results.push((agent, task, mark)),
@@ -295,6 +299,7 @@ impl Simulation {
             }
             worker.results += 1;
             self.outcome.computed += 1;
+            self.outcome.checks += u64::from(task.is_check);
             self.outcome.checked_by_anchors += u64::from(worker.is_anchor && task.is_check);
             self.begin_task(agent, at);
         }

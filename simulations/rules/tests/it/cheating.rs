@@ -73,6 +73,15 @@ fn jobs_end_where_nobody_can_check() {
 }
 
 #[test]
+fn more_is_checked_while_liars_are_caught_but_within_a_limit() {
+    // The four checks of each new agent are 2 % of its 200 results, and so is the advance of an alert.
+    let checked = |scenario| run(scenario).checks as f64 / 20_000.0;
+    let (quiet, alert) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Liar, 20, 40)));
+    assert!((0.06..0.08).contains(&quiet), "5 % and 2 %: {quiet}");
+    assert!((0.11..0.14).contains(&alert), "8 %, twice 2 %, and disputes: {alert}");
+}
+
+#[test]
 fn clients_can_order_their_own_share_of_checks() {
     let honest = |verify| run(Scenario { verify: Some(verify), ..small(Kind::Honest, 0, 0) });
     let thirty = honest(Verify::Redundant { percent: 30 });
