@@ -55,7 +55,7 @@ impl Settings {
 fn summary(world: &World, now: Timestamp) -> String {
     let (percent, standard) = (world.current_percent(now), world.setting(VerificationSetting::StandardPercent));
     let Some(until) = world.alert_until(now) else {
-        let off = if world.has_alerts() { "" } else { " Alerts are off, because alert_percent is not above that." };
+        let off = if world.are_alerts_on() { "" } else { " Alerts are off, because alert_percent is not above that." };
         return format!("The hub checks {percent} % of a trusted agent's results.{off}");
     };
     let (left, extra) = (readable::about(until.since(now).0), (percent + EXTRA_PERCENT).min(100));

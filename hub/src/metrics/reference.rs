@@ -45,7 +45,7 @@ fn sample(with_cluster: bool) -> String {
         applied: 20,
         folder: Some(Path::new(".")),
     };
-    let cluster = Counts::of(&World::default(), &forge_adapters::Registry.kinds(), Default::default());
+    let cluster = Counts::of(&World::default(), &forge_adapters::Registry.kinds(), forge_event::Timestamp(0));
     metrics.text(node.readings(), with_cluster.then(|| cluster.readings()))
 }
 

@@ -1,8 +1,9 @@
 //! Alerts: for a while after a wrong result, more results of all agents are checked.
 //!
-//! Checks find the most just after one found something. So the hub checks less in quiet times, and spends what it saved as extra checks
-//! when an alert begins. Savings are kept apart by agent and by the price of the shards. Else a client could use up everybody's with
-//! a job of tiny shards, or save with tiny shards and have its own agents paid for checking huge ones.
+//! Wrong results tend to come together. So the hub checks less between alerts, and spends the checks that it saved when an alert begins.
+//!
+//! Saved checks are counted for each agent and each price of shards. With one count for all, a client could use it up with a job of tiny
+//! shards, or fill it with tiny shards and have its own agents paid for checking huge ones.
 
 use super::World;
 use crate::cow::CowMap;
@@ -32,17 +33,17 @@ impl Alert {
     }
 }
 
-/// One agent's savings for shards of about one price, and how its results change them.
+/// A token bucket of extra checks, for one agent and shards of about one price. Results fill it between alerts and drain it during them.
 ///
-/// Invariant: on average the standard checks are at most `alert_percent` of these results, apart from the advance.
+/// Invariant: in the long run, the standard checks are at most `alert_percent` of these results.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Savings {
     /// The agent, and the binary logarithm of a shard's price.
     pub key: (AgentId, u32),
     /// Checks that quiet times saved, less the extra checks. Units: hundredths of a check.
     pub amount: i32,
-    /// How far `amount` may fall below 0, so that a new agent has extra checks too. It may rise twice as far above, which makes
-    /// `alert_checks` in all.
+    /// A third of `alert_checks`, in the units of `amount`. `amount` may fall this far below 0, so that a new agent has extra checks too,
+    /// and rise twice as far above.
     advance: i32,
     standard_percent: u32,
     alert_percent: u32,
@@ -50,12 +51,12 @@ pub(crate) struct Savings {
 }
 
 impl Savings {
-    /// What an alert makes of a result's percentage of checks.
+    /// The chance that a result is checked, given its chance without an alert. Units: percent.
     pub(crate) fn percent_with_alert(&self, percent: u32) -> u32 {
         if self.is_alert { percent.max(self.alert_percent) + self.extra_percent(percent) } else { percent }
     }
 
-    /// Counts one result that would have this percentage without an alert; gives [`Savings::percent_with_alert`].
+    /// As [`Savings::percent_with_alert`], and fills or drains the bucket by one result.
     pub(crate) fn count_result(&mut self, percent: u32) -> u32 {
         let raised = self.percent_with_alert(percent);
         if self.is_alert {
@@ -74,14 +75,14 @@ impl Savings {
 
 impl World {
     /// Whether a wrong result begins an alert, by the operator's settings.
-    pub fn has_alerts(&self) -> bool {
+    pub fn are_alerts_on(&self) -> bool {
         self.setting(AlertPercent) > self.setting(StandardPercent)
     }
 
     /// When the alert ends, if there is one at `now`.
     pub fn alert_until(&self, now: Timestamp) -> Option<Timestamp> {
         let until = self.added.alert.raised_at?.after(DurationMs(60_000 * u64::from(self.setting(AlertMinutes))));
-        (until > now && self.has_alerts()).then_some(until)
+        (until > now && self.are_alerts_on()).then_some(until)
     }
 
     /// Percentage of a trusted agent's results that are computed again at `now` in a job with the standard checks, without extra checks.
@@ -89,7 +90,7 @@ impl World {
         self.setting(if self.alert_until(now).is_some() { AlertPercent } else { StandardPercent })
     }
 
-    /// Whether a trusted agent's next result in a job would meet extra checks. Agents are not told.
+    /// Whether a trusted agent's next result in a job would get extra checks. For simulated cheats: real agents are not told.
     pub fn has_extra_checks(&self, job: JobId, agent: AgentId) -> bool {
         self.savings(job, agent)
             .is_some_and(|savings| savings.is_alert && savings.extra_percent(savings.standard_percent) > 0)
@@ -98,7 +99,7 @@ impl World {
     /// `None` if alerts do not concern the job: its client set the share of checks, or it is not running.
     pub(crate) fn savings(&self, id: JobId, agent: AgentId) -> Option<Savings> {
         let job = self.jobs.jobs.get(&id).filter(|job| job.ended.is_none() && job.hold.is_some())?;
-        (self.has_alerts() && matches!(job.submitted.verify, None | Some(Verify::Care { .. }))).then(|| {
+        (self.are_alerts_on() && matches!(job.submitted.verify, None | Some(Verify::Care { .. }))).then(|| {
             let charge = self.usual_charge(id);
             let key = (agent, charge.num.div_ceil(charge.den).max(1).ilog2());
             Savings {

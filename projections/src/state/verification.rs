@@ -52,7 +52,7 @@ pub struct StandingChange {
 /// Percentage of results that are computed again for a job with high assurance. Part of its price, so it is not a setting.
 const HIGH_PERCENT: u32 = 20;
 
-/// What `standard_percent` has above this is added to [`HIGH_PERCENT`].
+/// If `standard_percent` exceeds this, the difference is added to [`HIGH_PERCENT`].
 const HIGH_RISES_FROM_PERCENT: u32 = 8;
 /// The default of `standard_percent` before version 8 of the rules.
 const OLD_STANDARD_PERCENT: u32 = 8;
@@ -68,8 +68,8 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
     }
 }
 
-/// See [`World::checks_percent`]. `standard`: the setting `standard_percent`.
-fn checks_percent(verify: Option<Verify>, standard: u32) -> u32 {
+/// [`World::checks_percent`] for a given value of `standard_percent`.
+fn checks_percent_at(verify: Option<Verify>, standard: u32) -> u32 {
     let ordered = ordered_checks_percent(verify) as u32;
     match verify {
         None | Some(Verify::Care { assurance: Assurance::Standard }) => standard,
@@ -390,7 +390,7 @@ impl World {
     /// Percentage of a trusted agent's results in such a job that others compute again, whoever pays for it, without an alert.
     /// Above 100 if several do.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
-        checks_percent(verify, self.setting(VerificationSetting::StandardPercent))
+        checks_percent_at(verify, self.setting(VerificationSetting::StandardPercent))
     }
 
     /// Percentage of an agent's results in a job that others compute again. On probation, one more always is.
@@ -400,7 +400,7 @@ impl World {
             None if self.turn.policy < PolicyVersion(8) => OLD_STANDARD_PERCENT,
             _ => self.setting(VerificationSetting::StandardPercent),
         };
-        let (ordered, wanted) = (ordered_checks_percent(verify) as u32, checks_percent(verify, standard).min(100));
+        let (ordered, wanted) = (ordered_checks_percent(verify) as u32, checks_percent_at(verify, standard).min(100));
         let (agent, reputation) = (self.agent(id), self.reputation_of(id));
         // Agents of one provider tend to be wrong together. One that lies seldom may pass the few checks of the sandbox.
         let is_watched = self.turn.policy >= PolicyVersion(7)

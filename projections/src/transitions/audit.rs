@@ -368,14 +368,15 @@ impl World {
         }
     }
 
-    /// Whether a checked result stands for the unchecked ones.
+    /// Whether a checked result belongs to a uniform sample of the results that could have gone unchecked.
     fn is_fair_sample(&self, result: &SignedResult) -> bool {
         let SignedResult { agent, lease: LeaseId { job, shard, .. }, received, .. } = *result;
         // In the sandbox all results are checked.
         if self.reputation_of(agent).was_suspect_at(received) {
             return false;
         }
-        // Of an alert's checks only as many count as a quiet time has. Else cheats that pause during alerts would lower the bound.
+        // During an alert only a random part of the checks counts, as many as there would be without it. Else cheats that pause during
+        // alerts would lower the bound.
         let usual = self.checks_percent(self.job(job).submitted.verify);
         let raised = self.savings(job, agent).map_or(usual, |savings| savings.percent_with_alert(usual));
         raised == usual || Random(self.random().0 ^ u64::from(shard)).below(raised) < usual
