@@ -57,8 +57,7 @@ impl World {
             // The last results may be of a stage with much shorter shards, or of a liar that answers at once so that its checks expire.
             let stages = shards.0.iter().flat_map(|run| [run.first, run.last]).filter_map(|shard| job.stage_of(shard));
             let units = stages.map(|stage| stage.shard_cost_ns).max();
-            usual = usual.max(self.expected_ns(job, agent, units.unwrap_or(0)) / 1_000_000);
-            usual = usual.max(self.least_ns(units.unwrap_or(0)) / 1_000_000);
+            usual = usual.max(self.assumed_ns(job, agent, units.unwrap_or(0)) / 1_000_000);
             if !role.is_work() {
                 let audits = shards.iter().filter_map(|shard| self.added.verification.audits.get(&(id, shard)));
                 unanswered = audits.map(|audit| audit.unanswered() as u32).max().unwrap_or(0);
@@ -71,7 +70,7 @@ impl World {
             }
             0 if self.turn.policy < PolicyVersion(3) => LEASE_MS,
             0 => {
-                let expected = self.allowed_shard_ns(job, agent) / 1_000_000;
+                let expected = self.assumed_shard_ns(job, agent) / 1_000_000;
                 (expected * LEASE_TIMES).clamp(LEASE_MS, LEASE_MS_MAX)
             }
             _ => (usual * LEASE_TIMES).clamp(LEASE_MS_MIN, LEASE_MS_MAX),
@@ -87,15 +86,16 @@ impl World {
         }
     }
 
-    /// The least time that a lease allows for so many units of work: that of the cost model. Agents that answer at once can lower what is
-    /// expected of their class, so that the checks of their results would expire.
-    fn least_ns(&self, units: u64) -> u64 {
-        if self.turn.policy >= PolicyVersion(8) { units } else { 0 }
+    /// The time that a lease assumes for so many units of a job's work: what the agent's class usually takes, and at least what the cost
+    /// model says. A liar that answers at once lowers the former, which would make the checks of its results expire. Units: nanoseconds.
+    fn assumed_ns(&self, job: &Job, agent: AgentId, units: u64) -> u64 {
+        let expected = self.expected_ns(job, agent, units);
+        if self.turn.policy >= PolicyVersion(8) { expected.max(units) } else { expected }
     }
 
-    /// The time that a lease allows for a shard of a job's last stage.
-    fn allowed_shard_ns(&self, job: &Job, agent: AgentId) -> u64 {
-        self.expected_shard_ns(job, agent).max(self.least_ns(job.stages.last().map_or(0, |stage| stage.shard_cost_ns)))
+    /// [`World::assumed_ns`] for a shard of the job's last stage.
+    fn assumed_shard_ns(&self, job: &Job, agent: AgentId) -> u64 {
+        self.assumed_ns(job, agent, job.stages.last().map_or(0, |stage| stage.shard_cost_ns))
     }
 
     /// Expected time until an agent has done all shards that it holds, and so many more of a job.
@@ -103,7 +103,7 @@ impl World {
         let slots = self.agent(id).session.map_or(1, |session| u64::from(session.slots.max(1)));
         let held = self.scheduler.leases.of(id).iter().map(|grant| (grant.job, grant.shards.count()));
         let each =
-            held.chain([more]).map(|(job, count)| self.allowed_shard_ns(self.job(job), id).saturating_mul(count));
+            held.chain([more]).map(|(job, count)| self.assumed_shard_ns(self.job(job), id).saturating_mul(count));
         each.fold(0, u64::saturating_add) / slots / 1_000_000
     }
 

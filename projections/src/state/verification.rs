@@ -6,6 +6,7 @@ use super::jobs::Job;
 use crate::cow::CowMap;
 use crate::cow_list::CowList;
 use crate::digest::digest_of;
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -176,8 +177,7 @@ impl Audit {
 
     /// Agents that gave no signed result, or not yet.
     pub fn unanswered(&self) -> usize {
-        let is_first = |(at, agent): &(usize, &AgentId)| !self.asked[..*at].contains(agent);
-        self.asked.iter().enumerate().filter(is_first).count() - self.answers.len()
+        self.asked.iter().collect::<BTreeSet<_>>().len() - self.answers.len()
     }
 
     /// Answers that are equal to the first result.
