@@ -161,10 +161,6 @@ async fn notes(
     let mut add = |class, what: String, why: String, link: &str, name| {
         notes.push(Note { class, what, why, link: (link.into(), name) });
     };
-    let checks: Option<Settings> = session.api.get_if_allowed("/v1/verification").await?;
-    if let Some(checks) = checks.filter(|checks| checks.alert_until.is_some()) {
-        add("warn", "More results are checked".into(), checks.summary, "/agents", "See the agents");
-    }
     if let Some(cluster) = cluster {
         if cluster.leader.is_none() {
             let why = "Jobs that run go on. New ones are taken as soon as a majority of the nodes answers.";
@@ -189,6 +185,10 @@ async fn notes(
             );
             add("bad", what, why, "/cluster", "See the nodes");
         }
+    }
+    let checks: Option<Settings> = session.api.get_if_allowed("/v1/verification").await?;
+    if let Some(checks) = checks.filter(|checks| checks.alert_until.is_some()) {
+        add("warn", "More results are checked".into(), checks.summary, "/agents", "See the agents");
     }
     if agents.is_some_and(|agents| agents.by_standing.contains_key("sandboxed")) {
         let suspects: page::Page<Agent> = session.api.get("/v1/agents?standing=sandboxed&limit=5").await?;
