@@ -89,6 +89,11 @@ impl Player {
                 };
                 self.hub.asked(StandingRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
+            ["charge", amount, "credits"] => {
+                let old = self.hub.leader.cluster.prices().expect("the first turn sets prices").clone();
+                let prices = vec![("fake".into(), Rate { num: credits(amount).0 as u64, den: 1 })];
+                self.hub.asked(PolicyChanged { version: old.version + 1, prices, ..old })
+            }
             ["checks"] => {
                 let named =
                     VerificationSetting::ALL.into_iter().filter(|setting| sentence.text(setting.name()).is_some());

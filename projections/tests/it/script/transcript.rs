@@ -147,6 +147,10 @@ impl Player {
                     .map(|at| format!(", alert until {}s", at.since(crate::rig::START).0 / 1000));
                 format!("checks {} %{}", world.current_percent(self.hub.now), alert.unwrap_or_default())
             }
+            ["extra", "checks", "of", agent, "in", job] => {
+                let has_some = world.has_extra_checks(self.jobs[job], self.agents[agent]);
+                format!("{agent} has {} extra checks in {job}", if has_some { "some" } else { "no" })
+            }
             ["rates"] => {
                 let rates = world.agents.timing_profiles.iter().map(|(key, profile)| {
                     let (kind, class, rate) = (&key.kind, &key.cpu_class, profile.units_per_second());
