@@ -113,7 +113,7 @@ def payout(page, hub):
     payable = [one for one in hub.call("GET", "/v1/providers")["data"] if float(one["payable"]) > 0]
     assert payable, "no provider can be paid yet"
     log_in(page, hub.urls[0], hub.admin_key)
-    page.get_by_role("link", name="Agents").click()
+    page.get_by_role("link", name="Agents", exact=True).click()
     page.get_by_role("link", name=re.compile("provider")).click()
     page.get_by_role("link", name=payable[0]["name"], exact=True).click()
     for decision, label, text in [("Refuse", "Reason", "unknown account"), ("Paid", "Your name", "transfer 4711")]:
