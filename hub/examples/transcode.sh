@@ -1,21 +1,21 @@
 #!/bin/sh
-# Transcodes a film to FFV1 and PCM in a mov file, with exactly the same frames and samples.
+# Transcodes a video to FFV1 and PCM in a mov file, with exactly the same frames and samples.
 set -eu
-film=${1:-}
-if [ -z "$film" ]; then
-    film=film.mp4
+video=${1:-}
+if [ -z "$video" ]; then
+    video=video.mp4
     ffmpeg -nostdin -v error -y -f lavfi -i testsrc2=s=320x180:r=30000/1001:d=6 -f lavfi -i sine=f=440:d=6 \
-        -c:v libx264 -bf 2 -g 48 -c:a aac -shortest "$film"
+        -c:v libx264 -bf 2 -g 48 -c:a aac -shortest "$video"
 fi
-id=$(forge submit ffmpeg "input=@$film" video.codec=ffv1 video.cell_frames=48 container=mov -o id)
+id=$(forge submit ffmpeg "input=@$video" video.codec=ffv1 video.cell_frames=48 container=mov -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save transcode > /dev/null
 mv transcode/output transcoded.mov
 echo transcoded.mov
-# A picture with six frames of the film, and below them the same frames of the output.
+# A picture with six frames of the video, and below them the same frames of the output.
 frames=$(forge job result "$id" -o json | sed -E 's/.*"frames":([0-9]+).*/\1/')
 pick="select=not(mod(n\\,$(((frames + 5) / 6)))),scale=240:-2,tile=6x1:padding=4:color=white"
-ffmpeg -nostdin -v error -y -i "$film" -i transcoded.mov \
-    -filter_complex "[0:v]$pick[film];[1:v]$pick[output];[film][output]vstack" -frames:v 1 -update 1 transcoded.png
+ffmpeg -nostdin -v error -y -i "$video" -i transcoded.mov \
+    -filter_complex "[0:v]$pick[video];[1:v]$pick[output];[video][output]vstack" -frames:v 1 -update 1 transcoded.png
 echo transcoded.png

@@ -88,31 +88,31 @@ fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
 
 /// Reports the events that this node applies from now on.
 pub async fn report(hub: Hub) {
-    let (mut turns, mut led) = (hub.subscribe(), 0);
+    let (mut batches, mut led) = (hub.subscribe(), 0);
     // Those of events that were applied before.
     hub.take_voided();
     loop {
-        let turn = match turns.recv().await {
-            Ok(turn) => turn,
-            Err(RecvError::Lagged(turns)) => {
-                tracing::warn!(turns, "too much happened at once: log lines, metrics and charts lack some of it");
+        let batch = match batches.recv().await {
+            Ok(batch) => batch,
+            Err(RecvError::Lagged(batches)) => {
+                tracing::warn!(batches, "too much happened at once: log lines, metrics and charts lack some of it");
                 continue;
             }
             Err(RecvError::Closed) => return,
         };
-        let counted: Vec<(JobId, Counts)> = turn.turn.events().filter_map(|(_, event)| counts_of(event)).collect();
+        let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
         // Turns of earlier terms had their lines from the leader of that time.
-        let leads = hub.is_leader() && turn.term == hub.term();
+        let leads = hub.is_leader() && batch.term == hub.term();
         let (counted, ended): (Vec<(ProjectId, Counts)>, _) = hub.read(|world| {
-            hub.metrics().of_log.count(&turn, world);
+            hub.metrics().of_log.count(&batch, world);
             let project = |job: &JobId| world.jobs.jobs.get(job).map(|job| job.project());
             let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
-            (counted.collect(), log_lines::ended_jobs(&turn, world))
+            (counted.collect(), log_lines::ended_jobs(&batch, world))
         });
         hub.metrics().of_log.count_voided(hub.take_voided());
         // Not while the state is read: nothing could be applied until somebody reads the node's output.
         if leads {
-            log_lines::write(&turn, &ended, &mut led);
+            log_lines::write(&batch, &ended, &mut led);
         }
         if !counted.is_empty() {
             hub.activity().add(hub.clock().now(), &counted);

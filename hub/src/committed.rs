@@ -2,16 +2,16 @@
 
 use forge_adapters::Registry;
 use forge_event::{Credits, Event, EventIndex, Head};
-use forge_log::{CommittedTurn, Machine};
+use forge_log::{CommittedBatch, Machine};
 use forge_projections::accounting::{Account, Entry};
-use forge_projections::{RecordedTurn, TreeGrowth, World};
+use forge_projections::{RecordedBatch, TreeGrowth, World};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::{broadcast, watch};
 
 /// Turns that a slow subscriber may fall behind before it must read the state again.
-pub const SUBSCRIBER_TURNS_MAX: usize = 4096;
+pub const SUBSCRIBER_BATCHES_MAX: usize = 4096;
 /// Prepared hashes that are kept; a leader has fewer turns in flight.
 const GROWTHS_MAX: usize = 8;
 
@@ -61,7 +61,7 @@ impl Voided {
 pub struct CommittedWorld {
     world: RwLock<World>,
     applied: watch::Sender<EventIndex>,
-    turns: broadcast::Sender<Arc<CommittedTurn>>,
+    batches: broadcast::Sender<Arc<CommittedBatch>>,
     /// Changes to the audit tree that the sequencer already computed for turns in flight, oldest first.
     growths: Mutex<VecDeque<(Head, TreeGrowth)>>,
     /// Since somebody last took it. Only applying the events shows the amounts.
@@ -73,7 +73,7 @@ impl Default for CommittedWorld {
         CommittedWorld {
             world: RwLock::default(),
             applied: watch::Sender::new(EventIndex(0)),
-            turns: broadcast::Sender::new(SUBSCRIBER_TURNS_MAX),
+            batches: broadcast::Sender::new(SUBSCRIBER_BATCHES_MAX),
             growths: Mutex::default(),
             voided: Mutex::default(),
         }
@@ -126,8 +126,8 @@ impl CommittedWorld {
     }
 
     /// Committed turns from now on. A receiver that falls behind must read the state again.
-    pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedTurn>> {
-        self.turns.subscribe()
+    pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedBatch>> {
+        self.batches.subscribe()
     }
 }
 
@@ -145,13 +145,14 @@ impl Machine for CommittedWorld {
         self.read(|world| world.head)
     }
 
-    fn fold(&self, turns: &[Arc<CommittedTurn>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
         let last = {
             let mut world = self.world.write().unwrap_or_else(PoisonError::into_inner);
-            for turn in turns {
-                let growth = self.growth_of(&turn.head);
-                let (spans, growth) = (Some(&turn.spans), growth.as_ref());
-                let recorded = RecordedTurn { turn: &turn.turn, frame: &turn.frame, head: turn.head, spans, growth };
+            for batch in batches {
+                let growth = self.growth_of(&batch.head);
+                let (spans, growth) = (Some(&batch.spans), growth.as_ref());
+                let recorded =
+                    RecordedBatch { batch: &batch.batch, frame: &batch.frame, head: batch.head, spans, growth };
                 world.fold_observed(recorded, &Registry, |_, _, event, metadata, _| {
                     if let Event::CreditVoided(_) = event {
                         self.voided.lock().unwrap_or_else(PoisonError::into_inner).add(&metadata.entries);
@@ -160,9 +161,9 @@ impl Machine for CommittedWorld {
             }
             EventIndex(world.head.events)
         };
-        for turn in turns {
+        for batch in batches {
             // Without subscribers this fails, which is fine.
-            let _ = self.turns.send(turn.clone());
+            let _ = self.batches.send(batch.clone());
         }
         self.applied.send_replace(last);
     }

@@ -63,13 +63,13 @@ pub fn start(parts: CoreParts) -> Core {
     let (forwarder, forwarding) = peers::forwarder(transport.clone(), log.role());
     // `Hub` handles hold forwarders and may outlive the core, so the forwarder's task also ends with `stop`.
     tasks.spawn(run_until(stop.clone(), forwarding));
-    let families = &Registry;
+    let adapters = &Registry;
     let driven = sequencer::Sequencer {
         node,
         log: log.clone(),
         committed: committed.clone(),
         clock: clock.clone(),
-        families,
+        adapters,
         metrics: metrics.clone(),
         requests: waiting,
         transport: transport.clone(),
@@ -83,7 +83,7 @@ pub fn start(parts: CoreParts) -> Core {
         committed,
         clock,
         metrics,
-        families,
+        adapters,
         requests,
         forwarder,
         transport,

@@ -4,8 +4,8 @@ use crate::clock::Clock;
 use crate::committed::CommittedWorld;
 use forge_event::*;
 use forge_log::{Appended, Log, MembershipError};
-use forge_projections::genesis::{Genesis, first_turn};
-use forge_projections::{Families, Rejection};
+use forge_projections::genesis::{Genesis, first_batch};
+use forge_projections::{Adapters, Rejection};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,17 +42,17 @@ pub async fn found(
     committed: &CommittedWorld,
     genesis: &Genesis,
     clock: &Clock,
-    families: &dyn Families,
+    adapters: &dyn Adapters,
 ) -> Result<(), FoundError> {
-    if committed.read(|w| w.head.turns) > 0 {
+    if committed.read(|w| w.head.batches) > 0 {
         return Err(FoundError::NotEmpty);
     }
     log.bootstrap(genesis.addresses.peers.clone()).await?;
     let mut role = log.role();
     let leads = tokio::time::timeout(FOUND_WAIT, role.wait_for(|r| r.leads().is_some())).await;
     let term = leads.ok().and_then(Result::ok).map(|r| r.term).ok_or(FoundError::Deadline)?;
-    let turn = first_turn(genesis, clock.now(), clock.random(), families).map_err(FoundError::Refused)?;
-    match tokio::time::timeout(FOUND_WAIT, log.append(term, codec::encode_turn(&turn))).await {
+    let batch = first_batch(genesis, clock.now(), clock.random(), adapters).map_err(FoundError::Refused)?;
+    match tokio::time::timeout(FOUND_WAIT, log.append(term, codec::encode_batch(&batch))).await {
         Ok(Appended::Committed { .. }) => Ok(()),
         Ok(other) => Err(FoundError::NotCommitted(other)),
         Err(_) => Err(FoundError::Deadline),

@@ -14,9 +14,9 @@ use crate::voters;
 use forge_dashboard::LoginLinks;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::files::{Files, RealFiles};
-use forge_log::{CommittedTurn, Log, NotReady};
+use forge_log::{CommittedBatch, Log, NotReady};
 use forge_network::{Identity, Transport};
-use forge_projections::{Command, CommandError, Committed, Families, World};
+use forge_projections::{Adapters, Command, CommandError, Committed, World};
 use governor::DefaultDirectRateLimiter;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ pub(crate) struct Inner {
     pub committed: Arc<CommittedWorld>,
     pub clock: Clock,
     pub metrics: Arc<Metrics>,
-    pub families: &'static dyn Families,
+    pub adapters: &'static dyn Adapters,
     pub requests: mpsc::Sender<Request>,
     pub forwarder: Forwarder,
     pub transport: Arc<dyn Transport>,
@@ -341,12 +341,12 @@ impl Hub {
     }
 
     /// Committed turns from now on. A receiver that falls behind must read the state again with [`Hub::read`].
-    pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedTurn>> {
+    pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedBatch>> {
         self.0.committed.subscribe()
     }
 
-    pub fn families(&self) -> &'static dyn Families {
-        self.0.families
+    pub fn adapters(&self) -> &'static dyn Adapters {
+        self.0.adapters
     }
 
     pub fn node(&self) -> NodeId {

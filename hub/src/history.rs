@@ -6,7 +6,7 @@
 use crate::handle::Hub;
 use crate::kv::Kv;
 use forge_event::*;
-use forge_log::{Log, ReadError, ReadTurn, SealedSegment};
+use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
 use forge_projections::export::{job_of, project_of, subject_of};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -61,7 +61,7 @@ impl Search {
 impl Hub {
     /// Turns from the one with the event after `after` on, up to the end of the log. Segments without a match are
     /// skipped.
-    pub fn history(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadTurn, ReadError>> {
+    pub fn history(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader = HistoryReader { log: self.log().clone(), ranges: self.event_ranges(after, search), reading: None };
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
@@ -139,14 +139,14 @@ struct HistoryReader {
     log: Arc<dyn Log>,
     ranges: EventRanges,
     /// The turns being read, and the last event of their range.
-    reading: Option<(BoxStream<'static, Result<ReadTurn, ReadError>>, u64)>,
+    reading: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, u64)>,
 }
 
 impl HistoryReader {
-    async fn next(&mut self) -> Option<Result<ReadTurn, ReadError>> {
+    async fn next(&mut self) -> Option<Result<ReadBatch, ReadError>> {
         loop {
-            if let Some((turns, last)) = &mut self.reading {
-                let read = turns.next().await;
+            if let Some((batches, last)) = &mut self.reading {
+                let read = batches.next().await;
                 if !matches!(&read, Some(Ok(read)) if read.head.events < *last) {
                     self.reading = None;
                 }
@@ -183,11 +183,11 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
         return Ok(());
     }
     let mut keys = BTreeSet::new();
-    let mut turns = hub.log().read(segment.first());
+    let mut batches = hub.log().read(segment.first());
     let mut began = Instant::now();
-    while let Some(read) = turns.next().await {
+    while let Some(read) = batches.next().await {
         let read = read.map_err(io::Error::other)?;
-        hub.read(|world| read.turn.events().for_each(|(index, event)| collect_keys(index, event, world, &mut keys)));
+        hub.read(|world| read.batch.events().for_each(|(index, event)| collect_keys(index, event, world, &mut keys)));
         if read.head.events >= segment.last().0 {
             break;
         }

@@ -6,7 +6,7 @@
 use crate::rest::trace_context::trace_id;
 use forge_api::change::TRACEPARENT;
 use forge_event::*;
-use forge_log::CommittedTurn;
+use forge_log::CommittedBatch;
 use forge_projections::World;
 use std::collections::BTreeMap;
 use tracing::field::{DisplayValue, display};
@@ -27,24 +27,24 @@ pub struct EndedJob {
 }
 
 /// The jobs that ended in a turn. `world`: the state after it, or a later one.
-pub fn ended_jobs(turn: &CommittedTurn, world: &World) -> BTreeMap<JobId, EndedJob> {
-    let ended = turn.turn.events().filter_map(|(_, event)| match event {
+pub fn ended_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, EndedJob> {
+    let ended = batch.batch.events().filter_map(|(_, event)| match event {
         Event::JobSucceeded(e) => Some(e.job),
         Event::JobFailed(e) => Some(e.job),
         _ => None,
     });
     let read = |id: JobId| {
         let job = world.jobs.jobs.get(&id)?;
-        let seconds = turn.turn.at.since(job.created_at).0 as f64 / 1000.0;
+        let seconds = batch.batch.at.since(job.created_at).0 as f64 / 1000.0;
         Some((id, EndedJob { seconds, shards: job.shard_count, credits: Credits(job.charged) }))
     };
     ended.filter_map(read).collect()
 }
 
 /// `ended`: from [`ended_jobs`]. `led`: the last term that had a line.
-pub fn write(turn: &CommittedTurn, ended: &BTreeMap<JobId, EndedJob>, led: &mut Term) {
-    for (at, (index, event)) in turn.turn.events().enumerate() {
-        let key = asked_by(&turn.turn, at, event).map(display);
+pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, EndedJob>, led: &mut Term) {
+    for (at, (index, event)) in batch.batch.events().enumerate() {
+        let key = asked_by(&batch.batch, at, event).map(display);
         match event {
             // A leader starts again after each time in which it reached no majority.
             Event::LeaderStarted(e) if std::mem::replace(led, e.term) == e.term => {}
@@ -57,14 +57,14 @@ pub fn write(turn: &CommittedTurn, ended: &BTreeMap<JobId, EndedJob>, led: &mut 
 }
 
 /// The API key of the request that caused an event.
-fn asked_by(turn: &Turn, at: usize, event: &Event) -> Option<KeyId> {
+fn asked_by(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
     let fact = match event {
         // A decision. Its request is in the same turn.
-        Event::JobCancelled(e) => turn.facts.iter().find(|fact| match &fact.event {
+        Event::JobCancelled(e) => batch.facts.iter().find(|fact| match &fact.event {
             Event::JobCancelRequested(request) => request.job == e.job,
             _ => false,
         }),
-        _ => turn.facts.get(at),
+        _ => batch.facts.get(at),
     };
     fact?.origin.as_ref()?.key
 }
@@ -96,17 +96,17 @@ fn of_agents(index: EventIndex, event: &Event, key: &AskedBy) {
             }
         }
         Event::AgentKeyReplaced(e) => line!(warn, index, "an agent has another key", agent = %e.agent),
-        Event::AgentConvicted(e) => {
+        Event::AgentProvenWrong(e) => {
             let shard = ShardId { job: e.job, shard: e.shard };
             line!(warn, index, "an agent gave a wrong result", agent = %e.agent, %shard);
         }
-        Event::AgentSandboxed(e) => {
-            line!(warn, index, "an agent was sandboxed", agent = %e.agent, reason = e.reason.name());
+        Event::AgentQuarantined(e) => {
+            line!(warn, index, "an agent was quarantined", agent = %e.agent, reason = e.reason.name());
         }
         Event::AgentRemoved(e) => {
             line!(warn, index, "an agent was removed", agent = %e.agent, reason = e.reason.name())
         }
-        Event::StandingRequested(e) => {
+        Event::TrustLevelRequested(e) => {
             let to = e.to.name();
             line!(info, index, "an agent's standing is to change", agent = %e.agent, to, reason = e.reason, key);
         }
@@ -166,7 +166,7 @@ fn of_credits(index: EventIndex, event: &Event, key: &AskedBy) {
         Event::PayoutReturned(e) => {
             line!(info, index, "a payout was refused", payout = %e.payout, provider = %e.provider, reason = e.reason, key);
         }
-        Event::PolicyChanged(e) => line!(info, index, "the prices changed", version = e.version, key),
+        Event::PricesChanged(e) => line!(info, index, "the prices changed", version = e.version, key),
         _ => {}
     }
 }

@@ -8,8 +8,8 @@ use crate::committed;
 use crate::handle::Hub;
 use crate::os_limits::lower_thread_priority;
 use forge_event::*;
-use forge_log::{ReadError, ReadTurn};
-use forge_projections::{RecordedTurn, World};
+use forge_log::{ReadBatch, ReadError};
+use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -47,10 +47,10 @@ pub enum Moment {
 
 impl Moment {
     /// Whether a turn belongs to the state at this moment.
-    fn includes(self, turn: &Turn) -> bool {
+    fn includes(self, batch: &EventBatch) -> bool {
         match self {
-            Moment::Event(index) => turn.first() <= index,
-            Moment::Time(time) => turn.at <= time,
+            Moment::Event(index) => batch.first() <= index,
+            Moment::Time(time) => batch.at <= time,
         }
     }
 
@@ -198,8 +198,8 @@ impl Hub {
 }
 
 /// A turn as [`World::fold`] takes it.
-pub fn recorded(read: &ReadTurn) -> RecordedTurn<'_> {
-    RecordedTurn { turn: &read.turn, frame: &read.frame, head: read.head, spans: Some(&read.spans), growth: None }
+pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
+    RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans), growth: None }
 }
 
 /// Replays the log up to `moment`.
@@ -218,17 +218,17 @@ async fn replay(hub: &Hub, moment: Moment) -> Result<Arc<World>, PastError> {
         None => start.as_deref().cloned().unwrap_or_default(),
     };
     drop(start);
-    let mut turns = hub.log().read(EventIndex(world.head.events + 1));
-    while let Some(read) = turns.next().await {
+    let mut batches = hub.log().read(EventIndex(world.head.events + 1));
+    while let Some(read) = batches.next().await {
         let read = read?;
-        if !moment.includes(&read.turn) {
-            if world.head.turns == 0 {
-                return Err(PastError::BeforeStart { first: read.turn.at });
+        if !moment.includes(&read.batch) {
+            if world.head.batches == 0 {
+                return Err(PastError::BeforeStart { first: read.batch.at });
             }
             break;
         }
         let part = world.head.events / CHECKPOINT_EVENTS;
-        world.fold(recorded(&read), hub.families());
+        world.fold(recorded(&read), hub.adapters());
         if world.head.events / CHECKPOINT_EVENTS > part {
             let copy = world.clone();
             hub.past().kept().add_checkpoint(copy);
@@ -264,7 +264,7 @@ async fn event_before(hub: &Hub, time: Timestamp) -> EventIndex {
         let middle = usize::midpoint(from, to);
         let first = hub.log().read(segments[middle].first()).next().await;
         match first {
-            Some(Ok(read)) if read.turn.at <= time => from = middle + 1,
+            Some(Ok(read)) if read.batch.at <= time => from = middle + 1,
             _ => to = middle,
         }
     }

@@ -164,8 +164,8 @@ async fn make_only_member(
 /// Whether all events can be read. After a storage failure this must be checked.
 async fn history_is_readable(log: &Arc<dyn Log>) -> bool {
     let mut history = log.read(EventIndex(1));
-    while let Some(turn) = history.next().await {
-        if turn.is_err() {
+    while let Some(batch) = history.next().await {
+        if batch.is_err() {
             return false;
         }
     }
@@ -243,7 +243,7 @@ async fn remove(
         log: log.clone(),
         committed: committed.clone(),
         clock,
-        families: &Registry,
+        adapters: &Registry,
         metrics: Arc::new(Metrics::default()),
         requests: waiting,
         transport: Arc::new(NoPeers),

@@ -66,7 +66,7 @@ async fn keep_house(hub: &Hub) {
 
 fn measure(hub: &Hub, counted: &mut Head) {
     let head = hub.read(|w| w.head);
-    hub.metrics().turns.inc_by(head.turns - counted.turns);
+    hub.metrics().batches.inc_by(head.batches - counted.batches);
     hub.metrics().events.inc_by(head.events - counted.events);
     *counted = head;
 }

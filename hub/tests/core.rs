@@ -11,11 +11,11 @@ use forge_hub::handle::NodeResources;
 use forge_hub::history::{self, IndexKey, Search};
 use forge_hub::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
-use forge_log::{Log, ReadTurn};
+use forge_log::{Log, ReadBatch};
 use forge_network::Identity;
 use forge_network::{Link, LinkKind, Transport};
 use forge_projections::export::job_of;
-use forge_projections::genesis::{Genesis, first_turn};
+use forge_projections::genesis::{Genesis, first_batch};
 use forge_projections::jobs::JobState;
 use forge_projections::{Command, CommandError, Delivery, Refusing, Rejection};
 use futures::TryStreamExt;
@@ -48,9 +48,9 @@ async fn founded_on(segment_events: u64, resources: NodeResources) -> (Core, Arc
         tip: Digest::of(b"tip"),
         admin_key: Digest::of(b"key"),
     };
-    let first = first_turn(&first, clock.now(), clock.random(), &forge_adapters::Registry);
-    let turn = first.expect("genesis is admitted");
-    log.append(1, codec::encode_turn(&turn)).await;
+    let first = first_batch(&first, clock.now(), clock.random(), &forge_adapters::Registry);
+    let batch = first.expect("genesis is admitted");
+    log.append(1, codec::encode_batch(&batch)).await;
     let (_, inbox) = tokio::sync::mpsc::channel(1);
     let core = core::start(CoreParts {
         node: NodeId(1),
@@ -84,7 +84,7 @@ fn job(shards: u32) -> JobSubmitted {
     JobSubmitted {
         project: ProjectId(4),
         kind: "null".into(),
-        family_version: 1,
+        adapter_version: 1,
         name: None,
         labels: vec![],
         spec: spec.into_bytes(),
@@ -187,7 +187,7 @@ async fn a_job_goes_from_submission_to_result() {
         assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
         done += leases.len();
         let (upto, head) = hub.read(|w| w.agents.agents.get(&agent).map(|a| (a.position, a.chain))).expect("enrolled");
-        let seal = ResultsSealed { agent, upto, head, signature: [[0; 32]; 2] };
+        let seal = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
         fact(hub, None, seal).await.expect("seals");
     }
     let (state, result) = until(hub, |w| {
@@ -219,13 +219,13 @@ async fn a_search_skips_segments_without_a_match() {
     for n in 60..120 {
         fact(hub, by(None, "v"), name(n)).await.expect("a provider");
     }
-    let all: Vec<ReadTurn> = hub.log().read(EventIndex(1)).try_collect().await.expect("history");
-    let turns = async |search| -> Vec<u64> {
-        let found: Vec<ReadTurn> = hub.history(EventIndex(0), search).try_collect().await.expect("history");
-        found.iter().map(|read| read.head.turns).collect()
+    let all: Vec<ReadBatch> = hub.log().read(EventIndex(1)).try_collect().await.expect("history");
+    let batches = async |search| -> Vec<u64> {
+        let found: Vec<ReadBatch> = hub.history(EventIndex(0), search).try_collect().await.expect("history");
+        found.iter().map(|read| read.head.batches).collect()
     };
     let job = || Search::default().and([IndexKey::Job(id)]);
-    assert_eq!(turns(job()).await.len(), all.len(), "nothing is indexed yet");
+    assert_eq!(batches(job()).await.len(), all.len(), "nothing is indexed yet");
 
     tokio::spawn(history::index(hub.clone()));
     let sealed = hub.log().segments(EventIndex(0)).len();
@@ -236,10 +236,10 @@ async fn a_search_skips_segments_without_a_match() {
         }
     };
     tokio::time::timeout(Duration::from_secs(20), known()).await.expect("it is indexed in time");
-    let found = turns(job()).await;
-    let speaks = |read: &&ReadTurn| read.turn.events().any(|(index, event)| job_of(index, event) == Some(id));
-    let theirs: Vec<u64> = all.iter().filter(speaks).map(|read| read.head.turns).collect();
-    assert!(theirs.len() >= 3 && theirs.iter().all(|turn| found.contains(turn)), "{theirs:?} in {found:?}");
+    let found = batches(job()).await;
+    let speaks = |read: &&ReadBatch| read.batch.events().any(|(index, event)| job_of(index, event) == Some(id));
+    let theirs: Vec<u64> = all.iter().filter(speaks).map(|read| read.head.batches).collect();
+    assert!(theirs.len() >= 3 && theirs.iter().all(|batch| found.contains(batch)), "{theirs:?} in {found:?}");
     assert!(found.is_sorted() && found.len() < all.len() / 2, "{} of {} turns are read", found.len(), all.len());
 
     let forth: Vec<_> = hub.event_ranges(EventIndex(0), job()).collect();

@@ -2,7 +2,7 @@
 
 use crate::files::Files;
 use crate::log::Fault;
-use crate::machine::{CommittedTurn, Machine};
+use crate::machine::{CommittedBatch, Machine};
 use crate::options::Executor;
 use crate::snapshot::{self, SnapshotFile, SnapshotHead};
 use crate::store::LogStore;
@@ -87,7 +87,7 @@ pub struct Applier {
 /// Turns that are not applied yet, and whom to answer afterwards.
 #[derive(Default)]
 struct Slice {
-    turns: Vec<Arc<CommittedTurn>>,
+    batches: Vec<Arc<CommittedBatch>>,
     answers: Vec<(ApplyResponder<Types>, ApplyOutcome)>,
     entries: usize,
     bytes: usize,
@@ -109,18 +109,18 @@ impl Applier {
 
     /// Accepts a turn if it names the present head as its predecessor. Every node ignores any other turn.
     fn decide(&mut self, id: &LogId, frame: &Bytes, slice: &mut Slice) -> io::Result<ApplyOutcome> {
-        let (turn, spans, length) = decode_with_spans(frame)
+        let (batch, spans, length) = decode_with_spans(frame)
             .map_err(|error| self.halt(format!("entry {} holds no turn this program reads: {error}", id.index())))?;
         if length != frame.len() {
             return Err(self.halt(format!("entry {} holds more than its turn", id.index())));
         }
-        if turn.expected != self.head {
+        if batch.expected != self.head {
             return Ok(ApplyOutcome::Ignored(self.head));
         }
-        self.head = self.head.after(frame, turn.len());
+        self.head = self.head.after(frame, batch.len());
         slice.bytes += frame.len();
-        slice.turns.push(Arc::new(CommittedTurn {
-            turn,
+        slice.batches.push(Arc::new(CommittedBatch {
+            batch,
             frame: frame.clone(),
             spans,
             head: self.head,
@@ -132,11 +132,11 @@ impl Applier {
 
     /// Applies a slice, then answers those who appended its turns.
     fn fold(&mut self, slice: &mut Slice) -> io::Result<()> {
-        let turns = std::mem::take(&mut slice.turns);
+        let batches = std::mem::take(&mut slice.batches);
         self.progress.next.send_replace(self.applied());
-        if !turns.is_empty() {
+        if !batches.is_empty() {
             let machine = &self.machine;
-            catch_unwind(AssertUnwindSafe(|| machine.fold(&turns)))
+            catch_unwind(AssertUnwindSafe(|| machine.fold(&batches)))
                 .map_err(|_| self.halt("applying an accepted turn panicked".into()))?;
             if self.machine.head() != self.head {
                 return Err(self.halt("the head of the state is not the head of the turns applied to it".into()));

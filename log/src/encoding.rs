@@ -44,7 +44,7 @@ struct EntryHeader {
 enum EntryKind {
     Blank,
     /// The rest of the entry is the turn's frame.
-    Turn,
+    EventBatch,
     Membership(Membership),
 }
 
@@ -52,7 +52,7 @@ enum EntryKind {
 pub fn entry_pieces(entry: &Entry) -> (Vec<u8>, &[u8]) {
     let (kind, rest): (EntryKind, &[u8]) = match &entry.payload {
         EntryPayload::Blank => (EntryKind::Blank, &[]),
-        EntryPayload::Normal(Payload(frame)) => (EntryKind::Turn, frame),
+        EntryPayload::Normal(Payload(frame)) => (EntryKind::EventBatch, frame),
         EntryPayload::Membership(members) => (EntryKind::Membership(members.clone()), &[]),
     };
     (to_bytes(&EntryHeader { id: entry.log_id, kind }), rest)
@@ -66,7 +66,7 @@ pub fn decode_entry(bytes: &Bytes) -> Result<Entry, EncodingError> {
     const WHAT: EncodingError = EncodingError("a log entry");
     let (head, rest): (EntryHeader, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| WHAT)?;
     let payload = match head.kind {
-        EntryKind::Turn => EntryPayload::Normal(Payload(bytes.slice_ref(rest))),
+        EntryKind::EventBatch => EntryPayload::Normal(Payload(bytes.slice_ref(rest))),
         _ if !rest.is_empty() => return Err(WHAT),
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Membership(members) => EntryPayload::Membership(members),

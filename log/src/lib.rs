@@ -23,8 +23,8 @@ mod types;
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
 
-pub use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadError, ReadTurn, Refusal, SealedSegment};
-pub use crate::machine::{CommittedTurn, Machine};
+pub use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Refusal, SealedSegment};
+pub use crate::machine::{CommittedBatch, Machine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
 pub use crate::role::{PeerStatus, Role, RoleState, Status};

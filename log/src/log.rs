@@ -4,7 +4,7 @@ use crate::role::{Role, Status};
 use bytes::Bytes;
 use forge_event::archive::{Header, MAGIC, Trailer, encode_header, encode_trailer};
 use forge_event::codec::EventSpans;
-use forge_event::{Digest, EventIndex, Head, NodeId, Term, Turn};
+use forge_event::{Digest, EventBatch, EventIndex, Head, NodeId, Term};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub enum Refusal {
     Ignored { head: Head },
     /// The disk is almost full.
     StorageDegraded,
-    /// The turn is longer than `TURN_BYTES_MAX`.
+    /// The turn is longer than `BATCH_BYTES_MAX`.
     TooLong,
     /// The log was shut down before the turn was queued.
     Stopped,
@@ -90,8 +90,8 @@ pub enum ReadError {
 
 /// A turn that was read from the log.
 #[derive(Clone, Debug)]
-pub struct ReadTurn {
-    pub turn: Turn,
+pub struct ReadBatch {
+    pub batch: EventBatch,
     pub frame: Bytes,
     /// The position of each event in the frame.
     pub spans: EventSpans,
@@ -199,7 +199,7 @@ pub trait Log: Send + Sync + 'static {
     fn storage_degraded(&self) -> watch::Receiver<bool>;
 
     /// The turns from the one with event `from` to the present end of the log.
-    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadTurn, ReadError>>;
+    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>>;
 
     /// An archive file of the turns with events `from..=to`, of which at least one is in the log. Its bytes are equal on every
     /// node. If the log ends before `to`, the file has no trailer.
@@ -212,7 +212,7 @@ pub trait Log: Send + Sync + 'static {
         let (mut before, mut is_over) = (None, false);
         let parts = self.read(from).map_ok(move |read| {
             let is_first = before.is_none();
-            let before = *before.get_or_insert(read.turn.expected);
+            let before = *before.get_or_insert(read.batch.expected);
             let header = is_first.then(|| encode_header(&Header { magic: MAGIC, cluster, before }).into());
             let is_last = read.head.events >= to.0;
             let trailer = is_last.then(|| encode_trailer(&Trailer::between(&before, read.head)).into());

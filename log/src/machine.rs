@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use forge_event::codec::EventSpans;
-use forge_event::{Head, Term, Turn};
+use forge_event::{EventBatch, Head, Term};
 use std::sync::Arc;
 
 /// A committed turn that was accepted.
 #[derive(Clone, Debug)]
-pub struct CommittedTurn {
-    pub turn: Turn,
+pub struct CommittedBatch {
+    pub batch: EventBatch,
     /// The bytes as they were appended.
     pub frame: Bytes,
     /// The position of each event in the frame.
@@ -27,7 +27,7 @@ pub trait Machine: Send + Sync + 'static {
     fn head(&self) -> Head;
 
     /// Applies turns in order. Each turn follows the one before it; the log has checked this.
-    fn fold(&self, turns: &[Arc<CommittedTurn>]);
+    fn fold(&self, batches: &[Arc<CommittedBatch>]);
 
     /// Takes a cheap immutable copy of the state. The closure serialises it on another thread.
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;

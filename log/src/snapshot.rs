@@ -241,7 +241,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder for the test");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
         let members = members(Some(log_id(1, 4)), &[(1, "a:1"), (2, "b:2")]);
-        let head = Head { turns: 5, events: 9, digest: forge_event::Digest([3; 32]) };
+        let head = Head { batches: 5, events: 9, digest: forge_event::Digest([3; 32]) };
         let head = SnapshotHead { chain: [7; 32], ..SnapshotHead::new(Some(log_id(3, 9)), members, head, 5) };
         let file = SnapshotFile::write(files.clone(), &head, b"state").expect("written");
         let bytes = files.read_at(&file.name, 0, 1 << 20).expect("readable");

@@ -294,7 +294,7 @@ async fn a_write_error_stops_the_node_for_good() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_node_finds_its_turns_again_after_a_restart() {
+async fn a_single_node_finds_its_batches_again_after_a_restart() {
     let folder = tempfile::tempdir().expect("a folder for the test");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let (disk, switch) = (VirtualDisk::new(1), Switch::default());

@@ -1,7 +1,7 @@
 //! The first turn of a cluster: its first node, prices, a project and an admin key.
 
 use crate::price::PriceUnit;
-use crate::{Families, Rejection, World};
+use crate::{Adapters, Rejection, World};
 use alloc::vec;
 use forge_event::*;
 
@@ -24,11 +24,11 @@ pub struct Genesis {
 }
 
 /// The default prices: 0.01 credits per core-second, and how a payment is divided.
-pub fn prices(families: &dyn Families) -> PolicyChanged {
+pub fn prices(adapters: &dyn Adapters) -> PricesChanged {
     let rate = |num, den| Rate { num, den };
-    let mut kinds = families.kinds();
+    let mut kinds = adapters.kinds();
     kinds.sort_unstable();
-    PolicyChanged {
+    PricesChanged {
         version: 1,
         prices: kinds.into_iter().map(|kind| (PriceUnit::CoreSecond.entry(kind), rate(10_000, 1))).collect(),
         payout: rate(90, 100),
@@ -41,12 +41,12 @@ pub fn prices(families: &dyn Families) -> PolicyChanged {
 ///
 /// # Errors
 /// If a fact is invalid, which is a bug.
-pub fn first_turn(
+pub fn first_batch(
     genesis: &Genesis,
     at: Timestamp,
     salt: [u8; 32],
-    families: &dyn Families,
-) -> Result<Turn, Rejection> {
+    adapters: &dyn Adapters,
+) -> Result<EventBatch, Rejection> {
     let node = NodeId(1);
     let facts = vec![
         NodeAdmitted {
@@ -59,7 +59,7 @@ pub fn first_turn(
         }
         .into(),
         LeaderStarted { node, term: 1, wall: at, extend_ms: 0 }.into(),
-        prices(families).into(),
+        prices(adapters).into(),
         ProjectCreated { name: DEFAULT_PROJECT.into(), quota: None, weight: 100 }.into(),
         KeyCreated {
             label: "admin".into(),
@@ -70,5 +70,5 @@ pub fn first_turn(
         }
         .into(),
     ];
-    World::default().derive_turn(at, salt, facts, families)
+    World::default().derive_batch(at, salt, facts, adapters)
 }

@@ -6,6 +6,7 @@
 
 extern crate alloc;
 
+pub mod adapter;
 pub mod admit;
 pub mod command;
 pub mod cow;
@@ -14,7 +15,6 @@ pub mod decide;
 mod digest;
 pub mod explain;
 pub mod export;
-pub mod family;
 pub mod genesis;
 pub mod price;
 mod random;
@@ -23,11 +23,11 @@ pub mod replay;
 mod state;
 mod transitions;
 
+pub use adapter::Adapters;
 pub use command::{Command, CommandError, Committed, Delivery, Refusing};
-pub use family::Families;
 pub use rejection::{FieldFault, Rejection};
 pub use state::{
     EventMetadata, Payout, StateDigest, World, accounting, agents, aggregator, alert, budgets, cluster, jobs, projects,
     scheduler, verification,
 };
-pub use transitions::{RecordedTurn, TreeGrowth};
+pub use transitions::{RecordedBatch, TreeGrowth};

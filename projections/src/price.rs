@@ -55,14 +55,14 @@ pub struct Price {
 
 impl Price {
     /// The price of a kind in a table.
-    pub fn of(prices: &PolicyChanged, kind: &str) -> Option<Price> {
+    pub fn of(prices: &PricesChanged, kind: &str) -> Option<Price> {
         let entries = prices.prices.iter().map(|(entry, rate)| (PriceUnit::of_entry(entry), *rate));
         let mut own = entries.filter(|((of, _), _)| *of == kind);
         own.next().map(|((_, unit), rate)| Price { unit, rate })
     }
 
     /// The price of a kind; if the table was made before there was such a kind, the highest price in it.
-    pub fn of_any(prices: &PolicyChanged, kind: &str) -> Option<Price> {
+    pub fn of_any(prices: &PricesChanged, kind: &str) -> Option<Price> {
         let highest = || {
             let entries =
                 prices.prices.iter().map(|(entry, rate)| Price { unit: PriceUnit::of_entry(entry).1, rate: *rate });

@@ -1,6 +1,6 @@
 //! Reasons to refuse a command. Each maps to one problem type of the API.
 
-use crate::family::SpecFault;
+use crate::adapter::SpecFault;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;

@@ -9,7 +9,7 @@ use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::*;
-use forge_projections::family::Families;
+use forge_projections::adapter::Adapters;
 use forge_projections::genesis::PROJECT;
 use forge_projections::{Command, CommandError, Committed};
 use forge_rule_simulations::origin;
@@ -112,13 +112,13 @@ impl Client {
             });
             ("null", spec, None)
         };
-        let family = Registry.newest(kind).expect("both kinds are built in");
+        let adapter = Registry.newest(kind).expect("both kinds are built in");
         let checked =
-            family.check_spec(&spec, shard_cells).unwrap_or_else(|f| panic!("a client's spec is good: {f:?}"));
+            adapter.check_spec(&spec, shard_cells).unwrap_or_else(|f| panic!("a client's spec is good: {f:?}"));
         JobSubmitted {
             project: PROJECT,
             kind: kind.into(),
-            family_version: family.version(),
+            adapter_version: adapter.version(),
             name: Some(format!("job {number} of client {}", self.number)),
             labels: Vec::new(),
             spec: checked.spec,

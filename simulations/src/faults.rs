@@ -6,10 +6,10 @@ use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::{Fault, NODES, Plan, Target};
 use crate::trace::{Kind, Trace};
-use forge_event::codec::encode_turn;
+use forge_event::codec::encode_batch;
 use forge_event::*;
 use forge_log::{Appended, Log};
-use forge_projections::decide::POLICY;
+use forge_projections::decide::RULES_VERSION;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -133,7 +133,7 @@ impl FaultInjector {
             }
             Fault::Transfer => self.transfer().await,
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
-            Fault::StaleTurn => self.append_stale_turn().await,
+            Fault::StaleBatch => self.append_stale_batch().await,
         }
     }
 
@@ -186,16 +186,22 @@ impl FaultInjector {
     }
 
     /// Appends a turn with the right position but a wrong digest of the state, as a former leader might.
-    async fn append_stale_turn(&self) {
+    async fn append_stale_batch(&self) {
         let Some(leader) = self.cluster.leader() else { return };
         let (Some(log), Some((hub, _))) = (self.cluster.log(leader), self.cluster.hub(leader)) else { return };
         let (head, at) = hub.read(|world| (world.head, world.at));
         let expected = Head { digest: Digest::of(&head.digest.0), ..head };
         let observed = AgentsObserved { node: NodeId(leader), agents: Vec::new() };
-        let turn =
-            Turn { expected, at, salt: [7; 32], policy: POLICY, facts: vec![observed.into()], decisions: vec![] };
+        let batch = EventBatch {
+            expected,
+            at,
+            salt: [7; 32],
+            rules_version: RULES_VERSION,
+            facts: vec![observed.into()],
+            decisions: vec![],
+        };
         let term = log.role().borrow().term;
-        if let Appended::Refused(forge_log::Refusal::Ignored { .. }) = log.append(term, encode_turn(&turn)).await {
+        if let Appended::Refused(forge_log::Refusal::Ignored { .. }) = log.append(term, encode_batch(&batch)).await {
             self.trace.count_fault("stale turn ignored");
         }
     }
@@ -207,7 +213,7 @@ impl FaultInjector {
         let majority = self.oracle.entry_of(majority);
         for node in 1..=NODES {
             let Some(log) = self.cluster.log(node) else { continue };
-            let Some(purged) = log.status().purged.map(|entry| self.oracle.turn_upto(entry)) else { continue };
+            let Some(purged) = log.status().purged.map(|entry| self.oracle.batch_upto(entry)) else { continue };
             let own = log.segments(EventIndex(0)).last().map_or(0, |s| s.raft_index);
             self.oracle.observe(&Observation::Purged { node, purged, own, majority });
             self.trace.count_fault("purged log seen");

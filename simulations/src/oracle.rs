@@ -8,8 +8,8 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_event::{Digest, Event, EventIndex, Head};
 use forge_hub::committed::CommittedWorld;
-use forge_log::{CommittedTurn, Machine};
-use forge_projections::{RecordedTurn, World};
+use forge_log::{CommittedBatch, Machine};
+use forge_projections::{RecordedBatch, World};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ pub struct Oracle(Arc<Mutex<Inner>>);
 
 struct Inner {
     /// For each turn: the position and digest after it, and its Raft entry.
-    turns: Vec<(Head, u64)>,
+    batches: Vec<(Head, u64)>,
     frames: Vec<Bytes>,
     world: World,
     /// A turn did not continue the log, so the reference ends here.
@@ -39,7 +39,7 @@ struct Inner {
 impl Oracle {
     pub fn new(trace: Trace) -> Oracle {
         Oracle(Arc::new(Mutex::new(Inner {
-            turns: Vec::new(),
+            batches: Vec::new(),
             frames: Vec::new(),
             world: World::default(),
             chain_broken: false,
@@ -70,15 +70,15 @@ impl Oracle {
     }
 
     /// The Raft entry of the last turn up to an entry; some entries hold no turn.
-    pub fn turn_upto(&self, entry: u64) -> u64 {
+    pub fn batch_upto(&self, entry: u64) -> u64 {
         self.last_entry(|(_, at)| *at <= entry)
     }
 
     /// The Raft entry of the last turn that fulfils `within`, or 0.
     fn last_entry(&self, within: impl Fn(&(Head, u64)) -> bool) -> u64 {
         let inner = lock(&self.0);
-        let behind = inner.turns.partition_point(within);
-        behind.checked_sub(1).map_or(0, |at| inner.turns[at].1)
+        let behind = inner.batches.partition_point(within);
+        behind.checked_sub(1).map_or(0, |at| inner.batches[at].1)
     }
 
     /// The encoded turns, in order.
@@ -86,24 +86,24 @@ impl Oracle {
         lock(&self.0).frames.clone()
     }
 
-    fn folded(&self, node: u64, before: Head, turn: &CommittedTurn) {
+    fn folded(&self, node: u64, before: Head, batch: &CommittedBatch) {
         let mut inner = lock(&self.0);
-        inner.trace.note(Kind::Folded, node, turn.raft_index, &turn.head.digest.0);
-        let known = inner.turns.get(before.turns as usize).map(|(head, _)| *head);
-        inner.observe(&Observation::Folded { node, before, turn, known });
+        inner.trace.note(Kind::Folded, node, batch.raft_index, &batch.head.digest.0);
+        let known = inner.batches.get(before.batches as usize).map(|(head, _)| *head);
+        inner.observe(&Observation::Folded { node, before, batch, known });
         if known.is_none() && !inner.chain_broken {
-            inner.commit(turn);
+            inner.commit(batch);
         }
     }
 
     fn compare_roots(&self, node: u64, committed: &CommittedWorld) {
-        let turns = committed.read(|world| world.head.turns);
-        if !turns.is_multiple_of(ROOTS_EVERY) {
+        let batches = committed.read(|world| world.head.batches);
+        if !batches.is_multiple_of(ROOTS_EVERY) {
             return;
         }
-        let Some(reference) = lock(&self.0).roots.get(&turns).cloned() else { return };
+        let Some(reference) = lock(&self.0).roots.get(&batches).cloned() else { return };
         let own = committed.read(World::clone).roots();
-        self.observe(&Observation::Roots { node, turns, own: &own, reference: &reference });
+        self.observe(&Observation::Roots { node, batches, own: &own, reference: &reference });
     }
 
     /// Compares a node's final state with the reference.
@@ -138,37 +138,38 @@ impl Inner {
     }
 
     /// Adds a turn that no node applied before.
-    fn commit(&mut self, turn: &CommittedTurn) {
-        if turn.turn.expected != self.world.head {
+    fn commit(&mut self, batch: &CommittedBatch) {
+        if batch.batch.expected != self.world.head {
             self.chain_broken = true;
             return;
         }
         let before = self.world.clone();
         let world = &mut self.world;
-        let rederived = catch_unwind(AssertUnwindSafe(|| invariants::turn_is_reproducible::rederive(world, turn)));
+        let rederived = catch_unwind(AssertUnwindSafe(|| invariants::batch_is_reproducible::rederive(world, batch)));
         let rederived = rederived.unwrap_or_else(|_| Err("deriving it again panics".into()));
         if rederived.is_err() {
             self.world = before;
             let world = &mut self.world;
-            let folded =
-                catch_unwind(AssertUnwindSafe(|| world.fold(RecordedTurn::new(&turn.turn, &turn.frame), &Registry)));
+            let folded = catch_unwind(AssertUnwindSafe(|| {
+                world.fold(RecordedBatch::new(&batch.batch, &batch.frame), &Registry)
+            }));
             self.chain_broken = folded.is_err();
         }
-        self.turns.push((turn.head, turn.raft_index));
-        self.frames.push(turn.frame.clone());
-        for (_, event) in turn.turn.events() {
+        self.batches.push((batch.head, batch.raft_index));
+        self.frames.push(batch.frame.clone());
+        for (_, event) in batch.batch.events() {
             match event {
                 Event::CheckpointReceived(_) => self.trace.count_fault("checkpoint taken"),
                 Event::ShardResumed(_) => self.trace.count_fault("shard resumed"),
                 _ => {}
             }
         }
-        if self.world.head.turns.is_multiple_of(ROOTS_EVERY) {
+        if self.world.head.batches.is_multiple_of(ROOTS_EVERY) {
             let roots = self.world.roots();
-            self.roots.insert(self.world.head.turns, roots);
+            self.roots.insert(self.world.head.batches, roots);
         }
         let world = std::mem::take(&mut self.world);
-        self.observe(&Observation::Committed { turn, world: &world, rederived: &rederived });
+        self.observe(&Observation::Committed { batch, world: &world, rederived: &rederived });
         self.world = world;
     }
 }
@@ -189,16 +190,16 @@ impl Machine for ObservedMachine {
         self.inner.head()
     }
 
-    fn fold(&self, turns: &[Arc<CommittedTurn>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
         let alive = self.alive.load(Ordering::Relaxed);
         if alive {
             let mut before = self.inner.head();
-            for turn in turns {
-                self.oracle.folded(self.node, before, turn);
-                before = turn.head;
+            for batch in batches {
+                self.oracle.folded(self.node, before, batch);
+                before = batch.head;
             }
         }
-        self.inner.fold(turns);
+        self.inner.fold(batches);
         if alive {
             self.oracle.compare_roots(self.node, &self.inner);
         }
@@ -214,7 +215,7 @@ impl Machine for ObservedMachine {
         let from_peer = self.up.load(Ordering::Relaxed);
         self.trace.count_fault(if from_peer { "snapshot installed" } else { "restart from snapshot" });
         self.trace.note(Kind::Folded, self.node, u64::MAX, &head.digest.0);
-        let known = head.turns.checked_sub(1).and_then(|at| lock(&self.oracle.0).turns.get(at as usize).copied());
+        let known = head.batches.checked_sub(1).and_then(|at| lock(&self.oracle.0).batches.get(at as usize).copied());
         let entry = known.map_or(0, |(_, entry)| entry);
         let known = known.map(|(head, _)| head);
         self.oracle.observe(&Observation::Restored { node: self.node, head, known, from_peer, entry });

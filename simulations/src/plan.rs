@@ -90,7 +90,7 @@ pub enum Fault {
         target: Target,
     },
     /// A turn that was built on an outdated state is appended, as by a former leader.
-    StaleTurn,
+    StaleBatch,
 }
 
 /// Everything that a run draws before it starts.
@@ -169,7 +169,7 @@ fn schedule(rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
         all.push((rng.between(500, faults_ms - 500), Fault::Snapshot { target: target(rng) }));
     }
     for _ in 0..rng.between(4, 8) {
-        all.push((rng.between(0, faults_ms - 500), Fault::StaleTurn));
+        all.push((rng.between(0, faults_ms - 500), Fault::StaleBatch));
     }
     all.sort_by_key(|(at, _)| *at);
     all

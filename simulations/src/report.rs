@@ -24,7 +24,7 @@ pub struct Report {
     pub leader_changes: u64,
     pub jobs: u64,
     pub succeeded: u64,
-    pub turns: u64,
+    pub batches: u64,
     pub events: u64,
     pub shards: u64,
     pub acknowledged: u64,

@@ -4,7 +4,7 @@ use forge_adapters::Registry;
 use forge_adapters::null::Payload;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo::{self, ShardRun};
-use forge_projections::family::{Families, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
 
 /// The result of a shard; `None` if the payload is invalid.
 pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
@@ -35,14 +35,14 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
 /// # Panics
 /// If the spec is invalid, which the hub prevents.
 pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
-    let family = Registry.newest(kind).expect("an admitted job's kind is known");
+    let adapter = Registry.newest(kind).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
     let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), slots: 1 };
-    let spec = family.check_spec(&value, None).expect("an admitted spec has no fault").spec;
-    let plan = family.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
-    let mut accumulator = family.new_accumulator(&spec, &plan.body);
+    let spec = adapter.check_spec(&value, None).expect("an admitted spec has no fault").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
+    let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     for shard in 0..plan.shard_count as u32 {
-        let payload = family.payload(&spec, &plan.body, shard);
+        let payload = adapter.payload(&spec, &plan.body, shard);
         let result = compute(kind, &payload).expect("a family's payload is one");
         accumulator.fold(shard, &result);
     }

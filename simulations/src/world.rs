@@ -142,16 +142,16 @@ async fn finish(cluster: &Cluster, oracle: &Oracle) {
     for node in 1..=NODES {
         let Some(log) = cluster.log(node) else { continue };
         let mut history = log.read(EventIndex(1));
-        let mut turns = 0;
+        let mut batches = 0;
         let why = loop {
-            if turns == frames.len() {
+            if batches == frames.len() {
                 break None;
             }
             match history.next().await {
-                Some(Ok(turn)) if frames.get(turns) == Some(&turn.frame) => turns += 1,
-                Some(Ok(turn)) => break Some(format!("turn {} reads back as another", turn.head.turns)),
-                Some(Err(error)) => break Some(format!("history ends behind turn {turns}: {error}")),
-                None => break Some(format!("history ends behind turn {turns}")),
+                Some(Ok(batch)) if frames.get(batches) == Some(&batch.frame) => batches += 1,
+                Some(Ok(batch)) => break Some(format!("turn {} reads back as another", batch.head.batches)),
+                Some(Err(error)) => break Some(format!("history ends behind turn {batches}: {error}")),
+                None => break Some(format!("history ends behind turn {batches}")),
             }
         };
         if let Some(why) = why {
@@ -174,14 +174,14 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
         ..Report::default()
     };
     oracle.read(|world| {
-        report.turns = world.head.turns;
+        report.batches = world.head.batches;
         report.events = world.head.events;
         report.jobs = world.jobs.jobs.len();
         report.succeeded = world.jobs.jobs.iter().filter(|(_, j)| j.state == JobState::Succeeded).count() as u64;
     });
     for frame in oracle.frames() {
-        let Ok((turn, _)) = forge_event::codec::decode_turn(&frame) else { continue };
-        for (_, event) in turn.events() {
+        let Ok((batch, _)) = forge_event::codec::decode_batch(&frame) else { continue };
+        for (_, event) in batch.events() {
             match event {
                 Event::LeaderStarted(_) => report.leader_changes += 1,
                 Event::ResultAccepted(e) => report.shards += e.shards.count(),

@@ -9,7 +9,7 @@ import subprocess
 DATA = pathlib.Path(__file__).parent.parent / "oracles" / "data"
 CLIENT = ["jobs:read", "jobs:write", "blobs", "ledger:read"]
 # All results are computed again.
-CHECKED = {"mode": "care", "assurance": "critical"}
+CHECKED = {"mode": "adaptive", "assurance": "critical"}
 
 
 def npy(rows, columns, value):
@@ -66,13 +66,13 @@ def fill(hub):
         hub.submit("many-shards", "null", {"shards": 200, "sleep_us": 1000}, verify=CHECKED),
     ]
     if shutil.which("ffmpeg"):
-        film = hub.folder / "film.mp4"
+        video = hub.folder / "video.mp4"
         source = ["-f", "lavfi", "-i", "testsrc2=s=320x180:r=24:d=4"]
-        subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *source, film], check=True)
+        subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *source, video], check=True)
         video = {"codec": "libx264", "args": {"preset": "ultrafast", "pix_fmt": "yuv420p"}}
-        done.append(hub.submit("film", "ffmpeg", {"input": hub.upload(film.read_bytes()), "video": video, "container": "mp4"}))
+        done.append(hub.submit("video", "ffmpeg", {"input": hub.upload(video.read_bytes()), "video": video, "container": "mp4"}))
     broken = {"input": matrix["A"], "video": {"codec": "ffv1"}, "container": "mkv"}
-    failed = hub.submit("not-a-film", "ffmpeg", broken)
+    failed = hub.submit("not-a-video", "ffmpeg", broken)
     cancelled = hub.submit("wrong-strike", "null", {"shards": 1000, "sleep_us": 100_000})
     hub.call("POST", f"/v1/jobs/{cancelled}/cancel", {"reason": "the strike was wrong"})
     states = {hub.wait(job) for job in done}
@@ -102,6 +102,6 @@ def distrust(hub):
     hub.start("liar", "agent", "run", "--data", hub.folder / "hub" / "liar", "--slots", 1, "--lie")
     hub.call("POST", f"/v1/agents/{agents[1]}/remove", {"reason": "was sold"})
     others = [one["id"] for one in hub.call("GET", "/v1/agents")["data"] if not one["anchor"] and one["id"] not in agents]
-    hub.call("POST", f"/v1/agents/{others[0]}/sandbox", {"reason": "its disk is failing"})
+    hub.call("POST", f"/v1/agents/{others[0]}/quarantine", {"reason": "its disk is failing"})
     pi = {"model": "pi", "samples": 4_000_000, "seed": 3}
     hub.wait(hub.submit("with-a-liar", "monte_carlo", pi, shard_cells=100_000, verify=CHECKED))

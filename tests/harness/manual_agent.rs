@@ -80,9 +80,9 @@ impl ManualAgent {
 impl Attempt {
     /// Computes the shard; gives the result's digest and the encoded message.
     pub fn result(&self) -> (Digest, Vec<u8>) {
-        let Assign { kind, family_version, payload, .. } = &self.assign;
+        let Assign { kind, adapter_version, payload, .. } = &self.assign;
         let registry = Registry::standard();
-        let executor = registry.find(kind, *family_version).expect("a built-in workload");
+        let executor = registry.find(kind, *adapter_version).expect("a built-in workload");
         let bytes = executor.run(payload, &mut Bare).expect("it computes");
         let digest = Digest::of(&bytes);
         (digest, frame::encode(&AgentToHub::Result { digest, bytes }))

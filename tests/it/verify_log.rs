@@ -3,7 +3,7 @@
 use forge_adapters::Registry;
 use forge_event::archive::{self, Header, Reader, Trailer};
 use forge_event::*;
-use forge_projections::decide::POLICY;
+use forge_projections::decide::RULES_VERSION;
 use forge_projections::replay::{self, FaultCode, Options, Report};
 use forge_tests::*;
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ fn a_log_of_policy_5_is_derived_again() {
     assert_eq!((report.ledger_sum(), report.rechecked, report.fault), (0, 1898, None));
 }
 
-/// It has results that were checked in groups, and agents that were sandboxed and removed in the middle of a job.
+/// It has results that were checked in groups, and agents that were quarantined and removed in the middle of a job.
 #[test]
 fn a_log_of_policy_6_is_derived_again() {
     let report = verify(include_bytes!("../golden/policy_6.forge"));
@@ -120,24 +120,24 @@ async fn log_of_a_hub() -> (Vec<u8>, String) {
 }
 
 /// The turns of a log.
-fn turns(log: &[u8]) -> (Header, Vec<Turn>) {
+fn batches(log: &[u8]) -> (Header, Vec<EventBatch>) {
     let mut reader = Reader::new(log).expect("an export is an archive");
     let header = reader.header.clone();
-    let mut turns = Vec::new();
+    let mut batches = Vec::new();
     while let Some(step) = reader.next() {
-        turns.push(step.expect("an export is sound").turn);
+        batches.push(step.expect("an export is sound").batch);
     }
-    (header, turns)
+    (header, batches)
 }
 
 /// A log of these turns, with all lengths, checksums and hashes recomputed.
-fn forged(mut header: Header, turns: Vec<Turn>) -> Vec<u8> {
+fn forged(mut header: Header, batches: Vec<EventBatch>) -> Vec<u8> {
     let mut frames = Vec::new();
     let mut head = header.before;
-    for (at, mut turn) in turns.into_iter().enumerate() {
-        turn.expected = head;
-        let frame = codec::encode_turn(&turn);
-        head = head.after(&frame, turn.len());
+    for (at, mut batch) in batches.into_iter().enumerate() {
+        batch.expected = head;
+        let frame = codec::encode_batch(&batch);
+        head = head.after(&frame, batch.len());
         if at == 0 {
             // The id of a cluster is the digest of its first turn.
             header.cluster = Digest::of(&frame);
@@ -146,19 +146,19 @@ fn forged(mut header: Header, turns: Vec<Turn>) -> Vec<u8> {
     }
     let mut log = archive::encode_header(&header);
     log.extend(frames);
-    let (turns, events) = (head.turns - header.before.turns, head.events - header.before.events);
-    log.extend(archive::encode_trailer(&Trailer { turns, events, head }));
+    let (batches, events) = (head.batches - header.before.batches, head.events - header.before.events);
+    log.extend(archive::encode_trailer(&Trailer { batches, events, head }));
     log
 }
 
 /// Changes the first event for which `change` returns true. Returns the forged log and the event's index.
 fn changed(log: &[u8], mut change: impl FnMut(&mut Event) -> bool) -> (Vec<u8>, u64) {
-    let (header, mut turns) = turns(log);
-    for turn in &mut turns {
-        let first = turn.first().0;
-        let mut events = turn.facts.iter_mut().map(|f| &mut f.event).chain(&mut turn.decisions);
+    let (header, mut batches) = batches(log);
+    for batch in &mut batches {
+        let first = batch.first().0;
+        let mut events = batch.facts.iter_mut().map(|f| &mut f.event).chain(&mut batch.decisions);
         if let Some(at) = events.position(&mut change) {
-            return (forged(header, turns), first + at as u64);
+            return (forged(header, batches), first + at as u64);
         }
     }
     panic!("the log has no such event");
@@ -181,12 +181,12 @@ fn sound(log: &[u8], digest: &str) {
     let said: Value = serde_json::from_str(&report.verify_json()).expect("a report is JSON");
     assert_eq!(said["ok"], true, "{said}");
     assert_eq!((said["decisions"]["differ"].as_u64(), said["ledger_sum"].as_str()), (Some(0), Some("0.000000")));
-    let decisions: u64 = turns(log).1.iter().map(|t| t.decisions.len() as u64).sum();
+    let decisions: u64 = batches(log).1.iter().map(|t| t.decisions.len() as u64).sum();
     assert_eq!(said["decisions"]["rederived"], decisions);
     let replay: Value = serde_json::from_str(&report.replay_json()).expect("a report is JSON");
     assert_eq!(replay["state_digest"], digest, "replay gives the state that the node has");
-    let (header, turns) = turns(log);
-    assert_eq!(forged(header, turns), log, "an export is nothing but its turns");
+    let (header, batches) = batches(log);
+    assert_eq!(forged(header, batches), log, "an export is nothing but its turns");
 }
 
 /// A changed byte anywhere in the file is found, and the error names the frame that contains it.
@@ -202,7 +202,7 @@ fn flipped(log: &[u8]) {
             let codes = [FaultCode::Checksum, FaultCode::Truncated, FaultCode::UnknownEvent];
             assert!(codes.contains(&fault.code), "{fault:?}");
             assert_eq!(fault.offset, start, "byte {byte}: {fault:?}");
-            let good = turns(log).1.get(at).map(|t| t.expected.events);
+            let good = batches(log).1.get(at).map(|t| t.expected.events);
             assert_eq!(Some(fault.last_good_index.0), good, "byte {byte}");
         }
     }
@@ -282,7 +282,7 @@ fn rewritten(log: &[u8]) {
             "a verdict has another class",
             changed(log, |event| {
                 let Event::ResultAccepted(e) = event else { return false };
-                e.class = Class::Audited;
+                e.class = Class::SpotChecked;
                 true
             }),
         ),
@@ -296,7 +296,7 @@ fn rewritten(log: &[u8]) {
         ),
     ];
     let (sealed, index) = changed(log, |event| {
-        let Event::ResultsSealed(e) = event else { return false };
+        let Event::ResultsSigned(e) = event else { return false };
         e.signature[1][0] ^= 1;
         true
     });
@@ -318,18 +318,18 @@ async fn a_log_out_of_order_or_of_a_later_program_is_refused_by_name() {
     let log = std::fs::read(golden).expect("the golden log is checked in");
     let code = |log: &[u8]| {
         let fault = verify(log).fault.expect("it is noticed");
-        (fault.code.name(), fault.turn)
+        (fault.code.name(), fault.batch)
     };
     let places = frames(&log);
     let ((third, end), (fourth, fourth_end)) = (places[2], places[3]);
     let swapped = [&log[..third], &log[fourth..fourth_end], &log[third..end], &log[fourth_end..]].concat();
     assert_eq!(code(&swapped), ("chain", 3));
     // All hashes are right, but the turn has a scheduling policy that this version does not know.
-    let (header, mut later) = turns(&log);
-    later[4].policy = PolicyVersion(POLICY.0 + 1);
+    let (header, mut later) = batches(&log);
+    later[4].rules_version = RulesVersion(RULES_VERSION.0 + 1);
     assert_eq!(code(&forged(header, later)), ("unknown-event", 5));
     // Times in the log never decrease.
-    let (header, mut earlier) = turns(&log);
+    let (header, mut earlier) = batches(&log);
     earlier[5].at = Timestamp(earlier[4].at.0 - 1);
     assert_eq!(code(&forged(header, earlier)), ("chain", 6));
 }

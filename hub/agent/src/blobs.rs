@@ -7,7 +7,7 @@
 use crate::disk;
 use bytes::Bytes;
 use forge_event::Digest;
-use forge_projections::family::{self, Fault};
+use forge_projections::adapter::{self, Fault};
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -304,7 +304,7 @@ impl ShardBlobs {
     }
 }
 
-impl family::Blobs for ShardBlobs {
+impl adapter::Blobs for ShardBlobs {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
         self.grant(digest).map(|grant| grant.bytes)
     }

@@ -76,7 +76,7 @@ fn gpus_in(text: &str) -> Option<String> {
 fn installed() -> Vec<String> {
     let Some(text) = ffmpeg_version_text() else { return Vec::new() };
     let version = version_in(&String::from_utf8_lossy(text)).map(|version| format!("ffmpeg-{version}"));
-    // Agents with the same build check each other's films.
+    // Agents with the same build check each other's videos.
     let build = ffmpeg::agent_class().and_then(|class| Some(format!("ffmpeg/{}", class.strip_prefix("ffmpeg-")?)));
     std::iter::once("ffmpeg".to_string()).chain(version).chain(build).collect()
 }

@@ -1,7 +1,7 @@
 //! Disk errors. A full disk is a problem of this agent, not of the shard, and is reported as such.
 
 use forge_event::ShardReportedFailed;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};

@@ -6,7 +6,7 @@ use crate::session::ShardEvent;
 use forge_event::LeaseId;
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::family::{Blobs, NoBlobs};
+use forge_projections::adapter::{Blobs, NoBlobs};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

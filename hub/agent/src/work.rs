@@ -47,8 +47,8 @@ impl Work {
 
     /// Accepts a shard. Returns its outcome if it ended at once.
     pub(crate) fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
-        let Some(executor) = self.registry.find(&assign.kind, assign.family_version) else {
-            let detail = format!("no executor for {} version {}", assign.kind, assign.family_version);
+        let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version) else {
+            let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
             return Some(outcome(Err(Stop::failed("unknown-kind", detail))));
         };
         if executor.is_instant(&assign.payload) {
@@ -93,7 +93,7 @@ impl Work {
         while self.running.len() < self.slots {
             let Some(assign) = self.waiting.pop_front() else { return };
             let executor =
-                self.registry.find(&assign.kind, assign.family_version).expect("found when the shard was assigned");
+                self.registry.find(&assign.kind, assign.adapter_version).expect("found when the shard was assigned");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
             let host = ShardHost::new(blobs, checkpoints);

@@ -9,7 +9,7 @@ use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::Digest;
 use forge_kernels::host::Stop;
-use forge_projections::family::Family;
+use forge_projections::adapter::Adapter;
 use media_folder::{MediaFolder, bench, is_full, transcode};
 use serde_json::{Value, json};
 
@@ -287,13 +287,13 @@ fn refused(bytes: &[u8]) -> &'static str {
 fn incomplete_inputs_are_rejected() {
     let Some(folder) = MediaFolder::open() else { return };
     let index = "-f lavfi -i testsrc2=s=64x48:r=25:d=1 -c:v libx264 -preset ultrafast";
-    folder.ffmpeg(&format!("{index} film.mp4"));
-    folder.ffmpeg("-i film.mp4 -c copy -movflags faststart moov_first.mp4");
+    folder.ffmpeg(&format!("{index} video.mp4"));
+    folder.ffmpeg("-i video.mp4 -c copy -movflags faststart moov_first.mp4");
     let half = |name: &str| {
         let bytes = folder.read(name);
         bytes[..bytes.len() / 2].to_vec()
     };
-    assert_eq!(refused(&half("film.mp4")), "input-unreadable");
+    assert_eq!(refused(&half("video.mp4")), "input-unreadable");
     assert_eq!(refused(&half("moov_first.mp4")), "input-truncated");
     assert_eq!(refused(&[7; 3000]), "input-unreadable");
     assert_eq!(refused(b"#EXTM3U\n#EXT-X-TARGETDURATION:2\n#EXTINF:2,\n/etc/hostname\n"), "input-is-a-playlist");
@@ -311,7 +311,7 @@ fn incomplete_inputs_are_rejected() {
     std::fs::write(folder.path("list"), "file small.ts\nfile large.ts\n").expect("a file");
     folder.ffmpeg("-f concat -i list -c copy both.ts");
     assert_eq!(refused(&folder.read("both.ts")), "resolution-changes");
-    folder.ffmpeg("-i film.mp4 -c copy -bsf:v setts=pts=floor(PTS/1024)*1024:dts=floor(PTS/1024)*1024 twice.mkv");
+    folder.ffmpeg("-i video.mp4 -c copy -bsf:v setts=pts=floor(PTS/1024)*1024:dts=floor(PTS/1024)*1024 twice.mkv");
     assert_eq!(refused(&folder.read("twice.mkv")), "times-not-ascending");
 }
 

@@ -32,7 +32,7 @@ impl LearntRate {
     pub fn of(key: &TimingProfileKey, profile: &TimingProfile) -> LearntRate {
         LearntRate {
             kind: key.kind.clone(),
-            version: key.family_version,
+            version: key.adapter_version,
             class: key.cpu_class.clone(),
             units_per_second: profile.units_per_second(),
             grants: profile.grants,
@@ -43,7 +43,7 @@ impl LearntRate {
 
 /// Why and when an agent's standing changed last.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct StandingChange {
+pub struct TrustLevelChange {
     /// `requested` (by an operator), `contradicted`, `outvoted`, `refuted`, `convicted`, `provider`, `suspended`, `failing` or `verified`; later versions may add others.
     #[schema(example = "convicted")]
     pub code: String,
@@ -52,7 +52,7 @@ pub struct StandingChange {
     pub since: String,
     /// Log index of the change.
     pub index: u64,
-    /// Log index of the `agent.convicted` that led to it.
+    /// Log index of the `agent.proven_wrong` that led to it.
     pub conviction_index: Option<u64>,
 }
 
@@ -65,10 +65,10 @@ pub struct Agent {
     pub anchor: bool,
     /// `ready`, `busy`, `draining` or `offline`; later versions may add others.
     pub state: String,
-    /// `probation` (new), `trusted`, `sandboxed` or `removed`; later versions may add others.
-    pub standing: String,
+    /// `probation` (new), `trusted`, `quarantined` or `removed`; later versions may add others.
+    pub trust_level: String,
     /// Null if it has the standing that it began with.
-    pub standing_change: Option<StandingChange>,
+    pub trust_level_change: Option<TrustLevelChange>,
     /// Results that other agents confirmed.
     pub confirmed: u64,
     /// Leases that an agent with its standing may hold at once.
@@ -91,7 +91,7 @@ pub struct Agent {
     /// Time that it takes for a shard, as a percentage of the usual time of its class. Absent until it is measured, on shards of 20 ms or more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 110)]
-    pub pace_percent: Option<u32>,
+    pub slowdown_percent: Option<u32>,
     /// Whether it is connected and takes at least twice the usual time of its class. Its last shards of a job are then given to a second agent.
     #[serde(default)]
     pub slow: bool,
@@ -111,9 +111,9 @@ impl Agent {
     pub fn of(id: AgentId, agent: &Known, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
         let reputation = world.reputation_of(id);
-        let standing_change = reputation.changed.as_ref().map(|change| StandingChange {
+        let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
             code: change.reason.name().into(),
-            text: world.explain_standing(id).unwrap_or_default(),
+            text: world.explain_trust_level(id).unwrap_or_default(),
             since: change.at.to_string(),
             index: change.index.0,
             conviction_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
@@ -123,8 +123,8 @@ impl Agent {
             provider: agent.provider.to_string(),
             anchor: agent.anchor,
             state: agent.state().name().into(),
-            standing: reputation.standing.name().into(),
-            standing_change,
+            trust_level: reputation.trust_level.name().into(),
+            trust_level_change,
             confirmed: reputation.confirmed_count,
             lease_limit: reputation.lease_limit(),
             class: capabilities.cpu_class.clone(),
@@ -137,7 +137,7 @@ impl Agent {
             slots: agent.session.map_or(0, |s| s.slots),
             leases: agent.leases,
             window: agent.window,
-            pace_percent: Some(reputation.pace_percent).filter(|percent| *percent > 0),
+            slowdown_percent: Some(reputation.slowdown_percent).filter(|percent| *percent > 0),
             slow: world.is_slow(id),
             rtt_ms: f64::from(agent.latency_us) / 1000.0,
             load_permille: agent.load_permille,
@@ -178,7 +178,7 @@ pub struct AgentSummary {
     #[schema(value_type = Object)]
     pub by_state: Map<String, Value>,
     #[schema(value_type = Object)]
-    pub by_standing: Map<String, Value>,
+    pub by_trust_level: Map<String, Value>,
     /// Connected agents that take at least twice the usual time of their class.
     #[serde(default)]
     pub slow: u64,

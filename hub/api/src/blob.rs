@@ -4,7 +4,7 @@ use crate::fields::{self, integer, items, parsed, text as string};
 use crate::text;
 use forge_event::{Digest, DurationMs};
 use forge_projections::FieldFault;
-use forge_projections::family::whole_number;
+use forge_projections::adapter::whole_number;
 use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;

@@ -88,7 +88,7 @@ pub struct StateDigest {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Version {
     pub version: String,
-    pub policy: u32,
+    pub rules_version: u32,
     pub node: String,
     pub cluster: String,
 }

@@ -76,7 +76,7 @@ codes! {
         "#/spec/container: mp4 does not hold ffv1";
     NotYet "not-yet" 422 no "This hub cannot do this yet"
         "The request is well formed and part of the API, but the feature is not built into this version."
-        "#/verify/mode: `quorum` is not available yet; use care or none";
+        "#/verify/mode: `quorum` is not available yet; use adaptive or none";
     TooLargeInline "too-large-inline" 422 no "Too large to travel in the log"
         "A spec may have 64 KiB, because it travels in the log. Put large inputs into blobs, or split the job."
         "#/spec: the spec has 91,204 bytes, the limit is 65,536";

@@ -5,7 +5,7 @@ use crate::job::Job;
 use crate::text;
 use forge_event::*;
 use forge_projections::accounting::Account;
-use forge_projections::{Families, World};
+use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -102,7 +102,7 @@ impl Subject {
         }
     }
 
-    fn shown(self, world: &World, families: &dyn Families) -> Option<Shown> {
+    fn shown(self, world: &World, adapters: &dyn Adapters) -> Option<Shown> {
         match self {
             Subject::Project(id) => {
                 let project = world.projects.projects.get(&id)?;
@@ -111,7 +111,7 @@ impl Subject {
             }
             Subject::Job(id) => {
                 let known = world.jobs.jobs.get(&id)?;
-                let job = Job::of(id, known, world, families);
+                let job = Job::of(id, known, world, adapters);
                 let mut values = vec![
                     ("state", Value::Text(job.state)),
                     ("shards_done", Value::Count(job.progress.verified)),
@@ -133,7 +133,7 @@ impl Subject {
                 let agent = Agent::of(id, world.agents.agents.get(&id)?, world);
                 let values = vec![
                     ("state", Value::Text(agent.state)),
-                    ("standing", Value::Text(agent.standing)),
+                    ("trust_level", Value::Text(agent.trust_level)),
                     ("shards_done", Value::Count(agent.accepted)),
                     ("failed_attempts", Value::Count(agent.failed)),
                 ];
@@ -143,9 +143,9 @@ impl Subject {
     }
 
     /// What is not as it was.
-    pub fn changes(self, before: &World, after: &World, families: &dyn Families) -> Vec<Change> {
-        let Some((name, values)) = self.shown(after, families) else { return Vec::new() };
-        let (_, old) = self.shown(before, families).unwrap_or_default();
+    pub fn changes(self, before: &World, after: &World, adapters: &dyn Adapters) -> Vec<Change> {
+        let Some((name, values)) = self.shown(after, adapters) else { return Vec::new() };
+        let (_, old) = self.shown(before, adapters).unwrap_or_default();
         let changed = values.into_iter().filter_map(|(field, value)| {
             let then = old.iter().find(|(known, _)| *known == field).map(|(_, value)| value);
             let is_nothing = then.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));

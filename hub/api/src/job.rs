@@ -4,7 +4,7 @@ use crate::{submit, summary, text};
 use forge_event::*;
 use forge_projections::accounting::Account;
 use forge_projections::jobs::{Job as Known, JobState};
-use forge_projections::{Families, World};
+use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -49,7 +49,7 @@ pub struct JobCredits {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Verification {
     /// Other agents computed these again, with the same result.
-    pub audited: u64,
+    pub spot_checked: u64,
     /// Always 0 in this version.
     pub credible: u64,
     /// Only checked for plausibility.
@@ -165,13 +165,13 @@ impl Job {
     }
 
     /// The job's present state.
-    pub fn of(id: JobId, job: &Known, world: &World, families: &dyn Families) -> Job {
+    pub fn of(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Job {
         let submitted = Job::at_submission(id, &job.submitted, job.created_at);
         let escrow = world.accounting.balance(Account::JobEscrow(id));
         Job {
             state: world.state_of(id, job).name().into(),
             waiting_reason: waiting_reason(id, job, world),
-            progress: progress(id, job, world, families),
+            progress: progress(id, job, world, adapters),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
             result: result(id, job, world),
@@ -184,10 +184,10 @@ impl Job {
     }
 
     /// Adds `metadata` and `request`.
-    pub fn with_details(mut self, id: JobId, job: &Known, world: &World, families: &dyn Families) -> Job {
-        let family = families.family(&job.submitted.kind, job.submitted.family_version);
+    pub fn with_details(mut self, id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+        let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
         let plans: Vec<&[u8]> = world.valid_stages(id).map(|(_, stage)| &*stage.plan_body).collect();
-        self.metadata = family.map(|family| family.metadata(&job.submitted.spec, &plans));
+        self.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
         self.request = Some(submit::request_of(&job.submitted));
         self
     }
@@ -198,7 +198,7 @@ impl Job {
     }
 }
 
-fn progress(id: JobId, job: &Known, world: &World, families: &dyn Families) -> Progress {
+fn progress(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Progress {
     let verified = job.accepted_count.min(job.shard_count);
     let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
     Progress {
@@ -208,20 +208,20 @@ fn progress(id: JobId, job: &Known, world: &World, families: &dyn Families) -> P
         verified,
         failed: u64::from(failed),
         failed_attempts: job.failed_attempt_count,
-        percent: percent(id, job, world, families),
+        percent: percent(id, job, world, adapters),
         remaining_ms: job.remaining_ms(),
     }
 }
 
-fn percent(id: JobId, job: &Known, world: &World, families: &dyn Families) -> u64 {
+fn percent(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> u64 {
     if job.state == JobState::Succeeded {
         return 100;
     }
     let Some((done, (_, last))) = (0u64..).zip(world.valid_stages(id)).last() else { return 0 };
-    let family = families.family(&job.submitted.kind, job.submitted.family_version);
-    let expected = family
+    let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
+    let expected = adapter
         .filter(|_| !last.last)
-        .map_or(1, |family| family.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
+        .map_or(1, |adapter| adapter.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
     let planned = done + 1;
     // After a stage that is not the last there is at least one more, whatever the family expected.
     let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
@@ -234,10 +234,14 @@ fn percent(id: JobId, job: &Known, world: &World, families: &dyn Families) -> u6
 
 fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
     let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
-    let audits = world.added.verification.of_succeeded.get(&id).cloned().unwrap_or_default();
-    let audited = audits.confirmed_count;
-    let verification =
-        Verification { audited, credible: 0, structural: job.shard_count.saturating_sub(audited), recomputed: 0 };
+    let spot_checks = world.added.verification.of_succeeded.get(&id).cloned().unwrap_or_default();
+    let spot_checked = spot_checks.confirmed_count;
+    let verification = Verification {
+        spot_checked,
+        credible: 0,
+        structural: job.shard_count.saturating_sub(spot_checked),
+        recomputed: 0,
+    };
     let (assurance, error_bound) = world.assurance_of(id);
     let summary = result.document.as_deref().map(summary::of_document).unwrap_or_default();
     Some(JobResult {
@@ -248,8 +252,8 @@ fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
         version: result.version,
         bytes: result.bytes,
         providers: world.added.provider_counts.get(&id).copied(),
-        missed_checks: audits.missed_count,
-        recalled_index: audits.recalled.map(|index| index.0),
+        missed_checks: spot_checks.missed_count,
+        recalled_index: spot_checks.recalled.map(|index| index.0),
         assurance: assurance.into(),
         error_bound,
         verification,

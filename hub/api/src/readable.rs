@@ -118,7 +118,7 @@ pub fn digest(text: &str) -> Option<String> {
     Some(format!("blake3:{}…", &hex[..8]))
 }
 
-/// An agent's `pace_percent`, as its time compared with the usual time of its class: `1.1 ×`.
+/// An agent's `slowdown_percent`, as its time compared with the usual time of its class: `1.1 ×`.
 pub fn pace(percent: u64) -> String {
     format!("{:.1}\u{a0}×", percent as f64 / 100.0)
 }

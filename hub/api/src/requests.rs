@@ -250,9 +250,9 @@ pub fn reason(body: &Value) -> Read<Option<String>> {
     fields::body(body, &["reason"], |fields| Some(label(fields, "reason")))
 }
 
-/// `POST /v1/agents/{id}/sandbox`, `release` and `remove`.
+/// `POST /v1/agents/{id}/quarantine`, `release` and `remove`.
 #[derive(Serialize, ToSchema)]
-pub struct StandingRequest {
+pub struct TrustLevelRequest {
     /// The agent's provider sees it.
     #[schema(example = "its results differ from day to day")]
     pub reason: String,
@@ -260,7 +260,7 @@ pub struct StandingRequest {
 
 /// # Errors
 /// Every fault found.
-pub fn standing(body: &Value) -> Read<String> {
+pub fn trust_level(body: &Value) -> Read<String> {
     fields::body(body, &["reason"], |fields| required_label(fields, "reason"))
 }
 

@@ -51,8 +51,8 @@ pub struct Attempt {
 
 impl Attempt {
     /// Whether it checked the result of another attempt.
-    pub fn is_audit(&self) -> bool {
-        [Role::Audit, Role::Anchor].iter().any(|role| self.role == role.name())
+    pub fn is_spot_check(&self) -> bool {
+        [Role::SpotCheck, Role::Anchor].iter().any(|role| self.role == role.name())
     }
 }
 
@@ -81,25 +81,25 @@ pub struct Shard {
 impl Shard {
     /// The shard's present state; `None` if the job has no such shard (yet).
     ///
-    /// `sees_audits`: whether the caller may know which results of an open job are computed again.
+    /// `sees_spot_checks`: whether the caller may know which results of an open job are computed again.
     pub fn of(
         id: ShardId,
         job: &Job,
         world: &World,
         (mut attempts, attempts_complete): (Vec<Attempt>, bool),
-        sees_audits: bool,
+        sees_spot_checks: bool,
     ) -> Option<Shard> {
-        attempts.retain(|a| sees_audits || job.ended.is_some() || !a.is_audit());
+        attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
         let in_stage = |s: &forge_projections::jobs::Stage| s.shards.first <= id.shard && id.shard <= s.shards.last;
         let stage = job.stages.iter().position(in_stage)?;
         let work = world.scheduler.work.get(&id.job);
         let retry = work.and_then(|w| w.retries.get(&id.shard));
         let done = work.is_some_and(|w| w.accepted.contains(id.shard));
         let outcome_is = |a: &&Attempt, outcome: Option<&str>| a.outcome.as_deref() == outcome;
-        let own = || attempts.iter().rev().filter(|a| !a.is_audit());
+        let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
         let accepted = own().find(|a| outcome_is(a, Some("accepted")));
         let live = own().find(|a| outcome_is(a, None));
-        let is_verifying = sees_audits && world.added.verification.audits.contains(&(id.job, id.shard));
+        let is_verifying = sees_spot_checks && world.added.verification.spot_checks.contains(&(id.job, id.shard));
         let state = match () {
             () if world.is_discarded(id.job, stage as u16) => "closed",
             () if done && is_verifying => "verifying",

@@ -8,7 +8,7 @@ use forge_event::limits::{INLINE_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX};
 use forge_event::*;
 use forge_projections::admit::QUORUM_COPIES_MAX;
 use forge_projections::export::{canonical_request, verify_mode};
-use forge_projections::{Families, FieldFault};
+use forge_projections::{Adapters, FieldFault};
 use serde::Serialize;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -50,7 +50,7 @@ pub struct JobRequest {
 pub enum VerifyRequest {
     None,
     /// As many as the hub's trust in the agents needs. The default, with the assurance `standard`.
-    Care {
+    Adaptive {
         assurance: Option<String>,
     },
     /// A share of the results, drawn at random.
@@ -111,20 +111,20 @@ const FIELDS: [&str; 11] = [
 ///
 /// # Errors
 /// Every fault found, in the body and in the spec.
-pub fn read(body: &Value, project: ProjectId, families: &dyn Families) -> Result<Submission, Vec<FieldFault>> {
+pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result<Submission, Vec<FieldFault>> {
     fields::body(body, &FIELDS, |fields| {
         let shard_cells = integer(fields, "shard_cells", 1, u64::MAX);
         fields.required("kind", "\"monte_carlo\"");
-        let family = string(fields, "kind").and_then(|kind| {
-            let family = families.newest(kind);
-            if family.is_none() {
+        let adapter = string(fields, "kind").and_then(|kind| {
+            let adapter = adapters.newest(kind);
+            if adapter.is_none() {
                 let detail = format!("there is no job kind `{kind}`");
-                fields.faults().add("/kind", "unknown-kind", detail, &suggestion(kind, &families.kinds()));
+                fields.faults().add("/kind", "unknown-kind", detail, &suggestion(kind, &adapters.kinds()));
             }
-            family
+            adapter
         });
         let spec = fields.required("spec", "{…}");
-        let checked = family.zip(spec).and_then(|(family, spec)| match family.check_spec(spec, shard_cells) {
+        let checked = adapter.zip(spec).and_then(|(adapter, spec)| match adapter.check_spec(spec, shard_cells) {
             Ok(checked) => Some(checked),
             Err(faults) => {
                 for fault in faults {
@@ -141,9 +141,9 @@ pub fn read(body: &Value, project: ProjectId, families: &dyn Families) -> Result
         let name = label(fields, "name");
         let known = ["cpu_class", "gpu", "mem_bytes_min", "regions", "software"];
         let mut requirements = object(fields, "requirements", &known, requirements).unwrap_or_default();
-        if let Some(family) = family {
+        if let Some(adapter) = adapter {
             // The software that this kind always needs, such as ffmpeg.
-            requirements.software.extend(family.software().iter().map(|name| String::from(*name)));
+            requirements.software.extend(adapter.software().iter().map(|name| String::from(*name)));
             requirements.software.sort_unstable();
             requirements.software.dedup();
         }
@@ -153,11 +153,11 @@ pub fn read(body: &Value, project: ProjectId, families: &dyn Families) -> Result
         let labels = labels(fields);
         let expect_plan = parsed(fields, "expect_plan", "the `digest` that POST /v1/plans gives", plan_prefix);
         let allow_wait = fields.flag("allow_wait", false);
-        let (family, checked) = (family?, checked?);
+        let (adapter, checked) = (adapter?, checked?);
         let fact = JobSubmitted {
             project,
-            kind: family.kind().into(),
-            family_version: family.version(),
+            kind: adapter.kind().into(),
+            adapter_version: adapter.version(),
             name,
             labels,
             spec: checked.spec,
@@ -224,19 +224,19 @@ fn limits(fields: &mut Fields<'_, '_>) -> Limits {
 }
 
 fn verify(fields: &mut Fields<'_, '_>) -> Option<Verify> {
-    fields.required("mode", "\"care\"");
+    fields.required("mode", "\"adaptive\"");
     let assurance = parsed(fields, "assurance", "standard, high or critical", |name| {
         let all = [Assurance::Standard, Assurance::High, Assurance::Critical];
         all.into_iter().find(|a| a.name() == name).ok_or("it must be standard, high or critical")
     });
     let (code, detail, fix) = match string(fields, "mode")? {
         "none" => return Some(Verify::None),
-        "care" if ["percent", "copies", "agree"].iter().all(|name| fields.optional(name).is_none()) => {
-            return Some(Verify::Care { assurance: assurance.unwrap_or(Assurance::Standard) });
+        "adaptive" if ["percent", "copies", "agree"].iter().all(|name| fields.optional(name).is_none()) => {
+            return Some(Verify::Adaptive { assurance: assurance.unwrap_or(Assurance::Standard) });
         }
-        "care" => {
+        "adaptive" => {
             let fix = "leave `percent`, `copies` and `agree` out".to_string();
-            fields.faults().add("/verify", "out-of-range", "mode care takes `assurance` alone", &fix);
+            fields.faults().add("/verify", "out-of-range", "mode adaptive takes `assurance` alone", &fix);
             return None;
         }
         "redundant" => {
@@ -250,7 +250,7 @@ fn verify(fields: &mut Fields<'_, '_>) -> Option<Verify> {
             return Some(Verify::Quorum { copies, agree });
         }
         other => {
-            let known = ["care", "none", "redundant", "quorum"];
+            let known = ["adaptive", "none", "redundant", "quorum"];
             ("out-of-range", format!("`mode` is {}", known.join(", ")), suggestion(other, &known))
         }
     };

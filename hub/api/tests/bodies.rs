@@ -3,15 +3,15 @@
 use forge_api::job::Job;
 use forge_api::{Code, Problem, agent, key, page, project, submit};
 use forge_event::*;
-use forge_projections::family::*;
+use forge_projections::adapter::*;
 use forge_projections::{FieldFault, Rejection};
 use serde_json::{Value, json};
 
 /// A family whose spec is `{"shards": n}`.
 #[derive(Debug)]
-struct NullFamily;
+struct NullAdapter;
 
-impl Family for NullFamily {
+impl Adapter for NullAdapter {
     fn kind(&self) -> &'static str {
         "null"
     }
@@ -45,13 +45,13 @@ impl Family for NullFamily {
     }
 }
 
-struct OneFamily;
+struct OneAdapter;
 
-impl Families for OneFamily {
-    fn newest(&self, kind: &str) -> Option<&dyn Family> {
-        (kind == "null").then_some(&NullFamily as &dyn Family)
+impl Adapters for OneAdapter {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
+        (kind == "null").then_some(&NullAdapter as &dyn Adapter)
     }
-    fn family(&self, kind: &str, _: u16) -> Option<&dyn Family> {
+    fn adapter(&self, kind: &str, _: u16) -> Option<&dyn Adapter> {
         self.newest(kind)
     }
     fn kinds(&self) -> Vec<&'static str> {
@@ -60,7 +60,7 @@ impl Families for OneFamily {
 }
 
 fn read(body: Value) -> Result<submit::Submission, Vec<FieldFault>> {
-    submit::read(&body, ProjectId(3), &OneFamily)
+    submit::read(&body, ProjectId(3), &OneAdapter)
 }
 
 fn fault_of(body: Value) -> (String, String) {
@@ -83,7 +83,7 @@ fn the_whole_submission_is_read() {
     let submission = read(json!({
         "kind": "null", "name": "call", "spec": {"shards": 1}, "shard_cells": null,
         "requirements": {"cpu_class": "avx2", "gpu": null, "mem_bytes_min": 0, "regions": ["us", "eu", "eu"], "software": []},
-        "verify": {"mode": "care", "assurance": "standard"},
+        "verify": {"mode": "adaptive", "assurance": "standard"},
         "limits": {"max_credits": "25.000000", "deadline": "300s", "max_attempts": 5},
         "priority": 9, "labels": {"team": "ocean", "area": "north"}, "expect_plan": "blake3:41c7", "allow_wait": true
     }));
@@ -93,7 +93,7 @@ fn the_whole_submission_is_read() {
     assert_eq!(fact.limits.deadline_ms, Some(300_000));
     assert_eq!(fact.limits.max_credits, Some(Credits(25_000_000)));
     assert_eq!(fact.labels[0].0, "area");
-    assert_eq!(fact.verify, Some(Verify::Care { assurance: Assurance::Standard }));
+    assert_eq!(fact.verify, Some(Verify::Adaptive { assurance: Assurance::Standard }));
     assert_eq!(submission.expect_plan.as_deref(), Some("41c7"));
     let again = read(submit::request_of(&fact).into()).expect("a submission can be repeated");
     assert_eq!(again.fact, fact);

@@ -157,7 +157,7 @@ fn ffmpeg(document: &Value) -> Lines {
     // The last frame is shown as long as the others.
     let seconds = ticks * number("time_base", 0) / number("time_base", 1) * frames as f64 / (frames as f64 - 1.0);
     let length =
-        if seconds.is_finite() { format!("{} of film, ", span((seconds * 1e3) as u64)) } else { String::new() };
+        if seconds.is_finite() { format!("{} of video, ", span((seconds * 1e3) as u64)) } else { String::new() };
     let audio = rows(document, "audio").map(|track| {
         let samples = track["samples"].as_u64().unwrap_or(0);
         format!("track {} as {}, {}", text(&track["track"]), text(&track["codec"]), counted(samples, "sample"))
@@ -167,7 +167,7 @@ fn ffmpeg(document: &Value) -> Lines {
         format!("track {} as {}, {}", text(&track["track"]), text(&track["codec"]), counted(cues, "cue"))
     });
     vec![
-        ("film".into(), format!("{length}{}, {}", counted(frames, "frame"), text(&document["container"]))),
+        ("video".into(), format!("{length}{}, {}", counted(frames, "frame"), text(&document["container"]))),
         ("audio".into(), audio.collect::<Vec<_>>().join("\n")),
         ("subtitles".into(), subtitles.collect::<Vec<_>>().join("\n")),
     ]
@@ -259,10 +259,10 @@ mod tests {
         let file = json!({"digest": format!("blake3:{}", "ab".repeat(32)), "bytes": 1_600_128});
         let document = json!({"kind": "blas", "op": "gemm", "dtype": "f64", "shape": [500, 400], "C": file});
         assert_eq!(shown(&document), "gemm: 500 × 400 numbers, f64\nfiles: C (1.6 MB)\n");
-        let film = json!({"kind": "ffmpeg", "output": file, "container": "mov", "frames": 180, "time_base": [1, 30],
+        let video = json!({"kind": "ffmpeg", "output": file, "container": "mov", "frames": 180, "time_base": [1, 30],
             "first_pts": 0, "last_pts": 179, "audio": [{"track": 0, "codec": "pcm_s16le", "samples": 264600}]});
-        let expected = "film: 6.0 s of film, 180 frames, mov\naudio: track 0 as pcm_s16le, 264,600 samples\nfiles: output (1.6 MB)\n";
-        assert_eq!(shown(&film), expected);
+        let expected = "video: 6.0 s of video, 180 frames, mov\naudio: track 0 as pcm_s16le, 264,600 samples\nfiles: output (1.6 MB)\n";
+        assert_eq!(shown(&video), expected);
     }
 
     #[test]

@@ -193,9 +193,9 @@ mod tests {
         let mut shown = pairs("monte_carlo", &spec);
         shown.sort_by_key(|pair| typed.iter().position(|typed| pair == typed));
         assert_eq!(shown, typed);
-        let film = json!({"input": format!("blake3:{}", "ab".repeat(32)), "video": {"codec": "ffv1"}, "audio": []});
-        let film = pairs("ffmpeg", film.as_object().expect("an object"));
-        assert_eq!(film, ["input=blake3:abababab…", "video.codec=ffv1", "'audio=[]'"]);
+        let video = json!({"input": format!("blake3:{}", "ab".repeat(32)), "video": {"codec": "ffv1"}, "audio": []});
+        let video = pairs("ffmpeg", video.as_object().expect("an object"));
+        assert_eq!(video, ["input=blake3:abababab…", "video.codec=ffv1", "'audio=[]'"]);
     }
 
     #[test]

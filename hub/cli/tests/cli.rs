@@ -294,7 +294,7 @@ fn a_changed_log_does_not_verify() {
         let ended = home.run(&["log", "verify", &file, "-o", "json"]).with(9);
         let report: Value = serde_json::from_str(&ended.stdout).expect("stdout is one JSON document");
         assert_eq!((&report["ok"], &report["error"]["code"]), (&json!(false), &json!(code)), "{change}: {report}");
-        for field in ["index", "turn", "offset", "last_good_index"] {
+        for field in ["index", "batch", "offset", "last_good_index"] {
             assert!(report["error"][field].is_u64(), "{change}: no {field} in {report}");
         }
     }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 pub const KINDS: [(&str, &str); 6] = [
     ("monte_carlo", "Monte Carlo"),
     ("blas", "Matrices"),
-    ("ffmpeg", "Film"),
+    ("ffmpeg", "Video"),
     ("climate_pca", "Climate patterns"),
     ("cat_model", "Storm losses"),
     ("null", "Test of the hub"),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_film_without_sound_stays_without_sound() {
+    fn a_video_without_sound_stays_without_sound() {
         let kind = forge_adapters::descriptions().into_iter().find(|kind| kind.name == "ffmpeg").expect("a kind");
         let silent = json!({"audio": []});
         assert_eq!(spec(&kind, &typed(&silent, &kind))["audio"], silent["audio"]);

@@ -98,8 +98,8 @@ groups:
         annotations:
           summary: Agents gave {{ $value | humanize }} wrong or disputed results in the last hour.
           action: >-
-            `forge agents list --standing sandboxed` and `--standing removed` show them, with the evidence.
-            If they have the same provider, hardware or version, sandbox the others like them.
+            `forge agents list --standing quarantined` and `--standing removed` show them, with the evidence.
+            If they have the same provider, hardware or version, quarantine the others like them.
 
       - alert: ForgeLedgerUnbalanced
         expr: forge_ledger_imbalance_credits != 0

@@ -162,7 +162,7 @@ pub struct HubAddress {
 pub struct Assign {
     pub lease: LeaseId,
     pub kind: String,
-    pub family_version: u16,
+    pub adapter_version: u16,
     /// In log time. The lease ends earlier, mostly much earlier, unless the hub extends it: the hub cancels the attempt.
     pub deadline: Timestamp,
     /// Input for the executor of this kind and version.

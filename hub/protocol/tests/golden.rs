@@ -63,7 +63,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
     let assign = Assign {
         lease: lease(),
         kind: "null".into(),
-        family_version: 1,
+        adapter_version: 1,
         deadline: Timestamp(1_795_428_843_221),
         payload: vec![1, 2],
         blobs: Some(BlobAccess {
@@ -82,7 +82,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("enrolled", HubToAgent::Enrolled(enrolled)),
         ("enrol_refused", HubToAgent::EnrolRefused(EnrolRefusal::Spent)),
         ("assign", HubToAgent::Assign(assign)),
-        ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Refused(RefusalCode::Duplicate) }),
+        ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Refused(ResultRejection::Duplicate) }),
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
     ]

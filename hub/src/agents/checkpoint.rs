@@ -26,7 +26,7 @@ pub fn verify(
         return Err("a checkpoint with an invalid signature");
     }
     let lease = hub.read(|world| world.swap_attempt_number(named));
-    let checks = hub.read(|world| world.checkpoint_part(lease, cells, hub.families()).map(|part| part.check(&inline)));
+    let checks = hub.read(|world| world.checkpoint_part(lease, cells, hub.adapters()).map(|part| part.check(&inline)));
     let Some(checks) = checks.filter(|checks| checks.bits == 0) else {
         tracing::warn!(%agent, %lease, cells, ?checks, "a checkpoint failed its checks");
         return Ok(None);
@@ -40,7 +40,7 @@ pub fn verify(
 pub async fn record(hub: Hub, fact: CheckpointReceived) {
     let lease = LeaseId { job: fact.job, shard: fact.shard, attempt: fact.attempt };
     // There is no plan if the job ended, or if another attempt's partial result was used meanwhile.
-    let Some(plan) = hub.read(|world| world.checkpoint_part(lease, fact.cells, hub.families()).map(|part| part.plan))
+    let Some(plan) = hub.read(|world| world.checkpoint_part(lease, fact.cells, hub.adapters()).map(|part| part.plan))
     else {
         return;
     };

@@ -92,7 +92,7 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
         .chain(&mut reported.gpu)
         .chain(&mut reported.software);
     texts.for_each(|text| *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " "));
-    // Films are compared among agents with the same build of ffmpeg. Nobody could check an agent that names none.
+    // Videos are compared among agents with the same build of ffmpeg. Nobody could check an agent that names none.
     if !reported.software.iter().any(|name| name.starts_with("ffmpeg/")) {
         reported.software.retain(|name| name != "ffmpeg");
     }

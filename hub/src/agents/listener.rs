@@ -136,7 +136,7 @@ pub(super) fn close(connection: &impl forge_network::Connection, code: CloseCode
 /// As [`close`], for the session of the agent with this key. If the agent was removed, the connection's closing text says why.
 pub(super) fn close_session(hub: &Hub, connection: &impl forge_network::Connection, key: &[u8; 32], code: CloseCode) {
     let why = match code {
-        CloseCode::Removed => hub.read(|world| world.explain_standing(agent_of(world, key)?)),
+        CloseCode::Removed => hub.read(|world| world.explain_trust_level(agent_of(world, key)?)),
         _ => None,
     };
     connection.close(code.number(), why.as_deref().unwrap_or(code.phrase()));

@@ -2,7 +2,7 @@
 
 use crate::handle::Hub;
 use forge_event::*;
-use forge_log::CommittedTurn;
+use forge_log::CommittedBatch;
 use forge_network::Connection;
 use forge_protocol::CancelReason;
 use futures::StreamExt;
@@ -204,26 +204,26 @@ impl Drop for Registration {
 pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     loop {
         sessions.0.arrived.notified().await;
-        let turns = hub.subscribe();
+        let batches = hub.subscribe();
         // Earlier events are part of the state that the sessions read now.
         sessions.notify_all(|| SessionEvent::Resync);
-        route_while_any(hub, sessions, turns).await;
+        route_while_any(hub, sessions, batches).await;
     }
 }
 
 /// Distributes turns until no session is left, or the log ends.
-async fn route_while_any(hub: &Hub, sessions: &Sessions, mut turns: broadcast::Receiver<Arc<CommittedTurn>>) {
+async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast::Receiver<Arc<CommittedBatch>>) {
     let mut seen: Option<u64> = None;
     while sessions.count() > 0 {
-        match turns.recv().await {
-            Ok(turn) => {
-                let expected = turn.turn.expected.turns;
+        match batches.recv().await {
+            Ok(batch) => {
+                let expected = batch.batch.expected.batches;
                 // Turns are missing if the state was installed from a snapshot.
                 if seen.is_some_and(|last| last != expected) {
                     sessions.notify_all(|| SessionEvent::Resync);
                 }
-                seen = Some(turn.head.turns);
-                route_turn(hub, sessions, &turn);
+                seen = Some(batch.head.batches);
+                route_batch(hub, sessions, &batch);
             }
             Err(RecvError::Lagged(_)) => {
                 seen = None;
@@ -234,8 +234,8 @@ async fn route_while_any(hub: &Hub, sessions: &Sessions, mut turns: broadcast::R
     }
 }
 
-fn route_turn(hub: &Hub, sessions: &Sessions, turn: &CommittedTurn) {
-    for (index, event) in turn.turn.events() {
+fn route_batch(hub: &Hub, sessions: &Sessions, batch: &CommittedBatch) {
+    for (index, event) in batch.batch.events() {
         match event {
             Event::ShardAssigned(e) => sessions.notify(e.agent, || SessionEvent::Assigned {
                 index,

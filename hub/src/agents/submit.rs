@@ -23,7 +23,7 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submissi
             simple(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
         Submission::Seal(forge_protocol::Seal { upto, head, signature }) => {
-            let sealed = ResultsSealed { agent, upto, head, signature };
+            let sealed = ResultsSigned { agent, upto, head, signature };
             let reply = simple(&hub, fact(sealed.into())).await;
             let is_sealed = || hub.read(|w| w.agents.agents.get(&agent).is_some_and(|a| a.sealed >= upto));
             // An earlier attempt to submit this seal was committed, though its answer was lost.

@@ -222,8 +222,8 @@ impl Bucket {
     }
 
     async fn send(&self, folder: &Arc<Folder>, digest: Digest) -> Result<(), StoreError> {
-        let turn = timeout(PART_WAIT, self.sending.acquire()).await.map_err(|_| StoreError::Busy)?;
-        let _turn = turn.expect("the semaphore is never closed");
+        let batch = timeout(PART_WAIT, self.sending.acquire()).await.map_err(|_| StoreError::Busy)?;
+        let _batch = batch.expect("the semaphore is never closed");
         let bytes = folder.bytes(&digest)?.ok_or(StoreError::Missing)?;
         let key = self.key(&digest);
         let attributes = Attributes::from_iter([(Attribute::ContentType, "application/octet-stream")]);

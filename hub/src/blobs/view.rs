@@ -4,7 +4,7 @@ use super::{BlobError, StoreError};
 use crate::handle::Hub;
 use bytes::Bytes;
 use forge_event::*;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use futures::TryStreamExt;
 use std::io;
 use std::time::Duration;

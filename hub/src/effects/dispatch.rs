@@ -5,8 +5,8 @@
 use crate::blobs::{Grant, Operation, UNREADABLE, View};
 use crate::handle::Hub;
 use forge_event::*;
+use forge_projections::adapter::Adapter;
 use forge_projections::decide::LEASE_TIME_MAX;
-use forge_projections::family::Family;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const JOBS_MAX: usize = 8;
 struct Job {
     submitted: Arc<JobSubmitted>,
     stages: Vec<(Run, Arc<[u8]>)>,
-    family: &'static dyn Family,
+    adapter: &'static dyn Adapter,
 }
 
 /// Cache of the jobs of one session.
@@ -36,10 +36,10 @@ impl Dispatcher {
         Some(Assign {
             lease: hub.read(|world| world.swap_attempt_number(lease)),
             kind: job.submitted.kind.clone(),
-            family_version: job.submitted.family_version,
+            adapter_version: job.submitted.adapter_version,
             // The same for work and for checks: those have shorter leases, and the agent must not know what it does.
             deadline: hub.clock().now().after(LEASE_TIME_MAX),
-            payload: job.family.payload(&job.submitted.spec, &plan, shard),
+            payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
             blobs: job.uses_blobs().then(|| blob_access(hub, job, &plan, shard, lease.job)).flatten(),
         })
     }
@@ -53,8 +53,8 @@ impl Dispatcher {
     /// The family's quick checks of a result; `None` as in [`Dispatcher::assign`].
     pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) = self.job(hub, lease)?;
-        let bits = job.family.check_result(&job.submitted.spec, &plan, shard, result);
-        Some(Checks { version: job.family.version(), bits })
+        let bits = job.adapter.check_result(&job.submitted.spec, &plan, shard, result);
+        Some(Checks { version: job.adapter.version(), bits })
     }
 
     /// The job of a lease, the plan that the lease follows, and the shard's number in that plan.
@@ -71,7 +71,7 @@ impl Dispatcher {
         // Later attempts may continue from a checkpoint, with a plan for the rest of the shard.
         if lease.attempt > 1
             && let Some(rest) =
-                hub.read(|w| w.remaining_part(lease.job, lease.shard, hub.families()).map(|part| part.plan))
+                hub.read(|w| w.remaining_part(lease.job, lease.shard, hub.adapters()).map(|part| part.plan))
         {
             return Some((job, Cow::Owned(rest), 0));
         }
@@ -89,7 +89,7 @@ const SHARD_BLOB_BYTES_MAX: u64 = 4 << 30;
 
 /// The signed URLs for one attempt.
 fn blob_access(hub: &Hub, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) -> Option<BlobAccess> {
-    let wanted = job.family.shard_blobs(&job.submitted.spec, plan, shard);
+    let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
     let rest = hub.rest_access()?;
     let scheme = if rest.ca_pem.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
@@ -147,7 +147,7 @@ impl BlobChecks {
     pub async fn run(self, hub: Hub, result: Vec<u8>, checks: Checks) -> Result<(Vec<u8>, Checks), &'static str> {
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
-        let named = job.family.result_blobs(&spec.spec, &plan, &result);
+        let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
         let kept = || hub.read(|w| named.iter().all(|digest| w.projects.blobs.is_kept(project, digest, id)));
         // The agent may have uploaded them to another node: wait until this node knows of them.
         if !kept() && hub.barrier().await.is_err() {
@@ -159,7 +159,7 @@ impl BlobChecks {
         let runtime = tokio::runtime::Handle::current();
         let work = move || {
             let view = View { hub: &hub, runtime, job: None };
-            let bits = job.family.check_blobs(&spec.spec, &plan, shard, &result, &view);
+            let bits = job.adapter.check_blobs(&spec.spec, &plan, shard, &result, &view);
             bits.map(|bits| (result, Checks { bits: checks.bits | bits, ..checks }))
         };
         match tokio::task::spawn_blocking(work).await {
@@ -177,9 +177,9 @@ impl Job {
     fn read(hub: &Hub, id: JobId) -> Option<Job> {
         hub.read(|world| {
             let job = world.jobs.jobs.get(&id)?;
-            let family = hub.families().family(&job.submitted.kind, job.submitted.family_version)?;
+            let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
             let stages = job.stages.iter().map(|s| (s.shards, s.plan_body.clone())).collect();
-            Some(Job { submitted: job.submitted.clone(), stages, family })
+            Some(Job { submitted: job.submitted.clone(), stages, adapter })
         })
     }
 

@@ -8,7 +8,7 @@ use crate::blobs::View;
 use crate::core::Offload;
 use crate::handle::Hub;
 use forge_event::*;
-use forge_projections::family::{Blobs, Family, Fault, FinishedStage, JobProgress, NoBlobs};
+use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, NoBlobs};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -47,11 +47,11 @@ fn fault(code: &'static str, detail: String) -> Fault {
 
 /// Calls `ask` with a job's family, its finished stages and its blobs. When a plan or a reduction is due, all stages are
 /// finished. Without a `runtime` there are no blobs.
-fn ask_family<R>(
+fn ask_adapter<R>(
     hub: &Hub,
     runtime: Option<Handle>,
     job: JobId,
-    ask: impl FnOnce(&dyn Family, &JobProgress<'_>, &dyn Blobs) -> Result<R, Fault>,
+    ask: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, Fault>,
 ) -> Result<R, Fault> {
     let known = hub.read(|w| {
         let state = w.jobs.jobs.get(&job)?;
@@ -60,12 +60,12 @@ fn ask_family<R>(
     });
     let (submitted, stages) =
         known.ok_or_else(|| fault("job-unknown", format!("{job} is not in the state of this node")))?;
-    let family = hub.families().family(&submitted.kind, submitted.family_version);
-    let family = family.ok_or_else(|| fault("unknown-kind", format!("kind {} is not known", submitted.kind)))?;
+    let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
+    let adapter = adapter.ok_or_else(|| fault("unknown-kind", format!("kind {} is not known", submitted.kind)))?;
     let mut accumulators = Vec::new();
     for (stage, accumulator) in &stages {
         let decoded = accumulator.as_ref().and_then(|stored| {
-            stored.merged(|bytes| family.decode_accumulator(&submitted.spec, &stage.plan_body, bytes))
+            stored.merged(|bytes| adapter.decode_accumulator(&submitted.spec, &stage.plan_body, bytes))
         });
         let unreadable = || fault("mid-state-unreadable", format!("an accumulator of {job} cannot be read"));
         accumulators.push(decoded.ok_or_else(unreadable)?);
@@ -78,7 +78,7 @@ fn ask_family<R>(
     let progress = JobProgress { spec: &submitted.spec, stages: &stages.collect::<Vec<_>>() };
     let job = Some((submitted.project, job));
     match runtime {
-        Some(runtime) => ask(family, &progress, &View { hub, runtime, job }),
-        None => ask(family, &progress, &NoBlobs),
+        Some(runtime) => ask(adapter, &progress, &View { hub, runtime, job }),
+        None => ask(adapter, &progress, &NoBlobs),
     }
 }

@@ -1,10 +1,10 @@
 //! Divides the next stage of a job into shards.
 
-use super::{ask_family, fault};
+use super::{ask_adapter, fault};
 use crate::handle::Hub;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
-use forge_projections::family::{Fault, Plan, PlanHints};
+use forge_projections::adapter::{Fault, Plan, PlanHints};
 use tokio::runtime::Handle;
 
 /// # Errors
@@ -14,10 +14,10 @@ pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, stage: u16, try_numbe
         let state = w.jobs.jobs.get(&job)?;
         Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&state.submitted.requirements)))
     });
-    // `ask_family` refuses an unknown job.
+    // `ask_adapter` refuses an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();
     let hints = PlanHints { shard_cells, slots };
-    let plan = ask_family(hub, runtime, job, |family, past, blobs| family.plan(past, hints, blobs))?;
+    let plan = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
     let shards = shards(&plan, first)?;
     let Plan { segments, last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, segments, last, plan_body: body }.into())

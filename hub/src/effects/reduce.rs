@@ -1,10 +1,10 @@
 //! Combines a job's finished stages into its result document.
 
-use super::{ask_family, fault};
+use super::{ask_adapter, fault};
 use crate::handle::Hub;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::*;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use tokio::runtime::Handle;
@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 /// # Errors
 /// A code and detail for the job's `error`.
 pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
-    let document = ask_family(hub, runtime, job, |family, past, blobs| family.reduce(past, blobs))?;
+    let document = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
     if document.len() > INLINE_BYTES_MAX {
         let detail = format!("the result has {} bytes; at most {INLINE_BYTES_MAX} travel in the log", document.len());
         return Err(fault("too-large-inline", detail));

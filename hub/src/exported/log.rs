@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub struct ExportedLog {
     file: Bytes,
     /// The last event of each turn, and where its frame starts in the file.
-    turns: Arc<[(u64, usize)]>,
+    batches: Arc<[(u64, usize)]>,
     role: watch::Sender<Role>,
     /// Number of turns.
     applied: watch::Sender<u64>,
@@ -29,14 +29,14 @@ impl ExportedLog {
     /// If the file is damaged.
     pub fn open(file: Bytes) -> Result<ExportedLog, ArchiveError> {
         let mut reader = Reader::new(&file)?;
-        let mut turns = Vec::new();
+        let mut batches = Vec::new();
         while let Some(read) = reader.next() {
             let read = read?;
-            turns.push((read.head.events, read.offset));
+            batches.push((read.head.events, read.offset));
         }
-        let count = turns.len() as u64;
+        let count = batches.len() as u64;
         Ok(ExportedLog {
-            turns: turns.into(),
+            batches: batches.into(),
             role: watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner }),
             applied: watch::Sender::new(count),
             segments: watch::Sender::new(0),
@@ -125,18 +125,19 @@ impl Log for ExportedLog {
         self.degraded.subscribe()
     }
 
-    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadTurn, ReadError>> {
-        let (file, turns) = (self.file.clone(), self.turns.clone());
-        let first = turns.partition_point(|(last, _)| *last < from.0);
+    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+        let (file, batches) = (self.file.clone(), self.batches.clone());
+        let first = batches.partition_point(|(last, _)| *last < from.0);
         let read = move |at: usize| {
-            let start = turns[at].1;
+            let start = batches[at].1;
             let decoded = decode_with_spans(&file[start..]);
-            let (turn, spans, length) = decoded.map_err(|_| ReadError::Corrupt { what: format!("turn {}", at + 1) })?;
+            let (batch, spans, length) =
+                decoded.map_err(|_| ReadError::Corrupt { what: format!("turn {}", at + 1) })?;
             let frame = file.slice(start..start + length);
-            let head = turn.expected.after(&frame, turn.len());
-            Ok(ReadTurn { turn, frame, spans, head })
+            let head = batch.expected.after(&frame, batch.len());
+            Ok(ReadBatch { batch, frame, spans, head })
         };
-        stream::iter((first..self.turns.len()).map(read)).boxed()
+        stream::iter((first..self.batches.len()).map(read)).boxed()
     }
 
     fn fatal(&self) -> BoxFuture<'static, Fault> {

@@ -72,7 +72,7 @@ pub fn open(file: Bytes, mut world: World) -> Result<(Hub, String), forge_event:
         committed: Arc::new(CommittedWorld::of(world)),
         clock,
         metrics: Arc::new(Metrics::default()),
-        families: &Registry,
+        adapters: &Registry,
         requests: mpsc::channel(1).0,
         forwarder,
         transport,

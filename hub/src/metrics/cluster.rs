@@ -2,7 +2,7 @@
 
 use super::readings::Readings;
 use crate::handle::Hub;
-use forge_event::{Standing, Timestamp};
+use forge_event::{Timestamp, TrustLevel};
 use forge_projections::World;
 use forge_projections::agents::AgentState;
 use forge_projections::aggregator::{ACCUMULATOR_BYTES_MAX, AccumulatorUsage};
@@ -30,7 +30,7 @@ impl ClusterReadings {
         if let Some((_, readings)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return readings.clone();
         }
-        let (kinds, now) = (hub.families().kinds(), hub.clock().now());
+        let (kinds, now) = (hub.adapters().kinds(), hub.clock().now());
         // A clone is cheap, and the log goes on while it is counted.
         let world = hub.read(World::clone);
         // It holds the lock until it is done, even if nobody waits for it any more: there is never a second count.
@@ -52,7 +52,7 @@ pub(super) struct Counts {
     pub shards: BTreeMap<&'static str, u64>,
     /// Jobs that wait, and those of their shards that are not started.
     pub queue: BTreeMap<Reason, (u64, u64)>,
-    pub agents: BTreeMap<(Standing, AgentState), u64>,
+    pub agents: BTreeMap<(TrustLevel, AgentState), u64>,
     slow_agents: u64,
     slots: u64,
     busy_slots: u64,
@@ -67,7 +67,7 @@ impl Counts {
     /// Costs a pass over all jobs and agents.
     pub fn of(world: &World, kinds: &[&'static str], now: Timestamp) -> Counts {
         let mut counts = Counts {
-            open_checks: world.added.verification.audits.len(),
+            open_checks: world.added.verification.spot_checks.len(),
             checks_percent: world.current_percent(now).into(),
             open_payouts: world.added.warranties.payouts.len(),
             ledger_sum: world.accounting.sum(),
@@ -80,8 +80,8 @@ impl Counts {
         counts.jobs = states.map(|key| (key, 0)).collect();
         counts.shards = ["queued", "running", "done"].map(|state| (state, 0)).into();
         counts.queue = OF_WAITING_JOBS.map(|reason| (reason, (0, 0))).into();
-        let standings = Standing::ALL.into_iter();
-        let agents = standings.flat_map(|standing| AgentState::ALL.map(|state| ((standing, state), 0)));
+        let trust_levels = TrustLevel::ALL.into_iter();
+        let agents = trust_levels.flat_map(|trust_level| AgentState::ALL.map(|state| ((trust_level, state), 0)));
         counts.agents = agents.collect();
         counts.add_jobs(world);
         counts.add_agents(world);
@@ -112,7 +112,7 @@ impl Counts {
     fn add_agents(&mut self, world: &World) {
         for (id, agent) in world.agents.agents.iter() {
             let reputation = world.reputation_of(*id);
-            *self.agents.entry((reputation.standing, agent.state())).or_default() += 1;
+            *self.agents.entry((reputation.trust_level, agent.state())).or_default() += 1;
             if let Some(session) = &agent.session {
                 self.slow_agents += u64::from(reputation.is_slow());
                 self.slots += u64::from(session.slots);
@@ -135,11 +135,12 @@ impl Counts {
         let help = "Shards of these jobs that no agent has; for each job the reason of its next shard";
         all.add_by("forge_queue_shards", help, ["reason"], shards);
         let agents = self.agents.into_iter();
-        let agents = agents.map(|((standing, state), n)| ([standing.name().into(), state.name().into()], n as f64));
+        let agents =
+            agents.map(|((trust_level, state), n)| ([trust_level.name().into(), state.name().into()], n as f64));
         all.add_by(
             "forge_agents",
             "Enrolled agents; those that are not `offline` are connected",
-            ["standing", "state"],
+            ["trust_level", "state"],
             agents,
         );
         let slots = [("busy", self.busy_slots), ("free", self.slots - self.busy_slots)];
@@ -159,7 +160,7 @@ impl Counts {
                 self.checks_percent,
             ),
             ("forge_payouts_open", "Payouts that providers asked for and nobody decided on", self.open_payouts),
-            ("forge_vmem_mid_states", "Stages of open jobs that keep intermediate results", accumulator_count),
+            ("forge_vmem_accumulators", "Stages of open jobs that keep intermediate results", accumulator_count),
             ("forge_vmem_bytes", "Memory that intermediate results take on this node", used_bytes),
             ("forge_vmem_charged_bytes", "Memory that projects reserved for intermediate results", charged_bytes),
             ("forge_vmem_project_charged_bytes_max", "The most that one project reserved", charged_bytes_max),

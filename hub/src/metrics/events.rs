@@ -3,7 +3,7 @@
 use super::{COARSE, buckets};
 use crate::committed::Voided;
 use forge_event::*;
-use forge_log::CommittedTurn;
+use forge_log::CommittedBatch;
 use forge_projections::World;
 use forge_projections::jobs::JobState;
 use prometheus_client::metrics::counter::Counter;
@@ -40,7 +40,7 @@ impl Default for EventCounters {
             checks: Family::default(),
             credits: Family::default(),
         };
-        for kind in forge_projections::Families::kinds(&forge_adapters::Registry) {
+        for kind in forge_projections::Adapters::kinds(&forge_adapters::Registry) {
             for state in JobState::ALL.into_iter().filter(|state| state.is_final()) {
                 counters.job(kind, state);
             }
@@ -93,9 +93,9 @@ impl EventCounters {
     }
 
     /// `world`: the state after the turn, or a later one.
-    pub fn count(&self, turn: &CommittedTurn, world: &World) {
-        for (_, event) in turn.turn.events() {
-            self.count_event(turn.turn.at, event, world);
+    pub fn count(&self, batch: &CommittedBatch, world: &World) {
+        for (_, event) in batch.batch.events() {
+            self.count_event(batch.batch.at, event, world);
         }
     }
 
@@ -118,9 +118,9 @@ impl EventCounters {
             Event::JobFailed(e) => self.job_ended(e.job, JobState::Failed, now, world),
             Event::JobCancelled(e) => self.job_ended(e.job, JobState::Cancelled, now, world),
             Event::ShardVerified(e) => self.check("confirmed", e.shards.count()),
-            Event::AgentConvicted(_) => self.check("wrong", 1),
-            Event::AgentSandboxed(e) if e.reason.is_dispute() => self.check("disputed", 1),
-            Event::AuditAbandoned(e) => self.check("abandoned", e.shards.count()),
+            Event::AgentProvenWrong(_) => self.check("wrong", 1),
+            Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
+            Event::SpotCheckAbandoned(e) => self.check("abandoned", e.shards.count()),
             Event::CreditsIssued(e) => self.credit("issued", e.amount),
             Event::CreditHeld(e) => self.credit("reserved", e.amount),
             Event::CreditReleased(e) => self.credit("released", e.amount),

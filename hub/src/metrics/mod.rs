@@ -72,7 +72,7 @@ struct ProblemLabels {
 pub struct Metrics {
     pub commands: Counter,
     pub commands_refused: Counter,
-    pub turns: Counter,
+    pub batches: Counter,
     pub events: Counter,
     pub fsyncs: Counter,
     pub auth_failed: Counter,
@@ -105,7 +105,7 @@ impl Default for Metrics {
         Metrics {
             commands: Counter::default(),
             commands_refused: Counter::default(),
-            turns: Counter::default(),
+            batches: Counter::default(),
             events: Counter::default(),
             fsyncs: Counter::default(),
             auth_failed: Counter::default(),
@@ -159,7 +159,7 @@ impl Metrics {
                 "Commands that this node refused as the leader, or of unknown outcome",
                 &self.commands_refused,
             ),
-            ("turns", "Turns that this node applied", &self.turns),
+            ("batches", "Turns that this node applied", &self.batches),
             ("events", "Events that this node applied", &self.events),
             ("log_fsyncs", "Fsyncs of the Raft log", &self.fsyncs),
             ("auth_failures", "Requests without a valid API key", &self.auth_failed),

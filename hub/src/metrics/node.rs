@@ -4,7 +4,7 @@ use super::readings::Readings;
 use crate::handle::Hub;
 use forge_event::Digest;
 use forge_log::Status;
-use forge_projections::decide::POLICY;
+use forge_projections::decide::RULES_VERSION;
 use std::path::Path;
 
 /// What the gauges of a node are read from.
@@ -32,7 +32,7 @@ impl<'a> NodeState<'a> {
         let mut all = Readings::default();
         let labels = ["version", "policy", "node", "cluster"];
         let (node, cluster) = (self.status.node.to_string(), self.cluster.hex());
-        let build = [env!("CARGO_PKG_VERSION").into(), POLICY.0.to_string(), node, cluster];
+        let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Always 1. `policy`: version of the decision rules", labels, [(build, 1.0)]);
         self.add_log(&mut all);
         if let Some((free, used)) = self.folder.and_then(disk) {

@@ -5,7 +5,7 @@ use super::cluster::Counts;
 use super::node::NodeState;
 use forge_event::{Digest, NodeId};
 use forge_log::{PeerStatus, Role, RoleState, Status};
-use forge_projections::{Families, World};
+use forge_projections::{Adapters, World};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;

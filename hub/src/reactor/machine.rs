@@ -88,7 +88,7 @@ mod tests {
         JobSubmitted {
             project,
             kind: "null".into(),
-            family_version: 1,
+            adapter_version: 1,
             name: None,
             labels: Vec::new(),
             spec: br#"{"shards":1,"sleep_us":0,"payload_bytes":0}"#.to_vec(),
@@ -104,9 +104,9 @@ mod tests {
     }
 
     #[test]
-    fn projects_take_turns_however_many_jobs_each_submits() {
+    fn projects_take_batches_however_many_jobs_each_submits() {
         let mut world = World::default();
-        world.begin_turn(Timestamp(0), [0; 32], forge_projections::decide::POLICY);
+        world.begin_batch(Timestamp(0), [0; 32], forge_projections::decide::RULES_VERSION);
         let project = || ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into();
         let (first, second, third) = (ProjectId(1), ProjectId(2), ProjectId(3));
         let leader = LeaderStarted { node: NodeId(1), term: 1, wall: Timestamp(0), extend_ms: 0 };

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
-use forge_api::requests::{self, EnrolmentRequest, ReasonRequest, StandingRequest};
+use forge_api::requests::{self, EnrolmentRequest, ReasonRequest, TrustLevelRequest};
 use forge_api::{Problem, page::Page};
 use forge_event::*;
 use forge_projections::Rejection;
@@ -22,15 +22,15 @@ use std::collections::BTreeMap;
 /// Lists agents.
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
     params(("state" = Option<String>, Query, description = "States, separated by commas"), ("provider" = Option<String>, Query),
-        ("standing" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
+        ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
         ("slow" = Option<bool>, Query, description = "`true`: connected agents that take at least twice the usual time of their class"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "provider", "standing", "class", "region", "slow"], false)?;
+    let paging = PageRequest::parse(&request, &["state", "provider", "trust_level", "class", "region", "slow"], false)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
-    let standings = request.parameter_list_of("standing", &Standing::ALL.map(Standing::name))?;
+    let trust_levels = request.parameter_list_of("trust_level", &TrustLevel::ALL.map(TrustLevel::name))?;
     let (class, region) = (request.parameter("class"), request.parameter("region"));
     let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "it is true or false"))?;
     request
@@ -42,7 +42,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let agents = agents.filter(|(id, _)| slow.is_none_or(|slow| world.is_slow(**id) == slow));
             let agents = agents.map(|(id, a)| (id.0, Agent::of(*id, a, world)));
             let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.as_str())));
-            let agents = agents.filter(|(_, a)| standings.as_ref().is_none_or(|s| s.contains(&a.standing.as_str())));
+            let agents =
+                agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.as_str())));
             Ok(paging.page_of(agents, world.head.events))
         })
         .await
@@ -54,10 +55,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 pub async fn summary(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
-            let (mut states, mut standings, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+            let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
             for (id, agent) in world.agents.agents.iter() {
                 *states.entry(agent.state().name()).or_insert(0u64) += 1;
-                *standings.entry(world.reputation_of(*id).standing.name()).or_insert(0u64) += 1;
+                *trust_levels.entry(world.reputation_of(*id).trust_level.name()).or_insert(0u64) += 1;
                 let capabilities = &agent.capabilities;
                 if agent.session.is_some() {
                     let group = groups.entry((&*capabilities.region, &*capabilities.cpu_class)).or_insert((0, 0));
@@ -75,7 +76,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
             Ok(AgentSummary {
                 total: world.agents.agents.iter().count() as u64,
                 by_state: counts(states),
-                by_standing: counts(standings),
+                by_trust_level: counts(trust_levels),
                 slow: world.agents.sessions.iter().filter(|((_, id), ())| world.is_slow(*id)).count() as u64,
                 groups: groups.into_iter().map(group).collect(),
                 as_of_index: world.head.events,
@@ -167,33 +168,33 @@ fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
 }
 
 /// Sandboxes an agent: it gets one shard at a time, and all its results are computed again.
-#[utoipa::path(post, path = "/v1/agents/{id}/sandbox", operation_id = "sandboxAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = StandingRequest, responses((status = 200, body = Agent)),
+#[utoipa::path(post, path = "/v1/agents/{id}/quarantine", operation_id = "quarantineAgent", tag = "agents",
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
-pub async fn sandbox(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    change_standing(&request, &id, body, Standing::Sandboxed).await
+pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    change_trust_level(&request, &id, body, TrustLevel::Quarantined).await
 }
 
-/// Releases an agent from the sandbox. It is then treated as a new one.
+/// Releases an agent from the quarantine. It is then treated as a new one.
 #[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = StandingRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
 pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    change_standing(&request, &id, body, Standing::Probation).await
+    change_trust_level(&request, &id, body, TrustLevel::Probation).await
 }
 
 /// Removes an agent for good: its session ends, and it may not return.
 #[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = StandingRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    change_standing(&request, &id, body, Standing::Removed).await
+    change_trust_level(&request, &id, body, TrustLevel::Removed).await
 }
 
-async fn change_standing(request: &ApiRequest, id: &str, body: Body, to: Standing) -> ApiResult {
+async fn change_trust_level(request: &ApiRequest, id: &str, body: Body, to: TrustLevel) -> ApiResult {
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let body = request.json_body(body).await?;
-    let reason = requests::standing(&body)?;
-    let committed = request.commit(&body, StandingRequested { agent, to, reason }).await?;
+    let reason = requests::trust_level(&body)?;
+    let committed = request.commit(&body, TrustLevelRequested { agent, to, reason }).await?;
     changed(request, agent, committed.replayed)
 }

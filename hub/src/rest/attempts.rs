@@ -51,17 +51,17 @@ impl Attempts {
             complete: from == job.0,
         };
         let _permit = rest.permit_long_read().await;
-        let mut turns = rest.hub.history(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
-        while let Some(read) = turns.next().await {
-            let turn = read.map_err(|e| history_problem(&e))?.turn;
-            if turn.first().0 > end {
+        let mut batches = rest.hub.history(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
+        while let Some(read) = batches.next().await {
+            let batch = read.map_err(|e| history_problem(&e))?.batch;
+            if batch.first().0 > end {
                 break;
             }
-            for (index, event) in turn.events() {
-                attempts.apply(index, turn.at, event);
+            for (index, event) in batch.events() {
+                attempts.apply(index, batch.at, event);
             }
             // Only running attempts can still change.
-            if ended.is_some_and(|ended| ended <= turn.last()) && !attempts.has_running() {
+            if ended.is_some_and(|ended| ended <= batch.last()) && !attempts.has_running() {
                 break;
             }
             // Other requests share this thread.
@@ -105,7 +105,7 @@ impl Attempts {
                 }
             }
             Event::ResultAccepted(e) if e.job == self.job => self.ended(&e.shards, e.attempt, at, "accepted", None),
-            Event::ResultRefused(e) if e.job == self.job && e.code == RefusalCode::BadResult => {
+            Event::ResultRejected(e) if e.job == self.job && e.code == ResultRejection::BadResult => {
                 self.ended(&e.shards, e.attempt, at, "refused", Some(e.code.name()));
             }
             Event::AttemptLogged(e) if e.job == self.job => {

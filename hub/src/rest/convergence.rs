@@ -8,7 +8,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::convergence::{Convergence, Estimate};
 use forge_event::*;
-use forge_projections::family::Accumulator;
+use forge_projections::adapter::Accumulator;
 use forge_projections::jobs::Job;
 use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
@@ -49,10 +49,10 @@ struct Folded {
 }
 
 async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) -> Result<Vec<Estimate>, ApiError> {
-    let family = rest.hub.families().family(&known.submitted.kind, known.submitted.family_version);
-    let (Some(family), [stage]) = (family, &known.stages[..]) else { return Ok(Vec::new()) };
+    let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
+    let (Some(adapter), [stage]) = (adapter, &known.stages[..]) else { return Ok(Vec::new()) };
     let new = |known_withdrawn| Folded {
-        accumulator: family.new_accumulator(&known.submitted.spec, &stage.plan_body),
+        accumulator: adapter.new_accumulator(&known.submitted.spec, &stage.plan_body),
         shard_count: 0,
         accepted: HashMap::new(),
         known_withdrawn,
@@ -70,13 +70,13 @@ async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) 
 impl Folded {
     /// Reads the job's events up to `end`.
     async fn read(mut self, rest: &RestState, job: JobId, end: u64) -> Result<Folded, ApiError> {
-        let mut turns = rest.hub.history(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
-        while let Some(read) = turns.next().await {
-            let turn = read.map_err(|e| history_problem(&e))?.turn;
-            if turn.first().0 > end {
+        let mut batches = rest.hub.history(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
+        while let Some(read) = batches.next().await {
+            let batch = read.map_err(|e| history_problem(&e))?.batch;
+            if batch.first().0 > end {
                 break;
             }
-            for (_, event) in turn.events() {
+            for (_, event) in batch.events() {
                 // Kinds whose accumulator gives no estimate are not read to their end.
                 if !self.apply(job, event) {
                     return Ok(self);

@@ -46,12 +46,12 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let (sees_agents, subject) = (request.may_see_agents(), request.parameter("subject").map(String::from));
     let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
     // A late page takes long, because all changes before it are found again. A comparison goes on if nobody waits any more.
-    let turn = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    let batch = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     let compare = move || {
-        let _turn = turn;
+        let _batch = batch;
         let subjects = subjects(&to, &from, project, sees_agents);
         let subjects = subjects.filter(|one| subject.as_ref().is_none_or(|subject| one.id() == *subject));
-        let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.families()));
+        let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.adapters()));
         // Neither moment changes between pages, so the place of a change in the list is its key.
         let changes = (1..).zip(changes).filter(|(place, _)| paging.includes(*place));
         paging.page_of(changes, to.head.events)

@@ -33,8 +33,8 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let types = types(&request)?;
     // A job has no events before its submission.
     let start = EventIndex(job.0 - 1);
-    let sees_audits = request.may_see_agents();
-    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_audits };
+    let sees_spot_checks = request.may_see_agents();
+    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_spot_checks };
     respond(request, view, filter, start).await
 }
 
@@ -63,8 +63,8 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     }
     let types = types(&request)?;
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
-    let sees_audits = request.may_see_agents();
-    respond(request, view, EventFilter { job, types, project, subject, sees_audits }, start).await
+    let sees_spot_checks = request.may_see_agents();
+    respond(request, view, EventFilter { job, types, project, subject, sees_spot_checks }, start).await
 }
 
 /// `?type=`, if each item matches at least one event type.

@@ -66,7 +66,7 @@ async fn last_failure(
     upto: EventIndex,
 ) -> Result<Option<Value>, ApiError> {
     let types = Some("attempt.logged".to_string());
-    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_audits: false };
+    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_spot_checks: false };
     let (events, _) =
         stream::page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
     let mut events = events.iter().filter_map(|event| serde_json::from_str::<Value>(&event.data).ok());

@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use forge_api::Problem;
 use forge_api::cluster::Version;
-use forge_projections::decide::POLICY;
+use forge_projections::decide::RULES_VERSION;
 use serde_json::{Map, json};
 
 /// Tells that the process is alive.
@@ -67,7 +67,7 @@ pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;
     let version = Version {
         version: env!("CARGO_PKG_VERSION").into(),
-        policy: POLICY.0,
+        rules_version: RULES_VERSION.0,
         node: hub.node().to_string(),
         cluster: hub.cluster().hex(),
     };

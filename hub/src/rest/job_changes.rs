@@ -78,9 +78,9 @@ async fn apply(
             replayed = request.commit(body, JobChanged { job, changes, reason }).await?.replayed;
         }
     }
-    let families = request.hub().families();
+    let adapters = request.hub().adapters();
     let shown = |known: &Known, world: &World| {
-        (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, families))
+        (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, adapters))
     };
     let found = request.hub().read(|world| world.jobs.jobs.get(&job).map(|known| shown(known, world)));
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
@@ -97,18 +97,18 @@ async fn apply(
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     request.wait_for_consistency().await?;
-    let families = request.hub().families();
+    let adapters = request.hub().adapters();
     let submission = request.hub().read(|world| {
         let (job, known) = request.job(world, &id)?;
         let is_recalled =
-            world.added.verification.of_succeeded.get(&job).is_some_and(|audits| audits.recalled.is_some());
+            world.added.verification.of_succeeded.get(&job).is_some_and(|spot_checks| spot_checks.recalled.is_some());
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{job} is {}; only a failed, cancelled or recalled job is retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let again = change::retry(&body, job, &known.submitted).map_err(Problem::fields)?;
-        submit::read(&again, known.project(), families).map_err(Problem::fields)
+        submit::read(&again, known.project(), adapters).map_err(Problem::fields)
     })?;
     if request.earlier_commit(&body)?.is_none() {
         check_inputs(&request, &submission).await?;
@@ -148,8 +148,8 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 }
 
 fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
-    let families = request.hub().families();
-    let shown = |j: &Known, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, families));
+    let adapters = request.hub().adapters();
+    let shown = |j: &Known, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
     let read = |w: &World| w.jobs.jobs.get(&id).map(|j| shown(j, w));
     let Some((index, state, ended, job)) = request.hub().read(read) else {
         return Err(Problem::not_found(format!("job {id}")).into());

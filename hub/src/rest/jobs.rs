@@ -14,7 +14,7 @@ use forge_api::submit::{self, JobRequest};
 use forge_api::{Code, Problem, page::Page, text};
 use forge_event::*;
 use forge_projections::jobs::{Job as Known, JobState};
-use forge_projections::{Committed, Families, World};
+use forge_projections::{Adapters, Committed, World};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
-    let submission = submit::read(&body, project, request.hub().families())?;
+    let submission = submit::read(&body, project, request.hub().adapters())?;
     if request.earlier_commit(&body)?.is_none() {
         check_inputs(&request, &submission).await?;
     }
@@ -50,8 +50,8 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
     let in_time = wait.until(&request, |w| is_final(w, id)).await;
-    let families = request.hub().families();
-    let body = request.hub().read(|w| w.jobs.jobs.get(&id).map(|j| Job::of(id, j, w, families))).unwrap_or(submitted);
+    let adapters = request.hub().adapters();
+    let body = request.hub().read(|w| w.jobs.jobs.get(&id).map(|j| Job::of(id, j, w, adapters))).unwrap_or(submitted);
     let mut response = request.created(&committed, location, &with_meta(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
@@ -110,7 +110,7 @@ impl<'r> JobFilter<'r> {
         ["state", "kind", "name", "name_prefix", "search", "key", "created_after", "created_before"];
 
     fn parse(request: &'r ApiRequest) -> Result<JobFilter<'r>, ApiError> {
-        request.parameter_list_of("kind", &request.hub().families().kinds())?;
+        request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
         Ok(JobFilter {
             states: request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?,
             kind: request.parameter("kind"),
@@ -179,11 +179,11 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
     let filter = JobFilter::parse(&request)?;
-    let families = request.hub().families();
+    let adapters = request.hub().adapters();
     // The log goes on while many jobs are searched.
     request.view().await?.fixed().respond(|world| {
         let shown = |(id, job): (JobId, &Known)| {
-            filter.matches(id, job, world).then(|| (id.0, Job::of(id, job, world, families)))
+            filter.matches(id, job, world).then(|| (id.0, Job::of(id, job, world, adapters)))
         };
         if !paging.descending {
             let from = (project, JobId(paging.after.map_or(0, |after| after.saturating_add(1))));
@@ -280,8 +280,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         in_time = wait.until(&request, changed).await;
         request.recheck_key()?;
     }
-    let families = request.hub().families();
-    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, families).with_details(n, j, w, families);
+    let adapters = request.hub().adapters();
+    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
     let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j), shown(n, j, w)));
     let (index, etag, job) = view.find(read)?;
     let body = || match wait {
@@ -296,8 +296,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// A job whose waiting reason comes from the scheduler's explanation, which is more exact than [`Job::of`].
-pub fn explained(id: JobId, known: &Known, world: &World, families: &dyn Families) -> Job {
-    let mut job = Job::of(id, known, world, families);
+pub fn explained(id: JobId, known: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+    let mut job = Job::of(id, known, world, adapters);
     if let (Some(reason), Some(why)) = (&mut job.waiting_reason, world.explain_job(id, false)) {
         reason.code = why.decisive.code.name().into();
         reason.text = why.headline;

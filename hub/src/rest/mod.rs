@@ -231,7 +231,7 @@ fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(agents::show))
         .routes(routes!(agents::enrol))
         .routes(routes!(agents::drain))
-        .routes(routes!(agents::sandbox))
+        .routes(routes!(agents::quarantine))
         .routes(routes!(agents::release))
         .routes(routes!(agents::remove))
         .routes(routes!(verification::show, verification::change))

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::ledger::{Payout, PayoutEnd};
-use forge_api::requests::{self, ConfirmRequest, PayoutRequest, StandingRequest};
+use forge_api::requests::{self, ConfirmRequest, PayoutRequest, TrustLevelRequest};
 use forge_api::{Problem, page::Page};
 use forge_event::*;
 use forge_projections::Payout as Open;
@@ -63,11 +63,11 @@ pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 
 /// Refuses a payout. The provider keeps the credits, and can ask again.
 #[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "agents",
-    params(("id" = String, Path)), request_body = StandingRequest, responses((status = 200, body = PayoutEnd)),
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = PayoutEnd)),
     security(("key" = ["cluster:admin"])))]
 pub async fn refuse(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
-    let reason = requests::standing(&body)?;
+    let reason = requests::trust_level(&body)?;
     end(&request, &id, &body, "returned", |payout, open| {
         PayoutReturned { payout, provider: open.provider, reason }.into()
     })

@@ -11,8 +11,8 @@ use forge_event::*;
 use forge_projections::FieldFault;
 use forge_projections::World;
 use forge_projections::accounting::Account;
+use forge_projections::adapter::{Adapter, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
 use forge_projections::agents::Agent;
-use forge_projections::family::{Family, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
 use forge_projections::price::Price;
 use forge_projections::verification::ordered_checks_percent;
 use tokio::sync::Semaphore;
@@ -33,7 +33,7 @@ const P95_FACTOR: u64 = 2;
 pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let body = request.json_body(body).await?;
-    let submission = submit::read(&body, project, request.hub().families())?;
+    let submission = submit::read(&body, project, request.hub().adapters())?;
     check_inputs(&request, &submission).await?;
     let first = planned(&request, &submission).await?;
     request.respond(|world| plan_body(&request, world, &submission, &first)).await
@@ -45,9 +45,9 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// 422 if the inputs cannot be used.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
     let slots = request.hub().read(|w| w.slots_for(&submission.fact.requirements));
-    with_family(request, submission, move |family, fact, view| {
+    with_adapter(request, submission, move |adapter, fact, view| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
-        family.plan(&JobProgress::new(&fact.spec), hints, view).map_err(|Fault { code, detail, .. }| {
+        adapter.plan(&JobProgress::new(&fact.spec), hints, view).map_err(|Fault { code, detail, .. }| {
             let fix = Some("change the spec, or the inputs that it names".into());
             vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
         })
@@ -65,14 +65,14 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     }
     request.barrier().await?;
     request.hub().read(|w| w.inputs_known(&submission.fact))?;
-    with_family(request, submission, |family, fact, view| family.check_inputs(&fact.spec, view)).await
+    with_adapter(request, submission, |adapter, fact, view| adapter.check_inputs(&fact.spec, view)).await
 }
 
 /// Lets a submission's family work on a thread where it may read blobs.
-async fn with_family<T: Send + 'static>(
+async fn with_adapter<T: Send + 'static>(
     request: &ApiRequest,
     submission: &Submission,
-    work: impl FnOnce(&dyn Family, &JobSubmitted, &View<'_>) -> Result<T, Vec<SpecFault>> + Send + 'static,
+    work: impl FnOnce(&dyn Adapter, &JobSubmitted, &View<'_>) -> Result<T, Vec<SpecFault>> + Send + 'static,
 ) -> Result<T, ApiError> {
     let (hub, fact) = (request.hub().clone(), submission.fact.clone());
     let runtime = tokio::runtime::Handle::current();
@@ -80,9 +80,9 @@ async fn with_family<T: Send + 'static>(
     let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, "no more inputs are read"))?;
     let work = move || {
         let _permit = permit;
-        let family = hub.families().family(&fact.kind, fact.family_version);
-        let family = family.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
-        work(family, &fact, &View { hub: &hub, runtime, job: None }).map_err(|faults| {
+        let adapter = hub.adapters().adapter(&fact.kind, fact.adapter_version);
+        let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+        work(adapter, &fact, &View { hub: &hub, runtime, job: None }).map_err(|faults| {
             // That the object store does not answer is no fault of the submission.
             match faults.iter().find(|fault| fault.code == UNREADABLE && hub.bucket().is_some()) {
                 Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
@@ -96,16 +96,16 @@ async fn with_family<T: Send + 'static>(
 
 fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan: &FirstStage) -> Result<Plan, Problem> {
     let fact = &submission.fact;
-    let family = request.hub().families().family(&fact.kind, fact.family_version);
-    let family = family.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
-    world.can_verify(fact, request.hub().families())?;
+    let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
+    let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+    world.can_verify(fact, request.hub().adapters())?;
     let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
     let slots = world.slots_for(&fact.requirements);
-    let units = family.shard_cost_ns(&fact.spec, plan);
-    let learnt = world.estimated_shard_ns(&fact.kind, fact.family_version, &fact.requirements, units);
+    let units = adapter.shard_cost_ns(&fact.spec, plan);
+    let learnt = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
     let shard_ns = learnt.unwrap_or(units);
     let price = world.cluster.prices().and_then(|prices| Price::of_any(prices, &fact.kind));
-    let results = price.map_or(0, |price| price.of_stage(&family.shard_costs(&fact.spec, plan)));
+    let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
     let cost = results + results * ordered_checks_percent(fact.verify) / 100;
     let available = world.accounting.balance(Account::ProjectAvailable(fact.project));
     let checks_percent = u128::from(world.checks_percent(fact.verify));

@@ -9,7 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use forge_api::{Code, Problem};
 use forge_event::*;
-use forge_log::{ReadError, ReadTurn};
+use forge_log::{ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{Exported, Exporter};
 use futures::stream::BoxStream;
@@ -37,10 +37,10 @@ impl ReplayEnd {
         }
     }
 
-    fn is_before(self, turn: &Turn) -> bool {
+    fn is_before(self, batch: &EventBatch) -> bool {
         match self {
-            ReplayEnd::Including(index) => turn.first() > index,
-            ReplayEnd::NotPast(index) => turn.last() > index,
+            ReplayEnd::Including(index) => batch.first() > index,
+            ReplayEnd::NotPast(index) => batch.last() > index,
         }
     }
 }
@@ -50,7 +50,7 @@ pub struct Replay {
     world: World,
     exporter: Exporter,
     hub: Hub,
-    turns: BoxStream<'static, Result<ReadTurn, ReadError>>,
+    batches: BoxStream<'static, Result<ReadBatch, ReadError>>,
     end: ReplayEnd,
 }
 
@@ -60,9 +60,9 @@ impl Replay {
     /// # Errors
     /// If this node cannot read these events, or cannot give the state before them now.
     pub async fn new(hub: &Hub, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
-        let mut turns = hub.log().read(from).peekable();
-        let before = match Pin::new(&mut turns).peek().await {
-            Some(Ok(first)) => first.turn.expected.events,
+        let mut batches = hub.log().read(from).peekable();
+        let before = match Pin::new(&mut batches).peek().await {
+            Some(Ok(first)) => first.batch.expected.events,
             Some(Err(error)) => return Err(history_problem(error).into()),
             None => 0,
         };
@@ -71,20 +71,20 @@ impl Replay {
             last => Arc::unwrap_or_clone(state_at(hub, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
-        Ok(Replay { world, exporter, hub: hub.clone(), turns: turns.boxed(), end })
+        Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
     }
 
     /// Applies the next turn and returns it; `None` behind the last.
-    async fn next_turn(&mut self) -> Option<Result<Turn, ReadError>> {
-        let read = match self.turns.next().await? {
-            Ok(read) if self.end.is_before(&read.turn) => return None,
+    async fn next_batch(&mut self) -> Option<Result<EventBatch, ReadError>> {
+        let read = match self.batches.next().await? {
+            Ok(read) if self.end.is_before(&read.batch) => return None,
             Ok(read) => read,
             Err(error) => return Some(Err(error)),
         };
-        self.exporter.fold(&mut self.world, recorded(&read), self.hub.families());
+        self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters());
         // Other requests share this thread.
         tokio::task::yield_now().await;
-        Some(Ok(read.turn))
+        Some(Ok(read.batch))
     }
 
     /// Replays to the end. Calls `each` with the rendered events of a turn, and with the hash chain's heads before and after it.
@@ -92,11 +92,11 @@ impl Replay {
     /// # Errors
     /// If history cannot be read.
     pub async fn for_each(mut self, mut each: impl FnMut(Vec<Exported>, &Head, &Head)) -> Result<(), ApiError> {
-        while let Some(turn) = self.next_turn().await {
-            let turn = turn.map_err(|e| history_problem(&e))?;
+        while let Some(batch) = self.next_batch().await {
+            let batch = batch.map_err(|e| history_problem(&e))?;
             let events = self.exporter.take();
             if !events.is_empty() {
-                each(events, &turn.expected, &self.world.head);
+                each(events, &batch.expected, &self.world.head);
             }
         }
         Ok(())
@@ -125,7 +125,7 @@ fn chunks(
         let _permit = rest.permit_long_read().await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {
-            match replay.next_turn().await {
+            match replay.next_batch().await {
                 Some(Ok(_)) => chunk.push_str(&replay.exporter.lines()),
                 Some(Err(error)) => return Some((Err(error), None)),
                 None => {

@@ -168,7 +168,7 @@ impl<'r> History<'r> {
             _ => "credit.*,payout.confirmed",
         };
         // Checks that a client ordered are paid by the job. A payment tells that one ended, but not of which shard.
-        let filter = EventFilter { job, types: Some(types.into()), project, subject: None, sees_audits: true };
+        let filter = EventFilter { job, types: Some(types.into()), project, subject: None, sees_spot_checks: true };
         History { request, view, account: account.to_string(), filter, upto: Some(upto) }
     }
 

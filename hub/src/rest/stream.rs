@@ -9,7 +9,7 @@ use crate::history::{IndexKey, Search};
 use axum::response::sse::Event as Frame;
 use forge_api::event::type_fits;
 use forge_event::*;
-use forge_log::{CommittedTurn, ReadError, ReadTurn};
+use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported, job_of, project_of};
 use futures::StreamExt;
@@ -43,22 +43,22 @@ pub struct EventFilter {
     /// A subject that is not a job.
     pub subject: Option<String>,
     /// Whether the caller may know which results of an open job are computed again.
-    pub sees_audits: bool,
+    pub sees_spot_checks: bool,
 }
 
 /// Whether an event tells which results of an open job are computed again, or what came of it. Later attempts at a shard are mostly
 /// such checks, so all of them are hidden until the job ends.
-fn reveals_audit(event: &Event, world: &World) -> bool {
+fn reveals_spot_check(event: &Event, world: &World) -> bool {
     let job = match event {
-        Event::AuditChosen(e) => e.job,
-        Event::AuditAbandoned(e) => e.job,
+        Event::SpotCheckChosen(e) => e.job,
+        Event::SpotCheckAbandoned(e) => e.job,
         Event::ShardVerified(e) => e.job,
         Event::ShardAssigned(e) if e.attempt > 1 => e.job,
         Event::ResultReceived(e) if e.attempt > 1 => e.job,
         Event::ResultAccepted(e) if e.attempt > 1 => e.job,
-        Event::ResultRefused(e) if e.attempt > 1 => e.job,
-        Event::AgentConvicted(e) => e.job,
-        Event::CreditAccrued(e) if e.purpose == Purpose::Audit || e.results.iter().any(|paid| paid.attempt > 1) => {
+        Event::ResultRejected(e) if e.attempt > 1 => e.job,
+        Event::AgentProvenWrong(e) => e.job,
+        Event::CreditAccrued(e) if e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1) => {
             e.job
         }
         Event::CreditVoided(e) if e.results.iter().any(|paid| paid.attempt > 1) => e.job,
@@ -70,7 +70,7 @@ fn reveals_audit(event: &Event, world: &World) -> bool {
         Event::ShardAssigned(_)
         | Event::ResultReceived(_)
         | Event::ResultAccepted(_)
-        | Event::ResultRefused(_)
+        | Event::ResultRejected(_)
         | Event::CreditAccrued(_)
         | Event::LeaseExpired(_)
         | Event::LeaseRevoked(_)
@@ -87,7 +87,7 @@ fn reveals_audit(event: &Event, world: &World) -> bool {
         | Event::KeyCreated(_)
         | Event::KeyRevoked(_)
         | Event::ProviderCreated(_)
-        | Event::PolicyChanged(_)
+        | Event::PricesChanged(_)
         | Event::EnrolmentCreated(_)
         | Event::AgentEnrolled(_)
         | Event::AgentKeyReplaced(_)
@@ -101,7 +101,7 @@ fn reveals_audit(event: &Event, world: &World) -> bool {
         | Event::StagePlanned(_)
         | Event::EffectStarted(_)
         | Event::EffectFailed(_)
-        | Event::ResultsSealed(_)
+        | Event::ResultsSigned(_)
         | Event::JobReduced(_)
         | Event::CreditsIssued(_)
         | Event::CreditPosted(_)
@@ -128,32 +128,32 @@ fn reveals_audit(event: &Event, world: &World) -> bool {
         | Event::ShardResumed(_)
         | Event::QuotaChanged(_)
         | Event::QuotaSet(_)
-        | Event::AgentSandboxed(_)
+        | Event::AgentQuarantined(_)
         | Event::AgentReleased(_)
         | Event::AgentRemoved(_)
-        | Event::StandingRequested(_) => return false,
+        | Event::TrustLevelRequested(_) => return false,
     };
     world.jobs.jobs.get(&job).is_some_and(|job| job.ended.is_none())
 }
 
 impl EventFilter {
     /// The matching events of a turn that come after `after`, without what only a replay knows.
-    fn without_replay(&self, view: &View, turn: &Turn, after: EventIndex) -> Vec<Exported> {
+    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Vec<Exported> {
         let takes = |index: EventIndex, event: &Event| {
             let fits = index > after && self.types.as_ref().is_none_or(|t| type_fits(t, event.name()));
             fits && self.job.is_none_or(|job| job_of(index, event) == Some(job))
         };
-        if !turn.events().any(|(index, event)| takes(index, event)) {
+        if !batch.events().any(|(index, event)| takes(index, event)) {
             return Vec::new();
         }
         view.read(|world| {
-            let chosen = turn.events().filter(|(index, event)| takes(*index, event));
+            let chosen = batch.events().filter(|(index, event)| takes(*index, event));
             let own = chosen
                 .filter(|(index, event)| self.project.is_none_or(|p| project_of(*index, event, world) == Some(p)))
-                .filter(|(_, event)| self.sees_audits || !reveals_audit(event, world));
+                .filter(|(_, event)| self.sees_spot_checks || !reveals_spot_check(event, world));
             let shown = own.map(|(index, event)| {
-                let fact = turn.facts.get((index.0 - turn.first().0) as usize);
-                let place = EventPlace::of(index, turn);
+                let fact = batch.facts.get((index.0 - batch.first().0) as usize);
+                let place = EventPlace::of(index, batch);
                 export::render(place, fact.and_then(|fact| fact.origin.as_ref()), event, None, world)
             });
             shown.filter(|e| self.subject.as_ref().is_none_or(|s| e.subject.as_ref() == Some(s))).collect()
@@ -164,18 +164,18 @@ impl EventFilter {
     ///
     /// # Errors
     /// If history cannot be read.
-    async fn of_turn(
+    async fn of_batch(
         &self,
         rest: &RestState,
         view: &View,
-        turn: &Turn,
+        batch: &EventBatch,
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
-        let mut shown = self.without_replay(view, turn, after);
+        let mut shown = self.without_replay(view, batch, after);
         // Only a replay knows the ledger entries of these events.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
-            let replay = Replay::new(&rest.hub, first, ReplayEnd::Including(turn.last())).await?;
+            let replay = Replay::new(&rest.hub, first, ReplayEnd::Including(batch.last())).await?;
             let each = |events: Vec<Exported>, _: &Head, _: &Head| {
                 for event in events {
                     if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
@@ -203,12 +203,12 @@ impl EventFilter {
     }
 
     /// True if the filter is for one job, which ends in this turn.
-    fn ends_in(&self, turn: &Turn) -> bool {
+    fn ends_in(&self, batch: &EventBatch) -> bool {
         let ends = |(index, event): (EventIndex, &Event)| {
             let is_end = matches!(event, Event::JobSucceeded(_) | Event::JobFailed(_) | Event::JobCancelled(_));
             is_end && job_of(index, event) == self.job
         };
-        self.job.is_some() && turn.events().any(ends)
+        self.job.is_some() && batch.events().any(ends)
     }
 }
 
@@ -233,21 +233,21 @@ pub async fn page(
     if after >= end {
         return Ok((events, None));
     }
-    let mut turns = rest.hub.history(after, filter.search());
-    while let Some(turn) = turns.next().await {
-        let ReadTurn { turn, .. } = turn.map_err(|e| history_problem(&e))?;
-        if turn.first() > end {
+    let mut batches = rest.hub.history(after, filter.search());
+    while let Some(batch) = batches.next().await {
+        let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+        if batch.first() > end {
             break;
         }
         // An exported log has no index: all of it is read, and other requests share this thread.
         tokio::task::consume_budget().await;
-        events.extend(filter.of_turn(rest, view, &turn, after).await?);
+        events.extend(filter.of_batch(rest, view, &batch, after).await?);
         if events.len() > limit {
             events.truncate(limit);
             let last = events.last().map(|e| e.place.index);
             return Ok((events, last));
         }
-        if turn.last() >= end {
+        if batch.last() >= end {
             break;
         }
     }
@@ -273,14 +273,14 @@ pub async fn page_back(
         while upto > before && events.len() <= limit {
             let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
             let mut window = Vec::new();
-            let mut turns = rest.hub.log().read(EventIndex(from.0 + 1));
-            while let Some(turn) = turns.next().await {
-                let ReadTurn { turn, .. } = turn.map_err(|e| history_problem(&e))?;
-                if turn.first() > upto {
+            let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
+            while let Some(batch) = batches.next().await {
+                let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+                if batch.first() > upto {
                     break;
                 }
                 window.extend(
-                    filter.of_turn(rest, view, &turn, from).await?.into_iter().filter(|e| e.place.index <= upto),
+                    filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
                 );
             }
             events.extend(window.into_iter().rev());
@@ -307,12 +307,12 @@ pub struct EventStream {
     cursor: EventIndex,
     until_terminal: bool,
     /// While the stream catches up: the turns to read, and the index of the last one.
-    history: Option<(BoxStream<'static, Result<ReadTurn, ReadError>>, EventIndex)>,
+    history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
     /// Held while `history` is read.
     reads: Option<[OwnedSemaphorePermit; 2]>,
     /// Whose concurrency limits apply.
     project: Option<ProjectId>,
-    live: Receiver<Arc<CommittedTurn>>,
+    live: Receiver<Arc<CommittedBatch>>,
     ready: VecDeque<Frame>,
     has_ended: bool,
     _permits: [OwnedSemaphorePermit; 2],
@@ -362,8 +362,8 @@ impl EventStream {
         if revoked {
             self.bye();
         } else if self.cursor < end {
-            let turns = self.rest.hub.history(self.cursor, self.filter.search());
-            self.history = Some((turns, end));
+            let batches = self.rest.hub.history(self.cursor, self.filter.search());
+            self.history = Some((batches, end));
         } else if self.until_terminal && self.job_has_ended() {
             self.end();
         }
@@ -408,7 +408,7 @@ impl EventStream {
                 self.reads = Some(self.rest.concurrency.acquire_history_read(self.project).await);
             }
             match history.next().await {
-                Some(Ok(read)) => self.take(&read.turn).await,
+                Some(Ok(read)) => self.take(&read.batch).await,
                 Some(Err(error)) => {
                     tracing::warn!(%error, "an event stream stops: history cannot be read");
                     self.bye();
@@ -424,24 +424,24 @@ impl EventStream {
             return;
         }
         match self.live.recv().await {
-            Ok(turn) if turn.turn.last() <= self.cursor => {}
-            Ok(turn) if turn.turn.first().0 > self.cursor.0 + 1 => self.catch_up(),
-            Ok(turn) => self.take(&turn.turn).await,
+            Ok(batch) if batch.batch.last() <= self.cursor => {}
+            Ok(batch) if batch.batch.first().0 > self.cursor.0 + 1 => self.catch_up(),
+            Ok(batch) => self.take(&batch.batch).await,
             Err(RecvError::Lagged(_)) => self.catch_up(),
             Err(RecvError::Closed) => self.bye(),
         }
     }
 
-    async fn take(&mut self, turn: &Turn) {
-        match self.filter.of_turn(&self.rest, &View::present(&self.rest.hub), turn, self.cursor).await {
+    async fn take(&mut self, batch: &EventBatch) {
+        match self.filter.of_batch(&self.rest, &View::present(&self.rest.hub), batch, self.cursor).await {
             Ok(events) => self.ready.extend(events.iter().map(|event| frame(event, &source(&self.rest)))),
             Err(_) => return self.bye(),
         }
-        self.cursor = self.cursor.max(turn.last());
-        if turn.events().any(|(_, event)| matches!(event, Event::KeyRevoked(e) if e.key == self.key)) {
+        self.cursor = self.cursor.max(batch.last());
+        if batch.events().any(|(_, event)| matches!(event, Event::KeyRevoked(e) if e.key == self.key)) {
             return self.bye();
         }
-        if self.until_terminal && self.filter.ends_in(turn) {
+        if self.until_terminal && self.filter.ends_in(batch) {
             self.end();
         }
     }

@@ -6,8 +6,8 @@ use forge_api::requests::TOKEN_TTL_MAX;
 use forge_api::submit::{ATTEMPTS_MAX, CPU_CLASSES};
 use forge_api::{page, shard};
 use forge_event::limits::{LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX};
-use forge_event::{Assurance, DurationMs, Event, Scope, Standing};
-use forge_projections::Families;
+use forge_event::{Assurance, DurationMs, Event, Scope, TrustLevel};
+use forge_projections::Adapters;
 use forge_projections::admit::QUORUM_COPIES_MAX;
 use forge_projections::agents::AgentState;
 use forge_projections::jobs::JobState;
@@ -201,7 +201,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("key", _) => json!({"pattern": "^(self|k(0|[1-9][0-9]{0,18}))$"}),
         ("project", _) => id('p'),
         ("provider", _) => id('v'),
-        ("standing", _) => list_of(Standing::ALL.map(Standing::name)),
+        ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
         ("state", "keys") => list_of(["live", "expired", "revoked"]),
         ("state", _) if path.ends_with("/shards") => list_of(shard::STATES),

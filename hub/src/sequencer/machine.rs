@@ -5,10 +5,10 @@
 //! requests of that turn fail.
 
 use super::group_results;
-use forge_event::limits::TURN_FACT_BYTES_MAX;
+use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
-use forge_projections::decide::POLICY;
-use forge_projections::{Command, CommandError, Committed, Delivery, Families, Rejection, TreeGrowth, World};
+use forge_projections::decide::RULES_VERSION;
+use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Rejection, TreeGrowth, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -25,7 +25,7 @@ pub type Answer = Result<Committed, CommandError>;
 
 /// A closed turn, ready to be appended.
 #[derive(Debug)]
-pub struct SealedTurn {
+pub struct SealedBatch {
     pub frame: Vec<u8>,
     pub events: u64,
     /// Position and digest of the log after this turn.
@@ -62,7 +62,7 @@ struct NumberedDeliveries<T> {
 }
 
 #[derive(Debug)]
-struct OpenTurn<T> {
+struct OpenBatch<T> {
     expected: Head,
     at: Timestamp,
     salt: [u8; 32],
@@ -77,7 +77,7 @@ struct OpenTurn<T> {
 #[derive(Debug)]
 pub struct Machine<T> {
     head: World,
-    open: Option<OpenTurn<T>>,
+    open: Option<OpenBatch<T>>,
     /// Requests of the appended turns, oldest first.
     in_flight: VecDeque<Vec<Waiter<T>>>,
     answers: Vec<(T, Answer)>,
@@ -121,7 +121,7 @@ impl<T> Machine<T> {
 
     /// Whether the open turn can take another command.
     pub fn has_room(&self) -> bool {
-        !self.broken && self.open.as_ref().is_none_or(|o| o.bytes < TURN_FACT_BYTES_MAX / 2)
+        !self.broken && self.open.as_ref().is_none_or(|o| o.bytes < BATCH_FACT_BYTES_MAX / 2)
     }
 
     /// When to call [`Machine::seal`] even if no command arrives.
@@ -139,7 +139,7 @@ impl<T> Machine<T> {
         token: T,
         now: Timestamp,
         salt: impl FnOnce() -> [u8; 32],
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) {
         if self.broken {
             return self.answers.push((token, Err(CommandError::NoLeader)));
@@ -150,7 +150,7 @@ impl<T> Machine<T> {
         }
         let at = self.at();
         if let Some(log) = attempt_log_of(&command)
-            && let Err(error) = self.apply_fact(log.into(), at, families)
+            && let Err(error) = self.apply_fact(log.into(), at, adapters)
         {
             return self.answers.push((token, Err(error)));
         }
@@ -164,16 +164,16 @@ impl<T> Machine<T> {
                 Err(rejection) => self.answers.push((token, Err(rejection.into()))),
             };
         }
-        match self.apply_fact(fact, at, families) {
+        match self.apply_fact(fact, at, adapters) {
             Ok(index) => {
                 let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
-                self.turn().waiters.push(Waiter { token, committed });
+                self.batch().waiters.push(Waiter { token, committed });
             }
             Err(error) => self.answers.push((token, Err(error))),
         }
     }
 
-    fn turn(&mut self) -> &mut OpenTurn<T> {
+    fn batch(&mut self) -> &mut OpenBatch<T> {
         self.open.as_mut().expect("a turn is open while a command is taken")
     }
 
@@ -186,8 +186,8 @@ impl<T> Machine<T> {
             return;
         }
         let (expected, at, salt) = (self.head.head, now.max(self.head.at), salt());
-        self.head.begin_turn(at, salt, POLICY);
-        self.open = Some(OpenTurn {
+        self.head.begin_batch(at, salt, RULES_VERSION);
+        self.open = Some(OpenBatch {
             expected,
             at,
             salt,
@@ -200,20 +200,20 @@ impl<T> Machine<T> {
     }
 
     /// Checks a fact and applies it to `head`; gives its index.
-    fn apply_fact(&mut self, fact: Fact, at: Timestamp, families: &dyn Families) -> Result<EventIndex, CommandError> {
+    fn apply_fact(&mut self, fact: Fact, at: Timestamp, adapters: &dyn Adapters) -> Result<EventIndex, CommandError> {
         let head = &mut self.head;
         let applied = catch_unwind(AssertUnwindSafe(|| {
-            head.admit(&fact, at, families)?;
-            head.apply(fact.origin.as_ref(), &fact.event, families);
+            head.admit(&fact, at, adapters)?;
+            head.apply(fact.origin.as_ref(), &fact.event, adapters);
             Ok::<(), Rejection>(())
         }));
         match applied {
             Ok(Ok(())) => {
                 let bytes = codec::encoded_len(&fact.origin) + self.head.applied_len();
-                let turn = self.turn();
-                turn.bytes += bytes;
-                turn.facts.push(fact);
-                Ok(EventIndex(turn.expected.events + turn.facts.len() as u64))
+                let batch = self.batch();
+                batch.bytes += bytes;
+                batch.facts.push(fact);
+                Ok(EventIndex(batch.expected.events + batch.facts.len() as u64))
             }
             Ok(Err(rejection)) => Err(rejection.into()),
             Err(_) => {
@@ -259,9 +259,9 @@ impl<T> Machine<T> {
             None => {
                 let bytes: usize =
                     delivering.deliveries.iter().map(|d| d.inline.as_ref().map_or(0, Vec::len) + DELIVERY_BYTES).sum();
-                let turn = self.turn();
-                turn.bytes += bytes;
-                turn.delivering.push(delivering);
+                let batch = self.batch();
+                batch.bytes += bytes;
+                batch.delivering.push(delivering);
             }
         }
     }
@@ -271,8 +271,8 @@ impl<T> Machine<T> {
         &mut self,
         now: Timestamp,
         salt: impl FnOnce() -> [u8; 32],
-        families: &dyn Families,
-    ) -> Option<SealedTurn> {
+        adapters: &dyn Adapters,
+    ) -> Option<SealedBatch> {
         if self.broken || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
@@ -280,12 +280,12 @@ impl<T> Machine<T> {
             self.wake_at().filter(|at| *at <= now)?;
             self.open(now, salt);
         }
-        let bytes = self.turn().bytes;
+        let bytes = self.batch().bytes;
         if !self.in_flight.is_empty() && bytes < SEAL_BYTES {
             return None;
         }
-        self.apply_deliveries(families);
-        let decisions = self.decide_on_head(families)?;
+        self.apply_deliveries(adapters);
+        let decisions = self.decide_on_head(adapters)?;
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
             self.decide_after = now.after(DECIDE_PAUSE);
@@ -301,21 +301,21 @@ impl<T> Machine<T> {
             }
             return None;
         }
-        let OpenTurn { expected, at, salt, facts, mut waiters, delivered, .. } = open;
+        let OpenBatch { expected, at, salt, facts, mut waiters, delivered, .. } = open;
         let index = EventIndex(expected.events + facts.len() as u64);
         for one in delivered {
             waiters.extend(self.answer_deliveries(one, index, at));
         }
-        let turn = Turn { expected, at, salt, policy: POLICY, facts, decisions };
-        let (frame, growth) = self.head.finish_turn(&turn);
+        let batch = EventBatch { expected, at, salt, rules_version: RULES_VERSION, facts, decisions };
+        let (frame, growth) = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
-        Some(SealedTurn { frame, events: turn.len(), head: self.head.head, growth })
+        Some(SealedBatch { frame, events: batch.len(), head: self.head.head, growth })
     }
 
     /// Derives the scheduler's decisions on `head`. A panic gives up the turn.
-    fn decide_on_head(&mut self, families: &dyn Families) -> Option<Vec<Event>> {
+    fn decide_on_head(&mut self, adapters: &dyn Adapters) -> Option<Vec<Event>> {
         let head = &mut self.head;
-        let decided = catch_unwind(AssertUnwindSafe(|| head.decide(families)));
+        let decided = catch_unwind(AssertUnwindSafe(|| head.decide(adapters)));
         if decided.is_err() {
             self.broken = true;
         }
@@ -323,10 +323,10 @@ impl<T> Machine<T> {
     }
 
     /// Numbers the open turn's results, agent by agent, and adds them as facts.
-    fn apply_deliveries(&mut self, families: &dyn Families) {
+    fn apply_deliveries(&mut self, adapters: &dyn Adapters) {
         let at = self.at();
         let mut by_agent: BTreeMap<(AgentId, Epoch), Vec<DeliveryRequest<T>>> = BTreeMap::new();
-        for one in std::mem::take(&mut self.turn().delivering) {
+        for one in std::mem::take(&mut self.batch().delivering) {
             by_agent.entry((one.agent, one.epoch)).or_default().push(one);
         }
         for ((agent, epoch), requests) in by_agent {
@@ -341,12 +341,12 @@ impl<T> Machine<T> {
             fresh.sort_by_key(|d| ((d.lease.job, d.lease.attempt, d.lease.shard), d.digest));
             fresh.dedup_by_key(|d| (d.lease, d.digest));
             let facts = group_results::group_results(agent, epoch, position, &fresh);
-            let refused = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, families).err());
+            let refused = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, adapters).err());
             match refused {
                 Some(error) => self.answers.extend(results.into_iter().map(|(token, _)| (token, Err(error.clone())))),
                 None => {
                     let fresh = fresh.iter().map(|d| (d.lease, d.digest)).collect();
-                    self.turn().delivered.push(NumberedDeliveries { agent, position, fresh, requests: results });
+                    self.batch().delivered.push(NumberedDeliveries { agent, position, fresh, requests: results });
                 }
             }
         }
@@ -402,7 +402,7 @@ impl<T> Machine<T> {
 
     /// Fails the requests of the open turn. Call this when the machine is broken and nothing is in flight; then create
     /// a new one.
-    pub fn fail_open_turn(&mut self, error: CommandError) {
+    pub fn fail_open_batch(&mut self, error: CommandError) {
         let Some(open) = self.open.take() else { return };
         let tokens = open.waiters.into_iter().map(|w| w.token);
         let tokens = tokens.chain(open.delivering.into_iter().map(|d| d.token));

@@ -5,5 +5,5 @@ mod log_clock;
 mod machine;
 mod task;
 
-pub use machine::{Answer, Machine, SealedTurn};
+pub use machine::{Answer, Machine, SealedBatch};
 pub use task::{COMMANDS_WAITING_MAX, LinkReply, ReplyTo, Request, Sequencer, run};

@@ -10,7 +10,7 @@ use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{Appended, Log, Refusal};
 use forge_network::Transport;
 use forge_projections::agents::GRACE;
-use forge_projections::{Command, CommandError, Families, Refusing, World};
+use forge_projections::{Adapters, Command, CommandError, Refusing, World};
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesOrdered;
@@ -88,7 +88,7 @@ pub struct Sequencer {
     pub log: Arc<dyn Log>,
     pub committed: Arc<CommittedWorld>,
     pub clock: Clock,
-    pub families: &'static dyn Families,
+    pub adapters: &'static dyn Adapters,
     pub metrics: Arc<Metrics>,
     pub requests: mpsc::Receiver<Request>,
     /// To ask other nodes for their clocks.
@@ -103,12 +103,12 @@ type Appends = FuturesOrdered<BoxFuture<'static, (Appended, Duration)>>;
 #[derive(Default)]
 struct Stall {
     since: Option<Instant>,
-    turns: u64,
+    batches: u64,
 }
 
 impl Stall {
     fn lost(&mut self, why: &dyn std::fmt::Debug) {
-        self.turns += 1;
+        self.batches += 1;
         if self.since.is_none() {
             self.since = Some(Instant::now());
             warn!(?why, "this leader's turns are not committed");
@@ -117,8 +117,8 @@ impl Stall {
 
     fn committed(&mut self) {
         if let Some(since) = self.since.take() {
-            let (seconds, turns) = (since.elapsed().as_secs_f32(), std::mem::take(&mut self.turns));
-            info!(seconds, turns, "turns are committed again");
+            let (seconds, batches) = (since.elapsed().as_secs_f32(), std::mem::take(&mut self.batches));
+            info!(seconds, batches, "turns are committed again");
         }
     }
 }
@@ -180,7 +180,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     let mut role = sequencer.log.role();
     let mut degraded = sequencer.log.storage_degraded();
     let world = sequencer.committed.read(World::clone);
-    if world.head.turns == 0 {
+    if world.head.batches == 0 {
         // The first turn is written by [`crate::genesis`].
         tokio::time::sleep(Duration::from_millis(5)).await;
         return;
@@ -215,7 +215,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     while let Some(outcome) = appends.next().await {
         handle_outcome(sequencer, &mut machine, outcome, stall);
     }
-    machine.fail_open_turn(CommandError::NoLeader);
+    machine.fail_open_batch(CommandError::NoLeader);
     send_answers(sequencer, &mut machine);
     debug!(node = %sequencer.node, term, "no longer sequencing");
 }
@@ -264,12 +264,12 @@ fn start_term(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogC
 fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, request: Request) {
     let salt = || sequencer.clock.random();
     let now = time.at(sequencer.clock.now());
-    machine.submit(request.command, request.reply, now, salt, sequencer.families);
+    machine.submit(request.command, request.reply, now, salt, sequencer.adapters);
 }
 
 fn seal(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, appends: &mut Appends, term: Term) {
     let now = || time.at(sequencer.clock.now());
-    while let Some(sealed) = machine.seal(now(), || sequencer.clock.random(), sequencer.families) {
+    while let Some(sealed) = machine.seal(now(), || sequencer.clock.random(), sequencer.adapters) {
         sequencer.committed.cache_growth(sealed.head, sealed.growth);
         let (append, since) = (sequencer.log.append(term, sealed.frame), Instant::now());
         appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));

@@ -8,10 +8,10 @@
 //!
 //! A file without its trailer is a cut file and is refused.
 
+use crate::batch::EventBatch;
 use crate::chain::Head;
 use crate::codec::{self, DecodeError, EventSpans, FRAME_HEADER_BYTES};
-use crate::limits::TURN_BYTES_MAX;
-use crate::turn::Turn;
+use crate::limits::BATCH_BYTES_MAX;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub struct Header {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Trailer {
     /// Number of turns and events in this file.
-    pub turns: u64,
+    pub batches: u64,
     pub events: u64,
     /// The head after the last turn.
     pub head: Head,
@@ -46,7 +46,7 @@ pub struct Trailer {
 impl Trailer {
     /// The trailer of a file whose turns lead from `before` to `head`.
     pub fn between(before: &Head, head: Head) -> Trailer {
-        Trailer { turns: head.turns - before.turns, events: head.events - before.events, head }
+        Trailer { batches: head.batches - before.batches, events: head.events - before.events, head }
     }
 }
 
@@ -75,8 +75,8 @@ pub enum ArchiveError {
 
 /// A turn of an archive file.
 #[derive(Debug)]
-pub struct ArchivedTurn<'a> {
-    pub turn: Turn,
+pub struct ArchivedBatch<'a> {
+    pub batch: EventBatch,
     pub frame: &'a [u8],
     /// The position of each event in the frame.
     pub spans: EventSpans,
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`ArchiveError`]. [`Reader::offset`] is where the bad frame starts.
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Option<Result<ArchivedTurn<'a>, ArchiveError>> {
+    pub fn next(&mut self) -> Option<Result<ArchivedBatch<'a>, ArchiveError>> {
         if self.done {
             return None;
         }
@@ -139,19 +139,20 @@ impl<'a> Reader<'a> {
         step.transpose()
     }
 
-    fn step(&mut self) -> Result<Option<ArchivedTurn<'a>>, ArchiveError> {
+    fn step(&mut self) -> Result<Option<ArchivedBatch<'a>>, ArchiveError> {
         let bytes = &self.bytes[self.offset..];
-        let (version, payload, rest) = codec::unframe(bytes, TURN_BYTES_MAX).map_err(ArchiveError::Frame)?;
+        let (version, payload, rest) = codec::unframe(bytes, BATCH_BYTES_MAX).map_err(ArchiveError::Frame)?;
         if version == TRAILER_VERSION {
             return self.trailer(payload, rest).map(|()| None);
         }
-        let (turn, spans) = codec::decode_payload(version, payload).map_err(ArchiveError::Frame)?;
-        if turn.expected != self.head {
+        let (batch, spans) = codec::decode_payload(version, payload).map_err(ArchiveError::Frame)?;
+        if batch.expected != self.head {
             return Err(ArchiveError::Chain);
         }
         let length = bytes.len() - rest.len();
         let frame = &bytes[..length];
-        let step = ArchivedTurn { head: self.head.after(frame, turn.len()), turn, frame, spans, offset: self.offset };
+        let step =
+            ArchivedBatch { head: self.head.after(frame, batch.len()), batch, frame, spans, offset: self.offset };
         self.head = step.head;
         self.offset += length;
         Ok(Some(step))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Counts only accepted turns, not other entries of the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Head {
-    pub turns: u64,
+    pub batches: u64,
     pub events: u64,
     /// BLAKE3(previous digest ‖ frame of the last turn); zeros at the start.
     pub digest: Digest,
@@ -20,7 +20,7 @@ impl Head {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.digest.0).update(frame);
         // Saturating, because a hostile file may start from any head.
-        let (turns, events) = (self.turns.saturating_add(1), self.events.saturating_add(events));
-        Head { turns, events, digest: Digest(*hasher.finalize().as_bytes()) }
+        let (batches, events) = (self.batches.saturating_add(1), self.events.saturating_add(events));
+        Head { batches, events, digest: Digest(*hasher.finalize().as_bytes()) }
     }
 }

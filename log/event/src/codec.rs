@@ -1,15 +1,15 @@
 //! Frames, and the encoding of turns. `README.md` describes both.
 
+use crate::batch::{EventBatch, Fact};
 use crate::digest::Digest;
 use crate::event::{Event, Nature};
-use crate::limits::TURN_BYTES_MAX;
+use crate::limits::BATCH_BYTES_MAX;
 use crate::read::Reading;
-use crate::turn::{Fact, Turn};
 use alloc::vec::Vec;
 use core::ops::Range;
 
 /// Version of the turn's encoding.
-pub const TURN_VERSION: u8 = 1;
+pub const BATCH_VERSION: u8 = 1;
 /// Bytes before the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
 /// Events that room is made for before they are decoded: the count is not to be trusted.
@@ -88,30 +88,30 @@ pub fn unframe(bytes: &[u8], payload_bytes_max: usize) -> Result<(u8, &[u8], &[u
 ///
 /// # Panics
 /// If a fact is among the decisions or a decision among the facts.
-pub fn encode_turn(turn: &Turn) -> Vec<u8> {
-    assert!(lists_fit(turn), "a turn has facts and decisions in separate lists");
-    let payload = postcard::to_allocvec(turn).expect("a turn has no value that postcard cannot write");
-    frame(TURN_VERSION, &payload)
+pub fn encode_batch(batch: &EventBatch) -> Vec<u8> {
+    assert!(lists_fit(batch), "a turn has facts and decisions in separate lists");
+    let payload = postcard::to_allocvec(batch).expect("a turn has no value that postcard cannot write");
+    frame(BATCH_VERSION, &payload)
 }
 
-/// As [`encode_turn`], but from events that are encoded already, in order.
+/// As [`encode_batch`], but from events that are encoded already, in order.
 ///
 /// # Panics
-/// As [`encode_turn`], or if `events` are too few.
-pub fn assemble_turn<'a>(turn: &Turn, mut events: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    assert!(lists_fit(turn), "a turn has facts and decisions in separate lists");
+/// As [`encode_batch`], or if `events` are too few.
+pub fn assemble_batch<'a>(batch: &EventBatch, mut events: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    assert!(lists_fit(batch), "a turn has facts and decisions in separate lists");
     let mut event = || events.next().expect("each event of the turn was written");
     let mut payload = Vec::new();
-    append(&(turn.expected, turn.at, turn.salt, turn.policy, turn.facts.len()), &mut payload);
-    for fact in &turn.facts {
+    append(&(batch.expected, batch.at, batch.salt, batch.rules_version, batch.facts.len()), &mut payload);
+    for fact in &batch.facts {
         append(&fact.origin, &mut payload);
         payload.extend_from_slice(event());
     }
-    append(&turn.decisions.len(), &mut payload);
-    for _ in &turn.decisions {
+    append(&batch.decisions.len(), &mut payload);
+    for _ in &batch.decisions {
         payload.extend_from_slice(event());
     }
-    frame(TURN_VERSION, &payload)
+    frame(BATCH_VERSION, &payload)
 }
 
 /// The position of each event's bytes in the frame of a turn, facts first.
@@ -130,27 +130,27 @@ impl EventSpans {
 ///
 /// # Errors
 /// [`DecodeError`]
-pub fn decode_turn(bytes: &[u8]) -> Result<(Turn, usize), DecodeError> {
-    decode_with_spans(bytes).map(|(turn, _, length)| (turn, length))
+pub fn decode_batch(bytes: &[u8]) -> Result<(EventBatch, usize), DecodeError> {
+    decode_with_spans(bytes).map(|(batch, _, length)| (batch, length))
 }
 
-/// As [`decode_turn`], with the positions of the events.
+/// As [`decode_batch`], with the positions of the events.
 ///
 /// # Errors
-/// As [`decode_turn`].
-pub fn decode_with_spans(bytes: &[u8]) -> Result<(Turn, EventSpans, usize), DecodeError> {
-    let (version, payload, rest) = unframe(bytes, TURN_BYTES_MAX)?;
-    let (turn, spans) = decode_payload(version, payload)?;
-    Ok((turn, spans, bytes.len() - rest.len()))
+/// As [`decode_batch`].
+pub fn decode_with_spans(bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize), DecodeError> {
+    let (version, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
+    let (batch, spans) = decode_payload(version, payload)?;
+    Ok((batch, spans, bytes.len() - rest.len()))
 }
 
 /// Decodes the payload of a turn's frame. A later version keeps reading the older ones here.
-pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(Turn, EventSpans), DecodeError> {
-    if version != TURN_VERSION {
+pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
+    if version != BATCH_VERSION {
         return Err(DecodeError::Version(version));
     }
     let mut reading = Reading::new(payload);
-    let (expected, at, Digest(salt), policy) = reading.value()?;
+    let (expected, at, Digest(salt), rules_version) = reading.value()?;
     let mut spans = Vec::with_capacity(EVENTS_AHEAD);
     let mut event = |reading: &mut Reading<'_>, nature: Nature| {
         let start = payload.len() - reading.left();
@@ -174,14 +174,14 @@ pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(Turn, Event
         decisions.push(event(&mut reading, Nature::Decision)?);
     }
     match reading.left() {
-        0 => Ok((Turn { expected, at, salt, policy, facts, decisions }, EventSpans(spans))),
+        0 => Ok((EventBatch { expected, at, salt, rules_version, facts, decisions }, EventSpans(spans))),
         _ => Err(DecodeError::Malformed),
     }
 }
 
-fn lists_fit(turn: &Turn) -> bool {
-    let facts = turn.facts.iter().all(|f| f.event.nature() == Nature::Fact);
-    facts && turn.decisions.iter().all(|e| e.nature() == Nature::Decision)
+fn lists_fit(batch: &EventBatch) -> bool {
+    let facts = batch.facts.iter().all(|f| f.event.nature() == Nature::Fact);
+    facts && batch.decisions.iter().all(|e| e.nature() == Nature::Decision)
 }
 
 /// Length of a value in a turn. Units: bytes.

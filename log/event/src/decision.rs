@@ -71,9 +71,9 @@ named! {
     /// The purpose of an attempt.
     pub enum Role {
         Work = "work",
-        Backup = "backup",
+        Speculative = "speculative",
         Copy = "copy",
-        Audit = "audit",
+        SpotCheck = "spot_check",
         Anchor = "anchor",
     }
 }
@@ -81,7 +81,7 @@ named! {
 impl Role {
     /// Whether the result becomes part of the job's. The others only check it.
     pub fn is_work(self) -> bool {
-        matches!(self, Role::Work | Role::Backup)
+        matches!(self, Role::Work | Role::Speculative)
     }
 }
 
@@ -142,7 +142,7 @@ named! {
         Raced = "raced",
         Cancelled = "cancelled",
         Removed = "removed",
-        Convicted = "convicted",
+        ProvenWrong = "proven_wrong",
         Drained = "drained",
     }
 }
@@ -160,7 +160,7 @@ named! {
     /// The reason why a result counts as correct.
     pub enum Class {
         /// Another agent got the same result.
-        Audited = "audited",
+        SpotChecked = "spot_checked",
         /// Not used yet.
         Credible = "credible",
         /// It passed the checks of a single result.
@@ -183,7 +183,7 @@ pub struct ResultAccepted {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum ResultOutcome {
     Accepted,
-    Refused(RefusalCode),
+    Refused(ResultRejection),
     /// Accepted at first, then voided because no seal covered it in time.
     Voided,
 }
@@ -198,7 +198,7 @@ pub struct RecordedResult {
 }
 
 named! {
-    pub enum RefusalCode {
+    pub enum ResultRejection {
         BadResult = "bad_result",
         NoLease = "no_lease",
         StaleEpoch = "stale_epoch",
@@ -208,12 +208,12 @@ named! {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct ResultRefused {
+pub struct ResultRejected {
     pub job: JobId,
     pub agent: AgentId,
     pub attempt: AttemptNumber,
     pub shards: Runs,
-    pub code: RefusalCode,
+    pub code: ResultRejection,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -226,7 +226,7 @@ named! {
     /// The work that a provider is paid for.
     pub enum Purpose {
         Result = "result",
-        Audit = "audit",
+        SpotCheck = "spot_check",
         Raced = "raced",
         Rerun = "rerun",
     }
@@ -249,7 +249,7 @@ pub struct CreditAccrued {
     pub results: Vec<PaidResults>,
     pub count: u64,
     pub rate: Rate,
-    /// Version of the `policy.changed` with the prices.
+    /// Version of the `prices.changed` with the prices.
     pub prices: u32,
 }
 
@@ -343,7 +343,7 @@ pub struct ShardResumed {
 
 /// Results that other agents compute again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct AuditChosen {
+pub struct SpotCheckChosen {
     pub job: JobId,
     /// The agent that computed them.
     pub agent: AgentId,
@@ -363,7 +363,7 @@ named! {
 
 /// Audits that ended without a verdict. The results stay, and count as unaudited.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct AuditAbandoned {
+pub struct SpotCheckAbandoned {
     pub job: JobId,
     pub shards: Runs,
     pub reason: AbandonReason,
@@ -383,7 +383,7 @@ pub struct ShardVerified {
 
 /// An agent gave a wrong result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct AgentConvicted {
+pub struct AgentProvenWrong {
     pub agent: AgentId,
     pub job: JobId,
     pub shard: ShardIndex,
@@ -398,13 +398,13 @@ pub struct AgentConvicted {
 named! {
     /// How far the hub trusts an agent.
     #[derive(Default)]
-    pub enum Standing {
+    pub enum TrustLevel {
         /// New: few leases at once, many results computed again.
         #[default]
         Probation = "probation",
         Trusted = "trusted",
         /// One lease at once, all results computed again.
-        Sandboxed = "sandboxed",
+        Quarantined = "quarantined",
         /// For ever.
         Removed = "removed",
     }
@@ -412,13 +412,13 @@ named! {
 
 named! {
     /// Why an agent's standing changed.
-    pub enum StandingReason {
+    pub enum TrustReason {
         /// An operator asked for it.
         Requested = "requested",
         /// Another agent got another result, and nobody could say which is right. Versions 3 to 6 of the rules also use it in place of
         /// `Outvoted` and `Refuted`.
         Contradicted = "contradicted",
-        Convicted = "convicted",
+        ProvenWrong = "proven_wrong",
         /// Another agent of the same provider was convicted.
         Provider = "provider",
         /// Others confirmed enough of its results in a row.
@@ -428,7 +428,7 @@ named! {
         /// It failed again and again, also at a shard that other agents could do.
         Failing = "failing",
         /// Others won a dispute against it, but that is no proof: they may be its rivals, or their program may differ. An agent that
-        /// was in the sandbox already gets no work until an operator releases it.
+        /// was in the quarantine already gets no work until an operator releases it.
         Outvoted = "outvoted",
         /// An anchor got another result where all must be equal, but no second agent was there to convict it. As `Outvoted`, and the
         /// agent loses its open earnings.
@@ -436,7 +436,7 @@ named! {
     }
 }
 
-impl StandingReason {
+impl TrustReason {
     /// Whether others got another result than the agent, without a conviction.
     pub fn is_dispute(self) -> bool {
         matches!(self, Self::Contradicted | Self::Outvoted | Self::Refuted)
@@ -444,22 +444,22 @@ impl StandingReason {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct AgentSandboxed {
+pub struct AgentQuarantined {
     pub agent: AgentId,
-    pub reason: StandingReason,
+    pub reason: TrustReason,
 }
 
 /// The agent is trusted more than before.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentReleased {
     pub agent: AgentId,
-    pub to: Standing,
-    pub reason: StandingReason,
+    pub to: TrustLevel,
+    pub reason: TrustReason,
 }
 
 /// The agent may never join again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentRemoved {
     pub agent: AgentId,
-    pub reason: StandingReason,
+    pub reason: TrustReason,
 }

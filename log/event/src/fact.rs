@@ -1,6 +1,6 @@
 //! The fields of facts. `README.md` says what each event means.
 
-use crate::decision::Standing;
+use crate::decision::TrustLevel;
 use crate::digest::Digest;
 use crate::id::*;
 use crate::named;
@@ -127,7 +127,7 @@ pub struct ProviderCreated {
 
 /// New prices. Running jobs keep the old ones.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct PolicyChanged {
+pub struct PricesChanged {
     /// Counts these events from 1. Not the version of the decision rules.
     pub version: u32,
     /// Sorted. An entry `blas/core-second` is a price in micro-credits per core-second. Logs from before 2026-12-18 have `blas`,
@@ -264,7 +264,7 @@ named! {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Verify {
     None,
-    Care { assurance: Assurance },
+    Adaptive { assurance: Assurance },
     Redundant { percent: u8 },
     Quorum { copies: u8, agree: u8 },
 }
@@ -274,7 +274,7 @@ pub struct JobSubmitted {
     pub project: ProjectId,
     pub kind: String,
     /// Version of the code that plans, checks and reduces jobs of this kind.
-    pub family_version: u16,
+    pub adapter_version: u16,
     pub name: Option<String>,
     /// Sorted by key, without duplicates.
     pub labels: Vec<(String, String)>,
@@ -365,7 +365,7 @@ pub struct ResultReceived {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct ResultsSealed {
+pub struct ResultsSigned {
     pub agent: AgentId,
     pub upto: u64,
     #[serde(deserialize_with = "crate::digest::raw")]
@@ -458,11 +458,11 @@ impl AttemptLogged {
     }
 }
 
-/// An operator wants an agent sandboxed, released (to probation) or removed.
+/// An operator wants an agent quarantined, released (to probation) or removed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct StandingRequested {
+pub struct TrustLevelRequested {
     pub agent: AgentId,
-    pub to: Standing,
+    pub to: TrustLevel,
     /// For the agent's provider.
     pub reason: String,
 }

@@ -4,6 +4,7 @@
 extern crate alloc;
 
 pub mod archive;
+pub mod batch;
 pub mod chain;
 pub mod change;
 pub mod codec;
@@ -22,10 +23,10 @@ mod read;
 pub mod runs;
 pub mod seal;
 pub mod time;
-pub mod turn;
 pub mod unit;
 pub mod verification;
 
+pub use batch::{EventBatch, Fact, RequestOrigin, RulesVersion};
 pub use chain::Head;
 pub use change::{JobChange, JobChanged};
 pub use decision::*;
@@ -38,6 +39,5 @@ pub use payout::*;
 pub use quota::*;
 pub use runs::{Run, Runs};
 pub use time::{DurationMs, Timestamp};
-pub use turn::{Fact, PolicyVersion, RequestOrigin, Turn};
 pub use unit::{Credits, Rate};
 pub use verification::{VerificationChanged, VerificationSetting};

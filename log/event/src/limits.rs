@@ -1,9 +1,9 @@
 //! Limits of what the log stores.
 
 /// Longest payload of a turn's frame.
-pub const TURN_BYTES_MAX: usize = 256 * 1024;
+pub const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// Most bytes of facts in a turn. The rest is for the decisions that follow from them.
-pub const TURN_FACT_BYTES_MAX: usize = TURN_BYTES_MAX / 2;
+pub const BATCH_FACT_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Longest spec, plan, result or document within an event. Larger ones are blobs.
 pub const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// Events of an archive segment, and between two state.rooted events.

@@ -115,8 +115,8 @@ const INITIAL_STATE: [u32; 8] =
 
 /// The salt of the event at place `ordinal` in a turn, from 0. It keeps anyone from guessing the content of a neighbouring
 /// leaf by its hash.
-pub fn salt(turn_salt: &[u8; 32], ordinal: u64) -> [u8; 32] {
-    *blake3::keyed_hash(turn_salt, &ordinal.to_le_bytes()).as_bytes()
+pub fn salt(batch_salt: &[u8; 32], ordinal: u64) -> [u8; 32] {
+    *blake3::keyed_hash(batch_salt, &ordinal.to_le_bytes()).as_bytes()
 }
 
 /// The right edge of the tree, which is enough to add leaves and to compute the root.

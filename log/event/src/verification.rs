@@ -12,7 +12,7 @@ named! {
         AnchorPercent = "anchor_percent",
         TrustedAfter = "trusted_after",
         ReleasedAfter = "released_after",
-        SandboxedAfter = "sandboxed_after",
+        QuarantinedAfter = "quarantined_after",
         WatchedPercent = "watched_percent",
         WatchedFor = "watched_for",
         AlertPercent = "alert_percent",
@@ -30,7 +30,7 @@ impl VerificationSetting {
             Self::StandardPercent => 5,
             Self::AnchorPercent => 15,
             Self::TrustedAfter => 4,
-            Self::ReleasedAfter | Self::SandboxedAfter => 10,
+            Self::ReleasedAfter | Self::QuarantinedAfter => 10,
             Self::WatchedPercent => 50,
             Self::WatchedFor => 40,
             Self::AlertPercent => 8,
@@ -43,7 +43,7 @@ impl VerificationSetting {
     pub fn range(self) -> RangeInclusive<u32> {
         match self {
             Self::StandardPercent | Self::AnchorPercent | Self::WatchedPercent => 1..=100,
-            Self::TrustedAfter | Self::ReleasedAfter | Self::SandboxedAfter | Self::WatchedFor => 1..=10_000,
+            Self::TrustedAfter | Self::ReleasedAfter | Self::QuarantinedAfter | Self::WatchedFor => 1..=10_000,
             Self::AlertPercent => 0..=100,
             Self::AlertMinutes | Self::AlertChecks => 0..=10_000,
         }
@@ -55,8 +55,8 @@ impl VerificationSetting {
             Self::StandardPercent => "percentage of a trusted agent's results that are computed again",
             Self::AnchorPercent => "percentage of the checks that go to the operator's own agents (anchors)",
             Self::TrustedAfter => "confirmed results in a row after which a new agent is trusted",
-            Self::ReleasedAfter => "confirmed results in a row after which an agent leaves the sandbox",
-            Self::SandboxedAfter => "failures in a row that sandbox an agent, if others can do the last shard",
+            Self::ReleasedAfter => "confirmed results in a row after which an agent leaves the quarantine",
+            Self::QuarantinedAfter => "failures in a row that quarantine an agent, if others can do the last shard",
             Self::WatchedPercent => {
                 "percentage computed again for watched agents: those whose provider had an agent convicted"
             }

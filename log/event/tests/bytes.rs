@@ -3,8 +3,8 @@
 mod samples;
 
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
-use forge_event::codec::{DecodeError, TURN_VERSION, decode_turn, decode_with_spans, encode_turn, frame, unframe};
-use forge_event::limits::TURN_BYTES_MAX;
+use forge_event::codec::{BATCH_VERSION, DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};
+use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::*;
 use proptest::prelude::*;
 
@@ -20,12 +20,12 @@ fn read_through(bytes: &[u8]) -> bool {
 }
 
 fn small_archive() -> Vec<u8> {
-    let mut turn = samples::turn();
-    turn.expected = Head::default();
-    let frame = encode_turn(&turn);
-    let head = Head::default().after(&frame, turn.len());
+    let mut batch = samples::batch();
+    batch.expected = Head::default();
+    let frame = encode_batch(&batch);
+    let head = Head::default().after(&frame, batch.len());
     let header = Header { magic: archive::MAGIC, cluster: Digest::of(&frame), before: Head::default() };
-    let trailer = Trailer { turns: 1, events: turn.len(), head };
+    let trailer = Trailer { batches: 1, events: batch.len(), head };
     [encode_header(&header), frame, encode_trailer(&trailer)].concat()
 }
 
@@ -34,15 +34,15 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic_a_decoder(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
-        let _ = unframe(&bytes, TURN_BYTES_MAX);
+        let _ = unframe(&bytes, BATCH_BYTES_MAX);
         let _ = postcard::from_bytes::<Event>(&bytes);
-        prop_assert!(decode_turn(&bytes).is_err());
+        prop_assert!(decode_batch(&bytes).is_err());
         prop_assert!(!read_through(&bytes));
         // The same bytes in a valid frame.
-        let framed = frame(TURN_VERSION, &bytes);
-        if let Ok((turn, length)) = decode_turn(&framed) {
+        let framed = frame(BATCH_VERSION, &bytes);
+        if let Ok((batch, length)) = decode_batch(&framed) {
             prop_assert_eq!(length, framed.len());
-            prop_assert!(turn.last().0 >= turn.expected.events);
+            prop_assert!(batch.last().0 >= batch.expected.events);
         }
         let mut archive = small_archive();
         archive.truncate(archive.len() - bytes.len().min(90));
@@ -51,16 +51,16 @@ proptest! {
     }
 
     #[test]
-    fn a_turn_with_one_byte_changed_behind_its_checksum_is_another_turn_or_none(at in any::<usize>(), to in any::<u8>()) {
-        let turn = samples::turn();
-        let mut payload = postcard::to_allocvec(&turn).expect("it can be written");
+    fn a_batch_with_one_byte_changed_behind_its_checksum_is_another_batch_or_none(at in any::<usize>(), to in any::<u8>()) {
+        let batch = samples::batch();
+        let mut payload = postcard::to_allocvec(&batch).expect("it can be written");
         let at = at % payload.len();
         prop_assume!(payload[at] != to);
         payload[at] = to;
-        let framed = frame(TURN_VERSION, &payload);
-        if let Ok((other, _)) = decode_turn(&framed) {
-            prop_assert!(other != turn, "equal turns have equal bytes");
-            prop_assert_eq!(encode_turn(&other), framed);
+        let framed = frame(BATCH_VERSION, &payload);
+        if let Ok((other, _)) = decode_batch(&framed) {
+            prop_assert!(other != batch, "equal turns have equal bytes");
+            prop_assert_eq!(encode_batch(&other), framed);
         }
     }
 
@@ -83,66 +83,66 @@ proptest! {
 
 #[test]
 fn a_decision_among_the_facts_is_refused() {
-    let good = samples::turn();
+    let good = samples::batch();
     let decision = good.decisions[0].clone();
     let fact = good.facts[0].event.clone();
     let lies = [
-        Turn { facts: vec![Fact { origin: None, event: decision }], ..good.clone() },
-        Turn { decisions: vec![fact], ..good },
+        EventBatch { facts: vec![Fact { origin: None, event: decision }], ..good.clone() },
+        EventBatch { decisions: vec![fact], ..good },
     ];
     for lie in lies {
-        let framed = frame(TURN_VERSION, &postcard::to_allocvec(&lie).expect("it can be written"));
-        assert_eq!(decode_turn(&framed).err(), Some(DecodeError::WrongList));
+        let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&lie).expect("it can be written"));
+        assert_eq!(decode_batch(&framed).err(), Some(DecodeError::WrongList));
     }
 }
 
 #[test]
 fn an_unknown_event_and_an_unknown_version_are_refused() {
-    let good = samples::turn();
-    let payload = |turn: &Turn| postcard::to_allocvec(turn).expect("it can be written");
-    let empty = Turn { facts: Vec::new(), decisions: Vec::new(), ..good.clone() };
+    let good = samples::batch();
+    let payload = |batch: &EventBatch| postcard::to_allocvec(batch).expect("it can be written");
+    let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..good.clone() };
     let mut bytes = payload(&empty);
     // One decision of a number that no event has.
     let last = bytes.len() - 1;
     bytes[last] = 1;
     bytes.extend_from_slice(&[Event::TYPES.len() as u8, 0, 0, 0, 0]);
-    assert_eq!(decode_turn(&frame(TURN_VERSION, &bytes)).err(), Some(DecodeError::Malformed));
-    assert_eq!(decode_turn(&frame(2, &payload(&good))).err(), Some(DecodeError::Version(2)));
+    assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::Malformed));
+    assert_eq!(decode_batch(&frame(2, &payload(&good))).err(), Some(DecodeError::Version(2)));
     let mut longer = payload(&good);
     longer.push(0);
-    assert_eq!(decode_turn(&frame(TURN_VERSION, &longer)).err(), Some(DecodeError::Malformed));
+    assert_eq!(decode_batch(&frame(BATCH_VERSION, &longer)).err(), Some(DecodeError::Malformed));
 }
 
 #[test]
 fn an_integer_has_one_form() {
-    let empty = Turn { facts: Vec::new(), decisions: Vec::new(), ..samples::turn() };
+    let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..samples::batch() };
     let mut bytes = postcard::to_allocvec(&empty).expect("it can be written");
     // No decisions, in two bytes.
     *bytes.last_mut().expect("not empty") = 0x80;
     bytes.push(0);
-    assert_eq!(decode_turn(&frame(TURN_VERSION, &bytes)).err(), Some(DecodeError::NotCanonical));
+    assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::NotCanonical));
 }
 
 #[test]
 fn each_event_stands_where_the_decoder_says() {
-    let turn = samples::turn();
-    let bytes = encode_turn(&turn);
+    let batch = samples::batch();
+    let bytes = encode_batch(&batch);
     let (read, places, _) = decode_with_spans(&bytes).expect("it reads");
-    assert_eq!(read, turn);
+    assert_eq!(read, batch);
     let written: Vec<Vec<u8>> =
-        turn.events().map(|(_, event)| postcard::to_allocvec(event).expect("it can be written")).collect();
+        batch.events().map(|(_, event)| postcard::to_allocvec(event).expect("it can be written")).collect();
     assert!(places.events(&bytes).eq(written));
 }
 
 #[test]
 fn a_set_of_shards_has_one_form() {
-    let mut turn = samples::turn();
-    turn.facts.clear();
+    let mut batch = samples::batch();
+    batch.facts.clear();
     let shards = Runs(vec![Run { first: 1, last: 2 }, Run { first: 3, last: 4 }]);
     let requeued = ShardRequeued { job: JobId(1), shards, reason: RequeueReason::Failed, attempt: 1 };
-    turn.decisions = vec![requeued.into()];
-    let framed = frame(TURN_VERSION, &postcard::to_allocvec(&turn).expect("it can be written"));
-    assert_eq!(decode_turn(&framed).err(), Some(DecodeError::NotCanonical));
+    batch.decisions = vec![requeued.into()];
+    let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("it can be written"));
+    assert_eq!(decode_batch(&framed).err(), Some(DecodeError::NotCanonical));
 }
 
 #[test]

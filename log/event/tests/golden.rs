@@ -69,28 +69,28 @@ fn every_frozen_event_still_reads() {
 
 #[test]
 fn frames_and_everything_hashed_are_frozen() {
-    let turn = samples::turn();
-    let empty = Turn { facts: Vec::new(), decisions: Vec::new(), ..turn.clone() };
-    let (frame, nothing) = (codec::encode_turn(&turn), codec::encode_turn(&empty));
-    let head = turn.expected.after(&frame, turn.len());
-    let header = Header { magic: archive::MAGIC, cluster: Digest([6; 32]), before: turn.expected };
-    let trailer = Trailer { turns: 1, events: turn.len(), head };
-    let body = postcard::to_allocvec(&turn.decisions[0]).unwrap();
+    let batch = samples::batch();
+    let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..batch.clone() };
+    let (frame, nothing) = (codec::encode_batch(&batch), codec::encode_batch(&empty));
+    let head = batch.expected.after(&frame, batch.len());
+    let header = Header { magic: archive::MAGIC, cluster: Digest([6; 32]), before: batch.expected };
+    let trailer = Trailer { batches: 1, events: batch.len(), head };
+    let body = postcard::to_allocvec(&batch.decisions[0]).unwrap();
     let leaf = Leaf {
         version: 1,
         project: Some(ProjectId(3)),
         project_seq: 17,
         project_prev: [4; 32],
-        time: turn.at,
+        time: batch.at,
         key: Some(KeyId(9)),
-        salt: merkle::salt(&turn.salt, 2),
+        salt: merkle::salt(&batch.salt, 2),
         body: &body,
     };
     let lease = LeaseId { job: JobId(1842), shard: 17, attempt: 2 };
     let root = seal::single_root(&Digest([7; 32]));
     let chain = seal::extend(&seal::START, lease, &Digest([7; 32]), &root);
     let values = [
-        ("turn", frame),
+        ("batch", frame),
         ("turn-without-events", nothing),
         ("head", head.digest.0.to_vec()),
         ("archive-header", encode_header(&header)),
@@ -107,12 +107,12 @@ fn frames_and_everything_hashed_are_frozen() {
 #[test]
 fn frozen_frames_still_read() {
     let known = lines("frames.txt");
-    let (turn, length) = codec::decode_turn(&unhex(&known["turn"])).expect("it reads for ever");
-    assert_eq!((turn, length * 2), (samples::turn(), known["turn"].len()));
-    let archive = ["archive-header", "turn", "archive-trailer"].map(|name| unhex(&known[name])).concat();
+    let (batch, length) = codec::decode_batch(&unhex(&known["batch"])).expect("it reads for ever");
+    assert_eq!((batch, length * 2), (samples::batch(), known["batch"].len()));
+    let archive = ["archive-header", "batch", "archive-trailer"].map(|name| unhex(&known[name])).concat();
     let mut reader = Reader::new(&archive).expect("it is an archive");
     let step = reader.next().expect("a turn").expect("that reads");
-    assert_eq!(step.turn, samples::turn());
+    assert_eq!(step.batch, samples::batch());
     assert!(reader.next().is_none());
     assert_eq!(reader.offset(), archive.len());
 }
@@ -177,7 +177,7 @@ fn the_readme_lists_the_values_of_every_enum() {
         line("RequeueReason", RequeueReason::ALL, RequeueReason::name),
         line("RevokeReason", RevokeReason::ALL, RevokeReason::name),
         line("Class", Class::ALL, Class::name),
-        line("RefusalCode", RefusalCode::ALL, RefusalCode::name),
+        line("ResultRejection", ResultRejection::ALL, ResultRejection::name),
         line("Purpose", Purpose::ALL, Purpose::name),
         line("VoidReason", VoidReason::ALL, VoidReason::name),
         line("Part", Part::ALL, Part::name),

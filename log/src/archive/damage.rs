@@ -1,11 +1,11 @@
 //! Damaged and missing segments: quarantined, then replaced from the Raft log or by another node's copy.
 
-use super::read::{NextTurn, RaftLogTurns};
+use super::read::{NextInLine, RaftLogBatches};
 use super::segment::{SegmentFile, SegmentWriter, read_back, segment_name};
 use super::{Archive, HeldSegments, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadError, SealedSegment};
-use forge_event::codec::decode_turn;
+use forge_event::codec::decode_batch;
 use forge_event::{Digest, EventIndex, Head};
 use openraft::EntryPayload;
 use std::io;
@@ -120,10 +120,10 @@ impl Archive {
         let SealedSegment { cluster, before, .. } = lost.sealed;
         let writer = SegmentWriter::create(&self.files, lost.name.clone(), cluster, before);
         let mut writer = writer.map_err(write_error)?;
-        let mut turns = RaftLogTurns::new(from, before);
-        while let NextTurn::Turn(turn, raft_index) = turns.next(self, applied)? {
-            writer.push(&turn).map_err(write_error)?;
-            if turn.head.events / self.segment_events > before.events / self.segment_events {
+        let mut batches = RaftLogBatches::new(from, before);
+        while let NextInLine::EventBatch(batch, raft_index) = batches.next(self, applied)? {
+            writer.push(&batch).map_err(write_error)?;
+            if batch.head.events / self.segment_events > before.events / self.segment_events {
                 return writer.finish(&self.files, raft_index).map(Some);
             }
         }
@@ -140,8 +140,8 @@ impl Archive {
             EntryPayload::Normal(payload) => Some(&payload.0),
             _ => None,
         });
-        let turns = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_turn(frame).ok());
-        let mut heads = turns.map(|(turn, _)| turn.expected).filter(|head| head.events > end.events);
+        let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_batch(frame).ok());
+        let mut heads = batches.map(|(batch, _)| batch.expected).filter(|head| head.events > end.events);
         // The first turns may have been ignored. An accepted one leads to the present head.
         let Some(head) = heads.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
         // Zeros if there is no segment to take it from.
@@ -155,12 +155,12 @@ impl Archive {
     }
 
     fn leads_to(&self, from: u64, head: Head, applied: AppliedPosition) -> bool {
-        let mut turns = RaftLogTurns::new(from, head);
+        let mut batches = RaftLogBatches::new(from, head);
         loop {
-            match turns.next(self, applied) {
-                Ok(NextTurn::Turn(turn, _)) if turn.head == applied.head => return true,
-                Ok(NextTurn::Turn(..)) => {}
-                Ok(NextTurn::Gone) | Err(_) => return false,
+            match batches.next(self, applied) {
+                Ok(NextInLine::EventBatch(batch, _)) if batch.head == applied.head => return true,
+                Ok(NextInLine::EventBatch(..)) => {}
+                Ok(NextInLine::Gone) | Err(_) => return false,
             }
         }
     }

@@ -5,7 +5,7 @@ use super::segment::{SegmentFile, SegmentWriter, partial_name, segment_name, ver
 use super::{Archive, ArchiveTask};
 use crate::apply::AppliedPosition;
 use crate::encoding::to_bytes;
-use crate::log::{ReadTurn, SealedSegment};
+use crate::log::{ReadBatch, SealedSegment};
 use crate::rpc::client::within;
 use crate::rpc::wire::{decode_message, invalid_data, recv_message, send_message};
 use bytes::Bytes;
@@ -37,7 +37,7 @@ enum PullRequest {
     /// The segment that starts with this event.
     Segment { first: u64 },
     /// The accepted turns after `after`, up to Raft entry `upto`.
-    Turns { after: Head, upto: u64 },
+    Batches { after: Head, upto: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -148,7 +148,7 @@ impl ArchiveTask {
         let (sender, receiver) = link.halves();
         within(
             MESSAGE_DEADLINE,
-            send_message(sender, &to_bytes(&PullRequest::Turns { after: after.head, upto: purged })),
+            send_message(sender, &to_bytes(&PullRequest::Batches { after: after.head, upto: purged })),
         )
         .await?;
         let mut head = after.head;
@@ -161,11 +161,11 @@ impl ArchiveTask {
                 PullResponse::Refused(why) => return Err(io::Error::other(why)),
                 PullResponse::List(_) => return Err(invalid_data("an unexpected list of segments")),
             };
-            let (turn, spans, _) = decode_with_spans(&frame).map_err(io::Error::other)?;
-            if turn.expected != head {
+            let (batch, spans, _) = decode_with_spans(&frame).map_err(io::Error::other)?;
+            if batch.expected != head {
                 return Err(invalid_data("a turn that does not continue the hash chain"));
             }
-            head = head.after(&frame, turn.len());
+            head = head.after(&frame, batch.len());
             let writer = match &mut writer {
                 Some(writer) => writer,
                 None => {
@@ -175,7 +175,7 @@ impl ArchiveTask {
                     writer.insert(SegmentWriter::create(&archive.files, name, cluster, after.head)?)
                 }
             };
-            writer.push(&ReadTurn { turn, frame, spans, head })?;
+            writer.push(&ReadBatch { batch, frame, spans, head })?;
         }
         let Some(writer) = writer else { return Err(invalid_data("no turns where some are missing")) };
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
@@ -266,9 +266,9 @@ impl Archive {
                     respond(sender, &PullResponse::List(held)).await?;
                 }
                 PullRequest::Segment { first } => self.send_segment(sender, first).await?,
-                PullRequest::Turns { after, upto } => {
+                PullRequest::Batches { after, upto } => {
                     let applied = *applied.borrow();
-                    if let Err(error) = self.send_turns(sender, after, upto, applied).await {
+                    if let Err(error) = self.send_batches(sender, after, upto, applied).await {
                         respond(sender, &PullResponse::Refused(error.to_string())).await?;
                     }
                 }
@@ -294,7 +294,7 @@ impl Archive {
         respond(sender, &PullResponse::End).await
     }
 
-    async fn send_turns(
+    async fn send_batches(
         self: &Arc<Self>,
         sender: &mut dyn FrameSender,
         after: Head,
@@ -309,11 +309,11 @@ impl Archive {
             return Err(io::Error::other("this node installed a later snapshot; ask another"));
         }
         let mut history = History::new(self.clone(), EventIndex(after.events + 1), applied);
-        while let Some((turn, index)) = history.next().map_err(io::Error::other)? {
+        while let Some((batch, index)) = history.next().map_err(io::Error::other)? {
             if index.is_some_and(|index| index > upto) {
                 break;
             }
-            respond(sender, &PullResponse::Part(&turn.frame)).await?;
+            respond(sender, &PullResponse::Part(&batch.frame)).await?;
         }
         respond(sender, &PullResponse::End).await
     }

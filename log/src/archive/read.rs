@@ -3,7 +3,7 @@
 use super::segment::SegmentReader;
 use super::{Archive, corrupt, io_error};
 use crate::apply::AppliedPosition;
-use crate::log::{ReadError, ReadTurn};
+use crate::log::{ReadBatch, ReadError};
 use crate::types::{Entry, Payload};
 use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, Head};
@@ -27,11 +27,11 @@ pub(super) struct History {
 
 enum Source {
     File(Box<SegmentReader>),
-    RaftLog(RaftLogTurns),
+    RaftLog(RaftLogBatches),
 }
 
 /// Reads the accepted turns of the Raft log.
-pub(super) struct RaftLogTurns {
+pub(super) struct RaftLogBatches {
     /// Index of the next entry to read.
     next: u64,
     /// The head after the last turn that was read.
@@ -47,7 +47,7 @@ impl History {
     }
 
     /// The next turn, with its Raft index if it came from the Raft log; `None` at the end.
-    pub fn next(&mut self) -> Result<Option<(ReadTurn, Option<u64>)>, ReadError> {
+    pub fn next(&mut self) -> Result<Option<(ReadBatch, Option<u64>)>, ReadError> {
         let mut was_gone = false;
         loop {
             if self.at == Some(self.end.head) || self.from.0 > self.end.head.events {
@@ -59,17 +59,17 @@ impl History {
             let read = match self.source.as_mut() {
                 Some(Source::File(reader)) => {
                     let read = reader.next();
-                    let turn = read.map_err(|error| self.archive.quarantine_damaged(reader.file(), error))?;
-                    turn.map(|turn| (turn, None))
+                    let batch = read.map_err(|error| self.archive.quarantine_damaged(reader.file(), error))?;
+                    batch.map(|batch| (batch, None))
                 }
-                Some(Source::RaftLog(turns)) => match turns.next(&self.archive, self.end)? {
-                    NextTurn::Turn(turn, index) => Some((*turn, Some(index))),
+                Some(Source::RaftLog(batches)) => match batches.next(&self.archive, self.end)? {
+                    NextInLine::EventBatch(batch, index) => Some((*batch, Some(index))),
                     // It may be in a file now.
-                    NextTurn::Gone if !was_gone => {
+                    NextInLine::Gone if !was_gone => {
                         was_gone = true;
                         None
                     }
-                    NextTurn::Gone => return Err(ReadError::Incomplete { from: self.from }),
+                    NextInLine::Gone => return Err(ReadError::Incomplete { from: self.from }),
                 },
                 None => None,
             };
@@ -77,12 +77,12 @@ impl History {
                 self.source = None;
                 continue;
             };
-            let was_read = self.at.is_some_and(|at| read.head.turns <= at.turns);
+            let was_read = self.at.is_some_and(|at| read.head.batches <= at.batches);
             if was_read || read.head.events < self.from.0 {
                 continue;
             }
-            if self.at.is_some_and(|at| at != read.turn.expected) {
-                return Err(corrupt(format!("the hash chain after turn {}", read.turn.expected.turns)));
+            if self.at.is_some_and(|at| at != read.batch.expected) {
+                return Err(corrupt(format!("the hash chain after turn {}", read.batch.expected.batches)));
             }
             self.at = Some(read.head);
             return Ok(Some((read, index)));
@@ -109,25 +109,25 @@ impl History {
         }
         drop(held);
         let end = self.archive.end();
-        Ok(Source::RaftLog(RaftLogTurns::new(end.raft_index.map_or(0, |index| index + 1), end.head)))
+        Ok(Source::RaftLog(RaftLogBatches::new(end.raft_index.map_or(0, |index| index + 1), end.head)))
     }
 }
 
-/// The outcome of [`RaftLogTurns::next`].
-pub(super) enum NextTurn {
+/// The outcome of [`RaftLogBatches::next`].
+pub(super) enum NextInLine {
     /// A turn and its Raft index.
-    Turn(Box<ReadTurn>, u64),
+    EventBatch(Box<ReadBatch>, u64),
     /// The next entry was purged from the Raft log, or a snapshot took its place.
     Gone,
 }
 
-impl RaftLogTurns {
+impl RaftLogBatches {
     /// The accepted turns that follow `head`, from Raft entry `next` on.
-    pub fn new(next: u64, head: Head) -> RaftLogTurns {
-        RaftLogTurns { next, head, entries: VecDeque::new() }
+    pub fn new(next: u64, head: Head) -> RaftLogBatches {
+        RaftLogBatches { next, head, entries: VecDeque::new() }
     }
 
-    pub fn next(&mut self, archive: &Archive, end: AppliedPosition) -> Result<NextTurn, ReadError> {
+    pub fn next(&mut self, archive: &Archive, end: AppliedPosition) -> Result<NextInLine, ReadError> {
         let last = end.log_id.map_or(0, |id| id.index);
         loop {
             if self.entries.is_empty() {
@@ -136,7 +136,7 @@ impl RaftLogTurns {
                 }
                 let slice = archive.store.slice(self.next, last + 1).map_err(|e| io_error("the Raft log", e))?;
                 if slice.first().is_none_or(|entry| entry.log_id.index() != self.next) {
-                    return Ok(NextTurn::Gone);
+                    return Ok(NextInLine::Gone);
                 }
                 self.entries = slice.into();
             }
@@ -144,12 +144,15 @@ impl RaftLogTurns {
                 let index = entry.log_id.index();
                 self.next = index + 1;
                 let EntryPayload::Normal(Payload(frame)) = entry.payload else { continue };
-                let (turn, spans, _) =
+                let (batch, spans, _) =
                     decode_with_spans(&frame).map_err(|_| corrupt(format!("the turn of entry {index}")))?;
                 // The Raft log also holds turns that did not follow the head. No node applied them.
-                if turn.expected == self.head {
-                    self.head = self.head.after(&frame, turn.len());
-                    return Ok(NextTurn::Turn(Box::new(ReadTurn { turn, frame, spans, head: self.head }), index));
+                if batch.expected == self.head {
+                    self.head = self.head.after(&frame, batch.len());
+                    return Ok(NextInLine::EventBatch(
+                        Box::new(ReadBatch { batch, frame, spans, head: self.head }),
+                        index,
+                    ));
                 }
             }
         }
@@ -162,7 +165,7 @@ impl Archive {
         self: Arc<Self>,
         from: EventIndex,
         end: AppliedPosition,
-    ) -> BoxStream<'static, Result<ReadTurn, ReadError>> {
+    ) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         if from.0 > end.head.events + 1 {
             let error = ReadError::BeyondEnd { asked: from, last: EventIndex(end.head.events) };
             return stream::iter([Err(error)]).boxed();
@@ -174,7 +177,7 @@ impl Archive {
             tokio::task::yield_now().await;
             match history.next() {
                 Ok(None) => None,
-                Ok(Some((turn, _))) => Some((Ok(turn), Some(history))),
+                Ok(Some((batch, _))) => Some((Ok(batch), Some(history))),
                 Err(error) => Some((Err(error), None)),
             }
         })
@@ -189,6 +192,6 @@ impl Archive {
         }
         drop(held);
         let genesis = History::new(self.clone(), EventIndex(1), end).next()?;
-        Ok(genesis.map_or(Digest::default(), |(turn, _)| Digest::of(&turn.frame)))
+        Ok(genesis.map_or(Digest::default(), |(batch, _)| Digest::of(&batch.frame)))
     }
 }

@@ -20,7 +20,7 @@ const REPAIR_AGAIN: Duration = Duration::from_secs(10);
 const CHECK_FIRST: Duration = Duration::from_secs(1);
 const CHECK_LATER: Duration = Duration::from_secs(60);
 /// Turns that are written before other tasks may run.
-const TURNS_PER_SLICE: usize = 64;
+const BATCHES_PER_SLICE: usize = 64;
 
 impl ArchiveTask {
     /// Runs until the log is shut down. An error in writing a file stops the node.
@@ -81,15 +81,15 @@ impl Archive {
         let cluster = self.cluster(applied)?;
         let mut writer = SegmentWriter::create(&self.files, name.clone(), cluster, before).map_err(write_error)?;
         let mut history = History::new(self.clone(), EventIndex(before.events + 1), applied);
-        let mut turns = 0;
+        let mut batches = 0;
         let raft_index = loop {
             let (read, index) = history.next()?.ok_or_else(|| corrupt("the log before its end"))?;
             writer.push(&read).map_err(write_error)?;
             if read.head.events / self.segment_events > before.events / self.segment_events {
                 break index.ok_or_else(|| corrupt("the partial segment: it reaches the end of a segment"))?;
             }
-            turns += 1;
-            if turns % TURNS_PER_SLICE == 0 {
+            batches += 1;
+            if batches % BATCHES_PER_SLICE == 0 {
                 tokio::task::yield_now().await;
             }
         };

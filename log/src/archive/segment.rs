@@ -6,13 +6,13 @@
 use super::{HeldSegments, corrupt, io_error};
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::{FileWriter, Files};
-use crate::log::{ReadError, ReadTurn, SealedSegment};
+use crate::log::{ReadBatch, ReadError, SealedSegment};
 use bytes::{Buf, Bytes, BytesMut};
 use forge_event::archive::{
     HEADER_BYTES_MAX, HEADER_VERSION, Header, MAGIC, TRAILER_VERSION, Trailer, encode_header, encode_trailer,
 };
 use forge_event::codec::{FRAME_HEADER_BYTES, decode_with_spans, frame, unframe};
-use forge_event::limits::TURN_BYTES_MAX;
+use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{Digest, EventIndex, Head};
 use std::collections::BTreeMap;
 use std::io;
@@ -186,8 +186,8 @@ impl SegmentWriter {
     }
 
     /// Adds the next turn.
-    pub fn push(&mut self, read: &ReadTurn) -> io::Result<()> {
-        assert_eq!(read.turn.expected, self.sealed.head, "the turns of a segment follow each other");
+    pub fn push(&mut self, read: &ReadBatch) -> io::Result<()> {
+        assert_eq!(read.batch.expected, self.sealed.head, "the turns of a segment follow each other");
         self.sealed.head = read.head;
         self.write(&read.frame)
     }
@@ -273,7 +273,7 @@ impl SegmentReader {
 
     /// The next turn; `None` after a valid trailer.
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Result<Option<ReadTurn>, ReadError> {
+    pub fn next(&mut self) -> Result<Option<ReadBatch>, ReadError> {
         if self.done {
             return Ok(None);
         }
@@ -289,12 +289,12 @@ impl SegmentReader {
             self.done = true;
             return Ok(None);
         }
-        let (turn, spans, _) = decode_with_spans(&frame).map_err(|_| self.bad())?;
-        if turn.expected != self.head {
+        let (batch, spans, _) = decode_with_spans(&frame).map_err(|_| self.bad())?;
+        if batch.expected != self.head {
             return Err(self.bad());
         }
-        self.head = self.head.after(&frame, turn.len());
-        Ok(Some(ReadTurn { turn, frame, spans, head: self.head }))
+        self.head = self.head.after(&frame, batch.len());
+        Ok(Some(ReadBatch { batch, frame, spans, head: self.head }))
     }
 
     /// The next frame; `None` at the end of the file.
@@ -303,7 +303,7 @@ impl SegmentReader {
             return if self.buffer.is_empty() { Ok(None) } else { Err(self.bad()) };
         }
         let length = u32::from_le_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]]) as usize;
-        if length > TURN_BYTES_MAX || !self.fill(FRAME_HEADER_BYTES + length)? {
+        if length > BATCH_BYTES_MAX || !self.fill(FRAME_HEADER_BYTES + length)? {
             return Err(self.bad());
         }
         Ok(Some(self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze()))

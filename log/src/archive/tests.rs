@@ -2,46 +2,46 @@
 
 use super::segment::{SegmentFile, SegmentReader, SegmentWriter, list, segment_name};
 use crate::files::{Files, RealFiles};
-use crate::log::{ReadError, ReadTurn};
-use forge_event::codec::{decode_with_spans, encode_turn};
-use forge_event::{Digest, EventIndex, Fact, Head, PolicyVersion, ProjectCreated, Timestamp, Turn};
+use crate::log::{ReadBatch, ReadError};
+use forge_event::codec::{decode_with_spans, encode_batch};
+use forge_event::{Digest, EventBatch, EventIndex, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 
-fn turns(count: u64) -> Vec<ReadTurn> {
+fn batches(count: u64) -> Vec<ReadBatch> {
     let mut head = Head::default();
-    let turn = |salt: u64| {
+    let batch = |salt: u64| {
         let fact = Fact::from(ProjectCreated { name: format!("project {salt}"), quota: None, weight: 1 });
-        let (at, salt, policy) = (Timestamp(salt), [salt as u8; 32], PolicyVersion(1));
-        let turn = Turn { expected: head, at, salt, policy, facts: vec![fact; 2], decisions: Vec::new() };
-        let frame = encode_turn(&turn);
+        let (at, salt, rules_version) = (Timestamp(salt), [salt as u8; 32], RulesVersion(1));
+        let batch = EventBatch { expected: head, at, salt, rules_version, facts: vec![fact; 2], decisions: Vec::new() };
+        let frame = encode_batch(&batch);
         head = head.after(&frame, 2);
-        let (turn, spans, _) = decode_with_spans(&frame).expect("it was encoded just now");
-        ReadTurn { turn, frame: frame.into(), spans, head }
+        let (batch, spans, _) = decode_with_spans(&frame).expect("it was encoded just now");
+        ReadBatch { batch, frame: frame.into(), spans, head }
     };
-    (0..count).map(turn).collect()
+    (0..count).map(batch).collect()
 }
 
-fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadTurn>, ReadError> {
+fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadBatch>, ReadError> {
     let mut reader = SegmentReader::open(files.clone(), file)?;
-    let mut turns = Vec::new();
-    while let Some(turn) = reader.next()? {
-        turns.push(turn);
+    let mut batches = Vec::new();
+    while let Some(batch) = reader.next()? {
+        batches.push(batch);
     }
-    Ok(turns)
+    Ok(batches)
 }
 
 #[test]
 fn no_flipped_bit_and_no_cut_of_a_segment_is_read_as_something_else() {
     let folder = tempfile::tempdir().expect("a folder for the test");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
-    let written = turns(30);
+    let written = batches(30);
     let cluster = Digest::of(&written[0].frame);
     let name = segment_name(EventIndex(1));
     let mut writer = SegmentWriter::create(&files, name.clone(), cluster, Head::default()).expect("created");
-    for turn in &written {
-        writer.push(turn).expect("written");
+    for batch in &written {
+        writer.push(batch).expect("written");
     }
     let segment = writer.finish(&files, 30).expect("it verifies");
     segment.write_note(&files).expect("noted");
@@ -49,7 +49,7 @@ fn no_flipped_bit_and_no_cut_of_a_segment_is_read_as_something_else() {
     let listed = list(&files).expect("listed");
     assert!(listed.partial.is_none() && listed.damaged.is_empty());
     assert_eq!(listed.segments.iter().map(|s| s.sealed).collect::<Vec<_>>(), [segment.sealed]);
-    let frames = |turns: &[ReadTurn]| turns.iter().map(|t| t.frame.clone()).collect::<Vec<_>>();
+    let frames = |batches: &[ReadBatch]| batches.iter().map(|t| t.frame.clone()).collect::<Vec<_>>();
     assert_eq!(frames(&read(&files, &segment).expect("as written")), frames(&written));
 
     let mut rng = StdRng::seed_from_u64(1);
@@ -75,15 +75,15 @@ fn no_flipped_bit_and_no_cut_of_a_segment_is_read_as_something_else() {
 
 /// Three segments of ten turns each, noted.
 fn three(files: &Arc<dyn Files>) -> Vec<SegmentFile> {
-    let written = turns(30);
+    let written = batches(30);
     let cluster = Digest::of(&written[0].frame);
     let mut segments = Vec::new();
-    for (part, turns) in (1..).zip(written.chunks(10)) {
-        let before = turns[0].turn.expected;
+    for (part, batches) in (1..).zip(written.chunks(10)) {
+        let before = batches[0].batch.expected;
         let name = segment_name(EventIndex(before.events + 1));
         let mut writer = SegmentWriter::create(files, name, cluster, before).expect("created");
-        for turn in turns {
-            writer.push(turn).expect("written");
+        for batch in batches {
+            writer.push(batch).expect("written");
         }
         let segment = writer.finish(files, 10 * part).expect("it verifies");
         segment.write_note(files).expect("noted");

@@ -2,14 +2,14 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
-use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadError, ReadTurn, Refusal, SealedSegment};
+use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Refusal, SealedSegment};
 use crate::role::{Role, Status};
 use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
 use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
-use forge_event::codec::{FRAME_HEADER_BYTES, TURN_VERSION, unframe};
-use forge_event::limits::TURN_BYTES_MAX;
+use forge_event::codec::{BATCH_VERSION, FRAME_HEADER_BYTES, unframe};
+use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{EventIndex, NodeId, Term};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -30,7 +30,7 @@ const PURGE_DEADLINE: Duration = Duration::from_secs(30);
 /// Pause between two attempts at a read barrier.
 const BARRIER_PAUSE: Duration = Duration::from_millis(10);
 /// Longest frame: header and payload. Units: bytes.
-const FRAME_BYTES_MAX: usize = TURN_BYTES_MAX + FRAME_HEADER_BYTES;
+const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + FRAME_HEADER_BYTES;
 
 impl Log for RaftLog {
     fn append(&self, term: Term, frame: Vec<u8>) -> BoxFuture<'static, Appended> {
@@ -39,7 +39,7 @@ impl Log for RaftLog {
             return refused(Refusal::TooLong);
         }
         // An unreadable turn in the log would stop every node.
-        let whole = matches!(unframe(&frame, TURN_BYTES_MAX), Ok((TURN_VERSION, _, [])));
+        let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((BATCH_VERSION, _, [])));
         assert!(whole, "an appended frame is one whole turn's");
         if self.core.space.is_degraded() {
             return refused(Refusal::StorageDegraded);
@@ -122,7 +122,7 @@ impl Log for RaftLog {
         self.core.space.degraded()
     }
 
-    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadTurn, ReadError>> {
+    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         self.core.archive.clone().read(from, self.core.progress.readable(&*self.core.machine))
     }
 

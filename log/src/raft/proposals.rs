@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn each_answer_of_raft_is_one_of_three_outcomes() {
-        let head = Head { turns: 1, events: 2, ..Head::default() };
+        let head = Head { batches: 1, events: 2, ..Head::default() };
         assert_eq!(outcome(written(ApplyOutcome::Accepted(head))), Appended::Committed { head, raft_index: 7 });
         assert_eq!(outcome(written(ApplyOutcome::Ignored(head))), Appended::Refused(Refusal::Ignored { head }));
         let refused = |reason| outcome(Err(ClientWriteError::ForwardToLeader(forward(reason))));

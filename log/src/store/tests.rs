@@ -6,7 +6,7 @@ mod disk;
 use super::{LogStore, create};
 use crate::apply::{AppliedProgress, Applier};
 use crate::files::{Files, RealFiles};
-use crate::machine::{CommittedTurn, Machine};
+use crate::machine::{CommittedBatch, Machine};
 use crate::options::{Disk, Executor, Options};
 use crate::types::{Entry, Payload, Types, Vote, log_id};
 use disk::VirtualDisk;
@@ -34,7 +34,7 @@ impl Machine for Nothing {
     fn head(&self) -> Head {
         Head::default()
     }
-    fn fold(&self, _turns: &[Arc<CommittedTurn>]) {}
+    fn fold(&self, _batches: &[Arc<CommittedBatch>]) {}
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
         Box::new(Vec::new)
     }

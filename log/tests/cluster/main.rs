@@ -59,7 +59,7 @@ async fn a_cluster_elects_appends_fails_over_and_hands_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_turn_that_the_state_shows_can_be_read() {
+async fn every_batch_that_the_state_shows_can_be_read() {
     let cluster = Cluster::new();
     let node = cluster.start_new(1).await;
     within(node.log.bootstrap("n1".into())).await.expect("formed");
@@ -120,8 +120,9 @@ async fn a_learner_joins_by_snapshot_and_completes_its_archive() {
         assert_eq!(bytes, rig::export(&second, from, to).await, "{from} to {to}");
         rig::verify_export(&bytes);
     }
-    let turns = second.log.read(EventIndex(1)).map(|turn| turn.expect("history is whole")).collect::<Vec<_>>().await;
-    assert_eq!(turns.last().map(|turn| turn.head), Some(head));
+    let batches =
+        second.log.read(EventIndex(1)).map(|batch| batch.expect("history is whole")).collect::<Vec<_>>().await;
+    assert_eq!(batches.last().map(|batch| batch.head), Some(head));
     let beyond = second.log.read(EventIndex(head.events + 2)).next().await;
     assert!(matches!(beyond, Some(Err(ReadError::BeyondEnd { .. }))), "{beyond:?}");
 
@@ -141,7 +142,7 @@ async fn a_learner_joins_by_snapshot_and_completes_its_archive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_turn_that_does_not_follow_the_head_is_ignored() {
+async fn a_batch_that_does_not_follow_the_head_is_ignored() {
     let cluster = Cluster::new();
     let node = cluster.start_new(1).await;
     within(node.log.bootstrap("n1".into())).await.expect("formed");
@@ -328,7 +329,7 @@ async fn repaired(node: &Node) {
 
 /// The error that stops a reader of the whole log.
 async fn read_error(node: &Node) -> Option<ReadError> {
-    node.log.read(EventIndex(1)).filter_map(|turn| async { turn.err() }).boxed().next().await
+    node.log.read(EventIndex(1)).filter_map(|batch| async { batch.err() }).boxed().next().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

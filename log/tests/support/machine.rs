@@ -1,8 +1,8 @@
 //! A state machine that counts events, and turns for tests.
 
-use forge_event::codec::encode_turn;
-use forge_event::{Digest, Fact, Head, PolicyVersion, ProjectCreated, Timestamp, Turn};
-use forge_log::{CommittedTurn, Machine};
+use forge_event::codec::encode_batch;
+use forge_event::{Digest, EventBatch, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
+use forge_log::{CommittedBatch, Machine};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Counts events, and can call a function after each change.
@@ -38,12 +38,12 @@ impl Machine for Tally {
         self.lock().head
     }
 
-    fn fold(&self, turns: &[Arc<CommittedTurn>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
         let mut counted = self.lock();
-        for turn in turns {
-            assert_eq!(turn.turn.expected, counted.head, "a turn does not follow the one before");
-            counted.head = turn.head;
-            counted.events += turn.turn.len();
+        for batch in batches {
+            assert_eq!(batch.batch.expected, counted.head, "a turn does not follow the one before");
+            counted.head = batch.head;
+            counted.events += batch.batch.len();
         }
         let head = counted.head;
         drop(counted);
@@ -55,7 +55,7 @@ impl Machine for Tally {
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
         let counted = self.counted();
         Box::new(move || {
-            let mut bytes = counted.head.turns.to_le_bytes().to_vec();
+            let mut bytes = counted.head.batches.to_le_bytes().to_vec();
             bytes.extend_from_slice(&counted.head.events.to_le_bytes());
             bytes.extend_from_slice(&counted.head.digest.0);
             bytes.extend_from_slice(&counted.events.to_le_bytes());
@@ -66,29 +66,30 @@ impl Machine for Tally {
     fn restore(&self, bytes: &[u8]) -> Result<(), String> {
         let number = |at: usize| bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map(u64::from_le_bytes);
         let digest = bytes.get(16..48).and_then(|b| b.try_into().ok()).map(Digest);
-        let (Some(turns), Some(events), Some(digest), Some(count)) = (number(0), number(8), digest, number(48)) else {
+        let (Some(batches), Some(events), Some(digest), Some(count)) = (number(0), number(8), digest, number(48))
+        else {
             return Err("the state is cut short".into());
         };
-        *self.lock() = Counted { head: Head { turns, events, digest }, events: count };
+        *self.lock() = Counted { head: Head { batches, events, digest }, events: count };
         Ok(())
     }
 }
 
 /// A turn of `count` events of about `bytes` bytes each.
-pub fn turn(expected: Head, count: usize, bytes: usize, salt: u8) -> Turn {
+pub fn batch(expected: Head, count: usize, bytes: usize, salt: u8) -> EventBatch {
     let name = "p".repeat(bytes.saturating_sub(10).max(1));
     let fact = Fact::from(ProjectCreated { name, quota: None, weight: 1 });
-    Turn {
+    EventBatch {
         expected,
-        at: Timestamp(1_700_000_000_000 + expected.turns),
+        at: Timestamp(1_700_000_000_000 + expected.batches),
         salt: [salt; 32],
-        policy: PolicyVersion(1),
+        rules_version: RulesVersion(1),
         facts: vec![fact; count],
         decisions: Vec::new(),
     }
 }
 
-/// The frame of [`turn`].
+/// The frame of [`batch`].
 pub fn frame(expected: Head, count: usize, bytes: usize, salt: u8) -> Vec<u8> {
-    encode_turn(&turn(expected, count, bytes, salt))
+    encode_batch(&batch(expected, count, bytes, salt))
 }

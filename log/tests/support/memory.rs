@@ -3,8 +3,8 @@
 use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::{
-    Appended, CommittedTurn, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadError, ReadTurn, Refusal,
-    Role, RoleState, SealedSegment, Status,
+    Appended, CommittedBatch, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadBatch, ReadError,
+    Refusal, Role, RoleState, SealedSegment, Status,
 };
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
@@ -38,7 +38,7 @@ pub struct MemoryLog {
 
 #[derive(Default)]
 struct State {
-    turns: Vec<Arc<CommittedTurn>>,
+    batches: Vec<Arc<CommittedBatch>>,
     injected: VecDeque<Injected>,
     index: u64,
 }
@@ -75,8 +75,8 @@ impl MemoryLog {
         self.state().injected.push_back(injected);
     }
 
-    pub fn turns(&self) -> Vec<Arc<CommittedTurn>> {
-        self.state().turns.clone()
+    pub fn batches(&self) -> Vec<Arc<CommittedBatch>> {
+        self.state().batches.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -84,27 +84,27 @@ impl MemoryLog {
     }
 
     fn commit(&self, state: &mut State, term: Term, frame: Vec<u8>) -> Appended {
-        let (turn, spans, length) = decode_with_spans(&frame).expect("an appended frame is one whole turn's");
+        let (batch, spans, length) = decode_with_spans(&frame).expect("an appended frame is one whole turn's");
         assert_eq!(length, frame.len(), "an appended frame is one whole turn's");
         state.index += 1;
         let head = self.machine.head();
-        if turn.expected != head {
+        if batch.expected != head {
             self.applied.send_replace(state.index);
             return Appended::Refused(Refusal::Ignored { head });
         }
-        let head = head.after(&frame, turn.len());
-        let turn = Arc::new(CommittedTurn { turn, frame: frame.into(), spans, head, raft_index: state.index, term });
-        self.machine.fold(std::slice::from_ref(&turn));
-        if self.seals(&turn) {
+        let head = head.after(&frame, batch.len());
+        let batch = Arc::new(CommittedBatch { batch, frame: frame.into(), spans, head, raft_index: state.index, term });
+        self.machine.fold(std::slice::from_ref(&batch));
+        if self.seals(&batch) {
             self.segments.send_modify(|count| *count += 1);
         }
-        state.turns.push(turn);
+        state.batches.push(batch);
         self.applied.send_replace(state.index);
         Appended::Committed { head, raft_index: state.index }
     }
 
-    fn seals(&self, turn: &CommittedTurn) -> bool {
-        turn.head.events / self.segment_events > turn.turn.expected.events / self.segment_events
+    fn seals(&self, batch: &CommittedBatch) -> bool {
+        batch.head.events / self.segment_events > batch.batch.expected.events / self.segment_events
     }
 }
 
@@ -197,16 +197,16 @@ impl Log for MemoryLog {
     }
 
     fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
-        let turns = self.turns();
-        let cut = turns.split_inclusive(|turn| self.seals(turn));
+        let batches = self.batches();
+        let cut = batches.split_inclusive(|batch| self.seals(batch));
         let sealed = cut
             .filter(|cut| cut.last().is_some_and(|last| self.seals(last)) && cut[cut.len() - 1].head.events > after.0);
-        let segment = |cut: &[Arc<CommittedTurn>]| {
+        let segment = |cut: &[Arc<CommittedBatch>]| {
             let (first, last) = (&cut[0], &cut[cut.len() - 1]);
-            let bytes: Vec<u8> = cut.iter().flat_map(|turn| turn.frame.iter().copied()).collect();
+            let bytes: Vec<u8> = cut.iter().flat_map(|batch| batch.frame.iter().copied()).collect();
             SealedSegment {
-                cluster: Digest::of(&turns[0].frame),
-                before: first.turn.expected,
+                cluster: Digest::of(&batches[0].frame),
+                before: first.batch.expected,
                 head: last.head,
                 raft_index: last.raft_index,
                 digest: Digest::of(&bytes),
@@ -224,13 +224,13 @@ impl Log for MemoryLog {
         self.degraded.subscribe()
     }
 
-    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadTurn, ReadError>> {
-        let turns = self.turns().into_iter().filter(move |turn| turn.head.events >= from.0);
-        let read = |committed: Arc<CommittedTurn>| {
-            let CommittedTurn { turn, frame, spans, head, .. } = (*committed).clone();
-            ReadTurn { turn, frame, spans, head }
+    fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+        let batches = self.batches().into_iter().filter(move |batch| batch.head.events >= from.0);
+        let read = |committed: Arc<CommittedBatch>| {
+            let CommittedBatch { batch, frame, spans, head, .. } = (*committed).clone();
+            ReadBatch { batch, frame, spans, head }
         };
-        stream::iter(turns.map(move |turn| Ok(read(turn)))).boxed()
+        stream::iter(batches.map(move |batch| Ok(read(batch)))).boxed()
     }
 
     fn fatal(&self) -> BoxFuture<'static, Fault> {

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use forge_event::Digest;
-use forge_projections::family::{Fault, SpecFault, whole_number};
+use forge_projections::adapter::{Fault, SpecFault, whole_number};
 use serde_json::{Map, Value};
 
 /// Longest piece of a client's text that an error repeats. Units: characters.

@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 use core::fmt::Write;
-use forge_projections::family::Metadata;
+use forge_projections::adapter::Metadata;
 use serde_json::Value;
 
 /// The bits of every NaN in a result. CPUs differ in the sign and payload of the NaN that an operation gives.

@@ -27,10 +27,10 @@ pub mod shard_size;
 pub mod warnings;
 
 use alloc::vec::Vec;
-use forge_projections::family::{Families, Family};
+use forge_projections::adapter::{Adapter, Adapters};
 
 /// Every family, the simplest first.
-static FAMILIES: [&dyn Family; 6] = [
+static ADAPTERS: [&dyn Adapter; 6] = [
     &null::Null,
     &monte_carlo::MonteCarlo,
     &blas::Blas,
@@ -55,17 +55,17 @@ pub fn descriptions() -> [fields::Kind; 6] {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Registry;
 
-impl Families for Registry {
-    fn newest(&self, kind: &str) -> Option<&dyn Family> {
-        FAMILIES.into_iter().find(|f| f.kind() == kind)
+impl Adapters for Registry {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
+        ADAPTERS.into_iter().find(|f| f.kind() == kind)
     }
 
-    fn family(&self, kind: &str, version: u16) -> Option<&dyn Family> {
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
         self.newest(kind).filter(|f| f.version() == version)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
-        FAMILIES.iter().map(|family| family.kind()).collect()
+        ADAPTERS.iter().map(|adapter| adapter.kind()).collect()
     }
 }
 
@@ -76,10 +76,10 @@ mod tests {
     #[test]
     fn a_kind_is_found_in_its_version_only() {
         for kind in Registry.kinds() {
-            let family = Registry.newest(kind).expect("kinds are known");
-            assert_eq!(family.kind(), kind);
-            assert!(Registry.family(kind, family.version()).is_some());
-            assert!(Registry.family(kind, family.version() + 1).is_none());
+            let adapter = Registry.newest(kind).expect("kinds are known");
+            assert_eq!(adapter.kind(), kind);
+            assert!(Registry.adapter(kind, adapter.version()).is_some());
+            assert!(Registry.adapter(kind, adapter.version() + 1).is_none());
         }
     }
 

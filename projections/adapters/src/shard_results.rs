@@ -8,7 +8,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
-use forge_projections::family::{Accumulator, FinishedStage};
+use forge_projections::adapter::{Accumulator, FinishedStage};
 
 /// Approximate memory of a result besides its own bytes. Units: bytes.
 pub const ENTRY_BYTES: usize = 48;

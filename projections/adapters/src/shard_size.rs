@@ -1,7 +1,7 @@
 //! How many cells a shard gets where all cells cost about the same.
 
 use forge_event::ShardIndex;
-use forge_projections::family::PlanHints;
+use forge_projections::adapter::PlanHints;
 use serde::{Deserialize, Serialize};
 
 /// Target run time of a shard. Units: nanoseconds of the cost model.

@@ -8,7 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Kind {

@@ -4,7 +4,7 @@ mod bad_input;
 
 use bad_input::Cases;
 use forge_adapters::Registry;
-use forge_projections::family::{Families, JobProgress, PlanHints, SpecFault};
+use forge_projections::adapter::{Adapters, JobProgress, PlanHints, SpecFault};
 use serde_json::{Value, json};
 
 fn good(model: &str) -> Value {
@@ -22,8 +22,8 @@ fn good(model: &str) -> Value {
 }
 
 fn check(spec: &Value, shard_cells: Option<u64>) -> Result<String, Vec<SpecFault>> {
-    let family = Registry.newest("monte_carlo").expect("the family is built in");
-    family.check_spec(spec, shard_cells).map(|c| String::from_utf8(c.spec).expect("canonical JSON is text"))
+    let adapter = Registry.newest("monte_carlo").expect("the family is built in");
+    adapter.check_spec(spec, shard_cells).map(|c| String::from_utf8(c.spec).expect("canonical JSON is text"))
 }
 
 /// Sets a field (null removes it), expects exactly this pointer and code, and gives the fix.
@@ -45,9 +45,9 @@ fn fault(model: &str, at: &str, value: Value, code: &str) -> String {
 
 /// Errors of the spec, or else of its inputs.
 fn faults(cases: &Cases, kind: &str, spec: &Value, shard_cells: Option<u64>) -> Vec<SpecFault> {
-    let family = Registry.newest(kind).expect("the family is built in");
-    let checked = family.check_spec(spec, shard_cells);
-    checked.and_then(|checked| family.check_inputs(&checked.spec, &cases.blobs)).err().unwrap_or_default()
+    let adapter = Registry.newest(kind).expect("the family is built in");
+    let checked = adapter.check_spec(spec, shard_cells);
+    checked.and_then(|checked| adapter.check_inputs(&checked.spec, &cases.blobs)).err().unwrap_or_default()
 }
 
 #[test]
@@ -71,10 +71,10 @@ fn unusual_inputs_are_accepted() {
     let cases = Cases::all();
     for case in &cases.taken {
         assert_eq!(faults(&cases, case.kind, &case.spec, None), [], "{}", case.what);
-        let family = Registry.newest(case.kind).expect("the family is built in");
-        let spec = family.check_spec(&case.spec, None).expect("no fault").spec;
+        let adapter = Registry.newest(case.kind).expect("the family is built in");
+        let spec = adapter.check_spec(&case.spec, None).expect("no fault").spec;
         let hints = PlanHints { shard_cells: None, slots: 1 };
-        let plan = family.plan(&JobProgress::new(&spec), hints, &cases.blobs);
+        let plan = adapter.plan(&JobProgress::new(&spec), hints, &cases.blobs);
         assert!(plan.is_ok_and(|plan| plan.shard_count > 0), "{}", case.what);
     }
 }
@@ -101,8 +101,8 @@ fn minus_zero_is_kept_where_older_logs_have_it() {
     let storms = cases.taken.iter().find(|case| case.kind == "cat_model").expect("there are storms");
     let mut spec = storms.spec.clone();
     spec["wind_threshold"] = json!(-0.0);
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let canonical = String::from_utf8(family.check_spec(&spec, None).expect("no fault").spec).expect("JSON is text");
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let canonical = String::from_utf8(adapter.check_spec(&spec, None).expect("no fault").spec).expect("JSON is text");
     assert!(canonical.contains(r#""wind_threshold":0.0"#), "{canonical}");
 }
 

@@ -2,7 +2,7 @@
 
 use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_adapters::{Registry, descriptions};
-use forge_projections::family::{CheckedSpec, Families, SpecFault};
+use forge_projections::adapter::{Adapters, CheckedSpec, SpecFault};
 use serde_json::{Map, Value, json};
 
 /// Codes of faults that blame a value for itself, not for its relation to other fields.
@@ -225,6 +225,6 @@ fn every_kind_is_described() {
 }
 
 #[test]
-fn descriptions_match_what_families_accept() {
+fn descriptions_match_what_adapters_accept() {
     descriptions().iter().for_each(check_kind);
 }

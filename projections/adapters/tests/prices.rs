@@ -2,17 +2,17 @@
 
 use forge_adapters::Registry;
 use forge_event::Rate;
-use forge_projections::family::{Families, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
 use forge_projections::price::{Price, PriceUnit};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 /// The charge for a job's first stage in micro-credits, and its number of shards.
 fn charge(kind: &str, spec: &Value, hints: PlanHints, price: Price) -> (u128, u64) {
-    let family = Registry.newest(kind).expect("the kind is known");
-    let spec = family.check_spec(spec, hints.shard_cells).expect("the spec has no fault").spec;
-    let plan = family.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("it is planned without blobs");
-    (price.of_stage(&family.shard_costs(&spec, &plan)), plan.shard_count)
+    let adapter = Registry.newest(kind).expect("the kind is known");
+    let spec = adapter.check_spec(spec, hints.shard_cells).expect("the spec has no fault").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("it is planned without blobs");
+    (price.of_stage(&adapter.shard_costs(&spec, &plan)), plan.shard_count)
 }
 
 proptest! {

@@ -1,7 +1,7 @@
 //! Admission of jobs: what could not run soon is refused at once, not accepted and failed later.
 
 use super::{Admitted, ensure, internal, invalid, name_fits, not_found};
-use crate::family::Families;
+use crate::adapter::Adapters;
 use crate::jobs::Job;
 use crate::projects::Project;
 use crate::rejection::{FieldFault, Rejection};
@@ -24,7 +24,7 @@ pub const QUORUM_COPIES_MAX: u8 = 9;
 impl World {
     /// Checks how a client wants the results of a job verified.
     fn admit_verify(&self, verify: Option<Verify>) -> Admitted {
-        if self.turn.policy < PolicyVersion(3)
+        if self.batch.rules_version < RulesVersion(3)
             && matches!(verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. }))
         {
             return Err(invalid("/verify/mode", "not-yet", "this version verifies by mode none or care"));
@@ -45,17 +45,17 @@ impl World {
     ///
     /// # Errors
     /// If honest agents may get different results, or too few providers have an agent.
-    pub fn can_verify(&self, e: &JobSubmitted, families: &dyn Families) -> Admitted {
+    pub fn can_verify(&self, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
         let needs_equal_results = matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. }));
-        ensure(!needs_equal_results || are_comparable(e, families), || {
-            let detail = "honest agents may get different results for this kind: use mode care";
+        ensure(!needs_equal_results || are_comparable(e, adapters), || {
+            let detail = "honest agents may get different results for this kind: use mode adaptive";
             invalid("/verify/mode", "out-of-range", detail)
         })?;
         let Some(needed) = self.providers_needed(e.verify) else { return Ok(()) };
         let mut providers = BTreeSet::new();
         let agents = self.agents.sessions.iter().map(|((_, agent), ())| self.agent(*agent));
-        let able =
-            agents.filter(|agent| self.turn.policy < PolicyVersion(7) || self.agent_meets(agent, &e.requirements));
+        let able = agents
+            .filter(|agent| self.batch.rules_version < RulesVersion(7) || self.agent_meets(agent, &e.requirements));
         let mut sessions = able.map(|agent| agent.provider);
         // Ends early: most clusters have so many providers among their first agents.
         let enough = sessions.any(|provider| {
@@ -82,7 +82,7 @@ impl World {
         &self,
         by: Option<&RequestOrigin>,
         e: &JobSubmitted,
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) -> Admitted {
         self.known_project(e.project)?;
         self.may_act_for(by, e.project)?;
@@ -99,11 +99,11 @@ impl World {
         ensure(attempts, || invalid("/limits/max_attempts", "out-of-range", "attempts are 1 to 100"))?;
         ensure(e.spec.len() <= INLINE_BYTES_MAX, || invalid("/spec", "too-large-inline", "a spec is at most 64 KiB"))?;
         self.admit_verify(e.verify)?;
-        self.admit_spec(e, families)?;
-        self.can_verify(e, families)?;
-        if self.turn.policy >= PolicyVersion(2) {
-            let family = families.family(&e.kind, e.family_version);
-            let accumulator_bytes = family.map_or(0, |family| family.accumulator_bytes_expected(&e.spec));
+        self.admit_spec(e, adapters)?;
+        self.can_verify(e, adapters)?;
+        if self.batch.rules_version >= RulesVersion(2) {
+            let adapter = adapters.adapter(&e.kind, e.adapter_version);
+            let accumulator_bytes = adapter.map_or(0, |adapter| adapter.accumulator_bytes_expected(&e.spec));
             self.check_job_limits(e.project, accumulator_bytes, e.allow_wait)?;
         }
         self.check_schedulable(e)
@@ -133,13 +133,13 @@ impl World {
         ensure(kept + set <= LABELS_MAX, || invalid("/labels", "out-of-range", "a job has at most 64 labels"))
     }
 
-    fn admit_spec(&self, e: &JobSubmitted, families: &dyn Families) -> Admitted {
-        let family = families
-            .family(&e.kind, e.family_version)
+    fn admit_spec(&self, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
+        let adapter = adapters
+            .adapter(&e.kind, e.adapter_version)
             .ok_or_else(|| invalid("/kind", "unknown-kind", "this hub does not know this kind in this version"))?;
         let spec =
             serde_json::from_slice(&e.spec).map_err(|_| invalid("/spec", "invalid-request", "the spec is not JSON"))?;
-        let checked = family
+        let checked = adapter
             .check_spec(&spec, e.shard_cells)
             .map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect::<Vec<FieldFault>>()))?;
         let canonical = checked.spec == e.spec && checked.inputs == e.inputs;
@@ -219,7 +219,8 @@ impl World {
             return Ok(());
         }
         let classes = self.scheduler.classes.iter();
-        let any = classes.filter(|c| !c.cpu_class.is_empty()).any(|c| c.meets_by(self.turn.policy, &e.requirements));
+        let any =
+            classes.filter(|c| !c.cpu_class.is_empty()).any(|c| c.meets_by(self.batch.rules_version, &e.requirements));
         let detail = "no registered agent class matches `requirements`; relax them, or set allow_wait to queue the job";
         ensure(any, || Rejection::Unschedulable { detail: detail.into() })
     }

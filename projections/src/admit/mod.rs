@@ -5,8 +5,8 @@ mod job;
 pub use job::{OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX};
 
 use crate::accounting::Account;
+use crate::adapter::Adapters;
 use crate::agents::UNSEALED_COUNT_MAX;
-use crate::family::Families;
 use crate::jobs::Job;
 use crate::price::PriceUnit;
 use crate::projects::IDEMPOTENCY_COUNT_MAX;
@@ -53,7 +53,7 @@ impl World {
     ///
     /// # Errors
     /// Why not.
-    pub fn admit(&self, fact: &Fact, at: Timestamp, families: &dyn Families) -> Admitted {
+    pub fn admit(&self, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
         ensure(at >= self.at, || Rejection::TimeGoesBack)?;
         self.admit_origin(fact, at)?;
         match &fact.event {
@@ -99,7 +99,7 @@ impl World {
                 })
             }
             Event::ProviderCreated(e) => name_fits("/name", &e.name),
-            Event::PolicyChanged(e) => self.admit_policy(e, families),
+            Event::PricesChanged(e) => self.admit_prices(e, adapters),
             Event::EnrolmentCreated(e) => {
                 ensure(self.projects.providers.contains(&e.provider), || not_found(e.provider))?;
                 let fresh = !self.projects.enrolment_tokens.contains(&e.token_digest) && e.expires_at > at;
@@ -110,7 +110,7 @@ impl World {
             Event::AgentJoined(e) => self.admit_joined(e),
             Event::AgentDraining(e) => self.current_epoch(e.agent, e.epoch),
             Event::AgentLost(e) => self.current_epoch(e.agent, e.epoch),
-            Event::StandingRequested(e) => self.admit_standing(e),
+            Event::TrustLevelRequested(e) => self.admit_trust_level(e),
             Event::VerificationChanged(e) => {
                 let are_ordered = !e.settings.is_empty() && e.settings.windows(2).all(|w| w[0].0 < w[1].0);
                 let fit = e.settings.iter().all(|(setting, value)| setting.range().contains(value));
@@ -121,7 +121,7 @@ impl World {
                 let known = e.agents.iter().all(|o| self.agents.agents.contains(&o.agent));
                 ensure(known, || Rejection::AgentUnknown)
             }
-            Event::JobSubmitted(e) => self.admit_submitted(fact.origin.as_ref(), e, families),
+            Event::JobSubmitted(e) => self.admit_submitted(fact.origin.as_ref(), e, adapters),
             Event::JobCancelRequested(e) => self.open_job(fact.origin.as_ref(), e.job, "cancel").map(drop),
             Event::JobChanged(e) => self.admit_changed(fact.origin.as_ref(), e, at),
             Event::StagePlanned(e) => self.admit_planned(e),
@@ -137,7 +137,7 @@ impl World {
                 self.current_effect(e.effect, e.try_number)
             }
             Event::ResultReceived(e) => self.admit_received(e),
-            Event::ResultsSealed(e) => {
+            Event::ResultsSigned(e) => {
                 let agent = self.agents.agents.get(&e.agent).ok_or(Rejection::AgentUnknown)?;
                 ensure(!self.is_removed(e.agent), || Rejection::AgentUnknown)?;
                 let bad = || Rejection::BadSeal { position: e.upto };
@@ -175,7 +175,7 @@ impl World {
             Event::CheckpointReceived(e) => {
                 self.current_epoch(e.agent, e.epoch)?;
                 self.inline_fits(Some(&e.inline), &e.digest, e.inline.len() as u64)?;
-                self.admit_checkpoint(e, families)
+                self.admit_checkpoint(e, adapters)
             }
             Event::PayoutRequested(e) => self.admit_payout(e),
             Event::PayoutConfirmed(e) => {
@@ -205,18 +205,18 @@ impl World {
             | Event::LeaseExpired(_)
             | Event::LeaseRevoked(_)
             | Event::ResultAccepted(_)
-            | Event::ResultRefused(_)
+            | Event::ResultRejected(_)
             | Event::CreditHeld(_)
             | Event::CreditAccrued(_)
             | Event::CreditVoided(_)
             | Event::CreditReleased(_)
             | Event::StateRooted(_)
             | Event::ShardResumed(_)
-            | Event::AuditChosen(_)
-            | Event::AuditAbandoned(_)
+            | Event::SpotCheckChosen(_)
+            | Event::SpotCheckAbandoned(_)
             | Event::ShardVerified(_)
-            | Event::AgentConvicted(_)
-            | Event::AgentSandboxed(_)
+            | Event::AgentProvenWrong(_)
+            | Event::AgentQuarantined(_)
             | Event::AgentReleased(_)
             | Event::AgentRemoved(_)
             | Event::CreditRefunded(_)
@@ -300,12 +300,12 @@ impl World {
         ensure(invite.spent.is_none(), || Rejection::EnrolmentSpent)
     }
 
-    fn admit_policy(&self, e: &PolicyChanged, families: &dyn Families) -> Admitted {
+    fn admit_prices(&self, e: &PricesChanged, adapters: &dyn Adapters) -> Admitted {
         let next = self.cluster.prices().map_or(1, |p| p.version + 1);
         ensure(e.version == next, || internal("price versions follow one another"))?;
         let sane = |r: &Rate| r.den > 0 && r.num < 1 << 27 && r.den < 1 << 27;
         let ascending = e.prices.windows(2).all(|w| w[0].0 < w[1].0);
-        let kind = |entry| families.newest(PriceUnit::of_entry(entry).0);
+        let kind = |entry| adapters.newest(PriceUnit::of_entry(entry).0);
         let known = e.prices.iter().all(|(entry, rate)| kind(entry).is_some() && sane(rate));
         let fits = ascending && known && PriceUnit::of_all(&e.prices).is_some();
         let bad = "prices name known kinds, each once and all in one unit, as num/den below 2^27";
@@ -371,17 +371,19 @@ impl World {
         ensure(replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
     }
 
-    fn admit_standing(&self, e: &StandingRequested) -> Admitted {
+    fn admit_trust_level(&self, e: &TrustLevelRequested) -> Admitted {
         ensure(self.agents.agents.contains(&e.agent), || not_found(e.agent))?;
         name_fits("/reason", &e.reason)?;
         let refuse = |asked: &str, reason: &str| {
             Err(Rejection::InvalidTransition { asked: asked.into(), reason: reason.into() })
         };
-        match (self.reputation_of(e.agent).standing, e.to) {
-            (Standing::Removed, _) => refuse("change the agent's standing", "the agent was removed, which is final"),
-            (Standing::Sandboxed, Standing::Sandboxed) => refuse("sandbox the agent", "the agent is sandboxed already"),
-            (now, Standing::Probation | Standing::Trusted) if now != Standing::Sandboxed => {
-                refuse("release the agent", "the agent is not sandboxed")
+        match (self.reputation_of(e.agent).trust_level, e.to) {
+            (TrustLevel::Removed, _) => refuse("change the agent's standing", "the agent was removed, which is final"),
+            (TrustLevel::Quarantined, TrustLevel::Quarantined) => {
+                refuse("quarantine the agent", "the agent is quarantined already")
+            }
+            (now, TrustLevel::Probation | TrustLevel::Trusted) if now != TrustLevel::Quarantined => {
+                refuse("release the agent", "the agent is not quarantined")
             }
             _ => Ok(()),
         }
@@ -466,18 +468,18 @@ impl World {
         e.results.iter().try_for_each(|r| self.inline_fits(r.inline.as_deref(), &r.digest, r.bytes))
     }
 
-    fn admit_checkpoint(&self, e: &CheckpointReceived, families: &dyn Families) -> Admitted {
+    fn admit_checkpoint(&self, e: &CheckpointReceived, adapters: &dyn Adapters) -> Admitted {
         let refuse =
             |reason: &str| Rejection::InvalidTransition { asked: "keep a checkpoint".into(), reason: reason.into() };
         let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
         let grant = self.scheduler.leases.find(e.agent, lease).ok_or_else(|| refuse("the lease is not live"))?;
         ensure(grant.role.is_work(), || refuse("the shard is done, and only checked"))?;
         // Nobody computes a part of a shard again, so only anchors are believed, unless the job wants no checks.
-        let is_believed = self.turn.policy < PolicyVersion(3)
+        let is_believed = self.batch.rules_version < RulesVersion(3)
             || self.agent(e.agent).anchor
             || self.job(e.job).submitted.verify == Some(Verify::None);
         ensure(is_believed, || refuse("nobody could check it"))?;
-        let resumable = self.resumable_shard(e.job, e.shard, families);
+        let resumable = self.resumable_shard(e.job, e.shard, adapters);
         let cells = resumable.ok_or_else(|| refuse("shards of this family run whole"))?.cells;
         let partial = self.partial_shard(e.job, e.shard);
         let left = cells - partial.map_or(0, |partial| partial.cells_done);

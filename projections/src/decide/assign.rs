@@ -30,7 +30,9 @@ impl World {
     pub(super) fn classes_for(&self, shape: u32) -> impl Iterator<Item = u32> + '_ {
         let required = &self.scheduler.shapes[shape as usize];
         let classes = self.scheduler.classes.iter().enumerate();
-        classes.filter(move |(_, class)| class.meets_by(self.turn.policy, required)).map(|(number, _)| number as u32)
+        classes
+            .filter(move |(_, class)| class.meets_by(self.batch.rules_version, required))
+            .map(|(number, _)| number as u32)
     }
 
     /// Agents with free leases whose class meets a shape.
@@ -51,16 +53,17 @@ impl World {
 impl World {
     fn lease_duration(&self, id: JobId, agent: AgentId, role: Role, shards: &Runs) -> DurationMs {
         let (job, count) = (self.job(id), shards.count());
-        let mut usual = job.residence_16ms / 16;
+        let mut usual = job.turnaround_16ms / 16;
         let mut unanswered = 0;
-        if self.turn.policy >= PolicyVersion(7) {
+        if self.batch.rules_version >= RulesVersion(7) {
             // The last results may be of a stage with much shorter shards, or of a liar that answers at once so that its checks expire.
             let stages = shards.0.iter().flat_map(|run| [run.first, run.last]).filter_map(|shard| job.stage_of(shard));
             let units = stages.map(|stage| stage.shard_cost_ns).max();
             usual = usual.max(self.assumed_ns(job, agent, units.unwrap_or(0)) / 1_000_000);
             if !role.is_work() {
-                let audits = shards.iter().filter_map(|shard| self.added.verification.audits.get(&(id, shard)));
-                unanswered = audits.map(|audit| audit.unanswered() as u32).max().unwrap_or(0);
+                let spot_checks =
+                    shards.iter().filter_map(|shard| self.added.verification.spot_checks.get(&(id, shard)));
+                unanswered = spot_checks.map(|spot_check| spot_check.unanswered() as u32).max().unwrap_or(0);
             }
         }
         let lease = match job.accepted_count {
@@ -68,18 +71,18 @@ impl World {
                 let first = (usual * CHECK_LEASE_TIMES).max(CHECK_LEASE_MS_MIN);
                 first.saturating_mul(CHECK_LEASE_GROWTH.pow(unanswered)).min(LEASE_MS_MAX)
             }
-            0 if self.turn.policy < PolicyVersion(3) => LEASE_MS,
+            0 if self.batch.rules_version < RulesVersion(3) => LEASE_MS,
             0 => {
                 let expected = self.assumed_shard_ns(job, agent) / 1_000_000;
                 (expected * LEASE_TIMES).clamp(LEASE_MS, LEASE_MS_MAX)
             }
             _ => (usual * LEASE_TIMES).clamp(LEASE_MS_MIN, LEASE_MS_MAX),
         };
-        match self.turn.policy < PolicyVersion(4) {
+        match self.batch.rules_version < RulesVersion(4) {
             true => DurationMs(lease),
             // A short shard may have to wait for long ones of other jobs, and a check for the others that the agent gets with it.
             false => {
-                let checks = if role.is_work() || self.turn.policy < PolicyVersion(6) { 0 } else { count - 1 };
+                let checks = if role.is_work() || self.batch.rules_version < RulesVersion(6) { 0 } else { count - 1 };
                 let queue_ms = self.queue_ms(agent, (id, checks));
                 DurationMs(lease.max(queue_ms.saturating_mul(CHECK_LEASE_TIMES)).min(LEASE_MS_MAX))
             }
@@ -90,7 +93,7 @@ impl World {
     /// model says. A liar that answers at once lowers the former, which would make the checks of its results expire. Units: nanoseconds.
     fn assumed_ns(&self, job: &Job, agent: AgentId, units: u64) -> u64 {
         let expected = self.expected_ns(job, agent, units);
-        if self.turn.policy >= PolicyVersion(8) { expected.max(units) } else { expected }
+        if self.batch.rules_version >= RulesVersion(8) { expected.max(units) } else { expected }
     }
 
     /// [`World::assumed_ns`] for a shard of the job's last stage.
@@ -112,8 +115,8 @@ impl World {
         let queue = self.scheduler.queue.range_from(&(shape, project, 0, JobId(0))).next();
         let ((_, _, _, first), ()) = queue.expect("a project in the order has a job in the queue");
         // Jobs that waited before there were turns come first.
-        match self.turn.policy >= PolicyVersion(3) && self.added.job_turns.knows(*first) {
-            true => self.added.job_turns.next(shape, project).next().unwrap_or(*first),
+        match self.batch.rules_version >= RulesVersion(3) && self.added.job_rotation.knows(*first) {
+            true => self.added.job_rotation.next(shape, project).next().unwrap_or(*first),
             false => *first,
         }
     }
@@ -122,7 +125,7 @@ impl World {
 impl Decider<'_> {
     pub(super) fn assignments(&mut self) {
         let mut left = ASSIGNED_SHARDS_MAX;
-        self.assign_audits(&mut left);
+        self.assign_spot_checks(&mut left);
         // An audit that nobody can do may have taken results back.
         self.recalls();
         if self.world.scheduler.ready.is_empty() {
@@ -133,7 +136,7 @@ impl Decider<'_> {
         self.assign_new(&mut left);
         // The last new shard may have gone to an agent that is known to be slow.
         self.assign_backups(&mut left);
-        self.world.turn.leftover |= left == 0;
+        self.world.batch.leftover |= left == 0;
     }
 
     fn assign_retries(&mut self, left: &mut u64) {
@@ -169,7 +172,7 @@ impl Decider<'_> {
             self.assign(job, agent, shards, attempt, Role::Work);
         }
         // If no shard could be placed, the next turn cannot place one either, unless a fact frees leases.
-        self.world.turn.leftover |= placed > 0 && ready.len() == RETRIES_SEEN_MAX;
+        self.world.batch.leftover |= placed > 0 && ready.len() == RETRIES_SEEN_MAX;
     }
 
     fn assign_new(&mut self, left: &mut u64) {
@@ -206,7 +209,7 @@ impl Decider<'_> {
         let first = shapes.filter_map(|shape| {
             let (time, project) = self.world.scheduler.next_project(shape)?;
             // A project's jobs may wait with several shapes.
-            Some((time, project, self.world.added.job_turns.next_time(shape, project), shape))
+            Some((time, project, self.world.added.job_rotation.next_time(shape, project), shape))
         });
         first.min().map(|(_, project, _, shape)| (shape, project))
     }

@@ -48,7 +48,7 @@ impl World {
     fn may_back_up(&self, agent: AgentId) -> bool {
         let reputation = self.reputation_of(agent);
         // A liar answers at once, and would win every race for a shard that was just taken from it.
-        let is_suspect = self.turn.policy >= PolicyVersion(8) && reputation.is_suspect();
+        let is_suspect = self.batch.rules_version >= RulesVersion(8) && reputation.is_suspect();
         !reputation.is_slow() && !is_suspect
     }
 
@@ -61,14 +61,14 @@ impl World {
 impl Decider<'_> {
     /// Ends attempts at shards whose result another agent gave in this turn.
     pub(super) fn raced(&mut self) {
-        while let Some(first) = self.world.turn.raced.front().cloned() {
+        while let Some(first) = self.world.batch.raced.front().cloned() {
             let LeaseId { job, attempt, .. } = first.lease;
             if self.world.job(job).ended.is_some() {
                 // All leases of the job are revoked.
-                self.world.turn.raced.pop_front();
+                self.world.batch.raced.pop_front();
                 continue;
             }
-            let raced = self.world.turn.raced.iter().map(|raced| (raced.agent, raced.lease));
+            let raced = self.world.batch.raced.iter().map(|raced| (raced.agent, raced.lease));
             let alike =
                 raced.filter(|(agent, lease)| (*agent, lease.job, lease.attempt) == (first.agent, job, attempt));
             let shards = Runs::unsorted(alike.map(|(_, lease)| lease.shard).collect());
@@ -78,7 +78,7 @@ impl Decider<'_> {
 
     pub(super) fn assign_backups(&mut self, left: &mut u64) {
         let now = self.world.cluster.base_of(self.world.at);
-        let random = u64::from_le_bytes(*self.world.turn.salt.first_chunk().expect("a salt has 32 bytes"));
+        let random = u64::from_le_bytes(*self.world.batch.salt.first_chunk().expect("a salt has 32 bytes"));
         let slow = self.world.added.backups.slow(now, SLOW_GRANTS_SEEN_MAX, random);
         let mut busy: Vec<bool> = alloc::vec![false; self.world.scheduler.shapes.len()];
         for (holder, assigned) in slow {
@@ -96,7 +96,7 @@ impl Decider<'_> {
                     let even = rest.len().div_ceil(self.world.ready_count(shape).max(1) as usize);
                     let (now, later) = rest.split_at(even.min(self.world.room_for_job(job, agent) as usize));
                     *left = left.saturating_sub(now.len() as u64);
-                    self.assign(job, agent, Runs::ascending(now.iter().copied()), attempt, Role::Backup);
+                    self.assign(job, agent, Runs::ascending(now.iter().copied()), attempt, Role::Speculative);
                     rest = later;
                 }
             }

@@ -11,7 +11,7 @@ const POSTED_MAX: usize = 1024;
 impl Decider<'_> {
     /// Takes the open earnings of agents that a verdict of this turn is against, and recalls the jobs that they were for.
     pub(super) fn forfeits(&mut self) {
-        while let Some((_, agent)) = self.world.turn.forfeits.front().copied() {
+        while let Some((_, agent)) = self.world.batch.forfeits.front().copied() {
             for job in self.world.added.warranties.jobs_of(agent) {
                 let known = self.world.job(job);
                 let result = known.result.as_ref().filter(|_| known.state == JobState::Succeeded);
@@ -20,7 +20,7 @@ impl Decider<'_> {
                 }
             }
             match self.world.added.warranties.open(agent) {
-                Credits(0) => drop(self.world.turn.forfeits.pop_front()),
+                Credits(0) => drop(self.world.batch.forfeits.pop_front()),
                 amount => self.push(CreditForfeited { agent, amount }),
             }
         }
@@ -28,7 +28,7 @@ impl Decider<'_> {
 
     /// Makes earnings payable that have become safe.
     pub(super) fn earnings(&mut self) {
-        let vouched: BTreeSet<AgentId> = core::mem::take(&mut self.world.turn.vouched);
+        let vouched: BTreeSet<AgentId> = core::mem::take(&mut self.world.batch.vouched);
         for agent in vouched {
             self.post_safe(agent, PostedBecause::Verified);
         }
@@ -39,7 +39,7 @@ impl Decider<'_> {
             }
             self.post_safe(agent, PostedBecause::Expired);
         }
-        self.world.turn.leftover |= self.world.added.warranties.ended(self.world.at).next().is_some();
+        self.world.batch.leftover |= self.world.added.warranties.ended(self.world.at).next().is_some();
     }
 
     fn post_safe(&mut self, agent: AgentId, because: PostedBecause) {

@@ -8,11 +8,12 @@ use forge_event::*;
 impl Decider<'_> {
     /// Ends the jobs whose result document came in this turn.
     pub(super) fn successes(&mut self) {
-        for id in core::mem::take(&mut self.world.turn.reduced) {
+        for id in core::mem::take(&mut self.world.batch.reduced) {
             let job = self.world.job(id);
             let Some(result) = job.result.as_ref().filter(|_| job.ended.is_none()) else { continue };
             let (version, digest, bytes) = (result.version, result.digest, result.bytes);
-            let confirmed = self.world.added.verification.jobs.get(&id).map_or(0, |audits| audits.confirmed_count);
+            let confirmed =
+                self.world.added.verification.jobs.get(&id).map_or(0, |spot_checks| spot_checks.confirmed_count);
             let (structural, evidence) = (job.shard_count.saturating_sub(confirmed), job.evidence);
             self.push(JobSucceeded { job: id, version, digest, bytes, structural, evidence });
             self.release(id);
@@ -21,22 +22,22 @@ impl Decider<'_> {
 
     /// Ends the jobs whose cancellation was requested in this turn.
     pub(super) fn cancellations(&mut self) {
-        while let Some((_, JobCancelRequested { job, reason })) = self.world.turn.cancels.first().cloned() {
+        while let Some((_, JobCancelRequested { job, reason })) = self.world.batch.cancels.first().cloned() {
             if self.world.job(job).ended.is_none() {
                 self.push(JobCancelled { job, reason });
                 self.release(job);
             }
             // Only now: the fold of `job.cancelled` looks for its cause here.
-            self.world.turn.cancels.remove(0);
+            self.world.batch.cancels.remove(0);
         }
     }
 
     /// Ends jobs whose effect failed, or whose deadline passed.
     pub(super) fn failures(&mut self) {
-        while let Some(pending) = self.world.turn.pending_failures.first().cloned() {
+        while let Some(pending) = self.world.batch.pending_failures.first().cloned() {
             self.fail(pending.job, pending.failure);
             // Only now: the fold of `job.failed` looks for its cause here.
-            self.world.turn.pending_failures.retain(|other| other.job != pending.job);
+            self.world.batch.pending_failures.retain(|other| other.job != pending.job);
         }
         while let Some(((end, job), ())) = self.world.jobs.deadlines.first() {
             if *end > self.world.at {
@@ -71,7 +72,7 @@ impl Decider<'_> {
 
     /// Holds credits for the stages that were planned in this turn, then for waiting ones that their project can pay for now.
     pub(super) fn admissions(&mut self) {
-        for job in core::mem::take(&mut self.world.turn.planned) {
+        for job in core::mem::take(&mut self.world.batch.planned) {
             if self.world.job(job).ended.is_none() {
                 self.admit_or_fail(job);
             }

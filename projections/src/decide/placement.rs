@@ -57,17 +57,18 @@ impl<'w> Comparison<'w> {
     fn expected_us(&mut self, id: AgentId) -> u64 {
         let world = self.world;
         let agent = world.agent(id);
-        let pace = match world.reputation_of(id).pace_percent {
+        let pace = match world.reputation_of(id).slowdown_percent {
             0 => 100,
             percent => u64::from(percent),
         };
         let shard_us = self.shard_us(id, &agent.capabilities.cpu_class).saturating_mul(pace) / 100;
         let slots = agent.session.map_or(1, |session| session.slots.max(1));
         // The agent's other shards come first, as many at once as it has slots.
-        let turns = u64::from(agent.leases / slots) + 1;
+        let batches = u64::from(agent.leases / slots) + 1;
         let has_inputs = self.inputs.is_none_or(|inputs| world.added.placement.has_inputs(id, &inputs));
         let download_us = self.inputs.filter(|_| !has_inputs).map_or(0, |inputs| inputs.blob_bytes / DOWNLOAD_RATE);
-        let us = shard_us.saturating_mul(turns).saturating_add(u64::from(agent.latency_us)).saturating_add(download_us);
+        let us =
+            shard_us.saturating_mul(batches).saturating_add(u64::from(agent.latency_us)).saturating_add(download_us);
         let load = u64::from(agent.load_permille.min(1000)) * LOAD_PERMILLE / 1000;
         let region =
             world.region_of(agent.class()).and_then(|own| self.regions.iter().find(|(region, _)| *region == own));
@@ -95,7 +96,7 @@ impl World {
             let mut ready = ready.take_while(|((c, _), ())| *c == class).map(|((_, rank), ())| *rank);
             candidates.extend(ready.find(|(_, _, id)| fits(*id)));
         }
-        if self.turn.policy < PolicyVersion(4) {
+        if self.batch.rules_version < RulesVersion(4) {
             return candidates.into_iter().min().map(|(_, _, id)| id);
         }
         let mut comparison = Comparison::new(self, job);

@@ -39,7 +39,7 @@ fn quoted_log(ReportedFailure { code, log }: &ReportedFailure) -> String {
 impl Decider<'_> {
     /// Accepts or refuses every result of this turn, in order of arrival.
     pub(super) fn results(&mut self) {
-        while let Some((agent, first)) = self.world.turn.undecided.front().copied() {
+        while let Some((agent, first)) = self.world.batch.undecided.front().copied() {
             let result = self.undecided(agent, first);
             let (lease, received) = (result.lease, result.received);
             let LeaseId { job, shard, attempt } = lease;
@@ -47,7 +47,7 @@ impl Decider<'_> {
             let mut shards = Runs::one(shard);
             // One event names all following results that differ in nothing but their shard.
             for n in 1.. {
-                let next = self.world.turn.undecided.get(n).copied();
+                let next = self.world.batch.undecided.get(n).copied();
                 let Some((_, position)) = next.filter(|(a, _)| *a == agent) else { break };
                 let next = self.undecided(agent, position);
                 let follows = (next.lease.job, next.lease.attempt) == (job, attempt)
@@ -61,7 +61,7 @@ impl Decider<'_> {
             match refusal {
                 None => self.push(ResultAccepted { job, agent, attempt, shards, class }),
                 Some(code) => {
-                    self.push(ResultRefused { job, agent, attempt, shards, code });
+                    self.push(ResultRejected { job, agent, attempt, shards, code });
                     self.requeue_ended_leases();
                 }
             }
@@ -81,28 +81,28 @@ impl Decider<'_> {
     }
 
     /// Why a result does not count; `None` if it does. A result counts only while its agent holds the lease.
-    fn refusal(&self, agent: AgentId, result: &UnsealedResult) -> Option<RefusalCode> {
+    fn refusal(&self, agent: AgentId, result: &UnsealedResult) -> Option<ResultRejection> {
         let lease = result.lease;
         if self.world.job(lease.job).ended.is_some() {
-            return Some(RefusalCode::Closed);
+            return Some(ResultRejection::Closed);
         }
         let is_done = || self.world.scheduler.work.get(&lease.job).is_some_and(|w| w.accepted.contains(lease.shard));
         match self.world.scheduler.leases.find(agent, lease) {
-            None => return Some(if is_done() { RefusalCode::Duplicate } else { RefusalCode::NoLease }),
+            None => return Some(if is_done() { ResultRejection::Duplicate } else { ResultRejection::NoLease }),
             // Another agent was faster, in the same turn.
             Some(grant) if !self.world.added.backups.attempts.is_empty() && grant.role.is_work() && is_done() => {
-                return Some(RefusalCode::Duplicate);
+                return Some(ResultRejection::Duplicate);
             }
             _ => {}
         }
-        (result.checks.bits != 0).then_some(RefusalCode::BadResult)
+        (result.checks.bits != 0).then_some(ResultRejection::BadResult)
     }
 
     /// Requeues the shards of all leases that ended without a result, unless their job is over.
     pub(super) fn requeue_ended_leases(&mut self) {
-        while let Some(ended) = self.world.turn.ended_leases.front().cloned() {
+        while let Some(ended) = self.world.batch.ended_leases.front().cloned() {
             if self.world.job(ended.job).ended.is_some() {
-                self.world.turn.ended_leases.pop_front();
+                self.world.batch.ended_leases.pop_front();
                 continue;
             }
             let EndedLease { job, shards, reason, attempt, reported, .. } = ended;
@@ -128,7 +128,7 @@ impl Decider<'_> {
             self.push(resumed);
         }
         let retries = self.world.scheduler.work.get(&job).map_or(0, |w| w.retries.len());
-        let last_attempt = match self.world.turn.policy < PolicyVersion(3) {
+        let last_attempt = match self.world.batch.rules_version < RulesVersion(3) {
             true => AttemptNumber::MAX - 1,
             false => LAST_ATTEMPT,
         };
@@ -170,7 +170,7 @@ impl Decider<'_> {
                 }
                 let (reason, attempt) = (RequeueReason::Recalled, recall.attempt);
                 self.push(ShardRequeued { job, shards, reason, attempt });
-                if attempt >= LAST_ATTEMPT && self.world.turn.policy >= PolicyVersion(7) {
+                if attempt >= LAST_ATTEMPT && self.world.batch.rules_version >= RulesVersion(7) {
                     let detail = "its shards were computed again too often, because agents gave wrong results".into();
                     self.fail(job, Failure { code: Failure::ATTEMPTS.into(), detail });
                 }
@@ -183,7 +183,7 @@ impl Decider<'_> {
         let jobs = self.world.added.earlier_stages.planned_on.iter().map(|((job, _), _)| *job);
         for job in jobs.collect::<BTreeSet<JobId>>() {
             if self.world.is_ready_to_compare(job) && !self.is_spent() {
-                let changed = self.world.first_changed_stage(job, self.families);
+                let changed = self.world.first_changed_stage(job, self.adapters);
                 self.push(StagesCompared { job, changed });
                 changed.into_iter().for_each(|stage| self.refund_after(job, stage));
             }
@@ -210,10 +210,10 @@ impl Decider<'_> {
         let provider = |agent: &AgentId| world.agent(*agent).provider;
         let Some(first) = retry.avoid.first().map(provider) else { return true };
         let required = &world.scheduler.shapes[work.shape as usize];
-        if world.turn.policy < PolicyVersion(3) || retry.avoid.iter().map(provider).any(|other| other != first) {
+        if world.batch.rules_version < RulesVersion(3) || retry.avoid.iter().map(provider).any(|other| other != first) {
             return true;
         }
-        if world.turn.policy < PolicyVersion(5) {
+        if world.batch.rules_version < RulesVersion(5) {
             return world.agents_for(required).take(SESSIONS_SEEN_MAX).all(|agent| agent.provider == first);
         }
         self.takers(required).take(SESSIONS_SEEN_MAX).all(|agent| provider(&agent) == first)
@@ -238,7 +238,7 @@ impl Decider<'_> {
         let world = &*self.world;
         let work = world.scheduler.work.get(&job);
         let Some((work, retry)) = work.and_then(|work| Some((work, work.retries.get(&shard)?))) else { return true };
-        if world.turn.policy < PolicyVersion(5) || world.job(job).submitted.limits.max_attempts.is_some() {
+        if world.batch.rules_version < RulesVersion(5) || world.job(job).submitted.limits.max_attempts.is_some() {
             return true;
         }
         let mut others = self.takers(&world.scheduler.shapes[work.shape as usize]);
@@ -275,14 +275,14 @@ impl Decider<'_> {
     /// The family's advice on a permanent error; `None` if another agent may succeed.
     fn advice(&self, job: JobId, code: &str) -> Option<&'static str> {
         let submitted = &self.world.job(job).submitted;
-        let family = self.families.family(&submitted.kind, submitted.family_version)?;
-        family.is_permanent(code).then(|| family.advice(code))
+        let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version)?;
+        adapter.is_permanent(code).then(|| adapter.advice(code))
     }
 
     /// Pays for the results that were accepted in this turn: of one job, or of all. One event for each job, provider and rate.
     pub(super) fn pay(&mut self, only: Option<JobId>) {
         let mut by_payee: BTreeMap<(JobId, ProviderId, Purpose, Rate), Vec<UnpaidResults>> = BTreeMap::new();
-        for unpaid in self.world.turn.unpaid.iter().filter(|u| only.is_none_or(|job| u.job == job)) {
+        for unpaid in self.world.batch.unpaid.iter().filter(|u| only.is_none_or(|job| u.job == job)) {
             let provider = self.world.agent(unpaid.agent).provider;
             by_payee.entry((unpaid.job, provider, unpaid.purpose, unpaid.rate)).or_default().push(unpaid.clone());
         }

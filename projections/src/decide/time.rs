@@ -51,12 +51,12 @@ impl Decider<'_> {
         for (_, result) in self.world.accepted_unsealed(agent) {
             if self.is_due(result.wait_base) {
                 let LeaseId { job, shard, attempt } = result.lease;
-                let is_audit = result.outcome == Outcome::AcceptedAudit;
-                groups.entry((job, attempt, is_audit)).or_default().insert(shard, result.accrual);
+                let is_spot_check = result.outcome == Outcome::AcceptedSpotCheck;
+                groups.entry((job, attempt, is_spot_check)).or_default().insert(shard, result.accrual);
             }
         }
-        for ((job, attempt, is_audit), shards) in groups {
-            if !is_audit && self.world.job(job).ended.is_none() {
+        for ((job, attempt, is_spot_check), shards) in groups {
+            if !is_spot_check && self.world.job(job).ended.is_none() {
                 let shards = Runs::ascending(shards.keys().copied());
                 self.requeue(ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, None);
             }
@@ -85,7 +85,7 @@ impl Decider<'_> {
                 LeaseRevoked { job, agent, shards, attempt, reason: RevokeReason::Lost }.into()
             });
         }
-        self.world.turn.leftover |= ended >= ENDED_LEASES_MAX;
+        self.world.batch.leftover |= ended >= ENDED_LEASES_MAX;
     }
 
     fn next_gone(&self) -> Option<AgentId> {
@@ -102,7 +102,7 @@ impl Decider<'_> {
         if ended == 0 || self.is_spent() {
             return;
         }
-        self.world.turn.leftover |= ended >= ENDED_LEASES_MAX;
+        self.world.batch.leftover |= ended >= ENDED_LEASES_MAX;
         self.end(groups, |(agent, job, attempt, _), shards| LeaseExpired { job, agent, shards, attempt }.into());
     }
 
@@ -112,7 +112,7 @@ impl Decider<'_> {
         while let Some((job, ())) = self.world.scheduler.ended_jobs.first() {
             let job = *job;
             if ended >= ENDED_LEASES_MAX || self.is_spent() {
-                self.world.turn.leftover = true;
+                self.world.batch.leftover = true;
                 break;
             }
             let groups = Groups::default().with(self.world.scheduler.leases.of_job(job), &mut ended);

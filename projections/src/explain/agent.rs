@@ -17,42 +17,40 @@ impl World {
     }
 
     /// Why an agent has its standing; `None` if that never changed.
-    pub fn explain_standing(&self, id: AgentId) -> Option<String> {
+    pub fn explain_trust_level(&self, id: AgentId) -> Option<String> {
         let reputation = self.reputation_of(id);
         let change = reputation.changed?;
-        let what = match reputation.standing {
-            Standing::Removed => "removed it",
-            Standing::Sandboxed => "sandboxed it",
-            Standing::Probation | Standing::Trusted => "released it",
+        let what = match reputation.trust_level {
+            TrustLevel::Removed => "removed it",
+            TrustLevel::Quarantined => "quarantined it",
+            TrustLevel::Probation | TrustLevel::Trusted => "released it",
         };
         Some(match (change.reason, change.evidence) {
-            (StandingReason::Requested, _) => {
+            (TrustReason::Requested, _) => {
                 format!("an operator {what}: {}", change.note.as_deref().unwrap_or_default())
             }
-            (StandingReason::Contradicted, _) => {
+            (TrustReason::Contradicted, _) => {
                 "another agent got a different result for the same shard, and too few others could say who is right"
                     .into()
             }
-            (StandingReason::Outvoted | StandingReason::Refuted, Some((event, shard))) => {
+            (TrustReason::Outvoted | TrustReason::Refuted, Some((event, shard))) => {
                 format!("others computed {shard} again and got another result (event {event})")
             }
-            (StandingReason::Outvoted | StandingReason::Refuted, None) => {
+            (TrustReason::Outvoted | TrustReason::Refuted, None) => {
                 "others computed one of its shards again and got another result".into()
             }
-            (StandingReason::Convicted, Some((event, shard))) => {
+            (TrustReason::ProvenWrong, Some((event, shard))) => {
                 format!("its result for {shard} was wrong: others computed the shard again (event {event})")
             }
-            (StandingReason::Provider | StandingReason::Suspended, Some((event, _))) => {
+            (TrustReason::Provider | TrustReason::Suspended, Some((event, _))) => {
                 format!("other agents of its provider gave wrong results, the last in event {event}")
             }
-            (StandingReason::Convicted, None) => "it gave a wrong result".into(),
-            (StandingReason::Provider | StandingReason::Suspended, None) => {
+            (TrustReason::ProvenWrong, None) => "it gave a wrong result".into(),
+            (TrustReason::Provider | TrustReason::Suspended, None) => {
                 "other agents of its provider gave wrong results".into()
             }
-            (StandingReason::Failing, _) => {
-                "it failed again and again, also at a shard that other agents could do".into()
-            }
-            (StandingReason::Verified, _) => "other agents confirmed enough of its results".into(),
+            (TrustReason::Failing, _) => "it failed again and again, also at a shard that other agents could do".into(),
+            (TrustReason::Verified, _) => "other agents confirmed enough of its results".into(),
         })
     }
 
@@ -60,17 +58,17 @@ impl World {
     fn why_limited_agent(&self, id: AgentId, agent: &Agent) -> Option<Why> {
         let reputation = self.reputation_of(id);
         let since = reputation.changed.as_ref().map(|change| change.index);
-        match reputation.standing {
-            Standing::Sandboxed => {
-                let why = self.explain_standing(id).unwrap_or_default();
+        match reputation.trust_level {
+            TrustLevel::Quarantined => {
+                let why = self.explain_trust_level(id).unwrap_or_default();
                 let effect = match reputation.is_suspended {
                     true => "gets no work until an operator releases it",
                     false => "gets one shard at a time",
                 };
-                let headline = format!("The agent is sandboxed and {effect}, because {why}");
-                Some(Why::new(Reason::Sandboxed, since, headline))
+                let headline = format!("The agent is quarantined and {effect}, because {why}");
+                Some(Why::new(Reason::Quarantined, since, headline))
             }
-            Standing::Probation if agent.leases >= reputation.lease_limit() => {
+            TrustLevel::Probation if agent.leases >= reputation.lease_limit() => {
                 let shards = match reputation.lease_limit() {
                     1 => "one shard".into(),
                     limit => format!("{limit} shards"),
@@ -88,8 +86,8 @@ impl World {
 
     fn why_agent(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
         let reputation = self.reputation_of(id);
-        if reputation.standing == Standing::Removed {
-            let why = self.explain_standing(id).unwrap_or_default();
+        if reputation.trust_level == TrustLevel::Removed {
+            let why = self.explain_trust_level(id).unwrap_or_default();
             let since = reputation.changed.map(|change| change.index);
             return Why::new(
                 Reason::Removed,
@@ -153,7 +151,7 @@ impl World {
                 Reason::GpusTaken,
                 format!("{} pending shards for GPUs, and all of the agent's are taken", jobs_have(n)),
             ),
-            (_, n) => (Reason::NextTurn, format!("{} pending shards that this agent can do", jobs_have(n))),
+            (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can do", jobs_have(n))),
         };
         let mut why = Why::new(code, agent.freed_by, headline);
         why.funnel = alloc::vec![step("jobs with pending shards", pending.len()), step("requirements met", fits.len())];

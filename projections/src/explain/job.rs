@@ -82,9 +82,9 @@ impl World {
     }
 
     fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
-        let audits = &self.added.verification;
-        let (count, since) = audits.audits_of(id).fold((0, None), |(count, first), (_, audit)| {
-            (count + 1, Some(first.map_or(audit.origin, |first: EventIndex| first.min(audit.origin))))
+        let spot_checks = &self.added.verification;
+        let (count, since) = spot_checks.spot_checks_of(id).fold((0, None), |(count, first), (_, spot_check)| {
+            (count + 1, Some(first.map_or(spot_check.origin, |first: EventIndex| first.min(spot_check.origin))))
         });
         let headline = match count {
             1 => "All results are in; another agent computes one of them again, to check it".into(),
@@ -114,7 +114,7 @@ impl World {
                     format!("Waiting: job{first} of the project is paid for first"),
                 )
             }
-            Ok(cost) => Why::new(Reason::NextTurn, since, format!("{cost} credits are held for it in the next turn")),
+            Ok(cost) => Why::new(Reason::NextInLine, since, format!("{cost} credits are held for it in the next turn")),
         }
     }
 

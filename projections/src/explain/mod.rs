@@ -11,7 +11,7 @@ mod waiting;
 
 pub use waiting::{OF_WAITING_JOBS, WaitingReasons};
 
-use crate::decide::POLICY;
+use crate::decide::RULES_VERSION;
 use crate::digest::digest_of;
 use crate::state::World;
 use alloc::string::{String, ToString};
@@ -55,7 +55,7 @@ named! {
         /// The job's client paused it.
         Paused = "paused",
         /// The next turn assigns the shard.
-        NextTurn = "next-turn",
+        NextInLine = "next-turn",
         /// An agent holds the shard's lease.
         Leased = "leased",
         /// The result is accepted, and its agent has to sign it.
@@ -70,8 +70,8 @@ named! {
         JobOver = "job-over",
         /// The agent was removed from the cluster.
         Removed = "removed",
-        /// The agent is sandboxed, and holds the one lease that it may.
-        Sandboxed = "sandboxed",
+        /// The agent is quarantined, and holds the one lease that it may.
+        Quarantined = "quarantined",
         /// The agent is new, and holds as many leases as it may before others have confirmed more of its results.
         Probation = "probation",
         /// The agent has never had a session.
@@ -147,7 +147,7 @@ pub struct Cost {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct PolicyUsed {
+pub struct PricesUsed {
     pub id: String,
     /// Identifies the state and the question: BLAKE3 of the head's digest and the subject.
     pub inputs_digest: String,
@@ -168,7 +168,7 @@ pub struct Explanation {
     /// Absent for agents, and before a job is cut into shards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cost: Option<Cost>,
-    pub policy: PolicyUsed,
+    pub rules_version: PricesUsed,
 }
 
 /// Time until `then`, for people.
@@ -192,8 +192,8 @@ impl World {
             agents,
             would_help,
             cost: None,
-            policy: PolicyUsed {
-                id: alloc::format!("sched@{}", POLICY.0),
+            rules_version: PricesUsed {
+                id: alloc::format!("sched@{}", RULES_VERSION.0),
                 inputs_digest: digest_of(&(self.head.digest, subject.as_str())).to_string(),
             },
             subject,

@@ -7,7 +7,7 @@ use crate::decide::AVOID_MS;
 use crate::jobs::Job;
 use crate::scheduler::{Grant, JobWork, Retry};
 use crate::state::World;
-use crate::verification::Audit;
+use crate::verification::SpotCheck;
 use alloc::format;
 use alloc::string::{String, ToString};
 use forge_event::*;
@@ -32,8 +32,9 @@ impl World {
         };
         if work.accepted.contains(id.shard) {
             // Clients must not learn which results are checked: they could tell the agents.
-            let audit = self.added.verification.audits.get(&(id.job, id.shard)).filter(|_| sees_agents);
-            return audit.map_or_else(|| self.why_done(id), |audit| ("verifying", self.why_audited(id, audit)));
+            let spot_check = self.added.verification.spot_checks.get(&(id.job, id.shard)).filter(|_| sees_agents);
+            return spot_check
+                .map_or_else(|| self.why_done(id), |spot_check| ("verifying", self.why_spot_checked(id, spot_check)));
         }
         if let Some((agent, grant)) = self.grant_of(id) {
             return ("running", self.why_leased(agent, id.shard, grant, sees_agents));
@@ -69,14 +70,14 @@ impl World {
     }
 
     /// A result is there, and is being computed again.
-    fn why_audited(&self, id: ShardId, audit: &Audit) -> Why {
-        let (known, purpose) = match audit.is_disputed() {
+    fn why_spot_checked(&self, id: ShardId, spot_check: &SpotCheck) -> Why {
+        let (known, purpose) = match spot_check.is_disputed() {
             true => ("Agents got different results", "to find the right one"),
             false => ("Its result is there", "to check it"),
         };
         let Some((agent, grant)) = self.grant_of(id) else {
             let headline = format!("{known}. As soon as an agent is free, it computes the shard again, {purpose}");
-            return Why::new(Reason::Verifying, audit.origin, headline);
+            return Why::new(Reason::Verifying, spot_check.origin, headline);
         };
         let headline = format!("{known}. {agent} computes the shard again, {purpose}");
         let mut why = Why::new(Reason::Verifying, grant.assigned, headline);
@@ -150,7 +151,7 @@ impl World {
                 self.why_limited(job.project())
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
-            None => (Reason::NextTurn, format!("One of {matching} matching agents gets it in the next turn{behind}")),
+            None => (Reason::NextInLine, format!("One of {matching} matching agents gets it in the next turn{behind}")),
         };
         let mut why = Why::new(code, since, headline);
         why.would_help = self.suggestions(required, &funnel);
@@ -220,7 +221,7 @@ impl World {
 
     /// Jobs of the same project and shape that wait too; at most 100.
     fn other_jobs(&self, id: JobId, job: &Job, work: &JobWork) -> impl Iterator<Item = JobId> {
-        let waiting = self.added.job_turns.next(work.shape, job.project()).take(100);
+        let waiting = self.added.job_rotation.next(work.shape, job.project()).take(100);
         waiting.filter(move |other| *other != id)
     }
 }

@@ -40,7 +40,7 @@ pub const OF_WAITING_JOBS: [Reason; 14] = [
     Reason::BehindOtherProjects,
     Reason::BehindOtherJobs,
     Reason::Paused,
-    Reason::NextTurn,
+    Reason::NextInLine,
 ];
 
 impl World {
@@ -65,7 +65,7 @@ impl WaitingReasons<'_> {
         }
         if world.jobs.is_unpaid(id, job) {
             let is_next = world.cost(id).is_ok() && world.first_waiting(job.project()) == Some(id);
-            return Some(if is_next { Reason::NextTurn } else { Reason::WaitingForCredits });
+            return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
         }
         let work = world.scheduler.work.get(&id).filter(|_| !job.is_complete())?;
         self.of_next_shard(id, job, work)
@@ -88,7 +88,7 @@ impl WaitingReasons<'_> {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
             _ if retry.is_none() && world.is_at_shard_limit(job.project()) => Reason::ProjectLimit,
             Some(_) => world.served_before(id, job, work, retry.is_some()),
-            None => Reason::NextTurn,
+            None => Reason::NextInLine,
         })
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn data(
         Event::KeyCreated(e) => fields!(o, e, label scopes project expires_at digest),
         Event::KeyRevoked(_) => o,
         Event::ProviderCreated(e) => fields!(o, e, name),
-        Event::PolicyChanged(e) => {
+        Event::PricesChanged(e) => {
             let prices = e.prices.iter().map(|(entry, price)| (PriceUnit::of_entry(entry).0, price));
             let unit = PriceUnit::of_all(&e.prices).expect("admission takes tables of one unit");
             let o = fields!(o, e, version).field("digest", digest_of(e)).object("prices", prices);
@@ -82,7 +82,7 @@ pub(super) fn data(
                 .json("verify", &verify_mode(e.verify))
                 .field("idempotency", by.and_then(|b| b.idempotency))
                 .field("body", hex(body.as_bytes()))
-                .field("family_version", e.family_version)
+                .field("adapter_version", e.adapter_version)
         }
         Event::JobCancelRequested(e) => fields!(o, e, reason),
         Event::JobChanged(e) => fields!(o.json("changes", &changes(&e.changes)), e, reason),
@@ -99,7 +99,7 @@ pub(super) fn data(
             fields!(o.field("effect", e.effect.to_string()).field("try", e.try_number), e, code detail)
         }
         Event::ResultReceived(e) => received(o, e),
-        Event::ResultsSealed(e) => {
+        Event::ResultsSigned(e) => {
             let o = fields!(o, e, upto).field("head", hex(&e.head));
             o.field("signature", hex(e.signature.as_flattened()))
         }
@@ -123,8 +123,12 @@ pub(super) fn data(
         }
         Event::JobSucceeded(e) => {
             let count = world.jobs.jobs.get(&e.job).map_or(e.structural, |job| job.shard_count);
-            let tally =
-                [("audited", count - e.structural), ("credible", 0), ("structural", e.structural), ("recomputed", 0)];
+            let tally = [
+                ("spot_checked", count - e.structural),
+                ("credible", 0),
+                ("structural", e.structural),
+                ("recomputed", 0),
+            ];
             let (assurance, error_bound) = world.assurance_of(e.job);
             fields!(o, e, version digest bytes)
                 .field("assurance", assurance)
@@ -148,7 +152,7 @@ pub(super) fn data(
         Event::LeaseExpired(e) => fields!(o, e, agent shards attempt),
         Event::LeaseRevoked(e) => fields!(o, e, agent shards attempt reason),
         Event::ResultAccepted(e) => fields!(o, e, agent attempt shards class),
-        Event::ResultRefused(e) => fields!(o, e, agent attempt shards code),
+        Event::ResultRejected(e) => fields!(o, e, agent attempt shards code),
         Event::CreditHeld(e) => entries(fields!(o.field("transfer", transfer), e, job amount)),
         Event::CreditAccrued(e) => {
             let (charge, payout) = world.charge_of(e).unwrap_or_default();
@@ -173,12 +177,12 @@ pub(super) fn data(
             fields!(o, e, upto).object("roots", roots)
         }
         Event::ShardResumed(e) => fields!(o, e, agent attempt shard from),
-        Event::AuditChosen(e) => fields!(o, e, agent attempt shards),
-        Event::AuditAbandoned(e) => fields!(o, e, shards reason),
+        Event::SpotCheckChosen(e) => fields!(o, e, agent attempt shards),
+        Event::SpotCheckAbandoned(e) => fields!(o, e, shards reason),
         Event::ShardVerified(e) => fields!(o, e, shards attempt class evidence),
-        Event::StandingRequested(e) => fields!(o, e, to reason),
-        Event::AgentConvicted(e) => fields!(o, e, job shard result against strike),
-        Event::AgentSandboxed(e) => fields!(o, e, reason),
+        Event::TrustLevelRequested(e) => fields!(o, e, to reason),
+        Event::AgentProvenWrong(e) => fields!(o, e, job shard result against strike),
+        Event::AgentQuarantined(e) => fields!(o, e, reason),
         Event::AgentReleased(e) => fields!(o, e, to reason),
         Event::AgentRemoved(e) => fields!(o, e, reason),
     }

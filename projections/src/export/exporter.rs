@@ -2,9 +2,9 @@
 
 use super::json::Object;
 use super::{EventPlace, Exported, render};
-use crate::family::Families;
+use crate::adapter::Adapters;
 use crate::state::World;
-use crate::transitions::RecordedTurn;
+use crate::transitions::RecordedBatch;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -17,33 +17,33 @@ pub struct Exporter {
     ready: Vec<Exported>,
     /// First and last event of the export so far.
     seen: Option<(EventIndex, EventIndex)>,
-    turns: u64,
+    batches: u64,
     head: Digest,
 }
 
 impl Exporter {
     /// Exports the events `first..=last`.
     pub fn new(first: EventIndex, last: EventIndex) -> Self {
-        Exporter { first, last, ready: Vec::new(), seen: None, turns: 0, head: Digest::default() }
+        Exporter { first, last, ready: Vec::new(), seen: None, batches: 0, head: Digest::default() }
     }
 
     /// Folds a turn, and collects its events.
-    pub fn fold(&mut self, world: &mut World, recorded: RecordedTurn<'_>, families: &dyn Families) {
-        let (range, turn) = (self.first..=self.last, recorded.turn);
+    pub fn fold(&mut self, world: &mut World, recorded: RecordedBatch<'_>, adapters: &dyn Adapters) {
+        let (range, batch) = (self.first..=self.last, recorded.batch);
         let mut events = Vec::new();
-        world.fold_observed(recorded, families, |index, by, event, metadata, world| {
+        world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
-                events.push(render(EventPlace::of(index, turn), by, event, Some(metadata), world));
+                events.push(render(EventPlace::of(index, batch), by, event, Some(metadata), world));
             }
         });
         let Some(last) = events.last_mut() else { return };
-        if last.place.index == turn.last() {
+        if last.place.index == batch.last() {
             last.head = Some(recorded.head.digest);
         }
         let (first, last) = (events[0].place.index, events[events.len() - 1].place.index);
         self.seen = Some((self.seen.map_or(first, |(first, _)| first), last));
         self.head = recorded.head.digest;
-        self.turns += 1;
+        self.batches += 1;
         self.ready.append(&mut events);
     }
 
@@ -71,7 +71,7 @@ impl Exporter {
             .field("end", true)
             .field("first", first)
             .field("last", last)
-            .field("turns", self.turns)
+            .field("batches", self.batches)
             .field("head", self.head)
             .end();
         line.push('\n');

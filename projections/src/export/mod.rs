@@ -22,14 +22,14 @@ use json::{Object, fields};
 pub struct EventPlace {
     pub index: EventIndex,
     /// Number of the turn, from 1.
-    pub turn: u64,
+    pub batch: u64,
     pub at: Timestamp,
-    pub policy: PolicyVersion,
+    pub rules_version: RulesVersion,
 }
 
 impl EventPlace {
-    pub fn of(index: EventIndex, turn: &Turn) -> EventPlace {
-        EventPlace { index, turn: turn.expected.turns + 1, at: turn.at, policy: turn.policy }
+    pub fn of(index: EventIndex, batch: &EventBatch) -> EventPlace {
+        EventPlace { index, batch: batch.expected.batches + 1, at: batch.at, rules_version: batch.rules_version }
     }
 }
 
@@ -58,7 +58,7 @@ pub struct Exported {
 impl Exported {
     /// The event's line in an ndjson export, without a newline.
     pub fn line(&self) -> String {
-        let mut line = fields!(Object::new(), self.place, index turn at policy).field("type", self.name);
+        let mut line = fields!(Object::new(), self.place, index batch at rules_version).field("type", self.name);
         line = fields!(line, self, derived subject project key seq cause);
         if !self.causes.is_empty() {
             line = line.field("causes", runs_of(&self.causes));
@@ -159,12 +159,12 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::AgentJoined(e) => e.agent.to_string(),
         Event::AgentDraining(e) => e.agent.to_string(),
         Event::AgentLost(e) => e.agent.to_string(),
-        Event::StandingRequested(e) => e.agent.to_string(),
-        Event::AgentConvicted(e) => e.agent.to_string(),
-        Event::AgentSandboxed(e) => e.agent.to_string(),
+        Event::TrustLevelRequested(e) => e.agent.to_string(),
+        Event::AgentProvenWrong(e) => e.agent.to_string(),
+        Event::AgentQuarantined(e) => e.agent.to_string(),
         Event::AgentReleased(e) => e.agent.to_string(),
         Event::AgentRemoved(e) => e.agent.to_string(),
-        Event::ResultsSealed(e) => e.agent.to_string(),
+        Event::ResultsSigned(e) => e.agent.to_string(),
         Event::CreditPosted(e) => e.agent.to_string(),
         Event::CreditForfeited(e) => e.agent.to_string(),
         Event::PayoutRequested(e) => e.provider.to_string(),

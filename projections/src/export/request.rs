@@ -42,7 +42,7 @@ pub fn verify_mode(verify: Option<Verify>) -> String {
     match verify {
         None => object,
         Some(Verify::None) => object.field("mode", "none"),
-        Some(Verify::Care { assurance }) => object.field("mode", "care").field("assurance", assurance),
+        Some(Verify::Adaptive { assurance }) => object.field("mode", "adaptive").field("assurance", assurance),
         Some(Verify::Redundant { percent }) => object.field("mode", "redundant").field("percent", percent),
         Some(Verify::Quorum { copies, agree }) => {
             object.field("mode", "quorum").field("copies", copies).field("agree", agree)

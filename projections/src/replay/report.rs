@@ -38,7 +38,7 @@ pub struct Fault {
     /// The event at fault, or the first one of its turn.
     pub index: EventIndex,
     /// From 1.
-    pub turn: u64,
+    pub batch: u64,
     /// Position of the turn in the file. Units: bytes.
     pub offset: usize,
     /// All events up to this one are correct.
@@ -81,7 +81,7 @@ impl Report {
         if let Some(fault) = &self.fault {
             return o.field("error", fault);
         }
-        fields!(o, self.world.head, events turns)
+        fields!(o, self.world.head, events batches)
             .field("head", self.world.head.digest)
             // A decision that differs is a fault.
             .object("decisions", [("rederived", self.rederived), ("differ", 0)])

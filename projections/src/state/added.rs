@@ -9,7 +9,7 @@ use super::failures::Failures;
 use super::numbers::Numbers;
 use super::placement::Placement;
 use super::recalls::Recalls;
-use super::scheduler::JobTurns;
+use super::scheduler::JobRotation;
 use super::verification::Verification;
 use super::warranty::Warranties;
 use crate::cow::CowMap;
@@ -36,7 +36,7 @@ pub struct Added {
     /// Open jobs that their client paused, with the `job.changed`.
     pub(crate) paused: CowMap<JobId, EventIndex>,
     pub(crate) backups: Backups,
-    pub(crate) job_turns: JobTurns,
+    pub(crate) job_rotation: JobRotation,
     pub warranties: Warranties,
     pub(crate) placement: Placement,
     pub budgets: Budgets,
@@ -88,7 +88,7 @@ macro_rules! parts {
 }
 
 parts!(
-    excused_counts verification partitions recalls paid_by_hub paused backups job_turns warranties placement budgets ended_at numbers
+    excused_counts verification partitions recalls paid_by_hub paused backups job_rotation warranties placement budgets ended_at numbers
     earlier_stages failures settings provider_counts vacant_partitions alert
 );
 

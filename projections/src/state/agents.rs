@@ -61,7 +61,7 @@ pub struct Agent {
     /// Leases that the agent may hold: several for each slot, so that it always has the next shard at hand.
     pub window: u32,
     /// Moving mean of the time from assignment to acceptance. Units: 1/16 ms.
-    pub(crate) residence_16ms: u32,
+    pub(crate) turnaround_16ms: u32,
     /// The last event that ended a lease or started a session: the cause of the next assignment.
     pub(crate) freed_by: EventIndex,
     /// Number of the agent's last result, from 1. The agent signs a hash chain over all of them.

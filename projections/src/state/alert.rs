@@ -99,7 +99,7 @@ impl World {
     /// `None` if alerts do not concern the job: its client set the share of checks, or it is not running.
     pub(crate) fn savings(&self, id: JobId, agent: AgentId) -> Option<Savings> {
         let job = self.jobs.jobs.get(&id).filter(|job| job.ended.is_none() && job.hold.is_some())?;
-        (self.are_alerts_on() && matches!(job.submitted.verify, None | Some(Verify::Care { .. }))).then(|| {
+        (self.are_alerts_on() && matches!(job.submitted.verify, None | Some(Verify::Adaptive { .. }))).then(|| {
             let charge = self.usual_charge(id);
             let key = (agent, charge.num.div_ceil(charge.den).max(1).ilog2());
             Savings {
@@ -115,7 +115,7 @@ impl World {
 
     /// Begins an alert, or makes it last longer.
     pub(crate) fn raise_alert(&mut self) {
-        if self.turn.policy >= PolicyVersion(8) {
+        if self.batch.rules_version >= RulesVersion(8) {
             self.added.alert.raised_at = Some(self.at);
         }
     }

@@ -45,13 +45,13 @@ pub struct Cluster {
     pub extension_ms: u64,
     /// The last event that a `state.rooted` covers.
     pub rooted_upto: EventIndex,
-    /// Each `policy.changed` by its version: it sets all prices. A job keeps the version it was admitted under.
-    pub price_tables: CowMap<u32, PolicyChanged>,
+    /// Each `prices.changed` by its version: it sets all prices. A job keeps the version it was admitted under.
+    pub price_tables: CowMap<u32, PricesChanged>,
 }
 
 impl Cluster {
     /// The current prices.
-    pub fn prices(&self) -> Option<&PolicyChanged> {
+    pub fn prices(&self) -> Option<&PricesChanged> {
         self.price_tables.last().map(|(_, p)| p)
     }
 

@@ -9,9 +9,9 @@
 use super::World;
 use super::aggregator::StageAccumulators;
 use super::jobs::{JobState, Stage};
+use crate::adapter::Adapters;
 use crate::cow::CowMap;
 use crate::digest::digest_of;
-use crate::family::Families;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -68,14 +68,14 @@ impl World {
 
     /// Whether a job waits for nothing but the comparison of its earlier stages.
     pub(crate) fn is_ready_to_compare(&self, id: JobId) -> bool {
-        self.job(id).state == JobState::Verifying && !self.waits_for_audits(id)
+        self.job(id).state == JobState::Verifying && !self.waits_for_spot_checks(id)
     }
 
     /// The first stage whose results differ from those on which the next one was planned. Costs a merge of each compared stage.
-    pub(crate) fn first_changed_stage(&self, id: JobId, families: &dyn Families) -> Option<u16> {
+    pub(crate) fn first_changed_stage(&self, id: JobId, adapters: &dyn Adapters) -> Option<u16> {
         let is_changed = |(stage, before): &(&u16, &Option<Digest>)| {
             let results = self.stage_accumulators(id, **stage).expect("an open job keeps the results of valid stages");
-            before.is_none_or(|before| self.digest_of_results((id, **stage), &results, families) != before)
+            before.is_none_or(|before| self.digest_of_results((id, **stage), &results, adapters) != before)
         };
         self.added.earlier_stages.planned_on.of(id).find(is_changed).map(|(stage, _)| *stage)
     }
@@ -86,13 +86,13 @@ impl World {
         &self,
         (id, stage): (JobId, u16),
         results: &StageAccumulators,
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) -> Digest {
         let job = self.job(id);
-        let JobSubmitted { kind, family_version, spec, .. } = &*job.submitted;
-        let family = families.family(kind, *family_version).expect("admitted with this family");
+        let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
+        let adapter = adapters.adapter(kind, *adapter_version).expect("admitted with this family");
         let plan = &job.stages[usize::from(stage)].plan_body;
-        let merged = results.merged(|bytes| family.decode_accumulator(spec, plan, bytes));
+        let merged = results.merged(|bytes| adapter.decode_accumulator(spec, plan, bytes));
         Digest::of(&merged.expect("a family reads every accumulator that its version wrote").encode())
     }
 }

@@ -1,7 +1,7 @@
 //! Agents that fail again and again.
 //!
 //! The shards may be to blame, and an agent that claims to have done one may be a rival that made up the result. So after some failures in
-//! a row, the last shard becomes a test: the agent is sandboxed if an anchor does it or confirms its result. In a hub without anchors,
+//! a row, the last shard becomes a test: the agent is quarantined if an anchor does it or confirms its result. In a hub without anchors,
 //! two providers that agree are enough.
 
 use crate::cow::CowMap;

@@ -17,7 +17,7 @@ impl World {
             Some(hold) => self.cluster.price_tables.get(&hold.prices)?,
             None => self.cluster.prices()?,
         };
-        let price = match self.turn.policy < PolicyVersion(3) {
+        let price = match self.batch.rules_version < RulesVersion(3) {
             true => Price::of(prices, &job.submitted.kind),
             false => Price::of_any(prices, &job.submitted.kind),
         };
@@ -28,7 +28,7 @@ impl World {
     ///
     /// `stage_price`: the charge for the results themselves.
     pub(crate) fn checks_price(&self, id: JobId, stage_price: Credits) -> Credits {
-        let percent = match self.turn.policy < PolicyVersion(3) {
+        let percent = match self.batch.rules_version < RulesVersion(3) {
             true => 0,
             false => ordered_checks_percent(self.job(id).submitted.verify),
         };
@@ -143,7 +143,7 @@ impl World {
         let (others, whole) = (project.accumulator_bytes - own, own + stage.accumulator_bytes);
         let fail = |code: &str, detail| Err(Failure { code: code.into(), detail });
         let keeps = |bytes| alloc::format!("the job may keep {bytes} bytes between its results");
-        if self.turn.policy < PolicyVersion(2) {
+        if self.batch.rules_version < RulesVersion(2) {
             let (bytes, taken) = (stage.accumulator_bytes, project.accumulator_bytes);
             let detail = || {
                 alloc::format!("{}; open jobs of project {id} may keep {taken}, the budget is {budget}", keeps(bytes))

@@ -133,7 +133,7 @@ pub struct Job {
     pub in_flight_count: u64,
     pub failed_attempt_count: u64,
     /// Usual time from assignment to acceptance: a moving median, or before version 3 of the policy a mean. Units: 1/16 ms.
-    pub(crate) residence_16ms: u64,
+    pub(crate) turnaround_16ms: u64,
     pub error: Option<Failure>,
     pub result: Option<JobResult>,
     /// Hash chain over the events that accepted or voided results: BLAKE3(previous ‖ event bytes), from 32 zero bytes.
@@ -184,8 +184,8 @@ impl Job {
     /// Shards that take a time t, of which n are computed at once, end at the rate n/t (Little's law). Units: ms.
     pub fn remaining_ms(&self) -> Option<u64> {
         let left = self.shard_count.saturating_sub(self.accepted_count);
-        let is_known = self.running_count() > 0 && self.residence_16ms > 0 && !self.has_next_stage();
-        let total = u128::from(left) * u128::from(self.residence_16ms) / 16;
+        let is_known = self.running_count() > 0 && self.turnaround_16ms > 0 && !self.has_next_stage();
+        let total = u128::from(left) * u128::from(self.turnaround_16ms) / 16;
         is_known.then(|| u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
     }
 

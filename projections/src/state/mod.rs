@@ -9,6 +9,7 @@ pub mod agents;
 pub mod aggregator;
 pub mod alert;
 mod backups;
+mod batch_context;
 mod blobs;
 pub mod budgets;
 pub mod cluster;
@@ -25,20 +26,19 @@ mod recalls;
 mod resumable;
 pub mod scheduler;
 mod timing_profile;
-mod turn_context;
 pub mod verification;
 mod warranty;
 
 pub use added::Added;
+pub use batch_context::EventMetadata;
+pub(crate) use batch_context::{
+    BatchContext, EndedLease, PendingFailure, RacedAttempt, ReportedFailure, UnpaidResults, VoidedResult,
+};
 pub use digest::StateDigest;
 pub(crate) use earlier_stages::CostSoFar;
 pub(crate) use placement::Inputs;
 pub(crate) use recalls::Recall;
 pub(crate) use timing_profile::Sample;
-pub use turn_context::EventMetadata;
-pub(crate) use turn_context::{
-    EndedLease, PendingFailure, RacedAttempt, ReportedFailure, TurnContext, UnpaidResults, VoidedResult,
-};
 
 pub use warranty::Payout;
 
@@ -76,8 +76,8 @@ pub struct World {
     pub accounting: Accounting,
     /// Invariant: the last stored field, because older snapshots end in front of it.
     pub added: Added,
-    #[serde(skip, default = "TurnContext::after_snapshot")]
-    pub(crate) turn: TurnContext,
+    #[serde(skip, default = "BatchContext::after_snapshot")]
+    pub(crate) batch: BatchContext,
 }
 
 impl World {
@@ -118,15 +118,15 @@ impl World {
 
     /// See [`World::jobs_root`].
     fn scheduler_root(&mut self) -> Digest {
-        let Added { excused_counts, recalls, backups, job_turns, placement, numbers, .. } = &mut self.added;
+        let Added { excused_counts, recalls, backups, job_rotation, placement, numbers, .. } = &mut self.added;
         let root = match (excused_counts.is_empty(), recalls.is_empty()) {
             (true, true) => self.scheduler.root(),
             (false, true) => digest_of(&(self.scheduler.root(), excused_counts.root())),
             (_, false) => digest_of(&(self.scheduler.root(), excused_counts.root(), recalls.root())),
         };
-        let root = match backups.is_empty() && job_turns.is_empty() {
+        let root = match backups.is_empty() && job_rotation.is_empty() {
             true => root,
-            false => digest_of(&(root, backups.root(), job_turns.root())),
+            false => digest_of(&(root, backups.root(), job_rotation.root())),
         };
         let root = if placement.is_empty() { root } else { digest_of(&(root, placement.root())) };
         if numbers.is_empty() { root } else { digest_of(&(root, numbers.root())) }

@@ -49,7 +49,7 @@ impl Numbers {
 }
 
 /// The item's number, which is its index in `list`. A new item replaces one that is not used any more, if there is one.
-fn number_in<T: PartialEq>(list: &mut Vec<T>, counts: &mut RefCounts, policy: PolicyVersion, item: T) -> u32 {
+fn number_in<T: PartialEq>(list: &mut Vec<T>, counts: &mut RefCounts, rules_version: RulesVersion, item: T) -> u32 {
     if let Some(known) = list.iter().position(|known| *known == item) {
         return known as u32;
     }
@@ -64,7 +64,7 @@ fn number_in<T: PartialEq>(list: &mut Vec<T>, counts: &mut RefCounts, policy: Po
             list.len() as u32 - 1
         }
     };
-    if policy >= PolicyVersion(5) {
+    if rules_version >= RulesVersion(5) {
         counts.0.insert(number, 0);
     }
     number
@@ -73,12 +73,18 @@ fn number_in<T: PartialEq>(list: &mut Vec<T>, counts: &mut RefCounts, policy: Po
 impl World {
     /// The number of a set of requirements.
     pub(crate) fn shape_of(&mut self, required: &Requirements) -> u32 {
-        number_in(&mut self.scheduler.shapes, &mut self.added.numbers.shapes, self.turn.policy, required.clone())
+        number_in(
+            &mut self.scheduler.shapes,
+            &mut self.added.numbers.shapes,
+            self.batch.rules_version,
+            required.clone(),
+        )
     }
 
     /// The number of a class of agents.
     pub(crate) fn number_of(&mut self, class: AgentClass) -> u32 {
-        let number = number_in(&mut self.scheduler.classes, &mut self.added.numbers.classes, self.turn.policy, class);
+        let number =
+            number_in(&mut self.scheduler.classes, &mut self.added.numbers.classes, self.batch.rules_version, class);
         self.scheduler.ready_counts.resize(self.scheduler.classes.len(), 0);
         number
     }

@@ -123,7 +123,7 @@ impl World {
     /// Leases for shards with these requirements that an agent can be given now.
     pub(crate) fn room_for(&self, id: AgentId, required: &Requirements) -> u32 {
         let agent = self.agent(id);
-        let needed = required.gpu.as_deref().map(Gpus::of).filter(|_| self.turn.policy >= PolicyVersion(4));
+        let needed = required.gpu.as_deref().map(Gpus::of).filter(|_| self.batch.rules_version >= RulesVersion(4));
         let Some(needed) = needed.filter(|needed| needed.count > 0) else { return agent.free_leases() };
         let own = agent.capabilities.gpu.as_deref().map_or(0, |gpu| Gpus::of(gpu).count);
         agent.free_leases().min(own.saturating_sub(self.taken_gpus(id)) / needed.count)

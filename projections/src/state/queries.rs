@@ -48,7 +48,7 @@ impl World {
     pub fn estimated_shard_ns(
         &self,
         kind: &str,
-        family_version: u16,
+        adapter_version: u16,
         required: &Requirements,
         units: u64,
     ) -> Option<u64> {
@@ -59,7 +59,7 @@ impl World {
         }
         let (mut sum, mut all, mut has_profile) = (0u128, 0u128, false);
         for (cpu_class, slots) in slots_of {
-            let key = TimingProfileKey { kind: kind.into(), family_version, cpu_class: cpu_class.into() };
+            let key = TimingProfileKey { kind: kind.into(), adapter_version, cpu_class: cpu_class.into() };
             let profile = self.agents.timing_profiles.get(&key);
             has_profile |= profile.is_some();
             sum += u128::from(profile.map_or(units, |profile| profile.estimate_ns(units))) * u128::from(slots);

@@ -23,7 +23,7 @@ const TIMING_PROFILES_MAX: u64 = 1024;
 pub struct TimingProfileKey {
     pub kind: String,
     /// Version of the family, whose cost model may change with it.
-    pub family_version: u16,
+    pub adapter_version: u16,
     pub cpu_class: String,
 }
 
@@ -31,7 +31,7 @@ impl TimingProfileKey {
     pub(crate) fn new(submitted: &JobSubmitted, agent: &Agent) -> Self {
         TimingProfileKey {
             kind: submitted.kind.clone(),
-            family_version: submitted.family_version,
+            adapter_version: submitted.adapter_version,
             cpu_class: agent.capabilities.cpu_class.clone(),
         }
     }
@@ -84,7 +84,7 @@ pub type TimingProfiles = CowMap<TimingProfileKey, TimingProfile>;
 /// A grant whose last result was accepted.
 pub(crate) struct Sample {
     /// From assignment to acceptance. Units: ms.
-    pub residence_ms: u64,
+    pub turnaround_ms: u64,
     /// Leases that the agent held after the assignment.
     pub held: u32,
     pub slots: u32,
@@ -100,8 +100,8 @@ impl Sample {
     /// Time that a slot took for one shard. Units: microseconds.
     fn took_us(&self) -> u64 {
         let slots = u64::from(self.slots.max(1));
-        let residence_us = u128::from(self.residence_ms) * 1000;
-        quotient(residence_us * u128::from(slots), slots.max(u64::from(self.held)))
+        let turnaround_us = u128::from(self.turnaround_ms) * 1000;
+        quotient(turnaround_us * u128::from(slots), slots.max(u64::from(self.held)))
     }
 
     /// Time that the agent took, as a percentage of what agents of its class take on average.

@@ -18,7 +18,7 @@ use siphasher::sip::SipHasher13;
 /// What the hub learnt about an agent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Reputation {
-    pub standing: Standing,
+    pub trust_level: TrustLevel,
     /// Results in a row that others confirmed.
     pub confirmed_in_row: u32,
     /// Results that others confirmed.
@@ -28,25 +28,25 @@ pub struct Reputation {
     /// An agent on probation may hold 2 to this power leases.
     pub doublings: u8,
     /// Results of the agent that others are computing again.
-    pub open_audits: u32,
-    /// Gets no work until an operator decides, because it was outvoted in the sandbox, or several agents of its provider were convicted.
+    pub open_spot_checks: u32,
+    /// Gets no work until an operator decides, because it was outvoted in the quarantine, or several agents of its provider were convicted.
     pub is_suspended: bool,
     /// `None` if the agent has the standing that it began with.
-    pub changed: Option<Arc<StandingChange>>,
+    pub changed: Option<Arc<TrustLevelChange>>,
     /// Time that the agent takes for its work, as a percentage of what others of its class take. A moving mean; 0 while unknown.
-    pub pace_percent: u32,
+    pub slowdown_percent: u32,
 }
 
 /// Why and when an agent's standing changed last.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct StandingChange {
-    /// The `agent.sandboxed`, `agent.released` or `agent.removed`.
+pub struct TrustLevelChange {
+    /// The `agent.quarantined`, `agent.released` or `agent.removed`.
     pub index: EventIndex,
     pub at: Timestamp,
-    pub reason: StandingReason,
+    pub reason: TrustReason,
     /// What the operator wrote who asked for it.
     pub note: Option<String>,
-    /// The shard whose result was wrong, and the event that shows it: an `agent.convicted`, or the last result that outvoted the agent.
+    /// The shard whose result was wrong, and the event that shows it: an `agent.proven_wrong`, or the last result that outvoted the agent.
     pub evidence: Option<(EventIndex, ShardId)>,
 }
 
@@ -61,9 +61,9 @@ const OLD_STANDARD_PERCENT: u32 = 8;
 /// Checks that a client orders and pays for, as a percentage of its job's results. Standard checks are paid by the hub.
 pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
     match verify {
-        None | Some(Verify::None | Verify::Care { assurance: Assurance::Standard }) => 0,
-        Some(Verify::Care { assurance: Assurance::High }) => HIGH_PERCENT.into(),
-        Some(Verify::Care { assurance: Assurance::Critical }) => 100,
+        None | Some(Verify::None | Verify::Adaptive { assurance: Assurance::Standard }) => 0,
+        Some(Verify::Adaptive { assurance: Assurance::High }) => HIGH_PERCENT.into(),
+        Some(Verify::Adaptive { assurance: Assurance::Critical }) => 100,
         Some(Verify::Redundant { percent }) => percent.into(),
         Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies - 1),
     }
@@ -73,15 +73,15 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u128 {
 fn checks_percent_at(verify: Option<Verify>, standard: u32) -> u32 {
     let ordered = ordered_checks_percent(verify) as u32;
     match verify {
-        None | Some(Verify::Care { assurance: Assurance::Standard }) => standard,
+        None | Some(Verify::Adaptive { assurance: Assurance::Standard }) => standard,
         // A client who pays for more checks gets more, also where the operator raised the standard.
-        Some(Verify::Care { .. }) => (ordered + standard.saturating_sub(HIGH_RISES_FROM_PERCENT)).min(100),
+        Some(Verify::Adaptive { .. }) => (ordered + standard.saturating_sub(HIGH_RISES_FROM_PERCENT)).min(100),
         Some(_) => ordered,
     }
 }
 
 /// An outage does not count as more than this. Units: percent.
-const PACE_PERCENT_MAX: u32 = 3_200;
+const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 
 /// From this pace on, an agent is slow. Units: percent.
 const SLOW_PERCENT: u32 = 200;
@@ -89,7 +89,7 @@ const SLOW_PERCENT: u32 = 200;
 impl Reputation {
     /// Whether the agent's earnings wait until its standing is clear.
     pub fn is_suspect(&self) -> bool {
-        matches!(self.standing, Standing::Sandboxed | Standing::Removed)
+        matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
     }
 
     /// Whether the agent is suspect, and already was at this event.
@@ -99,12 +99,12 @@ impl Reputation {
 
     /// Whether the agent takes much longer than others of its class.
     pub fn is_slow(&self) -> bool {
-        self.pace_percent >= SLOW_PERCENT
+        self.slowdown_percent >= SLOW_PERCENT
     }
 
     pub(crate) fn learn_pace(&mut self, percent: u32) {
-        let sample = percent.clamp(1, PACE_PERCENT_MAX);
-        self.pace_percent = match self.pace_percent {
+        let sample = percent.clamp(1, SLOWDOWN_PERCENT_MAX);
+        self.slowdown_percent = match self.slowdown_percent {
             0 => sample,
             old => (old * 3 + sample) / 4,
         };
@@ -112,11 +112,11 @@ impl Reputation {
 
     /// Leases that the agent may hold at once.
     pub fn lease_limit(&self) -> u32 {
-        match self.standing {
-            Standing::Trusted => WINDOW_MAX,
-            Standing::Probation => (1 << self.doublings.min(7)).min(WINDOW_MAX),
-            Standing::Sandboxed => u32::from(!self.is_suspended),
-            Standing::Removed => 0,
+        match self.trust_level {
+            TrustLevel::Trusted => WINDOW_MAX,
+            TrustLevel::Probation => (1 << self.doublings.min(7)).min(WINDOW_MAX),
+            TrustLevel::Quarantined => u32::from(!self.is_suspended),
+            TrustLevel::Removed => 0,
         }
     }
 }
@@ -133,7 +133,7 @@ pub struct SignedResult {
 
 /// A result that others must compute again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct DueAudit {
+pub struct DueSpotCheck {
     pub result: SignedResult,
     /// Number of the last attempt at the shard. No number is given twice, so that an old answer cannot pass for a new one.
     pub last_attempt: AttemptNumber,
@@ -151,7 +151,7 @@ pub struct AuditSampler {
 
 /// A result that is computed again.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct Audit {
+pub struct SpotCheck {
     pub result: SignedResult,
     /// Results of the others, in the order in which they were signed.
     pub answers: Vec<SignedResult>,
@@ -169,7 +169,7 @@ pub struct Audit {
     pub seed: u32,
 }
 
-impl Audit {
+impl SpotCheck {
     /// All results of the shard, the one in question first.
     pub fn results(&self) -> impl Iterator<Item = &SignedResult> {
         core::iter::once(&self.result).chain(&self.answers)
@@ -222,7 +222,7 @@ impl RecentChecks {
 
 /// What the hub counts for an open job.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct JobAudits {
+pub struct JobSpotChecks {
     /// Results that others confirmed. One that was done again counts each time.
     pub confirmed_count: u64,
     /// Checks that were due and that no other agent did.
@@ -248,18 +248,18 @@ pub struct Verification {
     /// In open jobs.
     pub draws: CowMap<(JobId, AgentId), AuditSampler>,
     /// Open audits.
-    pub audits: CowMap<(JobId, ShardIndex), Arc<Audit>>,
+    pub spot_checks: CowMap<(JobId, ShardIndex), Arc<SpotCheck>>,
     /// Open audits that wait for an agent, by the time when they are ready.
     pub(crate) waiting: CowMap<(Timestamp, JobId, ShardIndex), ()>,
     /// Results in open jobs that were confirmed by one agent alone, by that agent.
-    pub(crate) by_sole_witness: CowMap<(JobId, AgentId), Arc<CowList<DueAudit>>>,
-    pub jobs: CowMap<JobId, JobAudits>,
+    pub(crate) by_sole_witness: CowMap<(JobId, AgentId), Arc<CowList<DueSpotCheck>>>,
+    pub jobs: CowMap<JobId, JobSpotChecks>,
     /// Of [`Verification::swap_attempt_number`]. From the salt of a turn, which agents never see; zeros before.
     pub(crate) lease_key: [u8; 16],
     /// The event that set the key. Agents know the leases of older jobs by the attempt's own number.
     pub(crate) lease_key_since: EventIndex,
     /// Of succeeded jobs with any checks.
-    pub of_succeeded: CowMap<JobId, JobAudits>,
+    pub of_succeeded: CowMap<JobId, JobSpotChecks>,
     pub recent: RecentChecks,
 }
 
@@ -269,7 +269,7 @@ impl Verification {
             && self.strikes.is_empty()
             && self.anchors.is_empty()
             && self.draws.is_empty()
-            && self.audits.is_empty()
+            && self.spot_checks.is_empty()
             && self.by_sole_witness.is_empty()
             && self.jobs.is_empty()
             && self.lease_key == [0; 16]
@@ -277,8 +277,8 @@ impl Verification {
     }
 
     /// Open audits of a job.
-    pub fn audits_of(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &Audit)> {
-        self.audits.of(job).map(|(shard, audit)| (*shard, &**audit))
+    pub fn spot_checks_of(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &SpotCheck)> {
+        self.spot_checks.of(job).map(|(shard, spot_check)| (*shard, &**spot_check))
     }
 
     /// Swaps the attempt's number with the one that the agent sees. Twice gives the lease back.
@@ -303,7 +303,7 @@ impl Verification {
             strikes,
             anchors,
             draws,
-            audits,
+            spot_checks,
             waiting,
             by_sole_witness,
             jobs,
@@ -317,7 +317,7 @@ impl Verification {
             strikes.root(),
             anchors.root(),
             draws.root(),
-            audits.root(),
+            spot_checks.root(),
             waiting.root(),
             by_sole_witness.root(),
             jobs.root(),
@@ -332,14 +332,14 @@ impl World {
     pub fn reputation_of(&self, id: AgentId) -> Reputation {
         let known = self.added.verification.reputations.get(&id).cloned();
         known.unwrap_or_else(|| match self.agents.agents.get(&id) {
-            Some(agent) if agent.anchor => Reputation { standing: Standing::Trusted, ..Reputation::default() },
+            Some(agent) if agent.anchor => Reputation { trust_level: TrustLevel::Trusted, ..Reputation::default() },
             _ => Reputation::default(),
         })
     }
 
     /// Whether an agent was removed from the cluster, and may not return.
     pub fn is_removed(&self, agent: AgentId) -> bool {
-        self.reputation_of(agent).standing == Standing::Removed
+        self.reputation_of(agent).trust_level == TrustLevel::Removed
     }
 
     /// Whether an agent is connected, and takes much longer than others of its class.
@@ -354,23 +354,26 @@ impl World {
     /// of the job that nobody did count as failed, because an agent may have evaded them.
     pub fn assurance_of(&self, id: JobId) -> (&'static str, String) {
         let verify = self.jobs.jobs.get(&id).and_then(|job| job.submitted.verify);
-        let is_checked = |audits: &&JobAudits| {
-            let was_checked = audits.confirmed_count > 0 || audits.missed_count == 0;
-            verify != Some(Verify::None) && audits.recent.count > 0 && was_checked && audits.recalled.is_none()
+        let is_checked = |spot_checks: &&JobSpotChecks| {
+            let was_checked = spot_checks.confirmed_count > 0 || spot_checks.missed_count == 0;
+            verify != Some(Verify::None)
+                && spot_checks.recent.count > 0
+                && was_checked
+                && spot_checks.recalled.is_none()
         };
-        let Some(audits) = self.added.verification.of_succeeded.get(&id).filter(is_checked) else {
+        let Some(spot_checks) = self.added.verification.of_succeeded.get(&id).filter(is_checked) else {
             return ("none", "1".into());
         };
         let assurance = match verify {
             // Too few agents could do the checks that the client asked for.
-            _ if audits.missed_count > 0 => Assurance::Standard,
-            Some(Verify::Care { assurance }) => assurance,
+            _ if spot_checks.missed_count > 0 => Assurance::Standard,
+            Some(Verify::Adaptive { assurance }) => assurance,
             Some(Verify::Quorum { .. }) => Assurance::Critical,
             None | Some(Verify::None | Verify::Redundant { .. }) => Assurance::Standard,
         };
-        let missed_ppm =
-            (audits.missed_count * 1_000_000).div_ceil((audits.missed_count + audits.confirmed_count).max(1));
-        let text = match audits.recent.wrong_ppm_max() + missed_ppm {
+        let missed_ppm = (spot_checks.missed_count * 1_000_000)
+            .div_ceil((spot_checks.missed_count + spot_checks.confirmed_count).max(1));
+        let text = match spot_checks.recent.wrong_ppm_max() + missed_ppm {
             1_000_000.. => "1".into(),
             ppm => alloc::format!("0.{ppm:06}").trim_end_matches('0').into(),
         };
@@ -394,45 +397,47 @@ impl World {
     }
 
     /// Percentage of an agent's results in a job that others compute again. On probation, one more always is.
-    pub(crate) fn audit_percent(&self, job: &Job, id: AgentId) -> u32 {
+    pub(crate) fn spot_check_percent(&self, job: &Job, id: AgentId) -> u32 {
         let verify = job.submitted.verify;
         let standard = match self.added.settings.get(&VerificationSetting::StandardPercent) {
-            None if self.turn.policy < PolicyVersion(8) => OLD_STANDARD_PERCENT,
+            None if self.batch.rules_version < RulesVersion(8) => OLD_STANDARD_PERCENT,
             _ => self.setting(VerificationSetting::StandardPercent),
         };
         let (ordered, wanted) = (ordered_checks_percent(verify) as u32, checks_percent_at(verify, standard).min(100));
         let (agent, reputation) = (self.agent(id), self.reputation_of(id));
-        // Agents of one provider tend to be wrong together. One that lies seldom may pass the few checks of the sandbox.
-        let is_watched = self.turn.policy >= PolicyVersion(7)
+        // Agents of one provider tend to be wrong together. One that lies seldom may pass the few checks of the quarantine.
+        let is_watched = self.batch.rules_version >= RulesVersion(7)
             && !agent.anchor
             && self.added.verification.strikes.contains(&agent.provider)
             && reputation.confirmed_in_row < self.setting(VerificationSetting::WatchedFor);
-        match reputation.standing {
-            Standing::Sandboxed | Standing::Removed => 100,
+        match reputation.trust_level {
+            TrustLevel::Quarantined | TrustLevel::Removed => 100,
             // Anchors are what others are compared with.
-            Standing::Trusted
-                if agent.anchor && ordered < 100 && matches!(verify, None | Some(Verify::Care { .. })) =>
+            TrustLevel::Trusted
+                if agent.anchor && ordered < 100 && matches!(verify, None | Some(Verify::Adaptive { .. })) =>
             {
                 0
             }
-            Standing::Probation if ordered == HIGH_PERCENT => 100,
+            TrustLevel::Probation if ordered == HIGH_PERCENT => 100,
             _ if is_watched && wanted > 0 => wanted.max(self.setting(VerificationSetting::WatchedPercent)),
             _ => wanted,
         }
     }
 
     /// Whether a job may not go on before some of its results are computed again.
-    pub(crate) fn waits_for_audits(&self, id: JobId) -> bool {
+    pub(crate) fn waits_for_spot_checks(&self, id: JobId) -> bool {
         self.job(id).submitted.verify != Some(Verify::None)
-            && (self.turn.audits_due.iter().any(|due| due.result.lease.job == id)
-                || self.added.verification.audits_of(id).next().is_some())
+            && (self.batch.spot_checks_due.iter().any(|due| due.result.lease.job == id)
+                || self.added.verification.spot_checks_of(id).next().is_some())
     }
 
     /// Different providers that must compute each shard of such a job; `None` if any agents will do.
     pub(crate) fn providers_needed(&self, verify: Option<Verify>) -> Option<u8> {
         match verify? {
             Verify::Quorum { copies, .. } => Some(copies),
-            Verify::Care { assurance: Assurance::Critical } if self.turn.policy >= PolicyVersion(7) => Some(2),
+            Verify::Adaptive { assurance: Assurance::Critical } if self.batch.rules_version >= RulesVersion(7) => {
+                Some(2)
+            }
             _ => None,
         }
     }

@@ -11,9 +11,9 @@ use forge_event::*;
 const LEASES_PER_SLOT: u32 = 2;
 /// Below this mean time from assignment to acceptance, a full window doubles: the agent waits for the network, not for its
 /// processors. Units: 1/16 ms.
-const RESIDENCE_SHORT_16MS: u32 = 20 * 16;
+const TURNAROUND_SHORT_16MS: u32 = 20 * 16;
 /// Above this one the window shrinks: a long queue at one agent only delays its shards. Units: 1/16 ms.
-const RESIDENCE_LONG_16MS: u32 = 200 * 16;
+const TURNAROUND_LONG_16MS: u32 = 200 * 16;
 /// The same two limits for an agent that waits for the hub: its shards wait in the hub's queue, and a later job behind them.
 const HUB_QUEUE_SHORT_16MS: u32 = 250 * 16;
 const HUB_QUEUE_LONG_16MS: u32 = 1000 * 16;
@@ -26,24 +26,24 @@ impl Agent {
         self.session.map_or(0, |s| s.slots.saturating_mul(LEASES_PER_SLOT)).clamp(1, WINDOW_MAX)
     }
 
-    /// Counts `count` accepted results that took `residence_ms` from assignment to acceptance.
+    /// Counts `count` accepted results that took `turnaround_ms` from assignment to acceptance.
     ///
     /// `waits_for_hub`: more than half of the agent's leases came back in one turn. So it computes shards faster than the hub
     /// takes turns.
-    pub(super) fn learn_success(&mut self, residence_ms: u64, count: u64, was_full: bool, waits_for_hub: bool) {
-        let sample = u32::try_from(residence_ms.saturating_mul(16)).unwrap_or(u32::MAX / 2).min(u32::MAX / 2);
-        self.residence_16ms = match self.residence_16ms {
+    pub(super) fn learn_success(&mut self, turnaround_ms: u64, count: u64, was_full: bool, waits_for_hub: bool) {
+        let sample = u32::try_from(turnaround_ms.saturating_mul(16)).unwrap_or(u32::MAX / 2).min(u32::MAX / 2);
+        self.turnaround_16ms = match self.turnaround_16ms {
             0 => sample.max(1),
             old => (old - old / 8 + sample / 8).max(1),
         };
         let window_min = self.window_min();
         let (short, long, window_min) = match waits_for_hub {
             true => (HUB_QUEUE_SHORT_16MS, HUB_QUEUE_LONG_16MS, window_min.max(HUB_QUEUE_WINDOW)),
-            false => (RESIDENCE_SHORT_16MS, RESIDENCE_LONG_16MS, window_min),
+            false => (TURNAROUND_SHORT_16MS, TURNAROUND_LONG_16MS, window_min),
         };
-        if was_full && (self.residence_16ms < short || self.window < window_min) {
+        if was_full && (self.turnaround_16ms < short || self.window < window_min) {
             self.window = (self.window * 2).min(WINDOW_MAX);
-        } else if self.residence_16ms > long && self.window > window_min {
+        } else if self.turnaround_16ms > long && self.window > window_min {
             self.window = (self.window * 3 / 4).max(window_min);
         }
         self.accepted_count += count;
@@ -68,11 +68,11 @@ impl Agent {
 impl World {
     /// Changes an agent, and updates its rank among the agents with free leases.
     pub(super) fn update_agent<T>(&mut self, id: AgentId, change: impl FnOnce(&mut Agent) -> T) -> T {
-        let (lease_limit, pace) = match self.turn.policy < PolicyVersion(3) {
+        let (lease_limit, pace) = match self.batch.rules_version < RulesVersion(3) {
             true => (WINDOW_MAX, None),
             false => {
                 let reputation = self.reputation_of(id);
-                (reputation.lease_limit(), Some(reputation.pace_percent))
+                (reputation.lease_limit(), Some(reputation.slowdown_percent))
             }
         };
         let agent = self.agent_mut(id);
@@ -112,7 +112,7 @@ impl World {
     /// The class of an agent that has only its free GPUs. So nobody has to look for an agent with free ones among many without.
     fn class_now(&mut self, id: AgentId, class: u32) -> u32 {
         match self.taken_gpus(id) {
-            taken @ 1.. if self.turn.policy >= PolicyVersion(4) => {
+            taken @ 1.. if self.batch.rules_version >= RulesVersion(4) => {
                 self.number_of(self.scheduler.classes[class as usize].without_gpus(taken))
             }
             _ => class,
@@ -120,7 +120,7 @@ impl World {
     }
 
     pub(super) fn provider_created(&mut self, e: &ProviderCreated) {
-        self.projects.providers.insert(ProviderId::from_event(self.turn.index), e.clone());
+        self.projects.providers.insert(ProviderId::from_event(self.batch.index), e.clone());
     }
 
     pub(super) fn enrolment_created(&mut self, e: &EnrolmentCreated) {
@@ -131,8 +131,8 @@ impl World {
             token_digest: e.token_digest,
             spent: None,
         };
-        self.projects.enrolments.insert(self.turn.index, enrolment);
-        self.projects.enrolment_tokens.insert(e.token_digest, self.turn.index);
+        self.projects.enrolments.insert(self.batch.index, enrolment);
+        self.projects.enrolment_tokens.insert(e.token_digest, self.batch.index);
     }
 
     pub(super) fn agent_enrolled(&mut self, e: &AgentEnrolled) {
@@ -144,11 +144,11 @@ impl World {
             public_key: e.public_key,
             class,
             reliability_permille: 1000,
-            freed_by: self.turn.index,
+            freed_by: self.batch.index,
             chain: seal::START,
             ..Agent::default()
         };
-        let id = AgentId::from_event(self.turn.index);
+        let id = AgentId::from_event(self.batch.index);
         self.agents.agents.insert(id, Arc::new(agent));
         self.agents.by_key.insert(e.public_key, id);
         if let Some(enrolment) = self.projects.enrolments.get_mut(&e.enrolment) {
@@ -166,7 +166,7 @@ impl World {
         self.end_session(e.agent);
         let class = self.number_of(AgentClass::of(&e.capabilities));
         self.added.numbers.classes.add(class);
-        let index = self.turn.index;
+        let index = self.batch.index;
         let agent = self.agent_mut(e.agent);
         let old_class = core::mem::replace(&mut agent.class, class);
         agent.epoch = e.epoch;
@@ -183,7 +183,7 @@ impl World {
         if let Some(lost) = lost {
             self.scheduler.graces.remove(&(lost.grace_base, e.agent));
         }
-        if is_anchor && self.turn.policy >= PolicyVersion(3) {
+        if is_anchor && self.batch.rules_version >= RulesVersion(3) {
             self.added.verification.anchors.insert(e.agent, ());
         }
         self.scheduler.left_agents.remove(&e.agent);
@@ -219,7 +219,7 @@ impl World {
     pub(super) fn lose_agent(&mut self, id: AgentId) {
         self.end_session(id);
         let grace_base = self.cluster.base_of(self.at.after(GRACE));
-        let index = self.turn.index;
+        let index = self.batch.index;
         let agent = self.agent_mut(id);
         let before = agent.lost.replace(Lost { index, grace_base });
         let has_leases = agent.leases > 0;

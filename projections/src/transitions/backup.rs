@@ -40,7 +40,7 @@ impl World {
     /// How long an agent may take for a grant before others get the shards too. Units: ms.
     fn slow_after_ms(&self, id: JobId, agent: AgentId, grant: &Grant) -> u64 {
         let job = self.job(id);
-        let usual_ms = job.residence_16ms / 16;
+        let usual_ms = job.turnaround_16ms / 16;
         if job.accepted_count >= RESULTS_MIN {
             // Why wait to see what is known already?
             return if self.reputation_of(agent).is_slow() {
@@ -88,7 +88,7 @@ impl World {
         if all.iter().all(has_backup) {
             self.added.backups.forget(e.job, assigned);
         }
-        self.turn.because(assigned.max(freed_by));
+        self.batch.because(assigned.max(freed_by));
     }
 
     /// Removes attempts that ended without a result from their shards; gives the shards that nobody else computes.
@@ -129,10 +129,10 @@ impl World {
             let Some(attempts) = self.added.backups.attempts.get_mut(&(e.job, shard)) else { continue };
             let others = core::mem::take(&mut attempts.running).into_iter();
             let others = others.filter(|running| *running != (e.agent, e.attempt));
-            self.turn.raced.extend(others.map(|(agent, attempt)| RacedAttempt {
+            self.batch.raced.extend(others.map(|(agent, attempt)| RacedAttempt {
                 agent,
                 lease: LeaseId { job: e.job, shard, attempt },
-                accepted: self.turn.index,
+                accepted: self.batch.index,
             }));
         }
     }
@@ -142,10 +142,10 @@ impl World {
     pub(super) fn end_raced(&mut self, e: &LeaseRevoked) {
         for shard in e.shards.iter() {
             let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-            let at = self.turn.raced.iter().position(|raced| (raced.agent, raced.lease) == (e.agent, lease));
+            let at = self.batch.raced.iter().position(|raced| (raced.agent, raced.lease) == (e.agent, lease));
             let raced =
-                at.and_then(|at| self.turn.raced.remove(at)).expect("another attempt was accepted in this turn");
-            self.turn.because(raced.accepted);
+                at.and_then(|at| self.batch.raced.remove(at)).expect("another attempt was accepted in this turn");
+            self.batch.because(raced.accepted);
         }
         let (mut count, mut began) = (0, None);
         self.scheduler.leases.end(e.agent, (e.job, e.attempt), &e.shards, |grant, ended| {
@@ -156,7 +156,7 @@ impl World {
             }
         });
         self.touch(e.job).in_flight_count -= count;
-        self.free_leases(e.agent, count, self.turn.index, |_, _| {});
+        self.free_leases(e.agent, count, self.batch.index, |_, _| {});
         if let (Some(grant), Some(run)) = (began, e.shards.0.first()) {
             self.learn_slowness(e.agent, (e.job, run.first), grant);
         }

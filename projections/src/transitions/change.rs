@@ -55,7 +55,7 @@ impl World {
         if self.added.paused.contains(&id) {
             return;
         }
-        self.added.paused.insert(id, self.turn.index);
+        self.added.paused.insert(id, self.batch.index);
         for retry in self.pending_retries(id) {
             self.scheduler.backoff.remove(&retry);
         }

@@ -1,6 +1,6 @@
 //! Checkpoints of running attempts, and shards that resume behind one.
 
-use crate::family::Families;
+use crate::adapter::Adapters;
 use crate::scheduler::{Checkpoint, PartialShards};
 use crate::state::World;
 use forge_event::*;
@@ -12,7 +12,7 @@ impl World {
             attempt: e.attempt,
             cells: e.cells,
             inline: e.inline.as_slice().into(),
-            received: self.turn.index,
+            received: self.batch.index,
         };
         let work = self.scheduler.work.get_mut(&e.job).expect("an open job has work");
         work.partial_shards.set_checkpoint(e.shard, checkpoint);
@@ -20,7 +20,7 @@ impl World {
     }
 
     /// Folds the checkpoint of a lost attempt. The next attempt starts behind it.
-    pub(super) fn shard_resumed(&mut self, e: &ShardResumed, families: &dyn Families) {
+    pub(super) fn shard_resumed(&mut self, e: &ShardResumed, adapters: &dyn Adapters) {
         let work = self.scheduler.work.get_mut(&e.job).expect("only an open job's shards are resumed");
         let checkpoint = work.partial_shards.resume(e.shard).expect("a shard is resumed from a checkpoint");
         let cells_done = work.partial_shards.get(e.shard).map_or(0, |partial| partial.cells_done);
@@ -28,9 +28,9 @@ impl World {
             (cells_done, checkpoint.attempt) == (e.from, e.attempt),
             "a shard is resumed from its last attempt's checkpoint"
         );
-        self.fold_results(e.job, e.agent, &[e.shard], &checkpoint.inline, families);
+        self.fold_results(e.job, e.agent, &[e.shard], &checkpoint.inline, adapters);
         self.touch(e.job);
-        self.turn.because(checkpoint.received);
+        self.batch.because(checkpoint.received);
     }
 
     /// Removes shards whose last cells are folded.

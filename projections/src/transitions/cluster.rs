@@ -8,11 +8,11 @@ use forge_event::*;
 
 impl World {
     pub(super) fn leader_started(&mut self, e: &LeaderStarted) {
-        if self.turn.policy >= PolicyVersion(3) && self.added.verification.lease_key == [0; 16] {
-            self.added.verification.lease_key.copy_from_slice(&self.turn.salt[..16]);
-            self.added.verification.lease_key_since = self.turn.index;
+        if self.batch.rules_version >= RulesVersion(3) && self.added.verification.lease_key == [0; 16] {
+            self.added.verification.lease_key.copy_from_slice(&self.batch.salt[..16]);
+            self.added.verification.lease_key_since = self.batch.index;
         }
-        self.cluster.leader = Some((e.node, e.term, self.turn.index));
+        self.cluster.leader = Some((e.node, e.term, self.batch.index));
         self.cluster.extension_ms += e.extend_ms;
         if let Some(node) = self.cluster.nodes.get_mut(&e.node) {
             node.lost = None;
@@ -28,19 +28,19 @@ impl World {
                         running.effect
                     ),
                 };
-                self.turn.pending_failures.push(PendingFailure { job: *job, cause: running.started, failure });
+                self.batch.pending_failures.push(PendingFailure { job: *job, cause: running.started, failure });
             }
         }
     }
 
     pub(super) fn node_invited(&mut self, e: &NodeInvited) {
-        let invite = Invite { index: self.turn.index, expires_at: e.expires_at, spent: None };
+        let invite = Invite { index: self.batch.index, expires_at: e.expires_at, spent: None };
         self.cluster.invites.insert(e.token_digest, invite);
     }
 
     pub(super) fn node_admitted(&mut self, e: &NodeAdmitted) {
         let node = Node {
-            admitted: self.turn.index,
+            admitted: self.batch.index,
             addresses: e.addresses.clone(),
             public_key: e.public_key,
             tip: e.tip,
@@ -73,7 +73,7 @@ impl World {
 
     pub(super) fn node_lost(&mut self, e: &NodeLost) {
         if let Some(node) = self.cluster.nodes.get_mut(&e.node) {
-            node.lost = Some(self.turn.index);
+            node.lost = Some(self.batch.index);
         }
         self.end_sessions_on(e.node);
     }
@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    pub(super) fn policy_changed(&mut self, e: &PolicyChanged) {
+    pub(super) fn prices_changed(&mut self, e: &PricesChanged) {
         self.cluster.price_tables.insert(e.version, e.clone());
         // Jobs that wait for credits have another price now.
         let mut waiting: Vec<ProjectId> = self.jobs.waiting.iter().map(|((p, _), ())| *p).collect();

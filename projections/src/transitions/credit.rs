@@ -1,8 +1,8 @@
 //! Credits: what each event moves between the accounts of the ledger.
 
 use crate::accounting::{Account, Accrual, Entry};
+use crate::adapter::Adapters;
 use crate::aggregator::Outcome;
-use crate::family::Families;
 use crate::jobs::Hold;
 use crate::price::Price;
 use crate::scheduler::UnassignedRun;
@@ -20,7 +20,7 @@ pub(super) struct Split {
 }
 
 impl Split {
-    pub fn new(prices: &PolicyChanged, rate: Rate, count: u64) -> Split {
+    pub fn new(prices: &PricesChanged, rate: Rate, count: u64) -> Split {
         let charge = rate.of(u128::from(count));
         Split {
             charge,
@@ -85,7 +85,7 @@ impl World {
                 }
             }
         }
-        self.turn.metadata.entries = entries;
+        self.batch.metadata.entries = entries;
     }
 
     /// Separates results that the job pays for from those whose shards it has paid before. The hub pays for these.
@@ -100,11 +100,12 @@ impl World {
     /// Who pays for results of audits: the job, as long as the credits last that it held for them, else the hub.
     pub(super) fn payer_of_checks(&mut self, job: JobId, rate: Rate, count: u64) -> Purpose {
         let charge = rate.of(u128::from(count));
-        let Some(audits) = self.added.verification.jobs.get_mut(&job).filter(|audits| audits.credits.0 >= charge)
+        let Some(spot_checks) =
+            self.added.verification.jobs.get_mut(&job).filter(|spot_checks| spot_checks.credits.0 >= charge)
         else {
-            return Purpose::Audit;
+            return Purpose::SpotCheck;
         };
-        audits.credits.0 -= charge;
+        spot_checks.credits.0 -= charge;
         Purpose::Result
     }
 
@@ -167,19 +168,19 @@ impl World {
     pub(super) fn credits_issued(&mut self, event: &Event, e: &CreditsIssued) {
         self.post_of(event);
         self.update_payable(e.project);
-        self.turn.set_project(e.project);
+        self.batch.set_project(e.project);
     }
 
-    pub(super) fn credit_held(&mut self, event: &Event, e: &CreditHeld, families: &dyn Families) {
-        let index = self.turn.index;
+    pub(super) fn credit_held(&mut self, event: &Event, e: &CreditHeld, adapters: &dyn Adapters) {
+        let index = self.batch.index;
         let (prices, price) = self.price_of(e.job).expect("credits are held only for a job with a price");
         let Price { rate, .. } = price;
         self.note_cost_so_far(e.job);
         let for_checks = self.checks_price(e.job, self.stage_price(e.job, price));
         if for_checks.0 > 0 {
-            let mut audits = self.added.verification.jobs.get(&e.job).cloned().unwrap_or_default();
-            audits.credits.0 += for_checks.0;
-            self.added.verification.jobs.insert(e.job, audits);
+            let mut spot_checks = self.added.verification.jobs.get(&e.job).cloned().unwrap_or_default();
+            spot_checks.credits.0 += for_checks.0;
+            self.added.verification.jobs.insert(e.job, spot_checks);
         }
         let job = self.touch(e.job);
         let id = job.project();
@@ -192,8 +193,8 @@ impl World {
             project.accumulator_bytes += accumulator_bytes;
         }
         self.added.budgets.held(id, self.at, index, e.amount);
-        if self.turn.policy >= PolicyVersion(3) {
-            self.add_partitions(e.job, families);
+        if self.batch.rules_version >= RulesVersion(3) {
+            self.add_partitions(e.job, adapters);
         }
         self.post_of(event);
         if is_admitted {
@@ -207,13 +208,13 @@ impl World {
             // The job waits until `job.admitted`, which follows and updates the project.
             self.jobs.payable.remove(&id);
         }
-        self.turn.because(planned);
+        self.batch.because(planned);
     }
 
     /// Notes what a job has cost before its newest stage, in case that stage is discarded.
     fn note_cost_so_far(&mut self, id: JobId) {
         let job = self.job(id);
-        let Some(hold) = job.hold.filter(|_| self.turn.policy >= PolicyVersion(7)) else { return };
+        let Some(hold) = job.hold.filter(|_| self.batch.rules_version >= RulesVersion(7)) else { return };
         let cost = CostSoFar { charged: Credits(job.charged), held: hold.amount };
         let finished = (0..job.stages.len() as u16 - 1).rfind(|stage| !self.is_discarded(id, *stage));
         self.added.earlier_stages.costs_after.insert((id, finished.expect("the first stage is never discarded")), cost);
@@ -221,15 +222,15 @@ impl World {
 
     pub(super) fn credit_accrued(&mut self, event: &Event, e: &CreditAccrued) {
         let project = self.touch(e.job).project();
-        let transfer = TransferId::from_event(self.turn.index);
+        let transfer = TransferId::from_event(self.batch.index);
         for paid in &e.results {
-            let at = self.turn.unpaid.iter().position(|u| {
+            let at = self.batch.unpaid.iter().position(|u| {
                 (u.job, u.purpose) == (e.job, e.purpose)
                     && (u.agent, u.attempt) == (paid.agent, paid.attempt)
                     && u.shards == paid.shards
             });
-            let unpaid = at.and_then(|at| self.turn.unpaid.remove(at)).expect("only accepted results are paid");
-            self.turn.because(unpaid.accepted);
+            let unpaid = at.and_then(|at| self.batch.unpaid.remove(at)).expect("only accepted results are paid");
+            self.batch.because(unpaid.accepted);
             self.mark_paid(&unpaid, transfer);
         }
         let prices = self.cluster.price_tables.get(&e.prices).expect("a job is admitted only with prices that exist");
@@ -284,7 +285,7 @@ impl World {
             for shard in result.shards.iter() {
                 let lease = LeaseId { job: e.job, shard, attempt: result.attempt };
                 let cause = self.void_payment(result.agent, lease);
-                self.turn.because(cause);
+                self.batch.because(cause);
             }
             self.update_seal_wait(result.agent);
         }
@@ -319,22 +320,22 @@ impl World {
 
     /// Settles the payment of a voided result; gives the event that voided the result.
     fn void_payment(&mut self, agent: AgentId, lease: LeaseId) -> EventIndex {
-        let at = self.turn.voided.iter().position(|v| v.lease == lease && v.agent == agent);
-        if let Some(voided) = at.and_then(|at| self.turn.voided.remove(at)) {
+        let at = self.batch.voided.iter().position(|v| v.lease == lease && v.agent == agent);
+        if let Some(voided) = at.and_then(|at| self.batch.voided.remove(at)) {
             return voided.cause;
         }
         // The job is over, or the result was an audit's: no shard is requeued, so nothing has voided the result yet.
         let result = self.accepted_unsealed(agent).find(|(_, result)| result.lease == lease);
-        let (position, is_audit) = result
-            .map(|(position, result)| (position, result.outcome == Outcome::AcceptedAudit))
+        let (position, is_spot_check) = result
+            .map(|(position, result)| (position, result.outcome == Outcome::AcceptedSpotCheck))
             .expect("only an accepted, unsigned result is voided");
         let received = self.void_result(agent, position);
         let ended = self.job(lease.job).ended;
-        ended.or(Some(received).filter(|_| is_audit)).expect("an open job's shard is requeued first")
+        ended.or(Some(received).filter(|_| is_spot_check)).expect("an open job's shard is requeued first")
     }
 
     pub(super) fn credit_refunded(&mut self, event: &Event, e: &CreditRefunded) {
-        self.turn.because(self.job(e.job).updated);
+        self.batch.because(self.job(e.job).updated);
         let job = self.touch(e.job);
         job.charged -= e.amount.0;
         let (project, admitted) = (job.project(), job.hold.expect("only an admitted job has paid").admitted);
@@ -352,6 +353,6 @@ impl World {
         self.added.budgets.released(project, held, e.amount);
         self.post_of(event);
         self.update_payable(project);
-        self.turn.because(cause);
+        self.batch.because(cause);
     }
 }

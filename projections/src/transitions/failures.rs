@@ -11,14 +11,14 @@ impl World {
             ended.reported.as_ref().is_some_and(|reported| reported.code == ShardReportedFailed::OTHER_BUILD)
                 && self.builds_for(agent, &self.job(job).submitted.requirements).next().is_some();
         let is_failure = reason != RequeueReason::Revoked && !has_other_build;
-        // A sandboxed anchor could not decide disputes.
+        // A quarantined anchor could not decide disputes.
         let is_exempt = self.agent(agent).anchor || self.reputation_of(agent).is_suspect();
-        if !is_failure || is_exempt || self.turn.policy < PolicyVersion(7) {
+        if !is_failure || is_exempt || self.batch.rules_version < RulesVersion(7) {
             return;
         }
         let count = self.added.failures.in_row.get(&agent).map_or(1, |count| count.saturating_add(1));
         self.added.failures.in_row.insert(agent, count);
-        let is_due = count.is_multiple_of(self.setting(VerificationSetting::SandboxedAfter));
+        let is_due = count.is_multiple_of(self.setting(VerificationSetting::QuarantinedAfter));
         if let Some(shard) = ended.shards.iter().next().filter(|_| is_due) {
             self.added.failures.tests.insert((job, shard), agent);
         }
@@ -27,7 +27,7 @@ impl World {
     /// The running event proves that a shard can be done. If it was a test, the agent that failed at it is to blame.
     pub(super) fn prove_doable(&mut self, job: JobId, shard: ShardIndex) {
         if let Some(agent) = self.added.failures.tests.remove(&(job, shard)) {
-            self.turn.failing.insert(agent, self.turn.index);
+            self.batch.failing.insert(agent, self.batch.index);
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Jobs from submission to their end, with their stages and effects.
 
-use super::audit::are_comparable;
+use super::spot_check::are_comparable;
+use crate::adapter::{Adapters, Plan};
 use crate::aggregator::StoredAccumulator;
 use crate::digest::digest_of;
-use crate::family::{Families, Plan};
 use crate::jobs::{Failure, Job, JobResult, JobState, RunningEffect, Stage};
 use crate::price::PriceUnit;
 use crate::scheduler::{JobWork, UnassignedRun};
 use crate::state::{Inputs, PendingFailure, World};
-use crate::verification::{JobAudits, RecentChecks};
+use crate::verification::{JobSpotChecks, RecentChecks};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use forge_event::*;
 
 impl World {
-    pub(super) fn job_submitted(&mut self, by: Option<&RequestOrigin>, e: &JobSubmitted, families: &dyn Families) {
-        let index = self.turn.index;
+    pub(super) fn job_submitted(&mut self, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
+        let index = self.batch.index;
         let id = JobId::from_event(index);
-        let family = families.family(&e.kind, e.family_version);
-        let expected_accumulator_bytes = family.map_or(0, |family| family.accumulator_bytes_expected(&e.spec));
+        let adapter = adapters.adapter(&e.kind, e.adapter_version);
+        let expected_accumulator_bytes = adapter.map_or(0, |adapter| adapter.accumulator_bytes_expected(&e.spec));
         let job = Job {
             submitted: Arc::new(e.clone()),
             by: by.copied().unwrap_or_default(),
@@ -40,11 +40,11 @@ impl World {
         if let Some(ms) = e.limits.deadline_ms {
             self.jobs.deadlines.insert((self.at.after(DurationMs(ms)), id), ());
         }
-        self.turn.set_project(e.project);
+        self.batch.set_project(e.project);
     }
 
     pub(super) fn effect_started(&mut self, e: &EffectStarted) {
-        let started = self.turn.index;
+        let started = self.batch.index;
         let job = self.touch(e.effect.job());
         job.running = Some(RunningEffect { effect: e.effect, try_number: e.try_number, node: e.node, started });
     }
@@ -53,20 +53,20 @@ impl World {
         let job = e.effect.job();
         self.touch(job).running = None;
         let failure = Failure { code: e.code.clone(), detail: e.detail.clone() };
-        self.turn.pending_failures.push(PendingFailure { job, cause: self.turn.index, failure });
+        self.batch.pending_failures.push(PendingFailure { job, cause: self.batch.index, failure });
     }
 
-    pub(super) fn stage_planned(&mut self, e: &StagePlanned, families: &dyn Families) {
-        let index = self.turn.index;
+    pub(super) fn stage_planned(&mut self, e: &StagePlanned, adapters: &dyn Adapters) {
+        let index = self.batch.index;
         let submitted = self.job(e.job).submitted.clone();
-        let family = families
-            .family(&submitted.kind, submitted.family_version)
+        let adapter = adapters
+            .adapter(&submitted.kind, submitted.adapter_version)
             .expect("a job is admitted only with a family that this program has");
         let plan =
             Plan { shard_count: e.shards.count(), segments: e.segments, body: e.plan_body.clone(), last: e.last };
-        let accumulator_bytes = family.accumulator_bytes_max(&submitted.spec, &plan);
-        let shard_cost_ns = family.shard_cost_ns(&submitted.spec, &plan);
-        let accumulator = StoredAccumulator::new(family.new_accumulator(&submitted.spec, &e.plan_body));
+        let accumulator_bytes = adapter.accumulator_bytes_max(&submitted.spec, &plan);
+        let shard_cost_ns = adapter.shard_cost_ns(&submitted.spec, &plan);
+        let accumulator = StoredAccumulator::new(adapter.new_accumulator(&submitted.spec, &e.plan_body));
         let job = self.touch(e.job);
         let (is_first, is_new, project) = (job.stages.is_empty(), job.hold.is_none(), job.project());
         job.running = None;
@@ -86,18 +86,18 @@ impl World {
         }
         self.aggregator.accumulators.insert((e.job, e.stage), accumulator);
         if self.price_of(e.job).is_some_and(|(_, price)| price.unit == PriceUnit::CoreSecond) {
-            self.accounting.costs.insert((e.job, e.stage), family.shard_costs(&submitted.spec, &plan));
+            self.accounting.costs.insert((e.job, e.stage), adapter.shard_costs(&submitted.spec, &plan));
         }
         self.added.recalls.remove(&e.job);
         self.jobs.remove_effect(project, e.job);
         self.jobs.add_unpaid(project, is_new, e.job);
         // The job may be older than the first one that waited so far.
         self.update_payable(project);
-        self.turn.planned.push(e.job);
+        self.batch.planned.push(e.job);
     }
 
     pub(super) fn job_admitted(&mut self, e: &JobAdmitted) {
-        let index = self.turn.index;
+        let index = self.batch.index;
         let job = self.touch(e.job);
         let project = job.project();
         job.state = JobState::Queued;
@@ -120,12 +120,12 @@ impl World {
             partial_shards: Default::default(),
         };
         self.scheduler.work.insert(e.job, work);
-        if !submitted.inputs.is_empty() && self.turn.policy >= PolicyVersion(4) {
+        if !submitted.inputs.is_empty() && self.batch.rules_version >= RulesVersion(4) {
             self.note_inputs(e.job, &submitted);
         }
         self.enqueue(e.job);
         self.update_payable(project);
-        self.turn.because(planned);
+        self.batch.because(planned);
     }
 
     fn note_inputs(&mut self, job: JobId, submitted: &JobSubmitted) {
@@ -136,7 +136,7 @@ impl World {
     }
 
     pub(super) fn job_reduced(&mut self, e: &JobReduced) {
-        let reduced = self.turn.index;
+        let reduced = self.batch.index;
         let job = self.touch(e.job);
         let project = job.project();
         job.running = None;
@@ -149,54 +149,57 @@ impl World {
         });
         self.jobs.remove_effect(project, e.job);
         e.outputs.iter().for_each(|digest| self.projects.blobs.keep(project, *digest));
-        self.turn.reduced.push(e.job);
+        self.batch.reduced.push(e.job);
     }
 
     pub(super) fn job_cancel_requested(&mut self, e: &JobCancelRequested) {
-        self.turn.cancels.push((self.turn.index, e.clone()));
+        self.batch.cancels.push((self.batch.index, e.clone()));
         self.touch(e.job);
     }
 
-    pub(super) fn job_succeeded(&mut self, e: &JobSucceeded, families: &dyn Families) {
+    pub(super) fn job_succeeded(&mut self, e: &JobSucceeded, adapters: &dyn Adapters) {
         let job = self.job(e.job);
-        let reduced = job.result.as_ref().map_or(self.turn.index, |r| r.reduced);
+        let reduced = job.result.as_ref().map_or(self.batch.index, |r| r.reduced);
         let confirmed_count = job.shard_count.saturating_sub(e.structural);
-        let audits = self.added.verification.jobs.get(&e.job).cloned().unwrap_or_default();
-        let was_checked = self.turn.policy >= PolicyVersion(4) && confirmed_count + audits.missed_count > 0;
-        let is_checked = was_checked || are_comparable(&self.job(e.job).submitted, families);
+        let spot_checks = self.added.verification.jobs.get(&e.job).cloned().unwrap_or_default();
+        let was_checked = self.batch.rules_version >= RulesVersion(4) && confirmed_count + spot_checks.missed_count > 0;
+        let is_checked = was_checked || are_comparable(&self.job(e.job).submitted, adapters);
         let recent = if is_checked { self.added.verification.recent } else { RecentChecks::default() };
-        if confirmed_count + audits.missed_count + recent.count > 0 {
-            self.added.verification.of_succeeded.insert(e.job, JobAudits { confirmed_count, recent, ..audits });
+        if confirmed_count + spot_checks.missed_count + recent.count > 0 {
+            self.added
+                .verification
+                .of_succeeded
+                .insert(e.job, JobSpotChecks { confirmed_count, recent, ..spot_checks });
         }
-        if self.turn.policy >= PolicyVersion(7) {
+        if self.batch.rules_version >= RulesVersion(7) {
             let agents = self.added.partitions.agents_of(e.job).filter(|agent| !self.is_removed(*agent));
             let providers: BTreeSet<ProviderId> = agents.map(|agent| self.agent(agent).provider).collect();
             self.added.provider_counts.insert(e.job, providers.len() as u32);
         }
         self.end_job(e.job, JobState::Succeeded);
-        self.turn.because(reduced);
+        self.batch.because(reduced);
     }
 
     pub(super) fn job_recalled(&mut self, e: &JobRecalled) {
         self.touch(e.job);
-        let mut audits = self.added.verification.of_succeeded.get(&e.job).cloned().unwrap_or_default();
-        audits.recalled = Some(self.turn.index);
-        self.added.verification.of_succeeded.insert(e.job, audits);
-        let verdict = self.turn.forfeits.iter().find(|(_, agent)| *agent == e.agent);
-        self.turn.because(verdict.expect("only a verdict recalls a job").0);
+        let mut spot_checks = self.added.verification.of_succeeded.get(&e.job).cloned().unwrap_or_default();
+        spot_checks.recalled = Some(self.batch.index);
+        self.added.verification.of_succeeded.insert(e.job, spot_checks);
+        let verdict = self.batch.forfeits.iter().find(|(_, agent)| *agent == e.agent);
+        self.batch.because(verdict.expect("only a verdict recalls a job").0);
     }
 
     pub(super) fn job_failed(&mut self, e: &JobFailed) {
         let cause = self.cause_of_failure(e);
         self.end_job(e.job, JobState::Failed);
         self.job_mut(e.job).error = Some(Failure { code: e.code.clone(), detail: e.detail.clone() });
-        self.turn.because(cause);
+        self.batch.because(cause);
     }
 
     /// Follows from the log alone, so that a follower names the cause that the leader had.
     fn cause_of_failure(&self, e: &JobFailed) -> EventIndex {
         let submitted = EventIndex(e.job.0);
-        if let Some(pending) = self.turn.pending_failures.iter().find(|pending| pending.job == e.job) {
+        if let Some(pending) = self.batch.pending_failures.iter().find(|pending| pending.job == e.job) {
             return pending.cause;
         }
         match e.code.as_str() {
@@ -205,16 +208,16 @@ impl World {
                 self.job(e.job).stages.last().map_or(submitted, |stage| stage.planned)
             }
             // Too many attempts, or an error that the family calls permanent.
-            _ => self.turn.requeued.filter(|(job, _)| *job == e.job).map_or(submitted, |(_, ended)| ended),
+            _ => self.batch.requeued.filter(|(job, _)| *job == e.job).map_or(submitted, |(_, ended)| ended),
         }
     }
 
     pub(super) fn job_cancelled(&mut self, e: &JobCancelled) {
-        let requested = self.turn.cancels.iter().find(|(_, asked)| asked.job == e.job).map(|(at, _)| *at);
+        let requested = self.batch.cancels.iter().find(|(_, asked)| asked.job == e.job).map(|(at, _)| *at);
         self.end_job(e.job, JobState::Cancelled);
         let reason = e.reason.clone().unwrap_or_default();
         self.job_mut(e.job).error = Some(Failure { code: "cancelled".into(), detail: reason });
-        self.turn.because(requested.unwrap_or(EventIndex(e.job.0)));
+        self.batch.because(requested.unwrap_or(EventIndex(e.job.0)));
     }
 
     /// Once a job is admitted or over, its project no longer counts the expected size of its first accumulator.
@@ -231,7 +234,7 @@ impl World {
         if self.job(id).state == JobState::Planning {
             self.remove_expected_accumulator(id);
         }
-        let index = self.turn.index;
+        let index = self.batch.index;
         let job = self.touch(id);
         let (project, is_new) = (job.project(), job.hold.is_none());
         job.state = state;

@@ -29,12 +29,12 @@ impl World {
         let Agent { freed_by, leases, .. } = *self.agent(e.agent);
         match e.role {
             Role::Work => e.shards.0.iter().for_each(|run| self.take_pending(e, *run, is_new, freed_by)),
-            Role::Backup => self.take_backups(e, freed_by),
-            _ => self.take_audits(e, freed_by),
+            Role::Speculative => self.take_backups(e, freed_by),
+            _ => self.take_spot_checks(e, freed_by),
         }
         self.note_attempt(e.job, e.attempt);
         let grant = Grant {
-            assigned: self.turn.index,
+            assigned: self.batch.index,
             assigned_at: self.at,
             job: e.job,
             attempt: e.attempt,
@@ -44,14 +44,14 @@ impl World {
             shards: e.shards.clone(),
         };
         self.scheduler.leases.add(e.agent, grant);
-        if e.role.is_work() && self.turn.policy >= PolicyVersion(3) {
+        if e.role.is_work() && self.batch.rules_version >= RulesVersion(3) {
             self.watch_last_grants(e.job, Some(e.agent).filter(|_| !is_new));
         }
         if started > 0 {
             self.update_project(project, |project| project.started_count += started);
         }
         self.update_agent(e.agent, |agent| agent.leases += count as u32);
-        if self.turn.policy >= PolicyVersion(4) {
+        if self.batch.rules_version >= RulesVersion(4) {
             let region = self.region_of(self.agent(e.agent).class);
             self.added.placement.assigned(e.job, e.agent, region, count);
         }
@@ -65,7 +65,7 @@ impl World {
         if is_new {
             let first = work.unassigned.first_mut().expect("a first attempt takes unassigned shards");
             assert!(first.next == run.first && run.last <= first.last, "unassigned shards are taken in order");
-            self.turn.because(first.origin.max(freed_by));
+            self.batch.because(first.origin.max(freed_by));
             if run.last < first.last {
                 first.next = run.last + 1;
                 return;
@@ -81,7 +81,7 @@ impl World {
             let retry = work.retries.get_mut(&shard).expect("a later attempt takes a requeued shard");
             assert!(retry.pending && retry.attempt + 1 == e.attempt, "attempts are numbered without gap");
             retry.pending = false;
-            self.turn.because(retry.origin.max(freed_by));
+            self.batch.because(retry.origin.max(freed_by));
             self.scheduler.backoff.remove(&(retry.ready_at, e.job, shard));
         }
     }
@@ -137,11 +137,11 @@ impl World {
         }
         self.free_leases(ended.agent, count, freed_by, |agent, _| learn(agent, count));
         if !role.is_work() {
-            self.end_audit_leases((ended.job, ended.attempt), &ended.shards);
+            self.end_spot_check_leases((ended.job, ended.attempt), &ended.shards);
         } else if !is_over {
             ended.shards = self.without_running_backups(&ended);
             if !ended.shards.is_empty() {
-                self.turn.ended_leases.push_back(ended);
+                self.batch.ended_leases.push_back(ended);
             }
         }
         assigned
@@ -149,11 +149,11 @@ impl World {
 
     pub(super) fn lease_expired(&mut self, e: &LeaseExpired) {
         let (job, agent, attempt, shards) = (e.job, e.agent, e.attempt, e.shards.clone());
-        let (reason, ended) = (RequeueReason::Expired, self.turn.index);
+        let (reason, ended) = (RequeueReason::Expired, self.batch.index);
         self.touch(job);
         let ended_lease = EndedLease { job, agent, attempt, shards, reason, reported: None, ended };
         let assigned = self.end_leases(ended_lease, ended, Agent::learn_failure);
-        assigned.into_iter().for_each(|cause| self.turn.because(cause));
+        assigned.into_iter().for_each(|cause| self.batch.because(cause));
     }
 
     pub(super) fn lease_revoked(&mut self, e: &LeaseRevoked) {
@@ -161,7 +161,7 @@ impl World {
             return self.end_raced(e);
         }
         let (job, agent, attempt, shards) = (e.job, e.agent, e.attempt, e.shards.clone());
-        let (reason, ended) = (RequeueReason::Revoked, self.turn.index);
+        let (reason, ended) = (RequeueReason::Revoked, self.batch.index);
         self.touch(job);
         let cause = match e.reason {
             RevokeReason::Cancelled => self.job(job).ended,
@@ -173,22 +173,22 @@ impl World {
                 agent.learn_failure(count);
             }
         });
-        self.turn.because(cause.expect("the job ended or the agent was lost"));
+        self.batch.because(cause.expect("the job ended or the agent was lost"));
     }
 
     pub(super) fn attempt_logged(&mut self, e: &AttemptLogged) {
-        self.turn.logged = Some((e.lease(), e.text.clone()));
+        self.batch.logged = Some((e.lease(), e.text.clone()));
         self.touch(e.job);
     }
 
     pub(super) fn shard_reported_failed(&mut self, e: &ShardReportedFailed) {
         let (job, agent, attempt, shards) = (e.job, e.agent, e.attempt, e.shards.clone());
         let no_room = e.code == ShardReportedFailed::NO_ROOM;
-        let (reason, ended) = (if no_room { RequeueReason::NoRoom } else { RequeueReason::Failed }, self.turn.index);
+        let (reason, ended) = (if no_room { RequeueReason::NoRoom } else { RequeueReason::Failed }, self.batch.index);
         self.touch(job);
         let is_of_failure =
             |lease: &LeaseId| (lease.job, lease.attempt) == (job, attempt) && shards.contains(lease.shard);
-        let logged = self.turn.logged.take().filter(|(lease, _)| is_of_failure(lease));
+        let logged = self.batch.logged.take().filter(|(lease, _)| is_of_failure(lease));
         let log = logged.map(|(_, text)| text).unwrap_or_default();
         let reported = Some(ReportedFailure { code: e.code.clone(), log });
         let ended_lease = EndedLease { job, agent, attempt, shards, reason, reported, ended };
@@ -203,20 +203,20 @@ impl World {
         let agent = if e.reason == RequeueReason::Voided {
             self.add_evidence(e.job);
             let (agent, received) = self.void_accepted(e);
-            received.into_iter().for_each(|cause| self.turn.because(cause));
+            received.into_iter().for_each(|cause| self.batch.because(cause));
             agent
         } else {
             let is_same = |l: &EndedLease| {
                 l.job == e.job && l.attempt == e.attempt && l.reason == e.reason && l.shards == e.shards
             };
-            let at = self.turn.ended_leases.iter().position(is_same);
+            let at = self.batch.ended_leases.iter().position(is_same);
             let ended =
-                at.and_then(|at| self.turn.ended_leases.remove(at)).expect("requeued shards had lost their lease");
-            self.turn.because(ended.ended);
+                at.and_then(|at| self.batch.ended_leases.remove(at)).expect("requeued shards had lost their lease");
+            self.batch.because(ended.ended);
             self.count_failure(&ended);
             ended.agent
         };
-        self.turn.requeued = self.turn.metadata.cause.map(|ended| (e.job, ended));
+        self.batch.requeued = self.batch.metadata.cause.map(|ended| (e.job, ended));
         if !e.reason.leaves_checkpoints() {
             self.remove_checkpoints(e.job, &e.shards);
         }
@@ -231,7 +231,7 @@ impl World {
         // Whether the attempt says nothing about the shard.
         let is_excused = match e.reason {
             RequeueReason::NoRoom => true,
-            RequeueReason::Revoked | RequeueReason::Voided => self.turn.policy >= PolicyVersion(5),
+            RequeueReason::Revoked | RequeueReason::Voided => self.batch.rules_version >= RulesVersion(5),
             _ => false,
         };
         // A lost agent may have the shard when it is back.
@@ -249,7 +249,7 @@ impl World {
                 avoid.truncate(AVOID_COUNT_MAX);
             }
             let attempt = self.added.backups.last_attempt(e.job, shard, e.attempt);
-            let retry = Retry { attempt, ready_at, avoid, origin: self.turn.index, pending: true };
+            let retry = Retry { attempt, ready_at, avoid, origin: self.batch.index, pending: true };
             work.retries.insert(shard, retry);
             if !is_paused {
                 self.scheduler.backoff.insert((ready_at, e.job, shard), ());

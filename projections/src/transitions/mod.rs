@@ -1,8 +1,8 @@
 //! What each event does to the state, by subject. No policy: events are facts that were admitted, or decisions that were taken.
 
 mod agent;
-mod audit;
 mod backup;
+mod batch;
 mod change;
 mod checkpoint;
 mod cluster;
@@ -16,21 +16,21 @@ mod queue;
 mod recall;
 mod restore;
 mod result;
-mod standing;
-mod turn;
+mod spot_check;
+mod trust_level;
 
-pub(crate) use audit::are_comparable;
-pub use turn::{RecordedTurn, TreeGrowth};
+pub use batch::{RecordedBatch, TreeGrowth};
+pub(crate) use spot_check::are_comparable;
 
+use crate::adapter::Adapters;
 use crate::agents::Agent;
-use crate::family::Families;
 use crate::jobs::Job;
 use crate::state::World;
 use alloc::sync::Arc;
 use forge_event::*;
 
 impl World {
-    fn apply_event(&mut self, by: Option<&RequestOrigin>, event: &Event, families: &dyn Families) {
+    fn apply_event(&mut self, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
         match event {
             Event::LeaderStarted(e) => self.leader_started(e),
             Event::NodeInvited(e) => self.node_invited(e),
@@ -39,7 +39,7 @@ impl World {
             Event::NodeRemoved(e) => self.node_removed(e),
             Event::NodeLost(e) => self.node_lost(e),
             Event::SegmentArchived(e) => self.segment_archived(e),
-            Event::PolicyChanged(e) => self.policy_changed(e),
+            Event::PricesChanged(e) => self.prices_changed(e),
             Event::StateRooted(e) => self.state_rooted(e),
 
             Event::ProjectCreated(e) => self.project_created(e),
@@ -58,15 +58,15 @@ impl World {
             Event::AgentLost(e) => self.agent_lost(e),
             Event::AgentsObserved(e) => self.agents_observed(e),
 
-            Event::JobSubmitted(e) => self.job_submitted(by, e, families),
+            Event::JobSubmitted(e) => self.job_submitted(by, e, adapters),
             Event::EffectStarted(e) => self.effect_started(e),
             Event::EffectFailed(e) => self.effect_failed(e),
-            Event::StagePlanned(e) => self.stage_planned(e, families),
+            Event::StagePlanned(e) => self.stage_planned(e, adapters),
             Event::JobAdmitted(e) => self.job_admitted(e),
             Event::JobReduced(e) => self.job_reduced(e),
             Event::JobCancelRequested(e) => self.job_cancel_requested(e),
             Event::JobChanged(e) => self.job_changed(e),
-            Event::JobSucceeded(e) => self.job_succeeded(e, families),
+            Event::JobSucceeded(e) => self.job_succeeded(e, adapters),
             Event::JobFailed(e) => self.job_failed(e),
             Event::JobCancelled(e) => self.job_cancelled(e),
             Event::JobRecalled(e) => self.job_recalled(e),
@@ -80,25 +80,25 @@ impl World {
             Event::ShardRequeued(e) => self.shard_requeued(e),
             Event::ShardSkipped(e) => self.shard_skipped(e),
             Event::CheckpointReceived(e) => self.checkpoint_received(e),
-            Event::ShardResumed(e) => self.shard_resumed(e, families),
+            Event::ShardResumed(e) => self.shard_resumed(e, adapters),
 
             Event::ResultReceived(e) => self.result_received(e),
             Event::ResultAccepted(e) => self.result_accepted(e),
-            Event::ResultRefused(e) => self.result_refused(e),
-            Event::ResultsSealed(e) => self.results_sealed(e, families),
+            Event::ResultRejected(e) => self.result_rejected(e),
+            Event::ResultsSigned(e) => self.results_signed(e, adapters),
 
             Event::VerificationChanged(e) => self.verification_changed(e),
-            Event::AuditChosen(e) => self.audit_chosen(e),
-            Event::AuditAbandoned(e) => self.audit_abandoned(e, families),
+            Event::SpotCheckChosen(e) => self.spot_check_chosen(e),
+            Event::SpotCheckAbandoned(e) => self.spot_check_abandoned(e, adapters),
             Event::ShardVerified(e) => self.shard_verified(e),
-            Event::StandingRequested(e) => self.standing_requested(e),
-            Event::AgentConvicted(e) => self.agent_convicted(e),
-            Event::AgentSandboxed(e) => self.agent_sandboxed(e, families),
+            Event::TrustLevelRequested(e) => self.trust_level_requested(e),
+            Event::AgentProvenWrong(e) => self.agent_proven_wrong(e),
+            Event::AgentQuarantined(e) => self.agent_quarantined(e, adapters),
             Event::AgentReleased(e) => self.agent_released(e),
-            Event::AgentRemoved(e) => self.agent_removed(e, families),
+            Event::AgentRemoved(e) => self.agent_removed(e, adapters),
 
             Event::CreditsIssued(e) => self.credits_issued(event, e),
-            Event::CreditHeld(e) => self.credit_held(event, e, families),
+            Event::CreditHeld(e) => self.credit_held(event, e, adapters),
             Event::CreditAccrued(e) => self.credit_accrued(event, e),
             Event::CreditVoided(e) => self.credit_voided(e),
             Event::CreditReleased(e) => self.credit_released(event, e),
@@ -120,13 +120,13 @@ impl World {
     /// Notes that the running event belongs to a job; gives the job.
     fn touch(&mut self, id: JobId) -> &mut Job {
         let job = self.jobs.jobs.get_mut(&id).expect("facts and decisions name only jobs that exist");
-        let is_late = job.ended.is_some() && job.updated_at < self.at && self.turn.policy >= PolicyVersion(4);
+        let is_late = job.ended.is_some() && job.updated_at < self.at && self.batch.rules_version >= RulesVersion(4);
         if is_late && !self.added.ended_at.contains(&id) {
             self.added.ended_at.insert(id, job.updated_at);
         }
-        job.updated = self.turn.index;
+        job.updated = self.batch.index;
         job.updated_at = self.at;
-        self.turn.set_project(job.project());
+        self.batch.set_project(job.project());
         job
     }
 

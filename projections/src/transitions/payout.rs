@@ -16,7 +16,7 @@ impl World {
             self.accounting.accruals.remove(&transfer);
             self.added.paid_by_hub.remove(&transfer);
         }
-        if self.turn.policy < PolicyVersion(3) {
+        if self.batch.rules_version < RulesVersion(3) {
             return;
         }
         let prices = self.cluster.price_tables.get(&prices).expect("price tables are never removed");
@@ -25,18 +25,18 @@ impl World {
         let amount = Credits(payout(signed + count) - payout(signed));
         let reputation = self.reputation_of(agent);
         // What is being checked now says nothing about these results.
-        let vouched_count = reputation.vouched_count + u64::from(reputation.open_audits);
+        let vouched_count = reputation.vouched_count + u64::from(reputation.open_spot_checks);
         let is_frozen = reputation.is_suspect();
-        self.added.warranties.add((agent, job), vouched_count, (self.at, self.turn.index), amount, is_frozen);
+        self.added.warranties.add((agent, job), vouched_count, (self.at, self.batch.index), amount, is_frozen);
     }
 
     pub(super) fn credit_posted(&mut self, event: &Event, e: &CreditPosted) {
         let vouched_count = self.reputation_of(e.agent).vouched_count;
         let earned = self.added.warranties.remove_safe(e.agent, vouched_count, self.at);
-        earned.into_iter().for_each(|earned| self.turn.because(earned));
+        earned.into_iter().for_each(|earned| self.batch.because(earned));
         self.post_of(event);
-        let cause = self.turn.standing_cause.filter(|_| e.because == PostedBecause::Verified);
-        cause.into_iter().for_each(|cause| self.turn.because(cause));
+        let cause = self.batch.trust_cause.filter(|_| e.because == PostedBecause::Verified);
+        cause.into_iter().for_each(|cause| self.batch.because(cause));
     }
 
     pub(super) fn credit_forfeited(&mut self, event: &Event, e: &CreditForfeited) {
@@ -46,14 +46,14 @@ impl World {
         let mut earnings = self.accounting.earnings.get(&provider).copied().unwrap_or_default();
         earnings.clawed_back += e.amount.0;
         self.accounting.earnings.insert(provider, earnings);
-        let place = self.turn.forfeits.iter().position(|(_, agent)| *agent == e.agent);
-        let (verdict, _) = place.and_then(|at| self.turn.forfeits.remove(at)).expect("only a verdict costs earnings");
-        self.turn.because(verdict);
+        let place = self.batch.forfeits.iter().position(|(_, agent)| *agent == e.agent);
+        let (verdict, _) = place.and_then(|at| self.batch.forfeits.remove(at)).expect("only a verdict costs earnings");
+        self.batch.because(verdict);
     }
 
     pub(super) fn payout_requested(&mut self, e: &PayoutRequested) {
         let payout = Payout { provider: e.provider, amount: e.amount, requested_at: self.at };
-        self.added.warranties.payouts.insert(TransferId::from_event(self.turn.index), payout);
+        self.added.warranties.payouts.insert(TransferId::from_event(self.batch.index), payout);
     }
 
     pub(super) fn payout_confirmed(&mut self, event: &Event, e: &PayoutConfirmed) {

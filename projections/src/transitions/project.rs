@@ -6,20 +6,20 @@ use forge_event::*;
 
 impl World {
     pub(super) fn project_created(&mut self, e: &ProjectCreated) {
-        let id = ProjectId::from_event(self.turn.index);
-        self.projects.projects.insert(id, Project::of(e, self.turn.index));
-        self.turn.set_project(id);
+        let id = ProjectId::from_event(self.batch.index);
+        self.projects.projects.insert(id, Project::of(e, self.batch.index));
+        self.batch.set_project(id);
     }
 
     /// A lower quota takes nothing back that is in use.
     pub(super) fn quota_changed(&mut self, e: &QuotaChanged) {
-        let index = self.turn.index;
+        let index = self.batch.index;
         self.update_project(e.project, |project| {
             project.quota = e.quota;
             project.quota_set = index;
         });
         self.update_payable(e.project);
-        self.turn.set_project(e.project);
+        self.batch.set_project(e.project);
     }
 
     pub(super) fn quota_set(&mut self, e: &QuotaSet) {
@@ -36,25 +36,25 @@ impl World {
             digest: e.digest,
             revoked: None,
         };
-        self.projects.keys.insert(KeyId::from_event(self.turn.index), key);
-        self.turn.metadata.project = e.project;
+        self.projects.keys.insert(KeyId::from_event(self.batch.index), key);
+        self.batch.metadata.project = e.project;
     }
 
     pub(super) fn key_revoked(&mut self, e: &KeyRevoked) {
         if let Some(key) = self.projects.keys.get_mut(&e.key) {
-            key.revoked = key.revoked.or(Some(self.turn.index));
-            self.turn.metadata.project = key.project;
+            key.revoked = key.revoked.or(Some(self.batch.index));
+            self.batch.metadata.project = key.project;
         }
     }
 
     pub(super) fn blob_recorded(&mut self, e: &BlobRecorded) {
-        if self.projects.blobs.record(e, self.turn.index)
+        if self.projects.blobs.record(e, self.batch.index)
             && let Some(project) = self.projects.projects.get_mut(&e.project)
         {
             project.blob_bytes += e.bytes;
             project.blob_count += 1;
         }
-        self.turn.set_project(e.project);
+        self.batch.set_project(e.project);
     }
 
     /// Removes the blobs that only this job needed, such as inputs of its later stages.

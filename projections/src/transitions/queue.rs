@@ -29,15 +29,15 @@ impl World {
             }
         }
         self.scheduler.queue.insert((shape, project, 9 - priority.min(9), job), ());
-        if self.turn.policy >= PolicyVersion(3) {
-            self.added.job_turns.add(shape, project, job, STRIDE >> priority.min(9));
+        if self.batch.rules_version >= RulesVersion(3) {
+            self.added.job_rotation.add(shape, project, job, STRIDE >> priority.min(9));
         }
     }
 
     /// Takes a job without unassigned shards out of the queues.
     pub(super) fn dequeue(&mut self, (shape, project, priority): (u32, ProjectId, u8), job: JobId) {
         self.scheduler.dequeue(shape, project, priority, job);
-        self.added.job_turns.remove(shape, project, job);
+        self.added.job_rotation.remove(shape, project, job);
     }
 
     /// Changes a project's quota or its started shards. A project at its limit is taken out of the order, so that no
@@ -66,8 +66,8 @@ impl World {
         let charge = self.usual_charge(job);
         let charge = (charge.num / charge.den.max(1)).max(1);
         let cost = u128::from(count) * u128::from(charge) * STRIDE;
-        if let Some(work) = self.scheduler.work.get(&job).filter(|_| self.turn.policy >= PolicyVersion(3)) {
-            self.added.job_turns.serve(work.shape, id, job, cost >> work.priority.min(9));
+        if let Some(work) = self.scheduler.work.get(&job).filter(|_| self.batch.rules_version >= RulesVersion(3)) {
+            self.added.job_rotation.serve(work.shape, id, job, cost >> work.priority.min(9));
         }
         let cost = cost / u128::from(weight);
         let time = self.scheduler.virtual_time(id);
@@ -77,13 +77,13 @@ impl World {
 
     /// Removes the work of a job that ended.
     pub(super) fn remove_work(&mut self, job: JobId) {
-        self.remove_audits(job);
+        self.remove_spot_checks(job);
         let Some(work) = self.scheduler.work.remove(&job) else { return };
         self.added.numbers.shapes.remove(work.shape);
         if !work.unassigned.is_empty() {
             self.dequeue((work.shape, work.project, work.priority), job);
         }
-        self.added.job_turns.forget(job);
+        self.added.job_rotation.forget(job);
         self.added.backups.forget_job(job);
         self.added.placement.forget_job(job);
         for (shard, retry) in work.retries.iter().filter(|(_, r)| r.pending) {

@@ -1,7 +1,7 @@
 //! Results that are taken out of an open job again, because an agent that contributed to them turned out to be wrong.
 
+use crate::adapter::{Adapter, Adapters};
 use crate::aggregator::{Outcome, Room, ShardRuns, StoredAccumulator};
-use crate::family::{Families, Family};
 use crate::jobs::{Job, JobState, Stage};
 use crate::scheduler::UnassignedRun;
 use crate::state::{Recall, World};
@@ -10,13 +10,13 @@ use forge_event::*;
 
 impl World {
     /// Gives the last stage of a job as many partitions as there is room for. Call it once its credits are held.
-    pub(super) fn add_partitions(&mut self, id: JobId, families: &dyn Families) {
+    pub(super) fn add_partitions(&mut self, id: JobId, adapters: &dyn Adapters) {
         let number = self.job(id).stages.len() as u16 - 1;
-        let (family, stage) = self.family_and_stage((id, number), families);
+        let (adapter, stage) = self.adapter_and_stage((id, number), adapters);
         let room = Room {
             free_bytes: 0,
             shard_count: stage.shards.count(),
-            accumulator_bytes: if family.accumulators_are_small() { 0 } else { stage.accumulator_bytes },
+            accumulator_bytes: if adapter.accumulators_are_small() { 0 } else { stage.accumulator_bytes },
         };
         let project = self.job(id).project();
         let known = self.projects.projects.get(&project).expect("a job's project exists");
@@ -24,22 +24,22 @@ impl World {
         self.added.partitions.add_stage(project, (id, number), Room { free_bytes, ..room });
     }
 
-    fn family_and_stage<'w>(
+    fn adapter_and_stage<'w>(
         &'w self,
         (id, number): (JobId, u16),
-        families: &'w dyn Families,
-    ) -> (&'w dyn Family, &'w Stage) {
+        adapters: &'w dyn Adapters,
+    ) -> (&'w dyn Adapter, &'w Stage) {
         let job = self.job(id);
-        let JobSubmitted { kind, family_version, .. } = &*job.submitted;
-        let family = families.family(kind, *family_version).expect("admitted with this family");
-        (family, &job.stages[usize::from(number)])
+        let JobSubmitted { kind, adapter_version, .. } = &*job.submitted;
+        let adapter = adapters.adapter(kind, *adapter_version).expect("admitted with this family");
+        (adapter, &job.stages[usize::from(number)])
     }
 
     /// Takes an agent's results out of a job. The next decisions queue their shards, and those of agents whose
     /// results were in the same accumulator. Does nothing if the job is over.
     ///
     /// Results that the agent has not signed yet stay: refuse its signatures from now on, and they are voided as usual.
-    pub fn recall_results(&mut self, agent: AgentId, id: JobId, families: &dyn Families) {
+    pub fn recall_results(&mut self, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
         let is_running = |job: &&Job| job.ended.is_none() && job.result.is_none() && job.hold.is_some();
         if self.jobs.jobs.get(&id).filter(is_running).is_none() {
             return;
@@ -47,34 +47,34 @@ impl World {
         self.drop_checkpoints(agent, id);
         let mut earlier: Vec<u16> = self.valid_stages(id).map(|(number, _)| number).collect();
         let last = earlier.pop().expect("an admitted job has a stage");
-        if self.turn.policy >= PolicyVersion(7) {
-            earlier.into_iter().for_each(|number| self.recall_from_earlier_stage(agent, (id, number), families));
+        if self.batch.rules_version >= RulesVersion(7) {
+            earlier.into_iter().for_each(|number| self.recall_from_earlier_stage(agent, (id, number), adapters));
         }
-        let taken = self.take_results(agent, (id, last), families);
+        let taken = self.take_results(agent, (id, last), adapters);
         self.recall_shards(id, taken);
     }
 
     /// Takes an agent's results out of a finished stage, and notes what the next stage was planned on.
-    fn recall_from_earlier_stage(&mut self, agent: AgentId, stage: (JobId, u16), families: &dyn Families) {
+    fn recall_from_earlier_stage(&mut self, agent: AgentId, stage: (JobId, u16), adapters: &dyn Adapters) {
         if !self.added.partitions.has_agent(stage, agent) {
             return;
         }
         let before = self.stage_accumulators(stage.0, stage.1).expect("an open job keeps the results of valid stages");
-        let taken = self.take_results(agent, stage, families);
+        let taken = self.take_results(agent, stage, adapters);
         // If `planned_on` has the stage, results of another agent are out already, and `before` is not what the plan saw.
         if !taken.is_empty() && !self.added.earlier_stages.planned_on.contains(&stage) {
-            let digest = self.digest_of_results(stage, &before, families);
+            let digest = self.digest_of_results(stage, &before, adapters);
             self.added.earlier_stages.planned_on.insert(stage, Some(digest));
         }
         self.recall_shards(stage.0, taken);
     }
 
     /// Empties the accumulators of a stage that have results of an agent; gives the shards whose results were in them.
-    fn take_results(&mut self, agent: AgentId, stage: (JobId, u16), families: &dyn Families) -> Runs {
-        if self.turn.policy >= PolicyVersion(7) && self.reputation_of(agent).lease_limit() == 0 {
+    fn take_results(&mut self, agent: AgentId, stage: (JobId, u16), adapters: &dyn Adapters) -> Runs {
+        if self.batch.rules_version >= RulesVersion(7) && self.reputation_of(agent).lease_limit() == 0 {
             self.added.partitions.vacate(stage, agent, &mut self.added.vacant_partitions);
         }
-        self.added.partitions.take(stage, agent).unwrap_or_else(|| self.empty_accumulator(stage, families))
+        self.added.partitions.take(stage, agent).unwrap_or_else(|| self.empty_accumulator(stage, adapters))
     }
 
     /// Notes that shards whose results were taken out must be done again.
@@ -94,9 +94,9 @@ impl World {
             }
         }
         taken.subtract(&Runs::ascending(partial));
-        recall.add(&taken, self.last_attempt(id), self.turn.index);
+        recall.add(&taken, self.last_attempt(id), self.batch.index);
         self.added.recalls.insert(id, recall);
-        self.forget_audits_of(id, &taken);
+        self.forget_spot_checks_of(id, &taken);
         if taken.is_empty() {
             return;
         }
@@ -116,17 +116,17 @@ impl World {
     }
 
     /// Takes back what a wrong agent contributed to all open jobs: its results, and its confirmations of others.
-    pub(super) fn recall_all_results(&mut self, agent: AgentId, families: &dyn Families) {
-        if self.turn.policy >= PolicyVersion(7) {
+    pub(super) fn recall_all_results(&mut self, agent: AgentId, adapters: &dyn Adapters) {
+        if self.batch.rules_version >= RulesVersion(7) {
             self.recheck_results_of_witness(agent);
         }
         let jobs: Vec<JobId> = self.scheduler.work.iter().map(|(job, _)| *job).collect();
-        jobs.into_iter().for_each(|job| self.recall_results(agent, job, families));
+        jobs.into_iter().for_each(|job| self.recall_results(agent, job, adapters));
     }
 
     /// Lets a job go on whose earlier stages were computed again: without the stages that were planned on wrong results.
     pub(super) fn stages_compared(&mut self, e: &StagesCompared) {
-        self.turn.because(self.added.recalls.get(&e.job).expect("results were taken back").cause);
+        self.batch.because(self.added.recalls.get(&e.job).expect("results were taken back").cause);
         self.touch(e.job);
         self.added.earlier_stages.planned_on.take_of(e.job);
         if let Some(changed) = e.changed {
@@ -143,8 +143,8 @@ impl World {
         if let Some(before) = self.added.earlier_stages.costs_after.get(&(id, changed)).copied() {
             self.job_mut(id).hold.iter_mut().for_each(|hold| hold.amount = before.held);
         }
-        if let Some(audits) = self.added.verification.jobs.get_mut(&id) {
-            audits.credits = Credits(0);
+        if let Some(spot_checks) = self.added.verification.jobs.get_mut(&id) {
+            spot_checks.credits = Credits(0);
         }
     }
 
@@ -159,7 +159,7 @@ impl World {
         for shard in e.shards.iter() {
             let retry = work.retries.remove(&shard).expect("skipped shards were requeued just before");
             self.scheduler.backoff.remove(&(retry.ready_at, e.job, shard));
-            self.turn.because(retry.origin);
+            self.batch.because(retry.origin);
             work.accepted.insert(shard);
         }
         self.remove_partial_shards(e.job, e.shards.iter());
@@ -185,7 +185,7 @@ impl World {
         let (shards, bytes) = (stage.shards, core::mem::take(&mut stage.accumulator_bytes));
         self.added.earlier_stages.discarded.insert((id, number), ());
         self.remove_results(project, (id, number));
-        self.forget_audits_of(id, &Runs(alloc::vec![shards]));
+        self.forget_spot_checks_of(id, &Runs(alloc::vec![shards]));
         self.update_project(project, |project| project.accumulator_bytes -= bytes);
         self.update_payable(project);
     }
@@ -198,9 +198,9 @@ impl World {
     }
 
     /// Empties the accumulator of a stage that has only one; gives the shards whose results were in it.
-    fn empty_accumulator(&mut self, (id, number): (JobId, u16), families: &dyn Families) -> Runs {
-        let (family, stage) = self.family_and_stage((id, number), families);
-        let empty = family.new_accumulator(&self.job(id).submitted.spec, &stage.plan_body);
+    fn empty_accumulator(&mut self, (id, number): (JobId, u16), adapters: &dyn Adapters) -> Runs {
+        let (adapter, stage) = self.adapter_and_stage((id, number), adapters);
+        let empty = adapter.new_accumulator(&self.job(id).submitted.spec, &stage.plan_body);
         let within = stage.shards;
         self.aggregator.accumulators.insert((id, number), StoredAccumulator::new(empty));
         let Some(work) = self.scheduler.work.get(&id) else { return Runs::default() };
@@ -228,7 +228,7 @@ impl World {
         let work = self.scheduler.work.get_mut(&e.job).expect("only an open job's shards are requeued");
         for run in &e.shards.0 {
             assert!(work.accepted.remove_run(*run) == run.count(), "recalled shards were accepted");
-            work.unassigned.push(UnassignedRun { next: run.first, last: run.last, origin: self.turn.index });
+            work.unassigned.push(UnassignedRun { next: run.first, last: run.last, origin: self.batch.index });
         }
         // Their attempts are counted anew.
         let excused: Vec<ShardIndex> = self.added.excused_counts.of(e.job).map(|(shard, _)| *shard).collect();
@@ -242,7 +242,7 @@ impl World {
         job.accepted_count -= count;
         let project = job.project();
         self.update_project(project, |project| project.remaining_count += count);
-        self.turn.because(cause);
+        self.batch.because(cause);
     }
 
     /// The number of the next attempt at an unassigned shard.
@@ -252,7 +252,7 @@ impl World {
 
     /// The highest number of an attempt at any shard of a job.
     fn last_attempt(&self, job: JobId) -> AttemptNumber {
-        self.added.verification.jobs.get(&job).map_or(1, |audits| audits.last_attempt.max(1))
+        self.added.verification.jobs.get(&job).map_or(1, |spot_checks| spot_checks.last_attempt.max(1))
     }
 
     /// What was taken back of a job, if the shard was part of it.
@@ -265,12 +265,12 @@ impl World {
         if self.added.recalls.get(&job).is_none_or(|recall| recall.partly_recalled.is_empty()) {
             return shards;
         }
-        let (last_attempt, cause) = (self.last_attempt(job), self.turn.index);
+        let (last_attempt, cause) = (self.last_attempt(job), self.batch.index);
         let recall = self.added.recalls.get_mut(&job).expect("looked up above");
         let (again, whole) = shards.into_iter().partition(|shard| recall.partly_recalled.remove(shard).is_some());
         let again = Runs::unsorted(again);
         recall.add(&again, last_attempt, cause);
-        self.forget_audits_of(job, &again);
+        self.forget_spot_checks_of(job, &again);
         whole
     }
 

@@ -3,7 +3,7 @@
 //! Some fields of jobs and projects follow from the others and are not stored: snapshots of older versions have no place for
 //! them, and older logs recorded the roots without them.
 
-use crate::family::Families;
+use crate::adapter::Adapters;
 use crate::jobs::JobState;
 use crate::state::World;
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use forge_event::*;
 
 impl World {
     /// Computes the fields that snapshots leave out. Call it once, before anything is folded.
-    pub fn with_derived_fields(mut self, families: &dyn Families) -> World {
+    pub fn with_derived_fields(mut self, adapters: &dyn Adapters) -> World {
         for (id, ()) in self.jobs.effects.iter() {
             let project = self.jobs.jobs.get(id).expect("an effect's job exists").project();
             self.jobs.effects_due.insert((project, *id), ());
@@ -28,10 +28,10 @@ impl World {
         let open = self.jobs.jobs.iter().filter(|(_, job)| job.ended.is_none()).map(|(id, _)| *id);
         for id in open.collect::<Vec<JobId>>() {
             let submitted = self.job(id).submitted.clone();
-            let family = families.family(&submitted.kind, submitted.family_version);
+            let adapter = adapters.adapter(&submitted.kind, submitted.adapter_version);
             let job = self.job_mut(id);
             job.expected_accumulator_bytes =
-                family.map_or(0, |family| family.accumulator_bytes_expected(&submitted.spec));
+                adapter.map_or(0, |adapter| adapter.accumulator_bytes_expected(&submitted.spec));
             let expected = if job.state == JobState::Planning { job.expected_accumulator_bytes } else { 0 };
             let (is_unplanned, remaining) = (job.stages.is_empty(), job.shard_count - job.accepted_count);
             if let Some(project) = self.projects.projects.get_mut(&submitted.project) {

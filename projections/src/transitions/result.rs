@@ -3,9 +3,9 @@
 //! An agent signs its results as a hash chain. Only signed results count: an accepted result that is not signed in time is
 //! voided, and its shard is done again.
 
+use crate::adapter::Adapters;
 use crate::agents::{SEAL_WAIT, TimingProfileKey};
 use crate::aggregator::{Outcome, UnsealedResult};
-use crate::family::Families;
 use crate::state::{EndedLease, Sample, UnpaidResults, VoidedResult, World};
 use crate::verification::SignedResult;
 use alloc::sync::Arc;
@@ -39,14 +39,14 @@ impl World {
                     bytes: run.bytes,
                     inline: inline.clone(),
                     checks: e.checks,
-                    received: self.turn.index,
+                    received: self.batch.index,
                     received_at: self.at,
                     wait_base,
                     chain,
                     outcome: Outcome::Undecided,
                     accrual: None,
                 });
-                self.turn.undecided.push_back((e.agent, position));
+                self.batch.undecided.push_back((e.agent, position));
                 position += 1;
             }
         }
@@ -69,11 +69,11 @@ impl World {
         let queue = self.aggregator.unsealed.of_mut(agent).expect("undecided results are in the queue");
         // Decisions take results in order of arrival.
         for _ in 0..shards.count() {
-            let (from, position) = self.turn.undecided.pop_front().expect("only results of this turn are decided");
+            let (from, position) = self.batch.undecided.pop_front().expect("only results of this turn are decided");
             let result = queue.get_mut(position).expect("undecided results are in the queue");
             assert!(from == agent && is_named(&result.lease), "results are decided in order of arrival");
             result.outcome = outcome;
-            if outcome != Outcome::Accepted && self.turn.policy >= PolicyVersion(5) {
+            if outcome != Outcome::Accepted && self.batch.rules_version >= RulesVersion(5) {
                 result.inline = None;
             }
             received = received.max(result.received);
@@ -84,7 +84,7 @@ impl World {
 
     pub(super) fn result_accepted(&mut self, e: &ResultAccepted) {
         if e.class == Class::Recomputed {
-            return self.audit_accepted(e);
+            return self.spot_check_accepted(e);
         }
         let (received, wait_base) = self.set_outcome(e.agent, e.job, e.attempt, &e.shards, Outcome::Accepted);
         let mut finished_grant = None;
@@ -113,42 +113,42 @@ impl World {
         if let Some(grant) = finished_grant {
             self.learn_timing(e, grant);
         }
-        let residence_ms = self.at.since(assigned_at).0;
-        self.free_accepted(e.agent, count, received, residence_ms);
+        let turnaround_ms = self.at.since(assigned_at).0;
+        self.free_accepted(e.agent, count, received, turnaround_ms);
         self.await_seal(e.agent, wait_base);
         self.add_evidence(e.job);
-        let has_median = self.turn.policy >= PolicyVersion(3);
+        let has_median = self.batch.rules_version >= RulesVersion(3);
         let job = self.touch(e.job);
         job.in_flight_count -= count;
         job.accepted_count += count;
         job.started_count -= count;
-        job.residence_16ms = match job.residence_16ms {
-            0 => residence_ms * 16 + 1,
-            old if has_median => near_median(old, residence_ms * 16, job.accepted_count),
-            old => old - old / 8 + residence_ms * 2,
+        job.turnaround_16ms = match job.turnaround_16ms {
+            0 => turnaround_ms * 16 + 1,
+            old if has_median => near_median(old, turnaround_ms * 16, job.accepted_count),
+            old => old - old / 8 + turnaround_ms * 2,
         };
         let project = job.project();
         self.update_project(project, |project| {
             project.started_count -= count;
             project.remaining_count -= count;
         });
-        let accepted = self.turn.index;
+        let accepted = self.batch.index;
         for (rate, shards) in self.by_charge(e.job, &e.shards) {
             for (purpose, shards) in self.by_purpose(e.job, shards) {
                 let (job, agent, attempt) = (e.job, e.agent, e.attempt);
-                self.turn.unpaid.push_back(UnpaidResults { accepted, job, agent, attempt, shards, purpose, rate });
+                self.batch.unpaid.push_back(UnpaidResults { accepted, job, agent, attempt, shards, purpose, rate });
             }
         }
-        self.turn.because(received);
+        self.batch.because(received);
     }
 
     /// Frees the leases of accepted results, and notes how long they took from assignment to acceptance.
-    fn free_accepted(&mut self, agent: AgentId, count: u64, received: EventIndex, residence_ms: u64) {
-        let accepted_in_turn = self.turn.count_accepted(agent, count);
-        let knows_hub_queue = self.turn.policy >= PolicyVersion(3);
+    fn free_accepted(&mut self, agent: AgentId, count: u64, received: EventIndex, turnaround_ms: u64) {
+        let accepted_in_batch = self.batch.count_accepted(agent, count);
+        let knows_hub_queue = self.batch.rules_version >= RulesVersion(3);
         self.free_leases(agent, count, received, |agent, was_full| {
-            let waits_for_hub = knows_hub_queue && accepted_in_turn * 2 > u64::from(agent.window);
-            agent.learn_success(residence_ms, count, was_full, waits_for_hub);
+            let waits_for_hub = knows_hub_queue && accepted_in_batch * 2 > u64::from(agent.window);
+            agent.learn_success(turnaround_ms, count, was_full, waits_for_hub);
         });
     }
 
@@ -162,25 +162,25 @@ impl World {
     }
 
     /// Results of audits are paid and signed like others, but add nothing to the job.
-    fn audit_accepted(&mut self, e: &ResultAccepted) {
-        let (received, wait_base) = self.set_outcome(e.agent, e.job, e.attempt, &e.shards, Outcome::AcceptedAudit);
+    fn spot_check_accepted(&mut self, e: &ResultAccepted) {
+        let (received, wait_base) = self.set_outcome(e.agent, e.job, e.attempt, &e.shards, Outcome::AcceptedSpotCheck);
         let (mut count, mut assigned_at) = (0, Timestamp(0));
         self.scheduler.leases.end(e.agent, (e.job, e.attempt), &e.shards, |grant, ended| {
             count += ended;
             assigned_at = assigned_at.max(grant.assigned_at);
         });
-        let residence_ms = self.at.since(assigned_at).0;
-        self.free_accepted(e.agent, count, received, residence_ms);
+        let turnaround_ms = self.at.since(assigned_at).0;
+        self.free_accepted(e.agent, count, received, turnaround_ms);
         self.await_seal(e.agent, wait_base);
         self.touch(e.job).in_flight_count -= count;
-        let accepted = self.turn.index;
+        let accepted = self.batch.index;
         for (rate, shards) in self.by_charge(e.job, &e.shards) {
             let (job, agent, attempt) = (e.job, e.agent, e.attempt);
             let purpose = self.payer_of_checks(job, rate, shards.count());
-            self.turn.unpaid.push_back(UnpaidResults { accepted, job, agent, attempt, shards, purpose, rate });
+            self.batch.unpaid.push_back(UnpaidResults { accepted, job, agent, attempt, shards, purpose, rate });
         }
-        self.audits_delivered((e.job, e.attempt), &e.shards);
-        self.turn.because(received);
+        self.spot_checks_delivered((e.job, e.attempt), &e.shards);
+        self.batch.because(received);
     }
 
     /// Learns from a grant whose last result was accepted how fast the agent and its class are.
@@ -191,17 +191,20 @@ impl World {
         let sample = sample.filter(|_| e.attempt == 1 && self.may_set_pace(e.job, e.agent));
         let Some(sample) = sample else { return };
         let key = TimingProfileKey::new(&self.job(e.job).submitted, self.agent(e.agent));
-        if let Some(profile) = self.agents.timing_profiles.get(&key).filter(|_| self.turn.policy >= PolicyVersion(3)) {
+        if let Some(profile) =
+            self.agents.timing_profiles.get(&key).filter(|_| self.batch.rules_version >= RulesVersion(3))
+        {
             let percent = sample.percent_of(profile);
             self.change_reputation(e.agent, |reputation| reputation.learn_pace(percent));
         }
-        sample.add_to(&mut self.agents.timing_profiles, key, self.turn.index);
+        sample.add_to(&mut self.agents.timing_profiles, key, self.batch.index);
     }
 
     /// Whether others are measured by how fast the agent does the job. A liar is fast, so its results must be checked.
     fn may_set_pace(&self, job: JobId, agent: AgentId) -> bool {
         let is_checked = self.agent(agent).anchor || self.job(job).submitted.verify != Some(Verify::None);
-        self.turn.policy < PolicyVersion(3) || (is_checked && self.reputation_of(agent).standing == Standing::Trusted)
+        self.batch.rules_version < RulesVersion(3)
+            || (is_checked && self.reputation_of(agent).trust_level == TrustLevel::Trusted)
     }
 
     /// Learns that an agent took even longer than until now.
@@ -209,7 +212,7 @@ impl World {
         let Some(sample) = self.timing_sample(agent, shard, grant) else { return };
         let key = TimingProfileKey::new(&self.job(shard.0).submitted, self.agent(agent));
         let percent = self.agents.timing_profiles.get(&key).map_or(0, |profile| sample.percent_of(profile));
-        if percent > self.reputation_of(agent).pace_percent.max(100) {
+        if percent > self.reputation_of(agent).slowdown_percent.max(100) {
             self.change_reputation(agent, |reputation| reputation.learn_pace(percent));
         }
     }
@@ -222,7 +225,7 @@ impl World {
         (assigned_at, held): (Timestamp, u32),
     ) -> Option<Sample> {
         let sample = Sample {
-            residence_ms: self.at.since(assigned_at).0,
+            turnaround_ms: self.at.since(assigned_at).0,
             held,
             slots: self.agent(agent).session?.slots,
             shard_cost_ns: self.job(job).stage_of(shard).map_or(0, |stage| stage.shard_cost_ns),
@@ -230,11 +233,11 @@ impl World {
         Some(sample).filter(Sample::is_useful)
     }
 
-    pub(super) fn result_refused(&mut self, e: &ResultRefused) {
+    pub(super) fn result_rejected(&mut self, e: &ResultRejected) {
         self.touch(e.job);
         let (received, _) = self.set_outcome(e.agent, e.job, e.attempt, &e.shards, Outcome::Refused(e.code));
         // With any other code the agent did not hold the lease.
-        if e.code == RefusalCode::BadResult {
+        if e.code == ResultRejection::BadResult {
             let ended = EndedLease {
                 job: e.job,
                 agent: e.agent,
@@ -242,17 +245,17 @@ impl World {
                 shards: e.shards.clone(),
                 reason: RequeueReason::Refused,
                 reported: None,
-                ended: self.turn.index,
+                ended: self.batch.index,
             };
             self.end_leases(ended, received, |agent, count| agent.learn_failure(count));
         }
-        self.turn.because(received);
+        self.batch.because(received);
     }
 
     /// Adds the running event to the job's evidence.
     pub(super) fn add_evidence(&mut self, job: JobId) {
         let job = self.jobs.jobs.get_mut(&job).expect("facts and decisions name only jobs that exist");
-        job.evidence = self.turn.digest_after(&job.evidence);
+        job.evidence = self.batch.digest_after(&job.evidence);
     }
 
     /// Voids accepted results that were not signed in time; gives their agent and the events that received them.
@@ -261,7 +264,7 @@ impl World {
         let mut received = Vec::new();
         for (position, lease) in results {
             received.push(self.void_result(agent, position));
-            self.turn.voided.push_back(VoidedResult { cause: self.turn.index, agent, lease });
+            self.batch.voided.push_back(VoidedResult { cause: self.batch.index, agent, lease });
             let work = self.scheduler.work.get_mut(&lease.job).expect("only an open job's shards are requeued");
             work.accepted.remove(lease.shard);
         }
@@ -300,7 +303,7 @@ impl World {
         let queue = self.aggregator.unsealed.of_mut(agent);
         let result = queue.and_then(|queue| queue.get_mut(position)).expect("found just now");
         result.outcome = Outcome::Voided;
-        if self.turn.policy >= PolicyVersion(5) {
+        if self.batch.rules_version >= RulesVersion(5) {
             result.inline = None;
         }
         // The void takes the result out of its accrual. If the agent signs it later, that must not happen again.
@@ -309,12 +312,12 @@ impl World {
     }
 
     /// Removes signed results from the queue and folds the accepted ones.
-    pub(super) fn results_sealed(&mut self, e: &ResultsSealed, families: &dyn Families) {
+    pub(super) fn results_signed(&mut self, e: &ResultsSigned, adapters: &dyn Adapters) {
         let agent = self.agent_mut(e.agent);
         let count = e.upto - core::mem::replace(&mut agent.sealed, e.upto);
         let mut accepted: Vec<(LeaseId, Option<Arc<[u8]>>)> = Vec::new();
         let (mut signed, mut answers) = (Vec::new(), Vec::new());
-        let is_verified = self.turn.policy >= PolicyVersion(3);
+        let is_verified = self.batch.rules_version >= RulesVersion(3);
         // Results of each accrual. Those of one turn follow one another.
         let mut paid: Vec<(TransferId, u64)> = Vec::new();
         let sealed = self.aggregator.unsealed.remove_upto(e.agent, e.upto, |result| {
@@ -331,7 +334,7 @@ impl World {
                         signed.push(SignedResult { agent, lease, digest, received });
                     }
                 }
-                Outcome::AcceptedAudit => answers.push(SignedResult { agent, lease, digest, received }),
+                Outcome::AcceptedSpotCheck => answers.push(SignedResult { agent, lease, digest, received }),
                 _ => {}
             }
         });
@@ -340,13 +343,13 @@ impl World {
         if self.agent(e.agent).anchor {
             signed.iter().for_each(|result| self.prove_doable(result.lease.job, result.lease.shard));
         }
-        self.draw(&signed, families);
-        if self.turn.policy >= PolicyVersion(4) {
+        self.draw(&signed, adapters);
+        if self.batch.rules_version >= RulesVersion(4) {
             let bytes = accepted.iter().map(|(_, bytes)| bytes.clone());
-            self.draw_implausible(&signed.into_iter().zip(bytes).collect::<Vec<_>>(), families);
+            self.draw_implausible(&signed.into_iter().zip(bytes).collect::<Vec<_>>(), adapters);
         }
-        self.audits_answered(answers);
-        self.fold_sealed(e.agent, &accepted, families);
+        self.spot_checks_answered(answers);
+        self.fold_sealed(e.agent, &accepted, adapters);
         self.update_seal_wait(e.agent);
     }
 
@@ -362,7 +365,7 @@ impl World {
     }
 
     /// Folds an agent's signed results. Consecutive equal results of a job are folded in one step.
-    fn fold_sealed(&mut self, agent: AgentId, accepted: &[(LeaseId, Option<Arc<[u8]>>)], families: &dyn Families) {
+    fn fold_sealed(&mut self, agent: AgentId, accepted: &[(LeaseId, Option<Arc<[u8]>>)], adapters: &dyn Adapters) {
         for group in accepted.chunk_by(|a, b| a.0.job == b.0.job && a.1.as_deref() == b.1.as_deref()) {
             let (LeaseId { job: id, .. }, inline) = &group[0];
             if self.job(*id).ended.is_some() {
@@ -370,7 +373,7 @@ impl World {
             }
             let shards = self.without_partly_recalled(*id, group.iter().map(|(lease, _)| lease.shard).collect());
             if !shards.is_empty() {
-                self.fold_results(*id, agent, &shards, inline.as_deref().unwrap_or_default(), families);
+                self.fold_results(*id, agent, &shards, inline.as_deref().unwrap_or_default(), adapters);
             }
             self.remove_partial_shards(*id, group.iter().map(|(lease, _)| lease.shard));
             self.job_mut(*id).folded_count += shards.len() as u64;
@@ -385,11 +388,11 @@ impl World {
         agent: AgentId,
         shards: &[ShardIndex],
         result: &[u8],
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) {
         let job = self.jobs.jobs.get(&id).expect("only an open job's results are folded");
         let submitted = &job.submitted;
-        let family = families.family(&submitted.kind, submitted.family_version).expect("admitted with this family");
+        let adapter = adapters.adapter(&submitted.kind, submitted.adapter_version).expect("admitted with this family");
         let partial =
             self.scheduler.work.get(&id).map(|work| &work.partial_shards).filter(|partial| !partial.is_empty());
         let is_resumed = |shard| partial.is_some_and(|partial| partial.has_folded_cells(shard));
@@ -399,8 +402,8 @@ impl World {
         for group in shards.chunk_by(|a, b| are_alike(*a, *b)) {
             let place = (id, job.stage_number_of(group[0]));
             let stage = &job.stages[usize::from(place.1)];
-            let decode = |bytes: &[u8]| family.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
-            let new = || family.new_accumulator(&submitted.spec, &stage.plan_body);
+            let decode = |bytes: &[u8]| adapter.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
+            let new = || adapter.new_accumulator(&submitted.spec, &stage.plan_body);
             let resumed = Some(group[0]).filter(|shard| is_resumed(*shard));
             let vacant = &mut self.added.vacant_partitions;
             let accumulator = match self.added.partitions.of_agent(place, agent, resumed, vacant, new) {

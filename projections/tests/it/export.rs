@@ -1,10 +1,10 @@
 //! Exports: every field of every event in its order, and what only folding an event shows.
 
 use crate::rig::Hub;
-use crate::rig::fake::{self, FAMILIES};
+use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::export::{EventPlace, Exporter, render};
-use forge_projections::{EventMetadata, RecordedTurn, World};
+use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::Value;
 
 /// The fields of each event, in order. `log/event/README.md` lists them for readers.
@@ -20,15 +20,15 @@ const FIELDS: &[(&str, &str)] = &[
     ("key.created", "scopes project expires_at digest"),
     ("key.revoked", ""),
     ("provider.created", "name"),
-    ("policy.changed", "version digest prices payout fee verification"),
-    ("audit.chosen", "agent attempt shards"),
-    ("audit.abandoned", "shards reason"),
+    ("prices.changed", "version digest prices payout fee verification"),
+    ("spot_check.chosen", "agent attempt shards"),
+    ("spot_check.abandoned", "shards reason"),
     ("shard.verified", "shards attempt class evidence"),
-    ("agent.convicted", "job shard result against strike"),
-    ("agent.sandboxed", "reason"),
+    ("agent.proven_wrong", "job shard result against strike"),
+    ("agent.quarantined", "reason"),
     ("agent.released", "to reason"),
     ("agent.removed", "reason"),
-    ("agent.standing_requested", "to reason"),
+    ("agent.trust_level_requested", "to reason"),
     ("enrolment.created", "provider anchor expires_at token_digest"),
     ("agent.enrolled", "provider anchor public_key enrolment"),
     ("agent.joined", "node epoch slots capabilities"),
@@ -42,7 +42,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("effect.started", "effect try node"),
     ("effect.failed", "effect try code"),
     ("result.received", "agent epoch attempt shards position digests roots checks bytes inline"),
-    ("results.sealed", "upto head signature"),
+    ("results.signed", "upto head signature"),
     ("shard.reported_failed", "agent epoch attempt shards code"),
     ("job.reduced", "effect version digest bytes document"),
     ("credits.issued", "amount reference entries"),
@@ -55,7 +55,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("lease.expired", "agent shards attempt"),
     ("lease.revoked", "agent shards attempt reason"),
     ("result.accepted", "agent attempt shards class"),
-    ("result.refused", "agent attempt shards code"),
+    ("result.rejected", "agent attempt shards code"),
     ("credit.held", "transfer amount entries"),
     ("credit.accrued", "transfer job provider for results count rate charge payout prices warranty_block entries"),
     ("credit.voided", "transfer of job results entries reason"),
@@ -84,7 +84,7 @@ const FIELDS: &[(&str, &str)] = &[
 ];
 
 /// Further fields that an event may have.
-const MORE: &[&str] = &["label", "weight", "family_version", "try", "detail", "job", "last", "outputs", "unit"];
+const MORE: &[&str] = &["label", "weight", "adapter_version", "try", "detail", "job", "last", "outputs", "unit"];
 
 #[path = "../../../log/event/tests/samples/mod.rs"]
 mod samples;
@@ -122,26 +122,26 @@ fn history() -> (Hub, Vec<Value>) {
     let provider = hub.provider();
     let agent = hub.agent(provider);
     let joined = hub.joined(agent, NodeId(1), 4, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     let mut fact = hub.asked(Hub::submission(project, 3));
     fact.origin = fact.origin.map(|by| RequestOrigin {
         idempotency: Some(Digest::of(b"K")),
         request: Some(Digest::of(b"R")),
         ..by
     });
-    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     let fact = hub.received(agent, job, 1, Runs::span(0, 2), fake::good(1));
-    hub.turn(vec![fact]).unwrap();
+    hub.batch(vec![fact]).unwrap();
     let fact = hub.sealed(agent, 3);
-    hub.turn(vec![fact]).unwrap();
+    hub.batch(vec![fact]).unwrap();
     hub.run_effect(job).unwrap();
     let mut world = World::default();
     let mut exporter = Exporter::new(EventIndex(1), EventIndex(u64::MAX));
     let mut rest = &hub.frames[..];
     while !rest.is_empty() {
-        let (turn, length) = codec::decode_turn(rest).unwrap();
-        exporter.fold(&mut world, RecordedTurn::new(&turn, &rest[..length]), &FAMILIES);
+        let (batch, length) = codec::decode_batch(rest).unwrap();
+        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
         rest = &rest[length..];
     }
     lines.extend(exporter.lines().lines().map(|line| serde_json::from_str::<Value>(line).expect("a line is JSON")));
@@ -154,17 +154,17 @@ fn find<'a>(lines: &'a [Value], name: &str) -> &'a Value {
 }
 
 #[test]
-fn indices_turns_and_sequences_have_no_gaps() {
+fn indices_batches_and_sequences_have_no_gaps() {
     let (hub, lines) = history();
     let (trailer, events) = lines.split_last().unwrap();
     assert_eq!(trailer["last"], hub.leader.head.events);
-    assert_eq!(trailer["turns"], hub.leader.head.turns);
+    assert_eq!(trailer["batches"], hub.leader.head.batches);
     assert_eq!(trailer["head"], hub.leader.head.digest.to_string());
     let mut sequences = std::collections::BTreeMap::<String, u64>::new();
     for (n, line) in events.iter().enumerate() {
         assert_eq!(line["index"], n as u64 + 1);
-        let ends_turn = events.get(n + 1).is_none_or(|next| next["turn"] != line["turn"]);
-        assert_eq!(line.get("head").is_some(), ends_turn, "the last event of a turn has the head");
+        let ends_batch = events.get(n + 1).is_none_or(|next| next["batch"] != line["batch"]);
+        assert_eq!(line.get("head").is_some(), ends_batch, "the last event of a turn has the head");
         match line["project"].as_str() {
             Some(project) => {
                 let seq = sequences.entry(project.into()).or_default();
@@ -236,9 +236,9 @@ fn money_is_shown_with_its_entries() {
 #[test]
 fn a_live_event_can_be_shown_without_its_fold() {
     let (hub, lines) = history();
-    let (turn, _) = codec::decode_turn(&hub.frames).unwrap();
-    for (index, event) in turn.events() {
-        let place = EventPlace { index, turn: 1, at: turn.at, policy: turn.policy };
+    let (batch, _) = codec::decode_batch(&hub.frames).unwrap();
+    for (index, event) in batch.events() {
+        let place = EventPlace { index, batch: 1, at: batch.at, rules_version: batch.rules_version };
         let shown = render(place, None, event, None, &hub.follower);
         let line = &lines[index.0 as usize - 1];
         assert_eq!(serde_json::from_str::<Value>(&shown.data).unwrap(), line["data"]);
@@ -256,14 +256,14 @@ fn a_part_of_the_log_is_exported_alone() {
     let mut exporter = Exporter::new(EventIndex(6), EventIndex(7));
     let mut rest = &hub.frames[..];
     while !rest.is_empty() {
-        let (turn, length) = codec::decode_turn(rest).unwrap();
-        exporter.fold(&mut world, RecordedTurn::new(&turn, &rest[..length]), &FAMILIES);
+        let (batch, length) = codec::decode_batch(rest).unwrap();
+        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
         rest = &rest[length..];
     }
     let events = exporter.take();
     assert_eq!(events.iter().map(|e| e.place.index.0).collect::<Vec<_>>(), [6, 7]);
     let trailer: Value = serde_json::from_str(&exporter.trailer()).unwrap();
-    assert_eq!((&trailer["first"], &trailer["last"], &trailer["turns"]), (&6.into(), &7.into(), &2.into()));
+    assert_eq!((&trailer["first"], &trailer["last"], &trailer["batches"]), (&6.into(), &7.into(), &2.into()));
 }
 
 #[test]

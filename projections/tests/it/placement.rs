@@ -24,14 +24,14 @@ impl Scene {
         let agents: Vec<AgentId> = capabilities.iter().map(|_| hub.agent(provider)).collect();
         for (agent, capabilities) in agents.iter().zip(capabilities) {
             let joined = hub.joined(*agent, NodeId(1), 2, capabilities.clone());
-            hub.turn(vec![joined]).unwrap();
+            hub.batch(vec![joined]).unwrap();
         }
         Scene { hub, project, agents }
     }
 
     fn submit(&mut self, submitted: JobSubmitted) -> JobId {
         let fact = self.hub.asked(submitted);
-        let job = JobId::from_event(self.hub.turn(vec![fact]).unwrap());
+        let job = JobId::from_event(self.hub.batch(vec![fact]).unwrap());
         self.hub.run_effect(job).unwrap();
         job
     }
@@ -49,14 +49,14 @@ impl Scene {
 
     fn observe(&mut self, place: usize, latency_us: u32, load_permille: u16) {
         let seen = Observation { agent: self.agents[place], latency_us, load_permille, speed: 0 };
-        self.hub.turn(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
+        self.hub.batch(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
     }
 
     fn deliver(&mut self, place: usize, job: JobId) {
         let agent = self.agents[place];
         let shards = self.hub.leases(agent).iter().filter(|lease| lease.job == job).map(|lease| lease.shard).collect();
         let fact = self.hub.received(agent, job, 1, Runs::unsorted(shards), fake::good(1));
-        self.hub.turn(vec![fact]).unwrap();
+        self.hub.batch(vec![fact]).unwrap();
     }
 }
 
@@ -96,7 +96,7 @@ fn a_reliable_agent_is_preferred() {
         let (agent, shards) = (scene.agents[0], Runs::one(0));
         let cancel = scene.hub.asked(JobCancelRequested { job, reason: None });
         let failed = ShardReportedFailed { job, agent, epoch: 1, attempt: 1, shards, code: "crashed".into() };
-        scene.hub.turn(vec![failed.into(), cancel]).unwrap();
+        scene.hub.batch(vec![failed.into(), cancel]).unwrap();
     });
 }
 
@@ -116,9 +116,9 @@ fn a_class_that_is_fast_at_this_kind_is_preferred() {
 #[test]
 fn an_agent_that_has_the_input_is_preferred() {
     let mut scene = Scene::new(&[in_region("eu"), in_region("eu")]);
-    let (project, digest) = (scene.project, Digest::of(b"film"));
+    let (project, digest) = (scene.project, Digest::of(b"video"));
     let recorded = scene.hub.asked(BlobRecorded { project, digest, bytes: 5 << 30, job: None });
-    scene.hub.turn(vec![recorded]).unwrap();
+    scene.hub.batch(vec![recorded]).unwrap();
     let spec = format!("{{\"shards\":1,\"input\":\"{digest}\"}}").into_bytes();
     let reads_it = || JobSubmitted { spec: spec.clone(), inputs: vec![digest], ..Hub::submission(project, 1) };
     // The first agent is busy at first.
@@ -167,7 +167,7 @@ fn requirements_and_capabilities_that_nobody_has_any_longer_are_forgotten() {
         let cancelled = scene.hub.asked(JobCancelRequested { job, reason: None });
         let capabilities = Capabilities { software: vec![format!("tool-{number}")], ..Hub::capabilities() };
         let joined = scene.hub.joined(scene.agents[0], NodeId(1), 2, capabilities);
-        scene.hub.turn(vec![cancelled, joined]).unwrap();
+        scene.hub.batch(vec![cancelled, joined]).unwrap();
     }
     let scheduler = &scene.hub.leader.scheduler;
     assert!(scheduler.shapes.len() <= 2, "{:?}", scheduler.shapes);

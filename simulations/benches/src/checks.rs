@@ -35,7 +35,7 @@ pub async fn run(options: &Checks, folder: &Path) -> Result<Value> {
         let request = json!({"kind": "null", "spec": {"shards": options.shards}, "verify": verify});
         anyhow::Ok(cluster.run_job(request).await?.as_secs_f64())
     };
-    let usual = || json!({"mode": "care", "assurance": "standard"});
+    let usual = || json!({"mode": "adaptive", "assurance": "standard"});
     for _ in 0..WARM_UPS {
         seconds(usual()).await?;
     }

@@ -130,7 +130,7 @@ impl Found {
         let mut found = Found { references: BTreeSet::new(), agents_lost: 0, leases_expired: 0, leases_revoked: 0 };
         let mut reader = Reader::new(export)?;
         while let Some(step) = reader.next() {
-            for (_, event) in step?.turn.events() {
+            for (_, event) in step?.batch.events() {
                 match event {
                     // The reference of the cluster's first credits is not a number.
                     Event::CreditsIssued(e) => found.references.extend(e.reference.parse::<u64>().ok()),

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_padded_fact_takes_256_bytes_of_a_turn() {
+    fn a_padded_fact_takes_256_bytes_of_a_batch() {
         for (number, key) in [(0, 5), (u64::MAX, 5), (77, 300)] {
             let fact = CreditFacts::new(ProjectId(4), KeyId(key), 256, false).fact(number);
             assert_eq!(codec::encoded_len(&fact), 256);

@@ -47,11 +47,11 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
     let mut writing = Writing { cluster, leader, links, writers: options.writers, next: 0 };
     writing.write_for(WARM_UP).await?;
     tokio::time::sleep(METRICS_INTERVAL).await;
-    let (fsyncs, events, turns) = writing.counters().await?;
+    let (fsyncs, events, batches) = writing.counters().await?;
     let report = writing.write_for(Duration::from_secs_f64(options.seconds)).await?;
     tokio::time::sleep(METRICS_INTERVAL).await;
     let after = writing.counters().await?;
-    let (fsyncs, events, turns) = (after.0 - fsyncs, after.1 - events, after.2 - turns);
+    let (fsyncs, events, batches) = (after.0 - fsyncs, after.1 - events, after.2 - batches);
     // The hub may add a few events of its own.
     if events < report.events {
         bail!("{} events were acknowledged, but the log grew by {events}", report.events);
@@ -61,7 +61,7 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
         processes: writing.cluster.process_count(),
         fsyncs,
         events: report.events,
-        turns,
+        batches,
         seconds: report.seconds,
         ..before
     };
@@ -75,7 +75,7 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
         },
         "event_bytes": EVENT_BYTES,
         "events_per_s": rate(report.events, report.seconds),
-        "turns_per_s": rate(turns, report.seconds),
+        "batches_per_s": rate(batches, report.seconds),
         "append_ms_p50": ms(report.p50_us),
         "append_ms_p99": ms(report.p99_us),
         "append_ms_max": ms(report.max_us),
@@ -120,7 +120,7 @@ impl Writing {
     /// Fsyncs of all nodes; events and turns that the leader has applied.
     async fn counters(&self) -> Result<(u64, u64, u64)> {
         let events = self.cluster.metric(&self.leader, "forge_events_total").await?;
-        let turns = self.cluster.metric(&self.leader, "forge_turns_total").await?;
-        Ok((self.cluster.fsyncs().await?, events as u64, turns as u64))
+        let batches = self.cluster.metric(&self.leader, "forge_batches_total").await?;
+        Ok((self.cluster.fsyncs().await?, events as u64, batches as u64))
     }
 }

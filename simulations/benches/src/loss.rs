@@ -189,7 +189,7 @@ impl Harm {
         let mut harm = Harm::default();
         let mut reader = Reader::new(export)?;
         while let Some(step) = reader.next() {
-            for (_, event) in step?.turn.events() {
+            for (_, event) in step?.batch.events() {
                 match event {
                     Event::AgentLost(e) if e.reason != LostReason::Left => harm.agents += 1,
                     Event::LeaseExpired(e) => harm.leases += e.shards.count(),

@@ -6,9 +6,9 @@ use crate::report::{Common, rate, rounded};
 use anyhow::{Context, Result, bail};
 use forge_adapters::Registry;
 use forge_event::Head;
-use forge_event::archive::{ArchivedTurn, Reader};
+use forge_event::archive::{ArchivedBatch, Reader};
 use forge_projections::replay::{Options, Report, verify};
-use forge_projections::{RecordedTurn, World};
+use forge_projections::{RecordedBatch, World};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -42,7 +42,7 @@ pub async fn run(options: &Replay, folder: &Path) -> Result<Value> {
     let checks = verified(&bytes)?;
     let (folded, fold_seconds) = timed(|| fold(&bytes))?;
     let (derived, full_seconds) = timed(|| derive(&bytes))?;
-    let Head { events, turns, .. } = folded.head;
+    let Head { events, batches, .. } = folded.head;
     if derived.world.head != folded.head || derived.world.head != checks.world.head {
         bail!("two replays of the log end in different states");
     }
@@ -52,7 +52,7 @@ pub async fn run(options: &Replay, folder: &Path) -> Result<Value> {
         processes: made.processes,
         fsyncs: made.fsyncs,
         events,
-        turns,
+        batches,
         seconds: fold_seconds + full_seconds,
         ..before
     };
@@ -80,8 +80,8 @@ fn timed<T>(pass: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
 fn fold(bytes: &[u8]) -> Result<World> {
     let (mut world, mut reader) = (World::default(), Reader::new(bytes)?);
     while let Some(step) = reader.next() {
-        let ArchivedTurn { turn, frame, spans, head, .. } = &step?;
-        let recorded = RecordedTurn { turn, frame, head: *head, spans: Some(spans), growth: None };
+        let ArchivedBatch { batch, frame, spans, head, .. } = &step?;
+        let recorded = RecordedBatch { batch, frame, head: *head, spans: Some(spans), growth: None };
         world.fold(recorded, &Registry);
     }
     Ok(world)

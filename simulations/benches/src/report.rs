@@ -18,7 +18,7 @@ pub struct Common {
     /// Fsyncs of all nodes' Raft logs during the measurement.
     pub fsyncs: u64,
     pub events: u64,
-    pub turns: u64,
+    pub batches: u64,
     /// Duration of the measurement.
     pub seconds: f64,
     pub load_before: f64,
@@ -38,7 +38,7 @@ impl Common {
     /// Adds the size of a cluster and of its whole log.
     pub fn of(self, cluster: &BenchCluster, log: &replay::Report) -> Common {
         let (nodes, processes) = (cluster.node_count(), cluster.process_count());
-        Common { nodes, processes, events: log.world.head.events, turns: log.world.head.turns, ..self }
+        Common { nodes, processes, events: log.world.head.events, batches: log.world.head.batches, ..self }
     }
 
     /// The figures of one bench, followed by these.
@@ -53,7 +53,7 @@ impl Common {
             "processes": self.processes,
             "fsyncs": self.fsyncs,
             "events": self.events,
-            "turns": self.turns,
+            "batches": self.batches,
             "seconds": rounded(self.seconds),
             "load_before": self.load_before,
             "version": env!("CARGO_PKG_VERSION"),

@@ -9,9 +9,9 @@ use anyhow::{Result, anyhow, bail};
 use forge_adapters::Registry;
 use forge_event::*;
 use forge_hub::Clock;
-use forge_projections::family::{JobProgress, NoBlobs, PlanHints};
-use forge_projections::genesis::{Genesis, first_turn};
-use forge_projections::{RecordedTurn, World};
+use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints};
+use forge_projections::genesis::{Genesis, first_batch};
+use forge_projections::{RecordedBatch, World};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const PROJECT: ProjectId = ProjectId(4);
 const KEY: KeyId = KeyId(5);
 const SLOTS: u32 = 4;
 /// Longest time between two batches, as the log records it.
-const TURN_MS_MAX: u64 = 200;
+const BATCH_MS_MAX: u64 = 200;
 /// Every agent delivers results within this log time, which is much shorter than a lease.
 const ROUND_MS_MAX: u64 = 20_000;
 /// Agents with results in one batch.
@@ -57,7 +57,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
     let filled = (hub.world.head, hub.tally);
     hub.spent = Duration::ZERO;
     while hub.spent.as_secs_f64() < options.seconds {
-        hub.deliver_turn()?;
+        hub.deliver_batch()?;
     }
     let (seconds, head) = (hub.spent.as_secs_f64(), hub.world.head);
     if hub.world.accounting.sum() != 0 {
@@ -69,7 +69,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
         agents: options.agents,
         processes: 1,
         events: head.events - filled.0.events,
-        turns: head.turns - filled.0.turns,
+        batches: head.batches - filled.0.batches,
         seconds,
         ..before
     };
@@ -83,7 +83,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
         "expired": tally.expired,
         "classes": hub.world.scheduler.classes.len(),
         "shapes": hub.world.scheduler.shapes.len(),
-        "turn_bytes": tally.bytes,
+        "batch_bytes": tally.bytes,
     })))
 }
 
@@ -131,7 +131,7 @@ struct Hub {
     delivery_count: u64,
     tally: Tally,
     /// Log time between two batches.
-    turn_ms: DurationMs,
+    batch_ms: DurationMs,
     /// Time spent in the scheduler and the encoder.
     spent: Duration,
 }
@@ -178,10 +178,10 @@ impl Hub {
             admin_key: Digest::of(b"key"),
         };
         let clock = Clock::system();
-        let turn = first_turn(&first, clock.now(), clock.random(), &Registry);
-        let turn = turn.map_err(|r| anyhow!("genesis is refused: {r}"))?;
+        let batch = first_batch(&first, clock.now(), clock.random(), &Registry);
+        let batch = batch.map_err(|r| anyhow!("genesis is refused: {r}"))?;
         let mut world = World::default();
-        world.fold(RecordedTurn::new(&turn, &codec::encode_turn(&turn)), &Registry);
+        world.fold(RecordedBatch::new(&batch, &codec::encode_batch(&batch)), &Registry);
         Ok(Hub {
             world,
             agents: Vec::new(),
@@ -191,25 +191,26 @@ impl Hub {
             next: 0,
             delivery_count: 0,
             tally: Tally::default(),
-            turn_ms: DurationMs((ROUND_MS_MAX / agents.div_ceil(DELIVERING_MAX) as u64).clamp(1, TURN_MS_MAX)),
+            batch_ms: DurationMs((ROUND_MS_MAX / agents.div_ceil(DELIVERING_MAX) as u64).clamp(1, BATCH_MS_MAX)),
             spent: Duration::ZERO,
         })
     }
 
     /// Commits a batch of facts, as a leader does; gives the index of the first one.
-    fn turn(&mut self, facts: Vec<Fact>) -> Result<EventIndex> {
-        let turns = self.world.head.turns;
-        let (at, salt) = (self.world.at.after(self.turn_ms), Digest::of(&turns.to_le_bytes()).0);
+    fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex> {
+        let batches = self.world.head.batches;
+        let (at, salt) = (self.world.at.after(self.batch_ms), Digest::of(&batches.to_le_bytes()).0);
         let started = Instant::now();
-        let turn = self.world.derive_turn(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact is refused: {r}"))?;
-        let (frame, _) = self.world.finish_turn(&turn);
+        let batch =
+            self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact is refused: {r}"))?;
+        let (frame, _) = self.world.finish_batch(&batch);
         self.spent += started.elapsed();
-        if frame.len() > limits::TURN_BYTES_MAX {
+        if frame.len() > limits::BATCH_BYTES_MAX {
             bail!("a turn of {} bytes would not be appended", frame.len());
         }
         self.tally.bytes += frame.len() as u64;
-        turn.decisions.iter().for_each(|event| self.see(event));
-        Ok(turn.first())
+        batch.decisions.iter().for_each(|event| self.see(event));
+        Ok(batch.first())
     }
 
     fn see(&mut self, event: &Event) {
@@ -235,7 +236,7 @@ impl Hub {
     }
 
     fn enrol(&mut self, count: usize) -> Result<()> {
-        let provider = ProviderId::from_event(self.turn(vec![fact_of(ProviderCreated { name: "bench".into() })])?);
+        let provider = ProviderId::from_event(self.batch(vec![fact_of(ProviderCreated { name: "bench".into() })])?);
         for batch in (0..count).collect::<Vec<_>>().chunks(ENROLLED_MAX) {
             let mut facts = Vec::new();
             let first = self.world.head.events + 1;
@@ -252,7 +253,7 @@ impl Hub {
                 self.agents.push(agent);
                 self.held.push(Vec::new());
             }
-            self.turn(facts)?;
+            self.batch(facts)?;
             self.trust(batch.len())?;
         }
         Ok(())
@@ -260,10 +261,10 @@ impl Hub {
 
     /// Ends the probation of the last agents, as if they had worked for a while: an operator sandboxes and releases them.
     fn trust(&mut self, count: usize) -> Result<()> {
-        for to in [Standing::Sandboxed, Standing::Trusted] {
+        for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
             let last = &self.agents[self.agents.len() - count..];
-            let requests = last.iter().map(|agent| StandingRequested { agent: *agent, to, reason: "bench".into() });
-            self.turn(requests.map(fact_of).collect())?;
+            let requests = last.iter().map(|agent| TrustLevelRequested { agent: *agent, to, reason: "bench".into() });
+            self.batch(requests.map(fact_of).collect())?;
         }
         Ok(())
     }
@@ -273,10 +274,10 @@ impl Hub {
         let mut projects = vec![PROJECT];
         for weight in WEIGHTS {
             let created = fact_of(ProjectCreated { name: "bench".into(), quota: None, weight });
-            projects.push(ProjectId::from_event(self.turn(vec![created])?));
+            projects.push(ProjectId::from_event(self.batch(vec![created])?));
         }
         for project in &projects {
-            self.turn(vec![fact_of(CreditsIssued { project: *project, amount, reference: "bench".into() })])?;
+            self.batch(vec![fact_of(CreditsIssued { project: *project, amount, reference: "bench".into() })])?;
         }
         for (number, requirements) in shapes().into_iter().enumerate() {
             for copy in 0..JOBS_EACH {
@@ -292,7 +293,7 @@ impl Hub {
         let submitted = JobSubmitted {
             project,
             kind: "null".into(),
-            family_version: 1,
+            adapter_version: 1,
             name: None,
             labels: Vec::new(),
             spec,
@@ -304,13 +305,13 @@ impl Hub {
             verify: None,
             inputs: Vec::new(),
         };
-        let job = JobId::from_event(self.turn(vec![fact_of(submitted.clone())])?);
+        let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
         let due = self.world.effect_due(job);
         let (effect, try_number) = due.ok_or_else(|| anyhow!("a new job has to be planned"))?;
-        self.turn(vec![EffectStarted { effect, try_number, node: NODE }.into()])?;
-        let family = forge_projections::Families::family(&Registry, "null", 1);
-        let family = family.ok_or_else(|| anyhow!("there is no null family"))?;
-        let plan = family
+        self.batch(vec![EffectStarted { effect, try_number, node: NODE }.into()])?;
+        let adapter = forge_projections::Adapters::adapter(&Registry, "null", 1);
+        let adapter = adapter.ok_or_else(|| anyhow!("there is no null family"))?;
+        let plan = adapter
             .plan(&JobProgress::new(&submitted.spec), PlanHints::default(), &NoBlobs)
             .expect("this family plans without blobs");
         let shards = Run { first: 0, last: (plan.shard_count - 1) as u32 };
@@ -323,7 +324,7 @@ impl Hub {
             last: plan.last,
             plan_body: plan.body,
         };
-        self.turn(vec![planned.into()])?;
+        self.batch(vec![planned.into()])?;
         Ok(())
     }
 
@@ -331,7 +332,7 @@ impl Hub {
     fn fill(&mut self) -> Result<()> {
         loop {
             let before = self.tally.assigned;
-            self.turn(Vec::new())?;
+            self.batch(Vec::new())?;
             if self.tally.assigned == before {
                 return if before > 0 { Ok(()) } else { Err(anyhow!("nothing was assigned")) };
             }
@@ -339,7 +340,7 @@ impl Hub {
     }
 
     /// Commits the signatures of the last results, and the results of the next agents.
-    fn deliver_turn(&mut self) -> Result<()> {
+    fn deliver_batch(&mut self) -> Result<()> {
         let mut facts: Vec<Fact> =
             std::mem::take(&mut self.unsealed).into_iter().map(|a| self.seal(a)).collect::<Result<_>>()?;
         for _ in 0..self.agents.len().min(DELIVERING_MAX) {
@@ -350,14 +351,14 @@ impl Hub {
                 self.deliver(self.agents[place], held, &mut facts);
             }
         }
-        self.turn(facts).map(drop)
+        self.batch(facts).map(drop)
     }
 
     fn seal(&self, agent: AgentId) -> Result<Fact> {
         let known = self.world.agents.agents.get(&agent).ok_or_else(|| anyhow!("{agent} is not known"))?;
         let last = self.world.aggregator.unsealed.get(agent, known.position);
         let head = last.ok_or_else(|| anyhow!("{agent} has nothing to seal"))?.chain;
-        Ok(ResultsSealed { agent, upto: known.position, head, signature: [[0; 32]; 2] }.into())
+        Ok(ResultsSigned { agent, upto: known.position, head, signature: [[0; 32]; 2] }.into())
     }
 
     fn deliver(&mut self, agent: AgentId, held: Vec<Held>, facts: &mut Vec<Fact>) {
@@ -405,9 +406,9 @@ mod tests {
         hub.enrol(agents).expect("agents");
         hub.submit().expect("jobs");
         // Leases expire before their agent delivers.
-        hub.turn_ms = DurationMs(100_000);
+        hub.batch_ms = DurationMs(100_000);
         for _ in 0..16 {
-            hub.deliver_turn().expect("every fact is admitted");
+            hub.deliver_batch().expect("every fact is admitted");
         }
         assert!(hub.tally.expired > 0);
     }

@@ -165,7 +165,7 @@ fn print_returning(&Arguments { scenario, threads, ref only, .. }: &Arguments) -
 }
 
 fn print_others(&Arguments { scenario, threads, ref only, .. }: &Arguments) -> Vec<Outcome> {
-    print_headings(&["Wrong results", "Extra work", "Honest agents sandboxed at the end"]);
+    print_headings(&["Wrong results", "Extra work", "Honest agents quarantined at the end"]);
     let chosen: Vec<(Kind, &str)> = OTHERS.into_iter().filter(|(_, what)| what.starts_with(only)).collect();
     let numbers: Vec<u64> = (0..chosen.len() as u64).collect();
     let run_row = |number| run(Scenario { bad: chosen[number as usize].0, bad_percent: 30, ..scenario });

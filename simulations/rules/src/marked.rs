@@ -1,9 +1,9 @@
 //! A kind of work whose results say whether they are wrong, which only the simulation knows. A job's document counts them.
 
 use forge_event::ShardIndex;
-use forge_projections::Families;
-use forge_projections::family::{
-    Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Plan, PlanHints, SpecFault,
+use forge_projections::Adapters;
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, SpecFault,
 };
 use serde_json::Value;
 
@@ -26,13 +26,13 @@ fn shard_count(spec: &Value) -> Option<u64> {
     spec["shards"].as_u64().filter(|shards| *shards > 0)
 }
 
-impl Families for Marked {
-    fn newest(&self, kind: &str) -> Option<&dyn Family> {
+impl Adapters for Marked {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
         (kind == KIND).then_some(self)
     }
 
-    fn family(&self, kind: &str, version: u16) -> Option<&dyn Family> {
-        self.newest(kind).filter(|family| family.version() == version)
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
+        self.newest(kind).filter(|adapter| adapter.version() == version)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -40,7 +40,7 @@ impl Families for Marked {
     }
 }
 
-impl Family for Marked {
+impl Adapter for Marked {
     fn kind(&self) -> &'static str {
         KIND
     }

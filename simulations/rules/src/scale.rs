@@ -5,7 +5,7 @@ use crate::state_only::{StateOnly, submission};
 use forge_adapters::Registry;
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::family::Families;
+use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -42,9 +42,9 @@ impl ScaleModel {
         self.committed = self.hub.world.clone();
     }
 
-    fn turn(&mut self, facts: Vec<Fact>) {
+    fn batch(&mut self, facts: Vec<Fact>) {
         let (at, count) = (self.hub.world.at.after(DurationMs(1)), facts.len());
-        let (_, admitted) = self.hub.turn(at, facts);
+        let (_, admitted) = self.hub.batch(at, facts);
         assert_eq!(admitted, count, "a fact is refused");
         self.follow();
     }
@@ -58,9 +58,9 @@ impl ScaleModel {
 
     /// Submits, plans and admits the job.
     fn submit(&mut self, shards: u64) {
-        let family = Registry.newest("null").expect("the family is built in");
-        let checked = family.check_spec(&json!({ "shards": shards }), None).expect("the spec has no fault");
-        let job = JobId::from_event(self.hub.request(submission("null", family.version(), checked.spec, None).into()));
+        let adapter = Registry.newest("null").expect("the family is built in");
+        let checked = adapter.check_spec(&json!({ "shards": shards }), None).expect("the spec has no fault");
+        let job = JobId::from_event(self.hub.request(submission("null", adapter.version(), checked.spec, None).into()));
         self.hub.run_effect(job);
         self.follow();
     }
@@ -85,13 +85,13 @@ impl ScaleModel {
             let received = ResultReceived { job, agent: *agent, epoch: 1, attempt, shards, position, results, checks };
             facts.push(received.into());
         }
-        self.turn(facts);
+        self.batch(facts);
         let sealed = by_agent.keys().map(|agent| {
             let known = self.hub.world.agents.agents.get(agent).expect("it delivered just now");
-            ResultsSealed { agent: *agent, upto: known.position, head: known.chain, signature: [[0; 32]; 2] }.into()
+            ResultsSigned { agent: *agent, upto: known.position, head: known.chain, signature: [[0; 32]; 2] }.into()
         });
         let sealed = sealed.collect();
-        self.turn(sealed);
+        self.batch(sealed);
     }
 }
 

@@ -106,7 +106,7 @@ impl Cluster {
         self.due.retain(|(_, id)| *id != agent);
         self.unsigned.remove(&agent);
         let lost = AgentLost { agent, epoch: worker.epoch, reason: LostReason::Disconnected };
-        self.hub.turn(self.now, vec![lost.into()]);
+        self.hub.batch(self.now, vec![lost.into()]);
     }
 
     /// Adds a project with plenty of credits.
@@ -163,7 +163,7 @@ impl Cluster {
             self.unsigned.insert(agent);
             self.begin_next(agent, at);
         }
-        self.hub.turn(self.now, facts);
+        self.hub.batch(self.now, facts);
         self.open.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();

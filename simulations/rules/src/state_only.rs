@@ -4,11 +4,11 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
-use forge_projections::decide::POLICY;
-use forge_projections::family::{Accumulator, Families, FinishedStage, JobProgress, NoBlobs, PlanHints};
-use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_turn};
+use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, NoBlobs, PlanHints};
+use forge_projections::decide::RULES_VERSION;
+use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 use forge_projections::replay::{Options, verify};
-use forge_projections::{RecordedTurn, World};
+use forge_projections::{RecordedBatch, World};
 
 /// The only node.
 const NODE: NodeId = NodeId(1);
@@ -16,7 +16,7 @@ const NODE: NodeId = NodeId(1);
 #[derive(Debug)]
 pub struct StateOnly<F: 'static> {
     pub world: World,
-    families: &'static F,
+    adapters: &'static F,
     rng: SimRng,
     named: u64,
     decisions: Vec<Event>,
@@ -24,14 +24,14 @@ pub struct StateOnly<F: 'static> {
     log: Option<Vec<u8>>,
 }
 
-impl<F: Families> StateOnly<F> {
+impl<F: Adapters> StateOnly<F> {
     /// A hub with one project, which has plenty of credits.
-    pub fn new(seed: u64, families: &'static F) -> Self {
-        StateOnly { log: None, ..Self::with_log(seed, families) }
+    pub fn new(seed: u64, adapters: &'static F) -> Self {
+        StateOnly { log: None, ..Self::with_log(seed, adapters) }
     }
 
     /// As [`StateOnly::new`], and keeps its log for [`StateOnly::replay`].
-    pub fn with_log(seed: u64, families: &'static F) -> Self {
+    pub fn with_log(seed: u64, adapters: &'static F) -> Self {
         let founding = Genesis {
             addresses: Addresses::default(),
             public_key: [1; 32],
@@ -39,13 +39,13 @@ impl<F: Families> StateOnly<F> {
             admin_key: Digest::of(b"admin"),
         };
         let mut rng = SimRng::of(seed, "salts");
-        let turn = first_turn(&founding, Timestamp(START_MS), rng.bytes(), families).expect("its facts are valid");
+        let batch = first_batch(&founding, Timestamp(START_MS), rng.bytes(), adapters).expect("its facts are valid");
         let mut world = World::default();
-        let frame = codec::encode_turn(&turn);
-        world.fold(RecordedTurn::new(&turn, &frame), families);
+        let frame = codec::encode_batch(&batch);
+        world.fold(RecordedBatch::new(&batch, &frame), adapters);
         let header = Header { magic: *b"FORGELOG", cluster: world.genesis, before: Head::default() };
         let log = Some([encode_header(&header), frame].concat());
-        let mut hub = StateOnly { world, families, rng, named: 0, decisions: Vec::new(), log };
+        let mut hub = StateOnly { world, adapters, rng, named: 0, decisions: Vec::new(), log };
         let money = CreditsIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
         hub.request(money.into());
         hub
@@ -57,8 +57,8 @@ impl<F: Families> StateOnly<F> {
     /// If one differs, or the log was not kept.
     pub fn replay(self) -> u64 {
         let (mut log, head) = (self.log.expect("the hub kept its log"), self.world.head);
-        log.extend(encode_trailer(&Trailer { turns: head.turns, events: head.events, head }));
-        let report = verify(&log, self.families, Options::default());
+        log.extend(encode_trailer(&Trailer { batches: head.batches, events: head.events, head }));
+        let report = verify(&log, self.adapters, Options::default());
         assert_eq!(report.fault, None, "every decision follows from the log");
         report.rederived
     }
@@ -69,26 +69,26 @@ impl<F: Families> StateOnly<F> {
     }
 
     /// Takes a turn at `at`, without the facts that the state refuses; gives the index of its first event and the number of facts.
-    pub fn turn(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
+    pub fn batch(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
         let (salt, world) = (self.rng.bytes(), &mut self.world);
-        world.begin_turn(at, salt, POLICY);
+        world.begin_batch(at, salt, RULES_VERSION);
         let admitted = facts.into_iter().filter_map(|mut fact| {
             if let Event::ResultReceived(e) = &mut fact.event {
                 e.position = world.agents.agents.get(&e.agent)?.position + 1;
             }
-            world.admit(&fact, at, self.families).ok()?;
-            world.apply(fact.origin.as_ref(), &fact.event, self.families);
+            world.admit(&fact, at, self.adapters).ok()?;
+            world.apply(fact.origin.as_ref(), &fact.event, self.adapters);
             Some(fact)
         });
         let facts = admitted.collect();
-        let decisions = world.decide(self.families);
-        let turn = Turn { expected: world.head, at, salt, policy: POLICY, facts, decisions };
-        if !turn.is_empty() {
-            let (frame, _) = world.finish_turn(&turn);
+        let decisions = world.decide(self.adapters);
+        let batch = EventBatch { expected: world.head, at, salt, rules_version: RULES_VERSION, facts, decisions };
+        if !batch.is_empty() {
+            let (frame, _) = world.finish_batch(&batch);
             self.log.iter_mut().for_each(|log| log.extend_from_slice(&frame));
         }
-        let first = (turn.first(), turn.facts.len());
-        self.decisions.extend(turn.decisions);
+        let first = (batch.first(), batch.facts.len());
+        self.decisions.extend(batch.decisions);
         first
     }
 
@@ -103,7 +103,7 @@ impl<F: Families> StateOnly<F> {
 
     fn accepted(&mut self, fact: Fact) -> EventIndex {
         let name = fact.event.name();
-        let (index, count) = self.turn(self.world.at, vec![fact]);
+        let (index, count) = self.batch(self.world.at, vec![fact]);
         assert_eq!(count, 1, "{name} is refused");
         index
     }
@@ -127,7 +127,7 @@ impl<F: Families> StateOnly<F> {
     pub fn signature(&self, agent: AgentId) -> Option<Fact> {
         let known = self.world.agents.agents.get(&agent)?;
         let (upto, head, signature) = (known.position, known.chain, [[0; 32]; 2]);
-        Some(ResultsSealed { agent, upto, head, signature }.into())
+        Some(ResultsSigned { agent, upto, head, signature }.into())
     }
 
     /// Plans or reduces a job, if it is time for that.
@@ -138,13 +138,13 @@ impl<F: Families> StateOnly<F> {
             EffectId::Plan { stage, .. } => self.plan(job, stage, try_number),
             EffectId::Reduce { version, .. } => self.reduce(job, version, try_number),
         };
-        self.turn(self.world.at, vec![started.into(), outcome.into()]);
+        self.batch(self.world.at, vec![started.into(), outcome.into()]);
     }
 
     fn plan(&self, id: JobId, stage: u16, try_number: u8) -> Event {
         let job = self.world.jobs.jobs.get(&id).expect("an effect's job exists");
-        let JobSubmitted { kind, family_version, spec, .. } = &*job.submitted;
-        let family = self.families.family(kind, *family_version).expect("admitted with this family");
+        let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
+        let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
         let results: Vec<Box<dyn Accumulator>> =
             self.world.valid_stages(id).map(|(done, _)| self.results(id, done)).collect();
         let stages = self.world.valid_stages(id).zip(&results).map(|((_, stage), results)| FinishedStage {
@@ -154,7 +154,7 @@ impl<F: Families> StateOnly<F> {
         });
         let stages: Vec<_> = stages.collect();
         let past = JobProgress { spec, stages: &stages };
-        let plan = family.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
+        let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
         let first = job.shard_count as u32;
         let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
         let (segments, last, plan_body) = (plan.segments, plan.last, plan.body);
@@ -171,11 +171,11 @@ impl<F: Families> StateOnly<F> {
     /// All results of a stage, merged.
     fn results(&self, id: JobId, stage: u16) -> Box<dyn Accumulator> {
         let job = self.world.jobs.jobs.get(&id).expect("the job exists");
-        let JobSubmitted { kind, family_version, spec, .. } = &*job.submitted;
-        let family = self.families.family(kind, *family_version).expect("admitted with this family");
+        let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
+        let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
         let plan = &job.stages[usize::from(stage)].plan_body;
         let accumulators = self.world.stage_accumulators(id, stage).expect("an open job keeps its results");
-        accumulators.merged(|bytes| family.decode_accumulator(spec, plan, bytes)).expect("accumulators can be decoded")
+        accumulators.merged(|bytes| adapter.decode_accumulator(spec, plan, bytes)).expect("accumulators can be decoded")
     }
 }
 
@@ -208,11 +208,11 @@ pub fn received(
 }
 
 /// A job with default settings.
-pub fn submission(kind: &str, family_version: u16, spec: Vec<u8>, verify: Option<Verify>) -> JobSubmitted {
+pub fn submission(kind: &str, adapter_version: u16, spec: Vec<u8>, verify: Option<Verify>) -> JobSubmitted {
     JobSubmitted {
         project: PROJECT,
         kind: kind.into(),
-        family_version,
+        adapter_version,
         name: None,
         labels: Vec::new(),
         spec,

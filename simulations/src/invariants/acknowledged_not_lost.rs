@@ -19,8 +19,8 @@ impl Invariant for AcknowledgedNotLost {
                 self.last = self.last.max(*index);
                 Ok(())
             }
-            Observation::Folded { node, before, turn, known: Some(known) } => {
-                ensure(turn.head == *known || self.last.0 <= before.events, || {
+            Observation::Folded { node, before, batch, known: Some(known) } => {
+                ensure(batch.head == *known || self.last.0 <= before.events, || {
                     format!("n{node} folds another event {}; {} was acknowledged", before.events + 1, self.last)
                 })
             }

@@ -10,12 +10,12 @@ impl Invariant for ChainIntact {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Folded { node, before, turn, .. } = observation else { return Ok(()) };
-        ensure(turn.turn.expected == *before, || {
-            format!("n{node} folds entry {} onto turn {}, which it does not expect", turn.raft_index, before.turns)
+        let Observation::Folded { node, before, batch, .. } = observation else { return Ok(()) };
+        ensure(batch.batch.expected == *before, || {
+            format!("n{node} folds entry {} onto turn {}, which it does not expect", batch.raft_index, before.batches)
         })?;
-        ensure(turn.head == before.after(&turn.frame, turn.turn.len()), || {
-            format!("n{node} has another head after entry {} than its bytes give", turn.raft_index)
+        ensure(batch.head == before.after(&batch.frame, batch.batch.len()), || {
+            format!("n{node} has another head after entry {} than its bytes give", batch.raft_index)
         })
     }
 }

@@ -29,13 +29,13 @@ impl Invariant for CreditsPaidOnce {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { turn, world, .. } = observation else { return Ok(()) };
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let mut touched = BTreeSet::new();
-        for (index, event) in turn.turn.events() {
+        for (index, event) in batch.batch.events() {
             self.event(event, &mut touched).map_err(|why| format!("event {index}: {why}"))?;
         }
         let left = std::mem::take(&mut self.unpaid);
-        ensure(left.is_empty(), || format!("turn {} leaves {} results unpaid", turn.head.turns, left.len()))?;
+        ensure(left.is_empty(), || format!("turn {} leaves {} results unpaid", batch.head.batches, left.len()))?;
         touched.into_iter().try_for_each(|job| self.books(job, world))
     }
 }

@@ -16,8 +16,8 @@ impl Invariant for IdempotentSubmissions {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
-            Observation::Committed { turn, .. } => {
-                for (index, fact) in (turn.turn.first().0..).map(EventIndex).zip(&turn.turn.facts) {
+            Observation::Committed { batch, .. } => {
+                for (index, fact) in (batch.batch.first().0..).map(EventIndex).zip(&batch.batch.facts) {
                     let Some(key) = fact.origin.and_then(|origin| origin.idempotency) else { continue };
                     let first = *self.events.entry(key).or_insert(index);
                     ensure(first == index, || format!("the request of event {first} is in the log again at {index}"))?;

@@ -13,7 +13,7 @@ pub struct LeasesExclusiveAndFenced {
     attempts: BTreeMap<(JobId, ShardIndex), AttemptNumber>,
     accepted: BTreeSet<(JobId, ShardIndex)>,
     /// Leases of agents that check the result of another.
-    audits: BTreeMap<LeaseId, AgentId>,
+    spot_checks: BTreeMap<LeaseId, AgentId>,
 }
 
 impl Invariant for LeasesExclusiveAndFenced {
@@ -22,9 +22,9 @@ impl Invariant for LeasesExclusiveAndFenced {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { turn, .. } = observation else { return Ok(()) };
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         let mut first = Ok(());
-        for (index, event) in turn.turn.events() {
+        for (index, event) in batch.batch.events() {
             let held = self.event(event).map_err(|why| format!("event {index}: {why}"));
             first = first.and(held);
         }
@@ -64,7 +64,7 @@ impl LeasesExclusiveAndFenced {
                 let fresh = e.shards.iter().all(|shard| self.accepted.insert((e.job, shard)));
                 held.and(ensure(fresh, || format!("a shard of {} is accepted twice", e.job)))
             }
-            Event::ResultRefused(e) if e.code == RefusalCode::BadResult => {
+            Event::ResultRejected(e) if e.code == ResultRejection::BadResult => {
                 self.end(e.job, e.agent, e.attempt, &e.shards)
             }
             Event::ShardRequeued(e) => {
@@ -91,12 +91,13 @@ impl LeasesExclusiveAndFenced {
         let mut held = self.in_session(e.agent, e.epoch);
         for shard in e.shards.iter() {
             let key = (e.job, shard);
-            let is_audit = !e.role.is_work();
-            if is_audit {
-                self.audits.insert(LeaseId { job: e.job, shard, attempt: e.attempt }, e.agent);
+            let is_spot_check = !e.role.is_work();
+            if is_spot_check {
+                self.spot_checks.insert(LeaseId { job: e.job, shard, attempt: e.attempt }, e.agent);
             } else {
                 let live = self.live.entry(key).or_default();
-                let has_right = live.is_empty() != (e.role == Role::Backup) && live.iter().all(|(_, a)| *a != e.agent);
+                let has_right =
+                    live.is_empty() != (e.role == Role::Speculative) && live.iter().all(|(_, a)| *a != e.agent);
                 held = held.and(ensure(has_right, || {
                     format!("{}.{shard} is leased as {} to {} beside {live:?}", e.job, e.role.name(), e.agent)
                 }));
@@ -107,7 +108,7 @@ impl LeasesExclusiveAndFenced {
                 format!("{}.{shard} has attempt {} after {before}", e.job, e.attempt)
             }));
             let is_done = self.accepted.contains(&key);
-            held = held.and(ensure(is_done == is_audit, || {
+            held = held.and(ensure(is_done == is_spot_check, || {
                 format!("{}.{shard} is leased as {}, and done: {is_done}", e.job, e.role.name())
             }));
         }
@@ -117,7 +118,7 @@ impl LeasesExclusiveAndFenced {
     fn end(&mut self, job: JobId, agent: AgentId, attempt: AttemptNumber, shards: &Runs) -> Result<(), String> {
         let mut held = Ok(());
         for shard in shards.iter() {
-            if self.audits.remove(&LeaseId { job, shard, attempt }) == Some(agent) {
+            if self.spot_checks.remove(&LeaseId { job, shard, attempt }) == Some(agent) {
                 continue;
             }
             let live = self.live.entry((job, shard)).or_default();

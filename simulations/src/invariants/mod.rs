@@ -2,6 +2,7 @@
 
 mod acknowledged_not_lost;
 mod archive_covers_purge;
+pub mod batch_is_reproducible;
 mod chain_intact;
 mod credits_paid_once;
 mod every_job_ends;
@@ -13,23 +14,22 @@ mod nodes_stay_up;
 mod one_final_result;
 mod replicas_agree;
 mod result_matches_oracle;
-pub mod turn_is_reproducible;
 mod votes_are_kept;
 
 use forge_event::{Digest, EventIndex, Head, LeaseId};
-use forge_log::CommittedTurn;
+use forge_log::CommittedBatch;
 use forge_projections::World;
 
 /// Something that happened in a run.
 #[derive(Debug)]
 pub enum Observation<'a> {
     /// A node applies a turn to the state `before`. `known` is the position and digest that other nodes have after it.
-    Folded { node: u64, before: Head, turn: &'a CommittedTurn, known: Option<Head> },
+    Folded { node: u64, before: Head, batch: &'a CommittedBatch, known: Option<Head> },
     /// A turn was applied for the first time. `world` is the state after it, `rederived` whether it could be
     /// reproduced.
-    Committed { turn: &'a CommittedTurn, world: &'a World, rederived: &'a Result<(), String> },
+    Committed { batch: &'a CommittedBatch, world: &'a World, rederived: &'a Result<(), String> },
     /// The digests of a node's state after `turns` turns, and those of the reference.
-    Roots { node: u64, turns: u64, own: &'a [Digest], reference: &'a [Digest] },
+    Roots { node: u64, batches: u64, own: &'a [Digest], reference: &'a [Digest] },
     /// A node restored a snapshot. `known` is the position and digest that other nodes have there.
     Restored { node: u64, head: Head, known: Option<Head>, from_peer: bool, entry: u64 },
     /// A client was told that its request is event `index`.
@@ -77,7 +77,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(chain_intact::ChainIntact),
         Box::new(acknowledged_not_lost::AcknowledgedNotLost::default()),
         Box::new(replicas_agree::ReplicasAgree),
-        Box::new(turn_is_reproducible::TurnIsReproducible),
+        Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
         Box::new(ledger_zero::LedgerZero),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),

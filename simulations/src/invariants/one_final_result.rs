@@ -17,8 +17,8 @@ impl Invariant for OneFinalResult {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { turn, .. } = observation else { return Ok(()) };
-        turn.turn.events().try_for_each(|(index, event)| self.event(index, event))
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        batch.batch.events().try_for_each(|(index, event)| self.event(index, event))
     }
 }
 

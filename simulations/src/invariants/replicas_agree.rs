@@ -17,18 +17,18 @@ impl Invariant for ReplicasAgree {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
-            Observation::Folded { node, turn, known: Some(known), .. } => ensure(turn.head == *known, || {
-                format!("n{node} folds another turn {} (entry {}) than others did", known.turns, turn.raft_index)
+            Observation::Folded { node, batch, known: Some(known), .. } => ensure(batch.head == *known, || {
+                format!("n{node} folds another turn {} (entry {}) than others did", known.batches, batch.raft_index)
             }),
             Observation::Restored { node, head, known: Some(known), .. } => {
-                ensure(head == known, || format!("n{node} restores another turn {} than others have", head.turns))
+                ensure(head == known, || format!("n{node} restores another turn {} than others have", head.batches))
             }
-            Observation::Roots { node, turns, own, reference } => ensure(own == reference, || {
-                format!("after turn {turns} n{node} differs in: {}", differing(own, reference))
+            Observation::Roots { node, batches, own, reference } => ensure(own == reference, || {
+                format!("after turn {batches} n{node} differs in: {}", differing(own, reference))
             }),
             Observation::Last { node, head, expected, own, reference } => {
                 ensure(head == expected, || {
-                    format!("n{node} ends with turn {}, others with {}", head.turns, expected.turns)
+                    format!("n{node} ends with turn {}, others with {}", head.batches, expected.batches)
                 })?;
                 ensure(own == reference, || format!("at the end n{node} differs in: {}", differing(own, reference)))
             }

@@ -17,8 +17,8 @@ impl Invariant for ResultMatchesOracle {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { turn, .. } = observation else { return Ok(()) };
-        for (index, event) in turn.turn.events() {
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        for (index, event) in batch.batch.events() {
             match event {
                 Event::JobSubmitted(e) => {
                     self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));

@@ -8,7 +8,7 @@ pub use memory_blobs::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use forge_kernels::host::{Host, Stop};
-use forge_projections::family::{Accumulator, Blobs, Family, Fault, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapter, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::fmt;
@@ -83,7 +83,7 @@ pub type Kernel<'a> = &'a dyn Fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
 
 /// A job to test: a family, a spec and a kernel.
 pub struct TestJob<'a> {
-    pub family: &'a dyn Family,
+    pub adapter: &'a dyn Adapter,
     /// The spec of a client.
     pub spec: Value,
     /// Values of `shard_cells` to try; `None` is the planner's choice.
@@ -153,13 +153,13 @@ impl TestJob<'_> {
 
     fn run_job(&self, shard_cells: Option<u64>, mode: RunMode) -> Result<FinishedJob, (&'static str, String)> {
         let fault = |f: Fault| (f.code, f.detail);
-        let checked = self.family.check_spec(&self.spec, shard_cells).expect("the test spec is valid");
-        self.family.check_inputs(&checked.spec, self.blobs).expect("the test inputs are valid");
+        let checked = self.adapter.check_spec(&self.spec, shard_cells).expect("the test spec is valid");
+        self.adapter.check_inputs(&checked.spec, self.blobs).expect("the test inputs are valid");
         let mut done: Vec<StageRun> = Vec::new();
         loop {
             assert!(done.len() < STAGES_MAX, "planning a job comes to an end");
             let plan = with_progress(&checked.spec, &done, |progress| {
-                self.family.plan(progress, PlanHints { shard_cells, slots: 2 }, self.blobs)
+                self.adapter.plan(progress, PlanHints { shard_cells, slots: 2 }, self.blobs)
             });
             let plan = plan.map_err(fault)?;
             assert!((1..=SHARDS_MAX).contains(&plan.shard_count), "the test job has few shards");
@@ -173,17 +173,17 @@ impl TestJob<'_> {
             }
         }
         let plans: Vec<&[u8]> = done.iter().map(|ran| ran.plan.body.as_slice()).collect();
-        let mut metadata = (0..=plans.len()).map(|stages| self.family.metadata(&checked.spec, &plans[..stages]));
+        let mut metadata = (0..=plans.len()).map(|stages| self.adapter.metadata(&checked.spec, &plans[..stages]));
         assert!(metadata.all(|metadata| !metadata.is_empty()), "a family describes a job at any stage");
         let document =
-            with_progress(&checked.spec, &done, |progress| self.family.reduce(progress, self.blobs)).map_err(fault)?;
+            with_progress(&checked.spec, &done, |progress| self.adapter.reduce(progress, self.blobs)).map_err(fault)?;
         let again =
-            with_progress(&checked.spec, &done, |progress| self.family.reduce(progress, self.blobs)).map_err(fault)?;
+            with_progress(&checked.spec, &done, |progress| self.adapter.reduce(progress, self.blobs)).map_err(fault)?;
         assert_eq!(document, again, "a reduction gives the same bytes again");
         let is_resumable = |ran: &StageRun| {
-            self.family.resumable_cells(&checked.spec, &ran.plan.body, 0).is_some_and(|cells| cells > 1)
+            self.adapter.resumable_cells(&checked.spec, &ran.plan.body, 0).is_some_and(|cells| cells > 1)
         };
-        let costs = done.iter().map(|ran| (self.family.shard_costs(&checked.spec, &ran.plan), ran.plan.shard_count));
+        let costs = done.iter().map(|ran| (self.adapter.shard_costs(&checked.spec, &ran.plan), ran.plan.shard_count));
         let cost = costs.fold((0, 0), |(ns, count), (costs, shards)| {
             let priced: u64 = costs.runs().map(|(count, _)| count).sum();
             assert_eq!(priced, shards, "each shard has its cost");
@@ -196,24 +196,24 @@ impl TestJob<'_> {
         let checked = mode == RunMode::WithChecks;
         let mut results = Vec::new();
         for shard in 0..plan.shard_count as ShardIndex {
-            let readable = self.family.shard_blobs(spec, &plan.body, shard);
+            let readable = self.adapter.shard_blobs(spec, &plan.body, shard);
             let mut agent = MemoryHost { readable: Some(readable), ..MemoryHost::new(self.blobs) };
-            let result = (self.run)(&self.family.payload(spec, &plan.body, shard), &mut agent);
+            let result = (self.run)(&self.adapter.payload(spec, &plan.body, shard), &mut agent);
             let result = result.map_err(|stop| match stop {
                 Stop::Failed { code, detail } => (code, detail),
                 other => panic!("an honest agent runs its payload: {other:?}"),
             })?;
             assert_eq!(
-                self.family.check_result(spec, &plan.body, shard, &result),
+                self.adapter.check_result(spec, &plan.body, shard, &result),
                 0,
                 "an honest result passes its checks (shard {shard})"
             );
-            let named = self.family.result_blobs(spec, &plan.body, &result);
+            let named = self.adapter.result_blobs(spec, &plan.body, &result);
             assert!(
                 named.iter().all(|d| agent.kept.borrow().contains(d)),
                 "a result names only blobs that its agent kept"
             );
-            let bits = self.family.check_blobs(spec, &plan.body, shard, &result, self.blobs);
+            let bits = self.adapter.check_blobs(spec, &plan.body, shard, &result, self.blobs);
             assert_eq!(bits, Ok(0), "an honest result passes the checks of its blobs (shard {shard})");
             assert!(result.len() <= INLINE_BYTES_MAX, "a result is inline");
             if checked {
@@ -229,7 +229,7 @@ impl TestJob<'_> {
             RunMode::InParts => self.folded_in_parts(spec, &plan, &results),
             _ => self.order_does_not_matter(spec, &plan, &results),
         };
-        let most = self.family.accumulator_bytes_max(spec, &plan);
+        let most = self.adapter.accumulator_bytes_max(spec, &plan);
         assert!(
             accumulator.bytes() as u64 <= most,
             "an accumulator stays below its size limit: {} of {most}",
@@ -240,9 +240,9 @@ impl TestJob<'_> {
 
     fn a_canonical_spec_is_its_own_canonical_form(&self) {
         for grouping in &self.groupings {
-            let checked = self.family.check_spec(&self.spec, *grouping).expect("the test spec is valid");
+            let checked = self.adapter.check_spec(&self.spec, *grouping).expect("the test spec is valid");
             let value = serde_json::from_slice(&checked.spec).expect("a canonical spec is JSON");
-            let again = self.family.check_spec(&value, *grouping).expect("a canonical spec has no fault");
+            let again = self.adapter.check_spec(&value, *grouping).expect("a canonical spec has no fault");
             assert_eq!(checked, again, "a canonical spec is its own canonical form");
             assert!(checked.inputs.is_sorted_by(|a, b| a < b), "inputs ascend");
         }
@@ -252,9 +252,11 @@ impl TestJob<'_> {
     /// panic.
     fn damage_is_flagged_without_panic(&self, spec: &[u8], plan: &Plan, results: &[Vec<u8>]) {
         let result = &results[0];
-        let bits = |result: &[u8]| match self.family.check_result(spec, &plan.body, 0, result) {
+        let bits = |result: &[u8]| match self.adapter.check_result(spec, &plan.body, 0, result) {
             // A result whose blob is missing is rejected, too.
-            0 => self.family.result_blobs(spec, &plan.body, result).iter().any(|d| self.blobs.bytes(d).is_err()).into(),
+            0 => {
+                self.adapter.result_blobs(spec, &plan.body, result).iter().any(|d| self.blobs.bytes(d).is_err()).into()
+            }
             bits => bits,
         };
         for cut in (0..result.len()).rev().take(64).chain(0..result.len().min(64)) {
@@ -278,8 +280,8 @@ impl TestJob<'_> {
         let mut state = 0x9E37_79B9_7F4A_7C15u64;
         for length in (0..200).chain([1000, 5000, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1]) {
             let bytes: Vec<u8> = (0..length).map(|_| noise(&mut state)).collect();
-            self.family.check_result(spec, &plan.body, 0, &bytes);
-            self.family.decode_accumulator(spec, &plan.body, &bytes);
+            self.adapter.check_result(spec, &plan.body, 0, &bytes);
+            self.adapter.decode_accumulator(spec, &plan.body, &bytes);
         }
     }
 
@@ -291,7 +293,7 @@ impl TestJob<'_> {
         let interleaved: Vec<usize> = (0..count).step_by(2).chain((1..count).step_by(2)).collect();
         let mut ends = Vec::new();
         for (order, freeze) in [(&ascending, false), (&descending, true), (&interleaved, true)] {
-            let mut accumulator = self.family.new_accumulator(spec, &plan.body);
+            let mut accumulator = self.adapter.new_accumulator(spec, &plan.body);
             for (i, shard) in order.iter().enumerate() {
                 accumulator.fold(*shard as ShardIndex, &results[*shard]);
                 if freeze && (i < 8 || i % 64 == 0) {
@@ -314,7 +316,7 @@ impl TestJob<'_> {
     fn merging_is_folding_all(&self, spec: &[u8], plan: &Plan, results: &[Vec<u8>], whole: &dyn Accumulator) {
         let mut state = 0x6A09_E667_F3BC_C908;
         for count in [2, 3, 8, 40] {
-            let mut parts: Vec<_> = (0..count).map(|_| self.family.new_accumulator(spec, &plan.body)).collect();
+            let mut parts: Vec<_> = (0..count).map(|_| self.adapter.new_accumulator(spec, &plan.body)).collect();
             for (shard, result) in (0..).zip(results) {
                 // Squared, so that the accumulators differ in size and some may stay empty.
                 let random = usize::from(noise(&mut state));
@@ -334,11 +336,11 @@ impl TestJob<'_> {
 
     /// Runs some cells of a shard, and checks the result.
     fn result_of_part(&self, spec: &[u8], plan: &Plan, shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {
-        let part = self.family.plan_of_cells(spec, &plan.body, shard, cells);
-        let result = (self.run)(&self.family.payload(spec, &part, 0), &mut MemoryHost::new(self.blobs));
+        let part = self.adapter.plan_of_cells(spec, &plan.body, shard, cells);
+        let result = (self.run)(&self.adapter.payload(spec, &part, 0), &mut MemoryHost::new(self.blobs));
         let result = result.expect("a part of a shard runs like the whole shard");
-        assert_eq!(self.family.check_result(spec, &part, 0, &result), 0, "a part's result passes its checks");
-        let bits = self.family.check_blobs(spec, &part, 0, &result, self.blobs);
+        assert_eq!(self.adapter.check_result(spec, &part, 0, &result), 0, "a part's result passes its checks");
+        let bits = self.adapter.check_blobs(spec, &part, 0, &result, self.blobs);
         assert_eq!(bits, Ok(0), "a part's result passes the checks of its blobs");
         result
     }
@@ -352,13 +354,13 @@ impl TestJob<'_> {
     ) {
         for (cells, result) in checkpoints {
             let all = self
-                .family
+                .adapter
                 .resumable_cells(spec, &plan.body, shard)
                 .expect("only shards that can be resumed leave checkpoints");
             assert!(*cells < all, "the end of a shard is its result");
-            let part = self.family.plan_of_cells(spec, &plan.body, shard, 0..*cells);
+            let part = self.adapter.plan_of_cells(spec, &plan.body, shard, 0..*cells);
             assert_eq!(
-                self.family.check_result(spec, &part, 0, result),
+                self.adapter.check_result(spec, &part, 0, result),
                 0,
                 "a checkpoint passes the checks of its part"
             );
@@ -374,12 +376,12 @@ impl TestJob<'_> {
 
     /// Folds the results, with the first shards in two parts each if they can be resumed, into two accumulators and merges them.
     fn folded_in_parts(&self, spec: &[u8], plan: &Plan, results: &[Vec<u8>]) -> Box<dyn Accumulator> {
-        let mut accumulator = self.family.new_accumulator(spec, &plan.body);
+        let mut accumulator = self.adapter.new_accumulator(spec, &plan.body);
         let mut other = accumulator.clone_box();
         let mut state = 0x2545_F491_4F6C_DD1D;
         for (shard, result) in (0..).zip(results) {
             core::mem::swap(&mut accumulator, &mut other);
-            let cells = self.family.resumable_cells(spec, &plan.body, shard).filter(|cells| shard < 4 && *cells > 1);
+            let cells = self.adapter.resumable_cells(spec, &plan.body, shard).filter(|cells| shard < 4 && *cells > 1);
             let Some(cells) = cells else {
                 accumulator.fold(shard, result);
                 continue;
@@ -397,15 +399,15 @@ impl TestJob<'_> {
     fn decoded_again(&self, spec: &[u8], plan: &Plan, accumulator: &dyn Accumulator) -> Box<dyn Accumulator> {
         let bytes = accumulator.encode();
         let decoded =
-            self.family.decode_accumulator(spec, &plan.body, &bytes).expect("an encoded accumulator can be decoded");
+            self.adapter.decode_accumulator(spec, &plan.body, &bytes).expect("an encoded accumulator can be decoded");
         assert_eq!(decoded.encode(), bytes, "an accumulator keeps its bytes");
         decoded
     }
 
     /// Merging equal results at once must equal merging them one by one.
     fn folding_many_is_folding_each(&self, spec: &[u8], plan: &Plan, results: &[Vec<u8>]) {
-        let mut each = self.family.new_accumulator(spec, &plan.body);
-        let mut many = self.family.new_accumulator(spec, &plan.body);
+        let mut each = self.adapter.new_accumulator(spec, &plan.body);
+        let mut many = self.adapter.new_accumulator(spec, &plan.body);
         let mut at = 0;
         while at < results.len() {
             let result = &results[at];
@@ -443,7 +445,7 @@ fn with_progress<R>(spec: &[u8], done: &[StageRun], call: impl FnOnce(&JobProgre
 
 impl fmt::Debug for TestJob<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.family.kind(), self.spec)
+        write!(f, "{} {}", self.adapter.kind(), self.spec)
     }
 }
 

@@ -1,7 +1,7 @@
 //! A blob store in memory.
 
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 

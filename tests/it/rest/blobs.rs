@@ -75,8 +75,8 @@ async fn an_upload_goes_on_where_it_was_cut_and_wrong_bytes_are_not_kept() {
     let client = cluster.client();
     let blob = bytes(300_000, 2);
     let path = format!("/v1/blobs/{}", Digest::of(&blob));
-    let standing = client.send(HEAD, &path, &[], None).await.is(404);
-    assert_eq!(standing.header("upload-offset"), Some("0"));
+    let trust_level = client.send(HEAD, &path, &[], None).await.is(404);
+    assert_eq!(trust_level.header("upload-offset"), Some("0"));
     // A complete request with only a part of the bytes is rejected, and nothing is kept.
     let part = client.try_send(PUT, &path, &[], Some(blob[..100_000].to_vec())).await.expect("an answer");
     assert_eq!(part.is(422).problem(), "digest-mismatch");
@@ -299,11 +299,11 @@ async fn a_blob_outlives_a_node_and_a_flipped_byte() {
 /// Resumes an upload until it succeeds.
 async fn uploaded(client: &Client, path: &str, blob: &Bytes) {
     until("the upload ends", async || {
-        let standing = client.try_send(HEAD, path, &[], None).await.ok()?;
-        if standing.status == 200 {
+        let trust_level = client.try_send(HEAD, path, &[], None).await.ok()?;
+        if trust_level.status == 200 {
             return Some(());
         }
-        let from: usize = standing.header("upload-offset")?.parse().ok()?;
+        let from: usize = trust_level.header("upload-offset")?.parse().ok()?;
         let offset = from.to_string();
         let rest = client.try_send(PUT, path, &[("upload-offset", &offset)], Some(blob[from..].to_vec())).await.ok()?;
         matches!(rest.status, 200 | 201).then_some(())

@@ -65,7 +65,7 @@ async fn a_provider_is_paid_in_two_steps() {
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
-    body["verify"] = json!({"mode": "care", "assurance": "critical"});
+    body["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
     Job::submit(&client, body.clone()).await.result(&client).await;
     // What the first job paid is safe once later results are confirmed.
     body["spec"]["seed"] = json!(2);

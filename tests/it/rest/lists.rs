@@ -173,7 +173,7 @@ async fn an_unknown_filter_or_state_is_refused_by_name() {
         (&*format!("/v1/jobs/{job}/shards?state=verifed"), "verifed", "did you mean `verified`?"),
         ("/v1/keys?state=dead", "dead", "known are live"),
         ("/v1/agents?state=idle", "idle", "known are ready"),
-        ("/v1/agents?standing=bad", "bad", "known are probation"),
+        ("/v1/agents?trust_level=bad", "bad", "known are probation"),
         ("/v1/events?type=job.*,job.done", "job.done", "job."),
         (&*format!("/v1/jobs/{job}/events?type=shard"), "shard", "such as job.submitted"),
         ("/v1/ledger/accounts?all=yes", "yes", "known are true"),

@@ -16,7 +16,7 @@ mod lists;
 mod monitoring;
 mod past;
 mod shapes;
-mod standing;
 mod store;
 mod streams;
+mod trust_level;
 mod unauthenticated;

@@ -81,7 +81,7 @@ async fn a_shard_keeps_its_attempts_when_it_is_verified() {
         let seconds = &last["seconds"];
         assert!(["run", "verify"].iter().all(|f| seconds[f].as_f64() >= Some(0.0)), "{last}");
         // A backup starts while another attempt runs, so it never waited in the queue.
-        let was_queued = last["role"] != "backup";
+        let was_queued = last["role"] != "speculative";
         assert_eq!((last["queued"].is_string(), seconds["queue"].is_number()), (was_queued, was_queued), "{last}");
         assert!(["in", "out"].iter().all(|f| seconds.get(*f).is_some_and(Value::is_null)), "{last}");
     }

@@ -31,7 +31,7 @@ impl Executor for OtherStorms {
 }
 
 #[tokio::test]
-async fn a_convicted_agent_does_not_show_in_any_family() {
+async fn a_convicted_agent_does_not_show_in_any_adapter() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
     cluster.pause_reductions(&leader);
@@ -54,7 +54,7 @@ async fn a_convicted_agent_does_not_show_in_any_family() {
     cluster.start_agents(2, 1).await;
     submitted.push((monte_carlo, Job::submit(&client, monte_carlo.jobs[2].clone()).await));
     let path = format!("/v1/agents/{}", liar.agent_id());
-    until("the liar is removed", async || (client.get(&path).await.json()["standing"] == "removed").then_some(()))
+    until("the liar is removed", async || (client.get(&path).await.json()["trust_level"] == "removed").then_some(()))
         .await;
     cluster.kill_node(&leader).await;
     cluster.leader().await;

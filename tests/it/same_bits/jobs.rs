@@ -87,11 +87,11 @@ pub async fn cases(client: &Client) -> Vec<Case> {
         cells("climate_pca", climate, [json!(null), json!(64), json!(97), json!(400)]),
         cells("cat_model", cat, [json!(null), json!(5), json!(13), json!(41)]),
     ];
-    match film() {
-        Some(film) => {
-            let film = keep(film).await;
+    match video() {
+        Some(video) => {
+            let video = keep(video).await;
             let video = json!({"codec": "libx264", "args": {"crf": 30, "preset": "ultrafast"}, "filters": [], "cell_frames": 15});
-            let spec = json!({"input": film, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
+            let spec = json!({"input": video, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
             let body = json!({"kind": "ffmpeg", "spec": spec});
             cases.push(cells("ffmpeg", body, [json!(null), json!(1), json!(2), json!(3)]));
             // A broadcast with sound, tags, an own clock and lost packets.
@@ -106,8 +106,8 @@ pub async fn cases(client: &Client) -> Vec<Case> {
     cases
 }
 
-/// A film of three seconds; `None` if ffmpeg is not installed.
-fn film() -> Option<Vec<u8>> {
+/// A video of three seconds; `None` if ffmpeg is not installed.
+fn video() -> Option<Vec<u8>> {
     ffmpeg("-f lavfi -i testsrc2=s=160x90:r=25:d=3 -c:v ffv1 -f matroska -")
 }
 

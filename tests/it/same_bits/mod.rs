@@ -126,7 +126,7 @@ const HELD_MAX: usize = 6;
 /// Runs a job of each kind, cut into shards in several ways. The leader is killed after the first reductions, before their results
 /// are recorded, and an agent is killed while it computes a shard.
 #[tokio::test]
-async fn who_died_does_not_show_in_any_family() {
+async fn who_died_does_not_show_in_any_adapter() {
     let mut one = LocalCluster::start().await;
     one.start_agents(2, 1).await;
     let client = one.client();

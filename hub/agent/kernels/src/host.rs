@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault, NoBlobs};
+use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
 /// Why a shard has no result.
 #[derive(Clone, PartialEq, Eq, Debug)]

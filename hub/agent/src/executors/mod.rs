@@ -26,7 +26,7 @@ mod tests {
     use super::*;
     use forge_adapters::Registry;
     use forge_kernels::host::Bare;
-    use forge_projections::family::{Blobs, Families, JobProgress, NoBlobs, PlanHints};
+    use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 
     /// Records progress reports, and cancels after a number of them.
     struct Recorder {
@@ -46,12 +46,12 @@ mod tests {
     }
 
     fn samples(samples: u64) -> Vec<u8> {
-        let family = Registry.newest("monte_carlo").expect("the family is built in");
+        let adapter = Registry.newest("monte_carlo").expect("the family is built in");
         let spec = serde_json::json!({"model": "pi", "samples": samples, "seed": 1});
-        let spec = family.check_spec(&spec, None).expect("the spec has no fault").spec;
+        let spec = adapter.check_spec(&spec, None).expect("the spec has no fault").spec;
         let hints = PlanHints { shard_cells: Some(samples), slots: 1 };
-        let plan = family.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
-        family.payload(&spec, &plan.body, 0)
+        let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
+        adapter.payload(&spec, &plan.body, 0)
     }
 
     #[test]

@@ -132,5 +132,5 @@ pub fn transcode(folder: &MediaFolder, source: &str, spec: Value, groupings: &[O
 
 pub fn bench<'a>(blobs: &'a MemoryBlobs, input: Digest, mut spec: Value, groupings: &[Option<u64>]) -> TestJob<'a> {
     spec["input"] = json!(input.to_string());
-    TestJob { family: &Ffmpeg, spec, groupings: groupings.to_vec(), blobs, run: &ffmpeg::run }
+    TestJob { adapter: &Ffmpeg, spec, groupings: groupings.to_vec(), blobs, run: &ffmpeg::run }
 }

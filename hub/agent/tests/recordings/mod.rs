@@ -211,9 +211,9 @@ fn audio_tags_and_chapters_are_kept_by_default() {
 }
 
 #[test]
-fn a_cover_picture_in_front_is_not_the_film() {
+fn a_cover_picture_in_front_is_not_the_video() {
     let Some(folder) = MediaFolder::open() else { return };
-    let (cover, film) = ("-f lavfi -i color=s=128x128:r=1:d=1", "-f lavfi -i testsrc2=s=64x48:r=10:d=1");
-    folder.ffmpeg(&format!("{cover} {film} -map 0 -map 1 -c:v ffv1 covered.mkv"));
+    let (cover, video) = ("-f lavfi -i color=s=128x128:r=1:d=1", "-f lavfi -i testsrc2=s=64x48:r=10:d=1");
+    folder.ffmpeg(&format!("{cover} {video} -map 0 -map 1 -c:v ffv1 covered.mkv"));
     assert_eq!(transcode(&folder, "covered.mkv", spec(EXACT, "mov"), &[None])["frames"], 10);
 }

@@ -25,7 +25,7 @@ async fn an_agent_enrols_runs_a_job_and_drains() {
     hub.until("the agent's leaving", |w| w.agents.agents.get(&id).is_some_and(|a| a.session.is_none())).await;
     let left = |e: &Event| matches!(e, Event::AgentLost(lost) if lost.reason == LostReason::Left);
     assert_eq!((hub.count(left), hub.sessions.count()), (1, 0));
-    assert_eq!(hub.count(|e| matches!(e, Event::ResultRefused(_) | Event::LeaseExpired(_))), 0);
+    assert_eq!(hub.count(|e| matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_))), 0);
     hub.stop().await;
 }
 
@@ -56,7 +56,7 @@ async fn results_are_sent_again_if_the_acknowledgement_is_lost() {
         hub.log.inject(injected);
     }
     hub.succeeded(job).await;
-    assert_eq!(hub.count(|e| matches!(e, Event::ResultRefused(_))), 0);
+    assert_eq!(hub.count(|e| matches!(e, Event::ResultRejected(_))), 0);
     agent.stop();
     hub.stop().await;
 }
@@ -174,7 +174,7 @@ async fn a_stalled_result_does_not_delay_others() {
     }
     hub.succeeded(job).await;
     let harm = |e: &Event| {
-        matches!(e, Event::ResultRefused(_) | Event::LeaseExpired(_) | Event::LeaseRevoked(_) | Event::AgentLost(_))
+        matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_) | Event::LeaseRevoked(_) | Event::AgentLost(_))
     };
     assert_eq!(hub.count(harm), 0);
     hub.stop().await;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 const LIST_MAX: usize = 500;
 /// `forge agents` alone.
-pub const LIST: Verb = Verb::List { state: None, standing: None, slow: false, limit: LIST_MAX };
+pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false, limit: LIST_MAX };
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -22,9 +22,9 @@ pub enum Verb {
         /// ready, busy, draining or offline
         #[arg(long)]
         state: Option<String>,
-        /// probation, trusted, sandboxed or removed
+        /// probation, trusted, quarantined or removed
         #[arg(long)]
-        standing: Option<String>,
+        trust_level: Option<String>,
         /// Only those that take at least twice the usual time of their class
         #[arg(long)]
         slow: bool,
@@ -42,11 +42,11 @@ pub enum Verb {
         reason: Option<String>,
     },
     /// Give an agent one shard at a time, and have all its results computed again, until ten in a row are confirmed
-    Sandbox(StandingArguments),
-    /// Release an agent from the sandbox; it is then treated as a new one
-    Release(StandingArguments),
+    Quarantine(TrustLevelArguments),
+    /// Release an agent from the quarantine; it is then treated as a new one
+    Release(TrustLevelArguments),
     /// Remove an agent for good: its session ends, and it may not return
-    Remove(StandingArguments),
+    Remove(TrustLevelArguments),
     /// Show or change how often results are checked, and how soon agents gain and lose trust
     #[command(after_help = "Examples:
   forge agents checks
@@ -76,7 +76,7 @@ pub enum Verb {
 }
 
 #[derive(Args)]
-pub struct StandingArguments {
+pub struct TrustLevelArguments {
     id: String,
     /// Why; the agent's provider sees it
     #[arg(long)]
@@ -98,7 +98,7 @@ fn setting(word: &str) -> Result<(String, Option<u32>), String> {
 pub const FIELDS: &[output::Column] = &[
     fields("ID PROVIDER STATE"),
     column("STANDING", |a| {
-        if a["anchor"] == true { format!("{}, anchor", text(&a["standing"])) } else { text(&a["standing"]) }
+        if a["anchor"] == true { format!("{}, anchor", text(&a["trust_level"])) } else { text(&a["trust_level"]) }
     }),
     fields("CLASS REGION SLOTS LEASES NODE ACCEPTED FAILED"),
     column("TAKES", takes),
@@ -107,18 +107,18 @@ pub const FIELDS: &[output::Column] = &[
     wide("RATES", rates),
 ];
 
-/// Further columns of a list. A single agent has [`STANDING`] instead.
+/// Further columns of a list. A single agent has [`TRUST_LEVEL`] instead.
 const IN_LISTS: &[output::Column] =
     &[wide("CONFIRMED", |a| text(&a["confirmed"])), wide("LEASE LIMIT", |a| text(&a["lease_limit"]))];
 
 /// Lines about one agent's standing, after those of [`FIELDS`].
-pub const STANDING: &[output::Column] = &[
+pub const TRUST_LEVEL: &[output::Column] = &[
     column("confirmed", |a| format!("{}, by other agents", counted(a["confirmed"].as_u64().unwrap_or(0), "result"))),
-    column("lease limit", |a| match (a["lease_limit"].as_u64(), a["standing"].as_str()) {
-        (Some(limit), Some(standing)) => format!("{limit}, because it is {}", word_for(standing)),
+    column("lease limit", |a| match (a["lease_limit"].as_u64(), a["trust_level"].as_str()) {
+        (Some(limit), Some(trust_level)) => format!("{limit}, because it is {}", word_for(trust_level)),
         _ => String::new(),
     }),
-    column("standing since", |a| match &a["standing_change"] {
+    column("standing since", |a| match &a["trust_level_change"] {
         Value::Null => String::new(),
         change => format!("{}: {}", text(&change["since"]), text(&change["text"])),
     }),
@@ -140,7 +140,7 @@ pub const OWN: &[output::Column] = &[
         format!("{}{failed}", counted(of("accepted"), "shard"))
     }),
     column("takes", takes),
-    column("standing", standing),
+    column("trust_level", trust_level),
     column("earned", |a| {
         let (earned, owner) = (&a["earnings"]["earned"], text(&a["earnings"]["name"]));
         earned
@@ -160,7 +160,7 @@ pub const OWN: &[output::Column] = &[
 /// An agent's time for a shard, compared with the usual time of its class.
 fn takes(agent: &Value) -> String {
     let slow = if agent["slow"] == true { ", slow" } else { "" };
-    agent["pace_percent"].as_u64().map_or_else(String::new, |percent| format!("{} usual{slow}", pace(percent)))
+    agent["slowdown_percent"].as_u64().map_or_else(String::new, |percent| format!("{} usual{slow}", pace(percent)))
 }
 
 /// An amount of the provider's earnings, and what it means; nothing for zero.
@@ -173,26 +173,26 @@ fn owed(agent: &Value, field: &str, meaning: &str) -> String {
     }
 }
 
-fn standing(agent: &Value) -> String {
-    let name = text(&agent["standing"]);
+fn trust_level(agent: &Value) -> String {
+    let name = text(&agent["trust_level"]);
     // The limit of a trusted agent is far above what its slots can use.
     let limit = agent["lease_limit"].as_u64().filter(|_| name != "trusted");
     let limit = limit.map_or_else(String::new, |limit| format!(", {} at once", counted(limit, "shard")));
     let confirmed = agent["confirmed"].as_u64().unwrap_or(0);
-    let since = match &agent["standing_change"] {
+    let since = match &agent["trust_level_change"] {
         Value::Null => String::new(),
         change => format!("\n{}, since {}", text(&change["text"]), text(&change["since"])),
     };
     format!("{}{limit}; others confirmed {}{since}", word_for(&name), counted(confirmed, "result"))
 }
 
-fn word_for(standing: &str) -> &str {
-    if standing == "probation" { "new (on probation)" } else { standing }
+fn word_for(trust_level: &str) -> &str {
+    if trust_level == "probation" { "new (on probation)" } else { trust_level }
 }
 
 /// Prints an agent with its standing.
 pub fn print(format: output::Format, agent: &Value) {
-    output::object_of(format, agent, &[FIELDS, STANDING]);
+    output::object_of(format, agent, &[FIELDS, TRUST_LEVEL]);
 }
 
 /// Speed of one slot for each kind of job, relative to the cost model of that kind.
@@ -206,8 +206,8 @@ fn rates(agent: &Value) -> String {
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let (client, format) = (&session.client, session.global.output);
     match verb {
-        Verb::List { state, standing, slow, limit } => {
-            let filters = [("state", state), ("standing", standing), ("slow", slow.then(|| "true".into()))];
+        Verb::List { state, trust_level, slow, limit } => {
+            let filters = [("state", state), ("trust_level", trust_level), ("slow", slow.then(|| "true".into()))];
             let page = client.pages("/v1/agents", &filters, limit).await?;
             output::list(format, &page, &[FIELDS, IN_LISTS].concat());
             if page["next_page_token"].is_string() {
@@ -225,11 +225,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let body = reason.map_or_else(|| json!({}), |reason| json!({"reason": reason}));
             print(format, &client.json(Request::post(format!("/v1/agents/{id}/drain"), body)).await?);
         }
-        Verb::Sandbox(arguments) => change_standing(session, "sandbox", arguments).await?,
-        Verb::Release(arguments) => change_standing(session, "release", arguments).await?,
+        Verb::Quarantine(arguments) => change_trust_level(session, "quarantine", arguments).await?,
+        Verb::Release(arguments) => change_trust_level(session, "release", arguments).await?,
         Verb::Remove(arguments) => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;
-            change_standing(session, "remove", arguments).await?;
+            change_trust_level(session, "remove", arguments).await?;
         }
         Verb::Checks { settings } => {
             let request = match settings.is_empty() {
@@ -253,7 +253,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     Ok(0)
 }
 
-async fn change_standing(session: &Session, verb: &str, arguments: StandingArguments) -> Result<(), Failure> {
+async fn change_trust_level(session: &Session, verb: &str, arguments: TrustLevelArguments) -> Result<(), Failure> {
     let id = ids::AGENT.find(&session.client, &arguments.id).await?;
     let request = Request::post(format!("/v1/agents/{id}/{verb}"), json!({"reason": arguments.reason}));
     print(session.global.output, &session.client.json(request).await?);

@@ -211,7 +211,7 @@ fn outcome(job: &Value) -> String {
 fn checked(job: &Value) -> String {
     let Some(tally) = job["result"]["verification"].as_object() else { return String::new() };
     let of = |name: &str| tally.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let (again, all) = (of("audited"), tally.values().filter_map(Value::as_u64).sum::<u64>());
+    let (again, all) = (of("spot_checked"), tally.values().filter_map(Value::as_u64).sum::<u64>());
     let done = match (again, all) {
         (0, 1) => "the result is plausible; it was not computed again".into(),
         (0, _) => format!("all {all} shard results are plausible; none was computed again"),

@@ -23,7 +23,7 @@ const FIELDS: &[Column] = &[
     }),
     column("events", |r| match &r["events"] {
         Value::Null => String::new(),
-        events => format!("{events} in {} turns", r["turns"]),
+        events => format!("{events} in {} turns", r["batches"]),
     }),
     column("decisions", |r| match &r["decisions"]["rederived"] {
         Value::Null => String::new(),

@@ -165,8 +165,8 @@ fn verify(text: &str) -> Result<Value, Failure> {
         None if text.starts_with('{') => {
             serde_json::from_str(text).map_err(|e| Failure::usage(format!("--verify is not JSON: {e}")))?
         }
-        None if ["standard", "high", "critical"].contains(&text) => json!({"mode": "care", "assurance": text}),
-        None if ["none", "care"].contains(&text) => json!({"mode": text}),
+        None if ["standard", "high", "critical"].contains(&text) => json!({"mode": "adaptive", "assurance": text}),
+        None if ["none", "adaptive"].contains(&text) => json!({"mode": text}),
         Some((mode @ ("redundant" | "quorum"), numbers)) => {
             let names = if mode == "quorum" { &["copies", "agree"][..] } else { &["percent"] };
             let mut fields = Map::from_iter([("mode".to_string(), mode.into())]);
@@ -178,7 +178,7 @@ fn verify(text: &str) -> Result<Value, Failure> {
             }
             fields.into()
         }
-        Some(("care", assurance)) => json!({"mode": "care", "assurance": assurance}),
+        Some(("adaptive", assurance)) => json!({"mode": "adaptive", "assurance": assurance}),
         _ => return Err(unknown()),
     })
 }
@@ -223,13 +223,13 @@ mod tests {
         assert_eq!(body("forge submit null shards=1e3"), json!({"kind": "null", "spec": {"shards": 1000}}));
         let whole = body(
             "forge submit monte_carlo model=pi samples=1e6 seed=7 --name x --label team=ocean --priority 9 --deadline 300s \
-             --max-credits 25 --region eu --shard-cells 64 --verify care:high --allow-wait -o json",
+             --max-credits 25 --region eu --shard-cells 64 --verify adaptive:high --allow-wait -o json",
         );
         assert_eq!(
             whole,
             json!({"kind": "monte_carlo", "spec": {"model": "pi", "samples": 1_000_000, "seed": 7}, "name": "x", "priority": 9,
                 "shard_cells": 64, "allow_wait": true, "labels": {"team": "ocean"}, "limits": {"max_credits": "25", "deadline": "300s"},
-                "requirements": {"regions": ["eu"]}, "verify": {"mode": "care", "assurance": "high"}})
+                "requirements": {"regions": ["eu"]}, "verify": {"mode": "adaptive", "assurance": "high"}})
         );
     }
 

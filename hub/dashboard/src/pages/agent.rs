@@ -20,9 +20,9 @@ use serde_json::json;
 
 /// What an operator can do: name, button, what it means, and the standings in which it makes sense.
 const ACTIONS: [(&str, &str, &str, &[&str]); 3] = [
-    ("release", "Trust it again", "It is treated like a new agent.", &["sandboxed"]),
+    ("release", "Trust it again", "It is treated like a new agent.", &["quarantined"]),
     (
-        "sandbox",
+        "quarantine",
         "Stop trusting it",
         "It gets one shard at a time, and others compute all of its results again. Enough confirmed ones release it.",
         &["trusted", "probation"],
@@ -31,7 +31,7 @@ const ACTIONS: [(&str, &str, &str, &[&str]); 3] = [
         "remove",
         "Remove it for good",
         "Its shards go to others. It may never return.",
-        &["trusted", "probation", "sandboxed"],
+        &["trusted", "probation", "quarantined"],
     ),
 ];
 
@@ -46,7 +46,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 h1 { "Agent " (agent.id) }
                 p class="row" {
                     (agents::state(&agent))
-                    (agents::standing(&agent))
+                    (agents::trust_level(&agent))
                     span class="soft" { (agents::place(&agent)) }
                     @if agent.anchor {
                         span class="soft" { "Belongs to the operator: others are compared with it" }
@@ -57,8 +57,8 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 div class="row" { (actions(&agent)) }
             }
         }
-        @if let Some(change) = &agent.standing_change {
-            section #standing class=(if agent.standing == "trusted" { "empty" } else { "failure" }) {
+        @if let Some(change) = &agent.trust_level_change {
+            section #trust_level class=(if agent.trust_level == "trusted" { "empty" } else { "failure" }) {
                 h2 { (sentence(&change.text)) }
                 p class="soft" { (session.times.at(&change.since)) ", event " (change.index) }
             }
@@ -83,7 +83,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let (title, command) = (format!("Agent {id}"), format!("forge agents show {id}"));
     Ok(frame::page(
         &session,
-        Page { title: &title, tab: "/agents", command: &command, is_live: agent.standing != "removed", main },
+        Page { title: &title, tab: "/agents", command: &command, is_live: agent.trust_level != "removed", main },
     ))
 }
 
@@ -94,8 +94,8 @@ fn actions(agent: &Agent) -> Markup {
                 button title="It finishes its shards, and gets no new ones until it is restarted" { "Give it no new work" }
             }
         }
-        @for (verb, name, meaning, standings) in ACTIONS {
-            @if standings.contains(&agent.standing.as_str()) {
+        @for (verb, name, meaning, trust_levels) in ACTIONS {
+            @if trust_levels.contains(&agent.trust_level.as_str()) {
                 details class="menu" {
                     summary class=(if verb == "remove" { "btn risk" } else { "btn" }) { (name) "…" }
                     form method="post" action={ "/agents/" (agent.id) "/" (verb) } {

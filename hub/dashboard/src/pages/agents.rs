@@ -27,10 +27,10 @@ const STATES: [(&str, &str, &str); 4] = [
     ("draining", "Draining", "wait"),
     ("offline", "Not connected", "off"),
 ];
-const STANDINGS: [(&str, &str, &str); 4] = [
+const TRUST_LEVELS: [(&str, &str, &str); 4] = [
     ("trusted", "Trusted", "ok"),
     ("probation", "New", ""),
-    ("sandboxed", "Sandboxed", "warn"),
+    ("quarantined", "Quarantined", "warn"),
     ("removed", "Removed", "bad"),
 ];
 
@@ -39,7 +39,7 @@ const STANDINGS: [(&str, &str, &str); 4] = [
 #[serde(default)]
 pub struct Asked {
     state: String,
-    standing: String,
+    trust_level: String,
     region: String,
     class: String,
     provider: String,
@@ -51,7 +51,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let filters = [
         ("state", &*asked.state),
-        ("standing", &asked.standing),
+        ("trust_level", &asked.trust_level),
         ("region", &asked.region),
         ("class", &asked.class),
         ("provider", &asked.provider),
@@ -128,7 +128,7 @@ forge agents invite --provider v12
 
 impl Asked {
     fn is_filtered(&self) -> bool {
-        [&self.state, &self.standing, &self.region, &self.class, &self.provider, &self.slow]
+        [&self.state, &self.trust_level, &self.region, &self.class, &self.provider, &self.slow]
             .iter()
             .any(|value| !value.is_empty())
     }
@@ -148,7 +148,7 @@ fn checks(settings: &Settings) -> Markup {
             strong { (settings.summary.replace(" %", "\u{a0}%")) }
             " "
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
-            "New agents are on probation and get few shards at a time. A sandboxed agent gets one, and all of its results are checked. "
+            "New agents are on probation and get few shards at a time. A quarantined agent gets one, and all of its results are checked. "
             "To change a number, run " code { "forge agents checks NAME=VALUE" } "."
         }
         div class="scroll" {
@@ -232,7 +232,7 @@ fn search_form(asked: &Asked, summary: &AgentSummary) -> Markup {
                 }
             }
             (choice("State", "state", &STATES, &asked.state, &summary.by_state))
-            (choice("Standing", "standing", &STANDINGS, &asked.standing, &summary.by_standing))
+            (choice("Standing", "trust_level", &TRUST_LEVELS, &asked.trust_level, &summary.by_trust_level))
             label {
                 "Speed"
                 select name="slow" {
@@ -270,8 +270,8 @@ pub fn state(agent: &Agent) -> Markup {
     word(&STATES, &agent.state)
 }
 
-pub fn standing(agent: &Agent) -> Markup {
-    word(&STANDINGS, &agent.standing)
+pub fn trust_level(agent: &Agent) -> Markup {
+    word(&TRUST_LEVELS, &agent.trust_level)
 }
 
 fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provider>) -> Markup {
@@ -303,12 +303,12 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                             td class="opt" { (place(agent)) }
                             td { (state(agent)) }
                             td {
-                                (standing(agent))
+                                (trust_level(agent))
                                 @if let Some(change) = {
                                     agent
-                                        .standing_change
+                                        .trust_level_change
                                         .as_ref()
-                                        .filter(|_| agent.standing != "trusted")
+                                        .filter(|_| agent.trust_level != "trusted")
                                 } {
                                     small { "since " (session.times.at(&change.since)) }
                                 }
@@ -332,7 +332,7 @@ pub fn place(agent: &Agent) -> String {
 
 /// Its time for a shard, compared with the usual time of its class.
 pub fn takes(agent: &Agent) -> Markup {
-    let Some(percent) = agent.pace_percent else { return html! { "–" } };
+    let Some(percent) = agent.slowdown_percent else { return html! { "–" } };
     html! {
         (pace(percent.into())) " "
         small {

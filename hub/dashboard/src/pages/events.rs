@@ -100,11 +100,11 @@ fn words(event: &CloudEvent) -> String {
         "shard.verified" => format!("{} computed again, with equal results", shards()),
         "result.received" => format!("{} sent {}", text("agent"), results_of(&data["shards"])),
         "result.accepted" => format!("{} of {} accepted", results_of(&data["shards"]), text("agent")),
-        "result.refused" => format!("{} of {} refused: {}", results_of(&data["shards"]), text("agent"), text("code")),
+        "result.rejected" => format!("{} of {} refused: {}", results_of(&data["shards"]), text("agent"), text("code")),
         "lease.expired" => format!("{} took too long for {}", text("agent"), shards()),
         "lease.revoked" => format!("{} taken from {}: {}", shards(), text("agent"), text("reason")),
-        "audit.chosen" => format!("{} of {} will be computed again", results_of(&data["shards"]), text("agent")),
-        "audit.abandoned" => format!("Nobody could check {}", shards()),
+        "spot_check.chosen" => format!("{} of {} will be computed again", results_of(&data["shards"]), text("agent")),
+        "spot_check.abandoned" => format!("Nobody could check {}", shards()),
         "credit.held" => format!("{} credits reserved", amount("amount")),
         "credit.accrued" => {
             format!("{} credits for {}", amount("charge"), counted(data["count"].as_u64().unwrap_or(0), "result"))
@@ -137,17 +137,17 @@ fn words(event: &CloudEvent) -> String {
         "agent.draining" => "Finishes its shards and takes no new ones".into(),
         "agent.lost" => format!("Connection lost: {}", text("reason")),
         "agents.observed" => format!("{} measured the agents' speed and latency", text("node")),
-        "agent.convicted" => format!("Gave a wrong result for shard {} of {}", text("shard"), text("job")),
-        "agent.sandboxed" => format!("No longer trusted: {}", standing_reason(&text("reason"))),
-        "agent.released" => format!("Trusted more than before: {}", standing_reason(&text("reason"))),
-        "agent.removed" => format!("Removed for good: {}", standing_reason(&text("reason"))),
-        "agent.standing_requested" => format!("An operator decided “{}”: {}", text("to"), text("reason")),
-        "results.sealed" => format!("Signed its results up to number {}", text("upto")),
+        "agent.proven_wrong" => format!("Gave a wrong result for shard {} of {}", text("shard"), text("job")),
+        "agent.quarantined" => format!("No longer trusted: {}", trust_reason(&text("reason"))),
+        "agent.released" => format!("Trusted more than before: {}", trust_reason(&text("reason"))),
+        "agent.removed" => format!("Removed for good: {}", trust_reason(&text("reason"))),
+        "agent.trust_level_requested" => format!("An operator decided “{}”: {}", text("to"), text("reason")),
+        "results.signed" => format!("Signed its results up to number {}", text("upto")),
         "credits.issued" => format!("{} credits issued: {}", amount("amount"), text("reference")),
         "verification.changed" => format!("Checks changed: {}", short_fields(&data["settings"])),
         "agent.key_replaced" => "Has another key".into(),
         "quota.changed" | "quota.set" => "The project has other limits".into(),
-        "policy.changed" => "Prices changed".into(),
+        "prices.changed" => "Prices changed".into(),
         "state.rooted" => format!("Digest of the state after event {}", text("upto")),
         "attempt.logged" => format!("{} printed an error for shard {}", text("agent"), text("shard")),
         "checkpoint.received" => format!("{} sent a part of shard {}", text("agent"), text("shard")),
@@ -157,7 +157,7 @@ fn words(event: &CloudEvent) -> String {
 }
 
 /// Why an agent's standing changed, in words.
-fn standing_reason(code: &str) -> &str {
+fn trust_reason(code: &str) -> &str {
     match code {
         "requested" => "an operator asked for it",
         "contradicted" | "outvoted" => "others got another result",

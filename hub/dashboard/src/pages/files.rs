@@ -35,7 +35,7 @@ pub async fn blob(
     headers: HeaderMap,
 ) -> PageResult {
     let mut forwarded = HeaderMap::new();
-    // Players read films in parts.
+    // Players read videos in parts.
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
     let mut response = session.api.send(Method::GET, &format!("/v1/blobs/{digest}"), forwarded, Body::empty()).await?;
     if let Some(elsewhere) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {

@@ -25,8 +25,8 @@ use tokio::time::timeout;
 
 /// Latest events on the page, and their types: those that concern the whole job, or that went wrong.
 const EVENTS: &str = "12";
-const TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,lease.*,result.refused,agent.convicted,\
-    audit.abandoned,stages.compared,credit.held,credit.released,credit.refunded";
+const TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,lease.*,result.rejected,agent.proven_wrong,\
+    spot_check.abandoned,stages.compared,credit.held,credit.released,credit.refunded";
 
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -311,7 +311,7 @@ fn verification(job: &Job) -> Markup {
     let rows = Pairs::new()
         .add("Shards computed", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
         .add_if_some("Providers", result.and_then(|result| result.providers))
-        .add_if_some("Checked by another agent", result.map(|result| grouped(result.verification.audited)))
+        .add_if_some("Checked by another agent", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if_some("Checks nobody could do", missed.map(grouped))
         .add_if_some("Wrong results, by recent checks", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Failed attempts", failed.map(grouped));
@@ -324,7 +324,7 @@ fn verification(job: &Job) -> Markup {
             }
             @if let Some(result) = result {
                 p class="soft small" {
-                    @if result.verification.audited > 0 {
+                    @if result.verification.spot_checked > 0 {
                         "Other agents computed the checked shards again and got the same bits. "
                     }
                     @if result.verification.structural > 0 { "Results that nobody checked passed tests of plausibility." }

@@ -16,21 +16,21 @@ use serde::Deserialize;
 
 const ROWS: &str = "60";
 /// Types of the events that tell of a check that found a wrong result, or that nobody did.
-pub const FAILED_CHECKS: &str = "agent.convicted,agent.sandboxed,audit.abandoned,job.recalled";
+pub const FAILED_CHECKS: &str = "agent.proven_wrong,agent.quarantined,spot_check.abandoned,job.recalled";
 /// Names and types of events that belong together.
 const GROUPS: [(&str, &str); 9] = [
     ("Jobs", "job.*,stage.planned"),
     ("Shards", "shard.*,lease.*"),
     ("Results", "result.*,results.*"),
-    ("Checks", "audit.*,shard.verified,agent.convicted,agent.sandboxed,agent.released,agent.removed"),
+    ("Checks", "spot_check.*,shard.verified,agent.proven_wrong,agent.quarantined,agent.released,agent.removed"),
     ("Failed checks", FAILED_CHECKS),
     (
         "Operators’ decisions",
-        "agent.standing_requested,agent.draining,verification.changed,quota.*,payout.*,key.*,credits.issued",
+        "agent.trust_level_requested,agent.draining,verification.changed,quota.*,payout.*,key.*,credits.issued",
     ),
     ("Agents", "agent.*"),
     ("Credits", "credit.*,credits.issued"),
-    ("Cluster", "node.*,leader.started,policy.changed"),
+    ("Cluster", "node.*,leader.started,prices.changed"),
 ];
 
 /// What the address asks for.

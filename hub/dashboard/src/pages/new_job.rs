@@ -33,7 +33,7 @@ pub struct Asked {
     from: String,
     /// With `from`: adds a histogram.
     histogram: String,
-    /// With `from`: encodes the film that came out, so that browsers play it.
+    /// With `from`: encodes the video that came out, so that browsers play it.
     playable: String,
 }
 
@@ -310,8 +310,8 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
 /// How many results other agents compute again: values of `verify`, and what they mean.
 const CHECKS: [(&str, &str); 5] = [
     ("", "The usual sample"),
-    (r#"{"mode":"care","assurance":"high"}"#, "20 %"),
-    (r#"{"mode":"care","assurance":"critical"}"#, "All"),
+    (r#"{"mode":"adaptive","assurance":"high"}"#, "20 %"),
+    (r#"{"mode":"adaptive","assurance":"critical"}"#, "All"),
     (r#"{"mode":"quorum","copies":3,"agree":2}"#, "All twice; two of three must agree"),
     (r#"{"mode":"none"}"#, "None; the job does not wait for checks"),
 ];

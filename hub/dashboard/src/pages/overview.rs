@@ -190,13 +190,13 @@ async fn notes(
     if let Some(checks) = checks.filter(|checks| checks.alert_until.is_some()) {
         add("warn", "More results are checked".into(), checks.summary, "/agents", "See the agents");
     }
-    if agents.is_some_and(|agents| agents.by_standing.contains_key("sandboxed")) {
-        let suspects: page::Page<Agent> = session.api.get("/v1/agents?standing=sandboxed&limit=5").await?;
+    if agents.is_some_and(|agents| agents.by_trust_level.contains_key("quarantined")) {
+        let suspects: page::Page<Agent> = session.api.get("/v1/agents?trust_level=quarantined&limit=5").await?;
         for agent in &suspects.data {
-            let why = agent.standing_change.as_ref().map_or_else(String::new, |change| sentence(&change.text));
+            let why = agent.trust_level_change.as_ref().map_or_else(String::new, |change| sentence(&change.text));
             add(
                 "warn",
-                format!("Agent {} is sandboxed", agent.id),
+                format!("Agent {} is quarantined", agent.id),
                 why,
                 &format!("/agents/{}", agent.id),
                 "See the evidence",

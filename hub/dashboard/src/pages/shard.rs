@@ -102,7 +102,7 @@ fn attempts(session: &Session, shard: &Shard) -> Markup {
 
 fn row(session: &Session, attempt: &Attempt) -> Markup {
     let time = |seconds: Option<f64>| seconds.map_or_else(|| "–".into(), |seconds| span((seconds * 1000.0) as u64));
-    let is_check = attempt.is_audit();
+    let is_check = attempt.is_spot_check();
     html! {
         tr {
             th scope="row" {

@@ -80,7 +80,7 @@ impl<'a> Timeline<'a> {
         let share = |at: u64| at.saturating_sub(self.first) as f64 / (self.last - self.first) as f64;
         let class = match attempt.outcome {
             _ if is_lost(attempt) => "f-bad",
-            _ if attempt.is_audit() => "f-audit",
+            _ if attempt.is_spot_check() => "f-spot-check",
             None => "f run",
             Some(_) => "f",
         };
@@ -123,7 +123,7 @@ impl<'a> Timeline<'a> {
                     } @else { "By agent and time. " }
                     span class="key f" { "computed" }
                     " "
-                    span class="key f-audit" { "computed to check another" }
+                    span class="key f-spot-check" { "computed to check another" }
                     " "
                     span class="key f-bad" { "lost" }
                 }

@@ -24,7 +24,7 @@ fn submitted() -> JobSubmitted {
     JobSubmitted {
         project: ProjectId(3),
         kind: "null".into(),
-        family_version: 1,
+        adapter_version: 1,
         name: Some("call".into()),
         labels: vec![("team".into(), "ocean".into())],
         spec: br#"{"shards":4,"sleep_us":0,"payload_bytes":0}"#.to_vec(),
@@ -39,7 +39,7 @@ fn submitted() -> JobSubmitted {
         limits: Limits { max_credits: Some(Credits(25_000_000)), deadline_ms: Some(300_000), max_attempts: Some(5) },
         priority: 5,
         allow_wait: true,
-        verify: Some(Verify::Care { assurance: Assurance::Standard }),
+        verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
     }
 }
@@ -93,7 +93,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         KeyRevoked { key: KeyId(9) }.into(),
         ProviderCreated { name: "uni-b".into() }.into(),
-        PolicyChanged {
+        PricesChanged {
             version: 2,
             prices: vec![("monte_carlo".into(), rate()), ("null".into(), rate())],
             payout: share(80),
@@ -152,7 +152,7 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         received().into(),
-        ResultsSealed { agent, upto: 307, head: [9; 32], signature: [[1; 32], [2; 32]] }.into(),
+        ResultsSigned { agent, upto: 307, head: [9; 32], signature: [[1; 32], [2; 32]] }.into(),
         ShardReportedFailed { job, agent, epoch: 4, attempt: 2, shards: runs(), code: "out-of-memory".into() }.into(),
         JobReduced {
             job,
@@ -183,7 +183,7 @@ pub fn events() -> Vec<Event> {
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Drained }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),
-        ResultRefused { job, agent, attempt: 2, shards: runs(), code: RefusalCode::Closed }.into(),
+        ResultRejected { job, agent, attempt: 2, shards: runs(), code: ResultRejection::Closed }.into(),
         CreditHeld { job, amount: Credits(12_500_000) }.into(),
         CreditAccrued {
             job,
@@ -235,17 +235,17 @@ pub fn events() -> Vec<Event> {
             text: "in.mp4: moov atom not found\nInvalid data found when processing input".into(),
         }
         .into(),
-        AuditChosen { job, agent, attempt: 1, shards: runs() }.into(),
-        AuditAbandoned { job, shards: runs(), reason: AbandonReason::Unanswered }.into(),
+        SpotCheckChosen { job, agent, attempt: 1, shards: runs() }.into(),
+        SpotCheckAbandoned { job, shards: runs(), reason: AbandonReason::Unanswered }.into(),
         ShardVerified {
             job,
             attempt: 1,
             shards: runs(),
-            class: Class::Audited,
+            class: Class::SpotChecked,
             evidence: vec![EventIndex(2001), EventIndex(2040)],
         }
         .into(),
-        AgentConvicted {
+        AgentProvenWrong {
             agent,
             job,
             shard: 17,
@@ -254,10 +254,10 @@ pub fn events() -> Vec<Event> {
             strike: 1,
         }
         .into(),
-        AgentSandboxed { agent, reason: StandingReason::Contradicted }.into(),
-        AgentReleased { agent, to: Standing::Probation, reason: StandingReason::Requested }.into(),
-        AgentRemoved { agent, reason: StandingReason::Convicted }.into(),
-        StandingRequested { agent, to: Standing::Sandboxed, reason: "clock is wrong".into() }.into(),
+        AgentQuarantined { agent, reason: TrustReason::Contradicted }.into(),
+        AgentReleased { agent, to: TrustLevel::Probation, reason: TrustReason::Requested }.into(),
+        AgentRemoved { agent, reason: TrustReason::ProvenWrong }.into(),
+        TrustLevelRequested { agent, to: TrustLevel::Quarantined, reason: "clock is wrong".into() }.into(),
         JobChanged {
             job,
             changes: vec![
@@ -308,7 +308,7 @@ pub fn events() -> Vec<Event> {
 const TYPES_IN_TURN: usize = 47;
 
 /// A turn with some events, with and without an origin.
-pub fn turn() -> Turn {
+pub fn batch() -> EventBatch {
     let events = events().into_iter().take(TYPES_IN_TURN);
     let (facts, decisions): (Vec<Event>, Vec<Event>) = events.partition(|e| e.nature() == Nature::Fact);
     let by = |n: usize| match n % 3 {
@@ -316,11 +316,11 @@ pub fn turn() -> Turn {
         1 => Some(RequestOrigin { key: Some(KeyId(9)), idempotency: Some(digest(1)), request: Some(digest(2)) }),
         _ => Some(RequestOrigin { key: Some(KeyId(9)), idempotency: None, request: None }),
     };
-    Turn {
-        expected: Head { turns: 300, events: 70_000, digest: digest(1) },
+    EventBatch {
+        expected: Head { batches: 300, events: 70_000, digest: digest(1) },
         at: Timestamp(1_795_428_843_221),
         salt: [5; 32],
-        policy: PolicyVersion(1),
+        rules_version: RulesVersion(1),
         facts: facts.into_iter().enumerate().map(|(n, event)| Fact { origin: by(n), event }).collect(),
         decisions,
     }

@@ -7,7 +7,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Rows held in memory at a time. Units: bytes.
 const HELD_BYTES: u64 = 8 << 20;

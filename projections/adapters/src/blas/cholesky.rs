@@ -16,7 +16,7 @@ use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault, FinishedStage};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage};
 use forge_projections::price::ShardCosts;
 use serde::{Deserialize, Serialize};
 

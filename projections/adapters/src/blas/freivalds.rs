@@ -14,7 +14,7 @@ use crate::check_rng::CheckRng;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 /// Number of vectors. A row whose error is four times the threshold passes one vector with probability at most
 /// 0.8125, and all of them with 1.3e-3. A single wrong entry shows in each.

@@ -8,7 +8,7 @@ use super::view::MatrixView;
 use crate::npy::Dtype;
 use alloc::format;
 use core::ops::Range;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use forge_projections::price::ShardCosts;
 use serde::{Deserialize, Serialize};
 

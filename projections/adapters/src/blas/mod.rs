@@ -30,8 +30,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{
-    self, Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_projections::adapter::{
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 use grid::Grid;
@@ -105,7 +105,7 @@ impl Payload {
     }
 }
 
-impl Family for Blas {
+impl Adapter for Blas {
     fn kind(&self) -> &'static str {
         "blas"
     }
@@ -193,7 +193,7 @@ impl Family for Blas {
                 "the matrix has no Cholesky factor; see that A is the symmetric positive definite matrix you mean, \
                  or add a small multiple of the identity to it"
             }
-            _ => family::DEFAULT_ADVICE,
+            _ => adapter::DEFAULT_ADVICE,
         }
     }
 

@@ -9,7 +9,7 @@ use super::gemm::{ReferenceGemm, inner_blocks};
 use super::real::Real;
 use crate::check_rng::CheckRng;
 use alloc::vec::Vec;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 /// Random entries. A tile with a fraction p of wrong entries passes with probability (1 - p)^8.
 const ENTRIES_DRAWN: usize = 8;

@@ -7,7 +7,7 @@ use crate::npy::Header;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 
 /// The output's length in bytes must fit an i64.
 const ENTRIES_MAX: u64 = 1 << 59;

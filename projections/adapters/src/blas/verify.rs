@@ -9,7 +9,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded, or has the index or shape of another tile.
 pub const CHECK_FORM: u32 = 1 << 0;

@@ -5,7 +5,7 @@ use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 /// The encoding by the byte order mark. Without a mark, bytes are UTF-8 or Latin-1.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault, FinishedStage};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage};
 
 /// The result document of a finished job.
 ///

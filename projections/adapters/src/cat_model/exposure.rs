@@ -6,7 +6,7 @@ use crate::warnings::Warnings;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Most points of an exposure.
 pub const POINTS_MAX: usize = 1 << 21;

@@ -7,7 +7,7 @@ use super::table::{Row, fault};
 use super::time::compact;
 use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, Time, VMAX_KN_MAX};
 use alloc::format;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 const PENV: f64 = 1010.0;
 const FIELDS_MIN: usize = 8;

@@ -9,7 +9,7 @@ use super::time::iso;
 use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, Time, VMAX_KN_MAX};
 use alloc::format;
 use alloc::vec::Vec;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 const VMAX: [&str; 9] = [
     "vmax",

@@ -33,8 +33,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{
-    Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 use formats::{RESULT_BYTES_MAX, ShardResult, Stage};
@@ -51,7 +51,7 @@ fn loaded(spec: &[u8], blobs: &dyn Blobs) -> Result<Spec, Fault> {
     Ok(Spec { rates: spec.rates.map(|rates| rates.loaded(blobs)).transpose()?, ..spec })
 }
 
-impl Family for CatModel {
+impl Adapter for CatModel {
     fn kind(&self) -> &'static str {
         "cat_model"
     }

@@ -21,7 +21,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{Blobs, Fault, FinishedStage, Plan, PlanHints, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, SpecFault};
 use forge_projections::price::ShardCosts;
 
 /// Most cells of a job.

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Highest rate of a track. Units: events per year.

@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Longest row. Units: bytes.
 pub const ROW_BYTES_MAX: usize = 16 * 1024;

@@ -6,7 +6,7 @@
 use super::table::{Header, Row, fault};
 use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, STEP_H_MAX, Time, VMAX_KN_MAX};
 use alloc::format;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 
 #[derive(Debug)]
 struct Columns {

@@ -8,7 +8,7 @@ use super::formats::{Events, ShardResult, Stage, YEAR_BYTES, Years, decode};
 use super::plan::stage;
 use super::spec::Spec;
 use forge_event::ShardIndex;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Bits for failed checks.
 pub const FORM: u32 = 1;

@@ -3,7 +3,7 @@
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Reads ranges of blobs.
 pub trait BlobReader {

@@ -14,7 +14,7 @@ use crate::shard_results::ShardResults;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, Fault, FinishedStage, JobProgress, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault};
 use serde::{Deserialize, Serialize};
 
 /// Most blobs of a converted member.

@@ -20,7 +20,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{Blobs, Fault, JobProgress};
+use forge_projections::adapter::{Blobs, Fault, JobProgress};
 
 /// Magnitudes are rounded to this many bits before the largest is chosen, so that a near tie does not change a sign.
 const SIGN_BITS: u32 = 40;

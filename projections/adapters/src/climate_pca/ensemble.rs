@@ -9,7 +9,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use serde::{Deserialize, Serialize};
 
 /// Rarely used decoding rules from a variable's attributes. Plans contain them only if some member has any.

@@ -6,7 +6,7 @@ use super::ensemble::Ensemble;
 use super::inputs::{Inputs, latitudes_in, longitudes_in};
 use super::spec::Spec;
 use alloc::vec::Vec;
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 use serde::{Deserialize, Serialize};
 
 /// Most coordinates of an axis that are kept. No map needs more.

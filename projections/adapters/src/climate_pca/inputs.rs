@@ -12,7 +12,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::{Blobs, SpecFault};
+use forge_projections::adapter::{Blobs, SpecFault};
 
 /// Most points of a sample, including masked ones.
 pub const POINTS_MAX: u64 = 1 << 26;

@@ -30,8 +30,8 @@ use alloc::vec::Vec;
 use convert::ConvertedMember;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{
-    self, Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_projections::adapter::{
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 use grid::Grid;
@@ -47,7 +47,7 @@ pub const SCAN_BYTES_MAX: u64 = 256 << 20;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClimatePca;
 
-impl Family for ClimatePca {
+impl Adapter for ClimatePca {
     fn kind(&self) -> &'static str {
         "climate_pca"
     }
@@ -127,7 +127,7 @@ impl Family for ClimatePca {
             _ => convert::PERMANENT
                 .iter()
                 .find(|(known, _)| *known == code)
-                .map_or(family::DEFAULT_ADVICE, |(_, advice)| advice),
+                .map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice),
         }
     }
 

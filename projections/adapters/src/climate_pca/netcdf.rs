@@ -10,7 +10,7 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 
 /// Units: bytes.
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;

@@ -20,7 +20,7 @@ use crate::shard_size::cells_per_shard;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, SpecFault};
 use forge_projections::price::ShardCosts;
 
 /// Largest order of the matrix that is decomposed.

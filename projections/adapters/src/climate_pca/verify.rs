@@ -12,7 +12,7 @@ use crate::blas::gemm::ReferenceGemm;
 use crate::check_rng::CheckRng;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;

@@ -4,7 +4,7 @@ use super::codec::{Filter, Video, VideoCodec};
 use crate::faults::Faults;
 use alloc::format;
 use alloc::string::String;
-use forge_projections::family::{Fault, SpecFault};
+use forge_projections::adapter::{Fault, SpecFault};
 
 /// ffmpeg requires (width + 128)·(height + 128) to be less than this.
 const AREA_MAX: u64 = (i32::MAX / 8) as u64;

@@ -33,10 +33,10 @@ pub fn describe() -> Kind {
     ];
     Kind {
         name: "ffmpeg",
-        summary: "Transcodes a film. This needs agents with `ffmpeg` and `ffprobe` on their `PATH`. \
+        summary: "Transcodes a video. This needs agents with `ffmpeg` and `ffprobe` on their `PATH`. \
                   The time stamps are those of a single run of ffmpeg, and so are the pixels if the codec is lossless.",
         fields: vec![
-            required("input", Type::Blob, "The film."),
+            required("input", Type::Blob, "The video."),
             required("video", Type::Object(video), "The video stream."),
             optional(
                 "audio",

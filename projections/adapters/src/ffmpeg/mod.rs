@@ -31,8 +31,8 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{
-    self, Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_projections::adapter::{
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 use serde_json::Value;
@@ -63,21 +63,21 @@ const PERMANENT: [(&str, &str); 24] = [
         "the input is of a container that is not read here; convert it to mp4, mov, mkv, ts, avi, flv, ogg, nut, mxf or ivf",
     ),
     ("input-damaged", "pictures of the input cannot be decoded; upload an undamaged copy, or leave out `strict`"),
-    ("input-is-a-playlist", "the input names other files, which are not read; upload the film itself"),
+    ("input-is-a-playlist", "the input names other files, which are not read; upload the video itself"),
     (
         "input-not-taken",
         "the input has streams, formats or times beyond what is handled; remux it with ffmpeg, with fewer streams",
     ),
     ("input-too-large", "the input passes 64 GiB; cut it into several files"),
     ("input-truncated", "the input ends before its last picture; upload it whole, or leave out `strict`"),
-    ("input-unreadable", "ffmpeg cannot read the input; look at it with ffprobe, and upload a film"),
+    ("input-unreadable", "ffmpeg cannot read the input; look at it with ffprobe, and upload a video"),
     (
         "negative-pts",
         "something of the input is shown before time 0; leave out `keep_offset`, or shift its times with ffmpeg",
     ),
-    ("no-frames", "no picture of the input can be shown; upload a film"),
+    ("no-frames", "no picture of the input can be shown; upload a video"),
     ("no-samples", "an audio track is empty; leave it out with codec drop"),
-    ("no-video", "no stream of the input is a video; upload a film"),
+    ("no-video", "no stream of the input is a video; upload a video"),
     (
         "output-differs",
         "the output does not decode to what went into it, so the encoder is not true to this input and these options; use another codec or pixel format",
@@ -99,7 +99,7 @@ const PERMANENT: [(&str, &str); 24] = [
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ffmpeg;
 
-impl Family for Ffmpeg {
+impl Adapter for Ffmpeg {
     fn kind(&self) -> &'static str {
         "ffmpeg"
     }
@@ -179,14 +179,14 @@ impl Family for Ffmpeg {
     }
 
     fn advice(&self, code: &str) -> &'static str {
-        PERMANENT.iter().find(|(known, _)| *known == code).map_or(family::DEFAULT_ADVICE, |(_, advice)| advice)
+        PERMANENT.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 
     fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
         4
     }
 
-    /// The bytes of a film may depend on the agent's build of ffmpeg.
+    /// The bytes of a video may depend on the agent's build of ffmpeg.
     fn has_equal_results(&self) -> bool {
         false
     }

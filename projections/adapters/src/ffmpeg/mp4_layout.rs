@@ -14,7 +14,7 @@ use super::subtitles::{self, SubtitleHeader};
 use super::tags::Tags;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -7,7 +7,7 @@ use super::stages::BlobRef;
 use crate::encoding;
 use alloc::format;
 use alloc::vec::Vec;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

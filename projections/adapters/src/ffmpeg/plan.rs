@@ -23,7 +23,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_projections::price::ShardCosts;
 
 /// Estimated time of a frame where its size is not known. Units: nanoseconds.

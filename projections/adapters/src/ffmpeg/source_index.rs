@@ -7,7 +7,7 @@ use crate::encoding;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_projections::family::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
 /// Version of the encoding.
@@ -62,10 +62,11 @@ impl SourceIndex {
     /// Reads the index that the probe stored.
     ///
     /// # Errors
-    /// Errors of [`Blobs`]; `film-unreadable`.
+    /// Errors of [`Blobs`]; `video-unreadable`.
     pub fn read(blob: &BlobRef, blobs: &dyn Blobs) -> Result<SourceIndex, Fault> {
         let bytes = blobs.whole(&blob.digest, INDEX_BYTES_MAX)?;
-        SourceIndex::decode(&bytes).ok_or_else(|| Fault::new("film-unreadable", format!("{} is no film", blob.digest)))
+        SourceIndex::decode(&bytes)
+            .ok_or_else(|| Fault::new("video-unreadable", format!("{} is no video", blob.digest)))
     }
 
     pub fn encode(&self) -> Vec<u8> {

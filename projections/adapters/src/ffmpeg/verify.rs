@@ -15,7 +15,7 @@ use super::{codec::Container, parts};
 use crate::encoding;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::family::{Blobs, Fault, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;
@@ -46,7 +46,7 @@ const BOXES_MAX: usize = 100_000;
 pub fn check_input(input: &Digest, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
     let (code, detail, fix) = match find_fault(input, blobs) {
         Ok(None) => return Ok(()),
-        Ok(Some((code, detail))) => (code, detail.into(), "upload a whole film: mp4, mov, mkv, ts, avi, …"),
+        Ok(Some((code, detail))) => (code, detail.into(), "upload a whole video: mp4, mov, mkv, ts, avi, …"),
         Err(fault) => (fault.code, fault.detail, "upload the file first"),
     };
     Err(Vec::from([SpecFault { pointer: "/spec/input".into(), code, detail, fix: Some(fix.into()) }]))
@@ -56,7 +56,7 @@ pub fn check_input(input: &Digest, blobs: &dyn Blobs) -> Result<(), Vec<SpecFaul
 fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(&'static str, &'static str)>, Fault> {
     let bytes = blobs.bytes(input)?;
     if bytes < PEEK_BYTES as u64 {
-        return Ok(Some(("input-unreadable", "so few bytes are no film")));
+        return Ok(Some(("input-unreadable", "so few bytes are no video")));
     }
     let mut front = [0; PEEK_BYTES];
     blobs.read(input, 0, &mut front)?;
@@ -64,7 +64,7 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(&'static str,
         return Ok(Some(("input-is-a-playlist", "this file names other files, which are not read")));
     }
     if IMAGES.iter().any(|text| front.starts_with(text)) {
-        return Ok(Some(("format-not-taken", "this file is one picture, not a film")));
+        return Ok(Some(("format-not-taken", "this file is one picture, not a video")));
     }
     if front.starts_with(b"GIF8") {
         let detail = "this file is a GIF, one picture or many, which is not read here: make it an mp4 with ffmpeg";

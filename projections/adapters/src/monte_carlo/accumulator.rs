@@ -14,7 +14,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
-use forge_projections::family::{Accumulator, Estimate};
+use forge_projections::adapter::{Accumulator, Estimate};
 
 /// What is known of the samples so far.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 
 /// Most values of a column. Resampling takes about ten nanoseconds for each value of each sample.
 pub const VALUES_MAX: u64 = 1 << 22;

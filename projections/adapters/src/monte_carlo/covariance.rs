@@ -10,7 +10,7 @@ use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 
 /// Most assets. With full precision, a covariance of more than about 75 assets does not fit into a spec and must be a blob.
 pub const ASSETS_MAX: usize = 512;

@@ -27,9 +27,9 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, PolicyVersion, ShardIndex};
-use forge_projections::family::{
-    Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_event::{Digest, RulesVersion, ShardIndex};
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 use model::Model;
@@ -44,7 +44,7 @@ fn layout(plan: &[u8]) -> ShardLayout {
     ShardLayout::decode(plan).expect("the body of a plan of this version")
 }
 
-impl Family for MonteCarlo {
+impl Adapter for MonteCarlo {
     fn kind(&self) -> &'static str {
         "monte_carlo"
     }
@@ -143,8 +143,8 @@ impl Family for MonteCarlo {
         verify::check(&parse_checked::<Spec>(spec), layout(plan), shard, result)
     }
 
-    fn checks_newer_than(&self, policy: PolicyVersion) -> u32 {
-        if policy < PolicyVersion(2) { verify::CHECK_FINE_SKETCH } else { 0 }
+    fn checks_newer_than(&self, rules_version: RulesVersion) -> u32 {
+        if rules_version < RulesVersion(2) { verify::CHECK_FINE_SKETCH } else { 0 }
     }
 
     fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {

@@ -15,7 +15,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
-use forge_projections::family::{Plan, PlanHints};
+use forge_projections::adapter::{Plan, PlanHints};
 
 /// Most shards that the planner chooses by itself.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;

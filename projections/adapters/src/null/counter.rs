@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
-use forge_projections::family::Accumulator;
+use forge_projections::adapter::Accumulator;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Counter {

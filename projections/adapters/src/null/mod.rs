@@ -13,8 +13,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_projections::family::{
-    Accumulator, Blobs, CheckedSpec, Family, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -76,7 +76,7 @@ fn payload_of(plan: &[u8]) -> Payload {
     Payload::decode(plan).expect("the body of a null plan is the payload of its shards")
 }
 
-impl Family for Null {
+impl Adapter for Null {
     fn kind(&self) -> &'static str {
         "null"
     }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 const KIND: &str = "ffmpeg";
 
 pub fn add(cases: &mut Cases) {
-    let film = cases.keep(&file(&[&movie(&track(b"vide", 25)), &mdat()]));
-    let good = json!({"input": film, "video": {"codec": "ffv1"}, "container": "mov"});
+    let video = cases.keep(&file(&[&movie(&track(b"vide", 25)), &mdat()]));
+    let good = json!({"input": video, "video": {"codec": "ffv1"}, "container": "mov"});
     specs(cases, &good);
     containers(cases, &good);
     inputs(cases, &good);
@@ -20,7 +20,7 @@ fn specs(cases: &mut Cases, good: &Value) {
         "fields that are missing, of another type or of no name",
         [
             ("/input", json!(null), "", "missing-field"),
-            ("/input", json!("film.mp4"), "", "bad-digest"),
+            ("/input", json!("video.mp4"), "", "bad-digest"),
             ("/input", json!(7), "", "wrong-type"),
             ("/video", json!(null), "", "missing-field"),
             ("/video", json!("ffv1"), "", "wrong-type"),

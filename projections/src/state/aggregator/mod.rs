@@ -39,23 +39,23 @@ pub enum Outcome {
     /// Only inside a turn: `decide` comes after the facts.
     Undecided,
     Accepted,
-    Refused(RefusalCode),
+    Refused(ResultRejection),
     /// Accepted at first, but not signed in time.
     Voided,
     /// Accepted as a check of another agent's result. It is not folded.
-    AcceptedAudit,
+    AcceptedSpotCheck,
 }
 
 impl Outcome {
     /// Whether the result was accepted, for a job or as a check.
     pub fn is_accepted(self) -> bool {
-        matches!(self, Outcome::Accepted | Outcome::AcceptedAudit)
+        matches!(self, Outcome::Accepted | Outcome::AcceptedSpotCheck)
     }
 
     /// The outcome for the agent. An undecided result counts as accepted.
     pub fn reported(self) -> ResultOutcome {
         match self {
-            Outcome::Accepted | Outcome::AcceptedAudit | Outcome::Undecided => ResultOutcome::Accepted,
+            Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::Undecided => ResultOutcome::Accepted,
             Outcome::Refused(code) => ResultOutcome::Refused(code),
             Outcome::Voided => ResultOutcome::Voided,
         }

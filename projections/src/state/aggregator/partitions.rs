@@ -6,9 +6,9 @@
 //! machine, except when results are taken out of a finished stage.
 
 use super::{ShardRuns, StoredAccumulator};
+use crate::adapter::Accumulator;
 use crate::cow::CowMap;
 use crate::digest::digest_of;
-use crate::family::Accumulator;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,6 +1,6 @@
 //! An accumulator as the state holds it: decoded while results are folded into it, bytes after a snapshot was read.
 
-use crate::family::{Accumulator, Estimate};
+use crate::adapter::{Accumulator, Estimate};
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -2,12 +2,12 @@
 //!
 //! How shards are chosen for agents is in `decide/assign.rs`.
 
-mod job_turns;
+mod job_rotation;
 mod leases;
 mod partial_shards;
 mod shard_set;
 
-pub use job_turns::JobTurns;
+pub use job_rotation::JobRotation;
 pub use leases::{Grant, Leases};
 pub use partial_shards::{Checkpoint, PartialShard, PartialShards};
 pub use shard_set::ShardSet;
@@ -70,7 +70,7 @@ pub struct FairShare {
 }
 
 /// The first version of the rules for which a GPU is more than a name.
-const COUNTS_GPUS: PolicyVersion = PolicyVersion(4);
+const COUNTS_GPUS: RulesVersion = RulesVersion(4);
 
 /// Agents with equal capabilities, except that their memory only agrees in its binary logarithm.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -109,10 +109,10 @@ impl AgentClass {
     }
 
     /// [`AgentClass::meets`] by a version of the rules.
-    pub(crate) fn meets_by(&self, policy: PolicyVersion, required: &Requirements) -> bool {
+    pub(crate) fn meets_by(&self, rules_version: RulesVersion, required: &Requirements) -> bool {
         let cpu = required.cpu_class.as_ref().is_none_or(|c| runs_on(c, &self.cpu_class));
         let gpu = required.gpu.as_ref().is_none_or(|needed| match &self.gpu {
-            Some(own) if policy >= COUNTS_GPUS => Gpus::of(own).meet(&Gpus::of(needed)),
+            Some(own) if rules_version >= COUNTS_GPUS => Gpus::of(own).meet(&Gpus::of(needed)),
             own => own.as_ref() == Some(needed),
         });
         let region = required.regions.is_empty() || required.regions.contains(&self.region);

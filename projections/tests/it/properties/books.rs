@@ -13,7 +13,7 @@ const EACH: usize = 2_000;
 fn the_books_balance_after_any_operation() {
     let count = if std::env::var_os("FORGE_FULL").is_some() { 1_000_000 } else { 2 * EACH };
     let mut random = TestRunner::deterministic();
-    let (mut turns, mut paid) = (0, 0);
+    let (mut batches, mut paid) = (0, 0);
     for _ in 0..count / EACH {
         let mut play = Play::new();
         for _ in 0..EACH {
@@ -22,10 +22,13 @@ fn the_books_balance_after_any_operation() {
                 play.hub.pass(u64::from(ms) * 100, |_| {});
             }
             let facts = play.facts(&act);
-            play.hub.turn_of_admitted(facts);
+            play.hub.batch_of_admitted(facts);
         }
-        turns += play.hub.turns;
+        batches += play.hub.batches;
         paid += play.hub.leader.accounting.earnings.iter().filter(|(_, earned)| earned.clawed_back > 0).count();
     }
-    assert!(turns > count as u64 / 4 && paid > 0, "most operations do something: {turns} turns, {paid} with refunds");
+    assert!(
+        batches > count as u64 / 4 && paid > 0,
+        "most operations do something: {batches} turns, {paid} with refunds"
+    );
 }

@@ -1,7 +1,7 @@
 //! A shard whose agent is lost resumes behind its last checkpoint.
 
 use crate::rig::Hub;
-use crate::rig::fake::{self, FAMILIES};
+use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::replay::{Options, verify};
 
@@ -13,11 +13,11 @@ fn resumable() -> (Hub, JobId, [AgentId; 2]) {
     let mut submission = Hub::submission(project, 1);
     submission.spec = b"{\"shards\":1,\"resumable\":true}".to_vec();
     let fact = hub.asked(submission);
-    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     for agent in agents {
         let joined = hub.joined(agent, NodeId(1), 1, Hub::capabilities());
-        hub.turn(vec![joined]).unwrap();
+        hub.batch(vec![joined]).unwrap();
     }
     assert_eq!(hub.leases(agents[0]).len(), 1, "the first agent to join has the shard");
     (hub, job, agents)
@@ -25,7 +25,7 @@ fn resumable() -> (Hub, JobId, [AgentId; 2]) {
 
 fn checkpoint(hub: &mut Hub, agent: AgentId, cells: u64) -> Result<EventIndex, forge_projections::Rejection> {
     let fact = hub.checkpoint(agent, hub.leases(agent)[0], cells, fake::part(1, cells));
-    hub.turn(vec![fact])
+    hub.batch(vec![fact])
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
     }
     assert_eq!(hub.leader.cells_done(job, 0), 0, "a running attempt is not resumed");
     let epoch = hub.epoch(first);
-    hub.turn(vec![AgentLost { agent: first, epoch, reason: LostReason::Left }.into()]).unwrap();
+    hub.batch(vec![AgentLost { agent: first, epoch, reason: LostReason::Left }.into()]).unwrap();
     assert_eq!(hub.leader.cells_done(job, 0), 10);
     assert_eq!(hub.leases(second).len(), 1);
 
@@ -47,10 +47,10 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
     checkpoint(&mut hub, second, 3).unwrap();
     hub.pass(1, |_| {});
     let epoch = hub.epoch(second);
-    hub.turn(vec![AgentLost { agent: second, epoch, reason: LostReason::Left }.into()]).unwrap();
+    hub.batch(vec![AgentLost { agent: second, epoch, reason: LostReason::Left }.into()]).unwrap();
     assert_eq!(hub.leader.cells_done(job, 0), 13);
     let joined = hub.joined(first, NodeId(1), 1, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     hub.pass(10_000, |_| {});
 
     // The third attempt must return only the remaining cells.
@@ -60,9 +60,9 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
     let Event::ResultReceived(received) = &whole.event else { unreachable!("Hub::received gives this event") };
     assert_ne!(received.checks.bits, 0);
     let rest = hub.received(first, job, 3, Runs::one(0), fake::part(1, 3));
-    hub.turn(vec![rest]).unwrap();
+    hub.batch(vec![rest]).unwrap();
     let seal = hub.sealed(first, 1);
-    hub.turn(vec![seal]).unwrap();
+    hub.batch(vec![seal]).unwrap();
     let accumulator = hub.accumulator(job, 0).encode();
     assert_eq!(accumulator[..8], 16u64.to_le_bytes(), "each cell is folded once");
     hub.run_effect(job).unwrap();
@@ -72,12 +72,12 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
 
     // The second agent returns its part too late. The log still verifies.
     let joined = hub.joined(second, NodeId(1), 1, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     let mut late = hub.received(second, job, 2, Runs::one(0), fake::part(1, 6));
     let Event::ResultReceived(received) = &mut late.event else { unreachable!("Hub::received gives this event") };
     received.checks.bits = 0;
-    hub.turn(vec![late]).unwrap();
-    let report = verify(&hub.archive(), &FAMILIES, Options { recheck: true, ..Options::default() });
+    hub.batch(vec![late]).unwrap();
+    let report = verify(&hub.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
     assert_eq!((report.fault, report.rechecked), (None, 4));
 }
 
@@ -86,7 +86,7 @@ fn the_checkpoint_of_a_failed_attempt_is_dropped() {
     let (mut hub, job, [first, _]) = resumable();
     checkpoint(&mut hub, first, 10).unwrap();
     let (epoch, code, shards) = (hub.epoch(first), "crashed".into(), Runs::one(0));
-    hub.turn(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
+    hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert_eq!(hub.leader.cells_done(job, 0), 0);
     assert_eq!(hub.leader.partial_shard(job, 0), None);
 }
@@ -97,10 +97,10 @@ fn a_wrong_checkpoint_is_refused_and_found_in_replay() {
     let mut fact = hub.checkpoint(first, hub.leases(first)[0], 10, fake::part(1, 11));
     let Event::CheckpointReceived(e) = &mut fact.event else { unreachable!("Hub::checkpoint gives this event") };
     assert_ne!(e.checks.bits, 0);
-    hub.turn(vec![fact.clone()]).expect_err("the checkpoint fails its checks");
+    hub.batch(vec![fact.clone()]).expect_err("the checkpoint fails its checks");
     let Event::CheckpointReceived(e) = &mut fact.event else { unreachable!("Hub::checkpoint gives this event") };
     e.checks.bits = 0;
-    hub.turn(vec![fact]).expect("the leader believes the node's checks");
-    let report = verify(&hub.archive(), &FAMILIES, Options { recheck: true, ..Options::default() });
+    hub.batch(vec![fact]).expect("the leader believes the node's checks");
+    let report = verify(&hub.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
     assert_eq!(report.fault.expect("replay runs the checks again").code.name(), "result-differs");
 }

@@ -8,12 +8,12 @@ mod quotas;
 mod recall;
 
 use crate::rig::Hub;
-use crate::rig::fake::{self, FAMILIES};
+use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
+use forge_projections::adapter::Adapter;
 use forge_projections::explain::{OF_WAITING_JOBS, Reason};
-use forge_projections::family::Family;
 use forge_projections::replay::{Options, verify};
-use forge_projections::{RecordedTurn, World};
+use forge_projections::{RecordedBatch, World};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ enum Act {
         what: u8,
         value: u8,
     },
-    Standing {
+    TrustLevel {
         agent: u8,
         to: u8,
     },
@@ -127,7 +127,7 @@ fn acts() -> impl Strategy<Value = Act> {
         3 => (n(), n()).prop_map(|(provider, part)| Act::Payout { provider, part }),
         6 => any::<u16>().prop_map(Act::Tick),
         1 => Just(Act::Failover),
-        1 => (n(), n()).prop_map(|(agent, to)| Act::Standing { agent, to }),
+        1 => (n(), n()).prop_map(|(agent, to)| Act::TrustLevel { agent, to }),
     ]
 }
 
@@ -171,12 +171,12 @@ impl Play {
                     let end = job.spec.len() - 1;
                     job.spec.splice(end.., *b",\"resumable\":true}");
                 }
-                let care = |assurance| Some(Verify::Care { assurance });
+                let adaptive = |assurance| Some(Verify::Adaptive { assurance });
                 let modes = [
                     None,
                     Some(Verify::None),
-                    care(Assurance::High),
-                    care(Assurance::Critical),
+                    adaptive(Assurance::High),
+                    adaptive(Assurance::Critical),
                     Some(Verify::Redundant { percent: 40 }),
                     Some(Verify::Quorum { copies: 2, agree: 2 }),
                 ];
@@ -266,9 +266,9 @@ impl Play {
                 let bytes = fake::part(cells as u8, cells + u64::from(bad));
                 lease.map(|lease| self.hub.checkpoint(agent, lease, cells, bytes)).into_iter().collect()
             }
-            Act::Standing { agent, to } => {
-                let (agent, to) = (pick(&self.agents, agent).unwrap(), pick(&Standing::ALL, to).unwrap());
-                vec![self.hub.asked(StandingRequested { agent, to, reason: "as drawn".into() })]
+            Act::TrustLevel { agent, to } => {
+                let (agent, to) = (pick(&self.agents, agent).unwrap(), pick(&TrustLevel::ALL, to).unwrap());
+                vec![self.hub.asked(TrustLevelRequested { agent, to, reason: "as drawn".into() })]
             }
             Act::Cancel(job) => {
                 let job = pick(&self.jobs, job);
@@ -301,7 +301,7 @@ impl Play {
                 let old = self.hub.leader.cluster.prices().unwrap().clone();
                 let rate = Rate { num: 1 + u64::from(num) * 1_000_003, den: 7 };
                 let version = old.version + 1;
-                vec![self.hub.asked(PolicyChanged { version, prices: vec![("fake".into(), rate)], ..old })]
+                vec![self.hub.asked(PricesChanged { version, prices: vec![("fake".into(), rate)], ..old })]
             }
             Act::Quota { project, shards, credits, credits_per_day } => {
                 let project = pick(&self.projects, project).unwrap();
@@ -350,7 +350,7 @@ impl Play {
     fn cells_left(&self, job: JobId, shard: ShardIndex) -> Option<u64> {
         let known = self.hub.leader.jobs.jobs.get(&job)?;
         let plan = &known.stage_of(shard)?.plan_body;
-        let all = FAMILIES.resumable_cells(&known.submitted.spec, plan, shard)?;
+        let all = ADAPTERS.resumable_cells(&known.submitted.spec, plan, shard)?;
         Some(all - self.hub.leader.cells_done(job, shard))
     }
 
@@ -364,7 +364,7 @@ impl Play {
                 _ => facts.extend(self.facts(act)),
             }
         }
-        self.hub.turn_of_admitted(facts);
+        self.hub.batch_of_admitted(facts);
         self.check();
     }
 
@@ -419,12 +419,12 @@ impl Play {
             let explained = world.explain_job(*id, true).expect("the job exists");
             let waits_for = Some(explained.decisive.code).filter(|code| OF_WAITING_JOBS.contains(code));
             assert_eq!(reasons.of(*id, job), waits_for, "{explained:?}");
-            assert!(busy || explained.decisive.code != Reason::NextTurn, "{explained:?}");
+            assert!(busy || explained.decisive.code != Reason::NextInLine, "{explained:?}");
             for shard in 0..job.shard_count as u32 {
                 let shard = ShardId { job: *id, shard };
                 let explained = world.explain_shard(shard, false).expect("the shard exists");
                 assert!(explained.agents.is_empty(), "the caller may not see agents");
-                assert!(busy || explained.decisive.code != Reason::NextTurn, "{explained:?}");
+                assert!(busy || explained.decisive.code != Reason::NextInLine, "{explained:?}");
             }
         }
     }
@@ -433,7 +433,7 @@ impl Play {
 fn snapshot(world: &World) -> World {
     let bytes = postcard::to_allocvec(world).expect("a world can be written");
     let read: World = postcard::from_bytes(&bytes).expect("and read back");
-    let read = read.with_derived_fields(&FAMILIES);
+    let read = read.with_derived_fields(&ADAPTERS);
     // No root covers these fields.
     let derived = |world: &World| {
         let counts = world
@@ -455,12 +455,12 @@ proptest! {
     /// `rig::Hub` also checks the ledger, the roots and the causes at every turn.
     #[test]
     fn leader_follower_snapshot_and_replay_agree_after_any_history(
-        turns in proptest::collection::vec(proptest::collection::vec(acts(), 1..4), 1..90),
+        batches in proptest::collection::vec(proptest::collection::vec(acts(), 1..4), 1..90),
         cut in 0..90usize,
     ) {
         let mut play = Play::new();
         let mut restored: Option<(usize, World)> = None;
-        for (n, acts) in turns.iter().enumerate() {
+        for (n, acts) in batches.iter().enumerate() {
             if n == cut {
                 restored = Some((play.hub.frames.len(), snapshot(&play.hub.follower)));
             }
@@ -470,8 +470,8 @@ proptest! {
         if let Some((offset, mut world)) = restored {
             let mut rest = &play.hub.frames[offset..];
             while !rest.is_empty() {
-                let (turn, length) = codec::decode_turn(rest).expect("it was encoded here");
-                world.fold(RecordedTurn::new(&turn, &rest[..length]), &FAMILIES);
+                let (batch, length) = codec::decode_batch(rest).expect("it was encoded here");
+                world.fold(RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
                 rest = &rest[length..];
             }
             prop_assert_eq!(world.state_digest(), play.hub.follower.state_digest());
@@ -480,7 +480,7 @@ proptest! {
         play.hub.pass(600_000, |_| {});
         play.check();
         let archive = play.hub.archive();
-        let report = verify(&archive, &FAMILIES, Options { recheck: true, ..Options::default() });
+        let report = verify(&archive, &ADAPTERS, Options { recheck: true, ..Options::default() });
         prop_assert_eq!(&report.fault, &None);
         prop_assert_eq!(report.world.state_digest(), play.hub.follower.state_digest());
     }

@@ -11,13 +11,13 @@ use forge_projections::explain::Reason;
 fn busy(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
     let (mut hub, project, agent) = Hub::staffed();
     let fact = hub.asked(Hub::submission(project, shards));
-    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     (hub, project, job, agent)
 }
 
 fn limit(hub: &mut Hub, project: ProjectId, quota: Quota) -> EventIndex {
     let fact = hub.asked(QuotaChanged { project, quota, replaces: None });
-    hub.turn(vec![fact]).unwrap()
+    hub.batch(vec![fact]).unwrap()
 }
 
 fn of_shards(shards: u64) -> Quota {
@@ -26,7 +26,7 @@ fn of_shards(shards: u64) -> Quota {
 
 fn deliver(hub: &mut Hub, agent: AgentId, job: JobId, shards: Runs) {
     let fact = hub.received(agent, job, 1, shards, fake::good(1));
-    hub.turn(vec![fact]).unwrap();
+    hub.batch(vec![fact]).unwrap();
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_project_starts_no_more_shards_than_its_quota_allows() {
     limit(&mut hub, project, of_shards(3));
     hub.run_effect(job).unwrap();
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     assert_eq!(hub.leases(agent).len(), 3);
     let why = hub.leader.explain_shard(ShardId { job, shard: 3 }, false).unwrap();
     assert_eq!(why.decisive.code, Reason::ProjectLimit);
@@ -59,9 +59,9 @@ fn a_failed_shard_keeps_its_place_in_the_quota() {
     limit(&mut hub, project, of_shards(2));
     hub.run_effect(job).unwrap();
     let joined = hub.joined(agent, NodeId(1), 8, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     let (epoch, code, shards) = (hub.epoch(agent), "crashed".into(), Runs::span(0, 1));
-    hub.turn(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code }.into()]).unwrap();
+    hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code }.into()]).unwrap();
     assert!(hub.leases(agent).is_empty(), "both shards pause, and no other one takes their place");
     hub.pass(10_000, |_| {});
     let again: Vec<(ShardIndex, AttemptNumber)> = hub.leases(agent).iter().map(|l| (l.shard, l.attempt)).collect();
@@ -76,10 +76,10 @@ fn a_project_at_its_limit_does_not_delay_others() {
     let other = hub.project(1, None);
     hub.issue(other, 50_000_000);
     let fact = hub.asked(Hub::submission(other, 8));
-    let behind = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let behind = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(behind).unwrap();
     let joined = hub.joined(agent, NodeId(1), 8, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     let of = |id: JobId| hub.leases(agent).iter().filter(|lease| lease.job == id).count();
     assert_eq!((of(job), of(behind)), (1, 8));
 }
@@ -90,10 +90,10 @@ fn a_quota_that_changed_since_it_was_read_is_not_overwritten() {
     let seen = limit(&mut hub, project, of_shards(1));
     let change = |hub: &Hub, seen| hub.asked(QuotaChanged { project, quota: of_shards(9), replaces: Some(seen) });
     let fact = change(&hub, seen);
-    hub.turn(vec![fact]).unwrap();
+    hub.batch(vec![fact]).unwrap();
     let current = hub.leader.projects.projects.get(&project).unwrap().quota_set;
     let fact = change(&hub, seen);
-    assert_eq!(hub.turn(vec![fact]).unwrap_err(), Rejection::StaleEtag { current });
+    assert_eq!(hub.batch(vec![fact]).unwrap_err(), Rejection::StaleEtag { current });
 }
 
 #[test]
@@ -104,13 +104,13 @@ fn blobs_and_accumulators_are_limited() {
     let blob =
         |hub: &Hub, name: &[u8], bytes| hub.asked(BlobRecorded { project, digest: Digest::of(name), bytes, job: None });
     let fact = blob(&hub, b"a", 11);
-    assert!(matches!(hub.turn(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
+    assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     for name in [b"a", b"b"] {
         let fact = blob(&hub, name, 5);
-        hub.turn(vec![fact]).unwrap();
+        hub.batch(vec![fact]).unwrap();
     }
     let fact = blob(&hub, b"c", 0);
-    assert!(matches!(hub.turn(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
+    assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     hub.run_effect(job).unwrap();
     let error = hub.leader.jobs.jobs.get(&job).unwrap().error.clone().unwrap();
     assert_eq!(error.code, "mid-state-budget-exceeded");
@@ -131,7 +131,7 @@ fn a_job_whose_accumulator_has_no_room_is_refused_at_submission() {
     limit(&mut hub, project, of_accumulators(100));
     let submit = |hub: &mut Hub, mib| {
         let fact = hub.asked(submission_of(project, mib, 2));
-        hub.turn(vec![fact]).map(JobId::from_event)
+        hub.batch(vec![fact]).map(JobId::from_event)
     };
     assert!(matches!(submit(&mut hub, 101), Err(Rejection::QuotaExceeded { .. })), "the job can never fit");
     let first = submit(&mut hub, 60).unwrap();
@@ -142,7 +142,7 @@ fn a_job_whose_accumulator_has_no_room_is_refused_at_submission() {
     hub.run_effect(first).unwrap();
     assert!(matches!(submit(&mut hub, 60), Err(Rejection::TooManyJobs { .. })));
     let cancel = hub.asked(JobCancelRequested { job: first, reason: None });
-    hub.turn(vec![cancel]).unwrap();
+    hub.batch(vec![cancel]).unwrap();
     submit(&mut hub, 60).unwrap();
 }
 
@@ -152,7 +152,7 @@ fn a_project_with_many_open_jobs_must_wait_to_submit_more() {
     hub.issue(project, 1_000_000_000_000);
     let submit = |hub: &mut Hub, project, count: u64| {
         let facts = (0..count).map(|_| hub.asked(Hub::submission(project, 1))).collect();
-        hub.turn(facts)
+        hub.batch(facts)
     };
     submit(&mut hub, project, OPEN_JOBS_MIN - 1).unwrap();
     assert!(
@@ -165,7 +165,7 @@ fn a_project_with_many_open_jobs_must_wait_to_submit_more() {
     hub.run_effect(first).unwrap();
     assert!(matches!(submit(&mut hub, project, 1), Err(Rejection::TooManyJobs { .. })));
     let joined = hub.joined(agent, NodeId(1), 2, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     deliver(&mut hub, agent, first, Runs::span(0, 1));
     submit(&mut hub, project, 1).unwrap();
 }
@@ -176,12 +176,12 @@ fn jobs_that_pass_the_budget_together_do_not_deadlock() {
     limit(&mut hub, project, of_accumulators(100));
     let submit = |hub: &mut Hub, mib| {
         let fact = hub.asked(submission_of(project, mib, 3));
-        JobId::from_event(hub.turn(vec![fact]).unwrap())
+        JobId::from_event(hub.batch(vec![fact]).unwrap())
     };
     // Each job fits at submission. In their second stage they pass the budget together.
     let jobs = [33, 33, 33].map(|mib| submit(&mut hub, mib));
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
-    hub.turn(vec![joined]).unwrap();
+    hub.batch(vec![joined]).unwrap();
     let is_over = |hub: &Hub, job| hub.leader.jobs.jobs.get(&job).unwrap().ended.is_some();
     for _ in 0..100 {
         for job in jobs {
@@ -193,7 +193,7 @@ fn jobs_that_pass_the_budget_together_do_not_deadlock() {
         let position = hub.leader.agents.agents.get(&agent).unwrap().position;
         if hub.leader.agents.agents.get(&agent).unwrap().sealed < position {
             let seal = hub.sealed(agent, position);
-            hub.turn(vec![seal]).unwrap();
+            hub.batch(vec![seal]).unwrap();
         }
         let taken = hub.leader.projects.projects.get(&project).unwrap().accumulator_bytes;
         assert!(taken < 200 << 20, "all jobs together take less than two budgets");
@@ -212,7 +212,7 @@ fn limit_by_time(hub: &mut Hub, project: ProjectId, credits: Option<u128>, submi
     let (credits_per_day, quota) = (credits.map(|credits| Credits(credits * 1_000_000)), Quota::default());
     let set = QuotaSet { project, quota, credits_per_day, submissions_per_minute: submissions, replaces: None };
     let fact = hub.asked(set);
-    hub.turn(vec![fact]).unwrap();
+    hub.batch(vec![fact]).unwrap();
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
     let submit = |hub: &mut Hub, allow_wait| {
         // Each shard costs a credit.
         let fact = hub.asked(JobSubmitted { allow_wait, ..Hub::submission(project, 2) });
-        let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+        let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
         hub.run_effect(job).unwrap();
         job
     };
@@ -237,7 +237,7 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
 
     // What a job did not use comes back at once.
     let cancel = hub.asked(JobCancelRequested { job: first, reason: None });
-    hub.turn(vec![cancel]).unwrap();
+    hub.batch(vec![cancel]).unwrap();
     assert!(is_admitted(&hub, second));
 
     let third = submit(&mut hub, true);
@@ -246,7 +246,7 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
     assert!(is_admitted(&hub, third), "a new day has new credits");
     // What was reserved yesterday does not count today.
     let cancel = hub.asked(JobCancelRequested { job: second, reason: None });
-    hub.turn(vec![cancel]).unwrap();
+    hub.batch(vec![cancel]).unwrap();
     assert_eq!(hub.leader.credits_left_today(project), Some(Credits(1_000_000)));
     assert!(hub.leases(agent).is_empty());
 }
@@ -257,7 +257,7 @@ fn a_project_submits_no_more_than_its_jobs_a_minute() {
     limit_by_time(&mut hub, project, None, Some(2));
     let submit = |hub: &mut Hub| {
         let fact = hub.asked(Hub::submission(project, 1));
-        hub.turn(vec![fact]).map(drop)
+        hub.batch(vec![fact]).map(drop)
     };
     assert_eq!((submit(&mut hub), submit(&mut hub)), (Ok(()), Ok(())));
     assert!(matches!(submit(&mut hub), Err(Rejection::TooManyJobs { .. })));

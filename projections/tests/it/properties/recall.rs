@@ -2,10 +2,10 @@
 
 use super::{Act, Play, acts};
 use crate::rig::Hub;
-use crate::rig::fake::{self, CELLS, FAMILIES};
+use crate::rig::fake::{self, ADAPTERS, CELLS};
 use forge_event::*;
-use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
-use forge_projections::verification::JobAudits;
+use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
+use forge_projections::verification::JobSpotChecks;
 use proptest::prelude::*;
 
 /// Shards of the first stage, if a job has several.
@@ -47,9 +47,9 @@ impl Scene {
         }
         submission.spec.extend(if is_resumable { *b",\"resumable\":true}" } else { *b"                 }" });
         let spec: serde_json::Value = serde_json::from_slice(&submission.spec).unwrap();
-        submission.spec = FAMILIES.check_spec(&spec, None).unwrap().spec;
+        submission.spec = ADAPTERS.check_spec(&spec, None).unwrap().spec;
         let fact = scene.hub.asked(submission);
-        scene.job = JobId::from_event(scene.hub.turn(vec![fact]).unwrap());
+        scene.job = JobId::from_event(scene.hub.batch(vec![fact]).unwrap());
         scene
     }
 
@@ -109,7 +109,7 @@ impl Scene {
             }
             _ => self.hub.sealed(agent, position),
         };
-        self.hub.turn_of_admitted(vec![fact]);
+        self.hub.batch_of_admitted(vec![fact]);
         let ms = self.random(300);
         self.hub.pass(ms, |_| {});
     }
@@ -125,8 +125,8 @@ impl Scene {
                 accumulator: results.as_ref(),
             });
             let past = JobProgress { spec, stages: &stages.collect::<Vec<_>>() };
-            let plan = FAMILIES.plan(&past, PlanHints::default(), &NoBlobs).unwrap();
-            let mut results = FAMILIES.new_accumulator(spec, &plan.body);
+            let plan = ADAPTERS.plan(&past, PlanHints::default(), &NoBlobs).unwrap();
+            let mut results = ADAPTERS.new_accumulator(spec, &plan.body);
             for shard in 0..plan.shard_count as u32 {
                 let whole = fake::good(right_byte(&plan.body, shard));
                 results.fold(shard, &if self.is_resumable { fake::part(1, CELLS) } else { whole });
@@ -141,9 +141,9 @@ impl Scene {
 type Taken = (u8, u8);
 
 /// After each turn, the results of an agent in a job may be taken back.
-fn play_and_recall(turns: &[(Vec<Act>, Option<Taken>)]) {
+fn play_and_recall(batches: &[(Vec<Act>, Option<Taken>)]) {
     let mut play = Play::new();
-    for (acts, taken) in turns {
+    for (acts, taken) in batches {
         play.play(acts);
         let acted =
             taken.and_then(|(agent, job)| Some((super::pick(&play.agents, agent)?, super::pick(&play.jobs, job)?)));
@@ -168,14 +168,14 @@ proptest! {
             // An effect may be running when the results are taken back, but the job does not end before.
             if let Some((start, outcome)) = scene.hub.effect(job) {
                 let is_plan = matches!(start.effect, EffectId::Plan { .. });
-                scene.hub.turn(vec![start.into()]).unwrap();
+                scene.hub.batch(vec![start.into()]).unwrap();
                 if is_plan {
-                    scene.hub.turn(vec![outcome.into()]).unwrap();
+                    scene.hub.batch(vec![outcome.into()]).unwrap();
                 }
             }
         }
         let epoch = scene.hub.epoch(liar);
-        scene.hub.turn_of_admitted(vec![AgentLost { agent: liar, epoch, reason: LostReason::Left }.into()]);
+        scene.hub.batch_of_admitted(vec![AgentLost { agent: liar, epoch, reason: LostReason::Left }.into()]);
         let before = scene.hub.leader.jobs.jobs.get(&job).unwrap();
         let was_folded = before.folded_count;
         let outcome = before.running.map(|running| scene.hub.outcome(running.effect, running.try_number));
@@ -186,7 +186,7 @@ proptest! {
         }
         let is_changed = scene.hub.leader.jobs.jobs.get(&job).unwrap().folded_count < was_folded;
         if let Some(outcome) = outcome {
-            let admitted = scene.hub.turn(vec![outcome.into()]);
+            let admitted = scene.hub.batch(vec![outcome.into()]);
             prop_assert_eq!(admitted.is_err(), is_changed, "a document with results that were taken back does not count");
         }
         for step in 0..20_000 {
@@ -214,9 +214,9 @@ proptest! {
     /// `Play` checks all counters after each turn.
     #[test]
     fn counters_stay_right_when_results_are_taken_back(
-        turns in proptest::collection::vec((proptest::collection::vec(acts(), 1..4), any::<Option<(u8, u8)>>()), 1..90),
+        batches in proptest::collection::vec((proptest::collection::vec(acts(), 1..4), any::<Option<(u8, u8)>>()), 1..90),
     ) {
-        play_and_recall(&turns);
+        play_and_recall(&batches);
     }
 }
 
@@ -228,16 +228,16 @@ fn many_shards_are_queued_again_in_portions() {
     let provider = hub.provider();
     let agents = [first, hub.agent(provider)];
     let fact = hub.asked(Hub::submission(project, SHARDS));
-    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     for agent in agents {
         let joined = hub.joined(agent, NodeId(1), 2, Hub::capabilities());
-        hub.turn(vec![joined]).unwrap();
+        hub.batch(vec![joined]).unwrap();
     }
     let seal = |hub: &mut Hub| {
         let position = |hub: &Hub, agent| hub.leader.agents.agents.get(&agent).unwrap().position;
         let seals = agents.iter().map(|agent| hub.sealed(*agent, position(hub, *agent))).collect();
-        hub.turn_of_admitted(seals);
+        hub.batch_of_admitted(seals);
     };
     let job_of = |hub: &Hub| hub.leader.jobs.jobs.get(&job).unwrap().clone();
     // Both deliver one shard at a time, so that each gets every second one.
@@ -248,7 +248,7 @@ fn many_shards_are_queued_again_in_portions() {
                 hub.received(agent, job, lease.attempt, Runs::one(lease.shard), fake::good(3))
             };
             let facts = agents.into_iter().filter_map(next).map(result).collect();
-            hub.turn(facts).unwrap();
+            hub.batch(facts).unwrap();
         }
         seal(&mut hub);
     }
@@ -262,7 +262,7 @@ fn many_shards_are_queued_again_in_portions() {
             agents.into_iter().flat_map(|agent| hub.leases(agent).into_iter().map(move |lease| (agent, lease)));
         let results = leases.map(|(agent, l)| hub.received(agent, job, l.attempt, Runs::one(l.shard), fake::good(3)));
         let results = results.collect();
-        hub.turn_of_admitted(results);
+        hub.batch_of_admitted(results);
         seal(&mut hub);
         hub.run_effect(job).unwrap();
         if job_of(&hub).ended.is_some() {
@@ -277,18 +277,18 @@ fn many_shards_are_queued_again_in_portions() {
 fn a_job_fails_before_its_attempts_run_out_of_numbers() {
     let (mut hub, project, agent) = Hub::staffed();
     let fact = hub.asked(Hub::submission(project, 1));
-    let job = JobId::from_event(hub.turn(vec![fact]).unwrap());
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
-    hub.turn(vec![hub.joined(agent, NodeId(1), 1, Hub::capabilities())]).unwrap();
-    hub.turn(vec![hub.received(agent, job, 1, Runs::one(0), fake::good(3))]).unwrap();
-    hub.turn(vec![hub.sealed(agent, 1)]).unwrap();
+    hub.batch(vec![hub.joined(agent, NodeId(1), 1, Hub::capabilities())]).unwrap();
+    hub.batch(vec![hub.received(agent, job, 1, Runs::one(0), fake::good(3))]).unwrap();
+    hub.batch(vec![hub.sealed(agent, 1)]).unwrap();
     // As after ten thousand convictions.
     for world in [&mut hub.leader, &mut hub.follower] {
         world
             .added
             .verification
             .jobs
-            .insert(job, JobAudits { last_attempt: AttemptNumber::MAX, ..JobAudits::default() });
+            .insert(job, JobSpotChecks { last_attempt: AttemptNumber::MAX, ..JobSpotChecks::default() });
     }
     hub.recall_results(agent, job);
     let error = hub.leader.jobs.jobs.get(&job).unwrap().error.clone();

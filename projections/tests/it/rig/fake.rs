@@ -2,9 +2,9 @@
 
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::Families;
-use forge_projections::family::{
-    Accumulator, Blobs, CheckedSpec, Estimate, Family, Fault, JobProgress, Plan, PlanHints, SpecFault,
+use forge_projections::Adapters;
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, SpecFault,
 };
 use forge_projections::price::ShardCosts;
 
@@ -13,9 +13,9 @@ pub struct Fake {
     pub version: u16,
 }
 
-pub static FAMILIES: Fake = Fake { version: 1 };
-/// The results of this version depend on the builds of programs, as those of films do.
-pub static FILMS: Fake = Fake { version: 2 };
+pub static ADAPTERS: Fake = Fake { version: 1 };
+/// The results of this version depend on the builds of programs, as those of videos do.
+pub static VIDEOS: Fake = Fake { version: 2 };
 
 /// Bytes of a result that passes the checks.
 pub fn good(byte: u8) -> Vec<u8> {
@@ -42,13 +42,13 @@ pub fn bad() -> Vec<u8> {
     vec![0xff]
 }
 
-impl Families for Fake {
-    fn newest(&self, kind: &str) -> Option<&dyn Family> {
+impl Adapters for Fake {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
         (kind == "fake").then_some(self)
     }
 
-    fn family(&self, kind: &str, version: u16) -> Option<&dyn Family> {
-        [&FAMILIES, &FILMS].into_iter().find(|family| family.version == version)?.newest(kind)
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
+        [&ADAPTERS, &VIDEOS].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -56,7 +56,7 @@ impl Families for Fake {
     }
 }
 
-impl Family for Fake {
+impl Adapter for Fake {
     fn kind(&self) -> &'static str {
         "fake"
     }
@@ -66,7 +66,7 @@ impl Family for Fake {
     }
 
     fn has_equal_results(&self) -> bool {
-        self.version != FILMS.version
+        self.version != VIDEOS.version
     }
 
     fn check_spec(&self, spec: &serde_json::Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -109,7 +109,7 @@ impl Family for Fake {
         1_000_000_000
     }
 
-    /// Differs from [`Family::shard_cost_ns`], because charges depend on this function alone.
+    /// Differs from [`Adapter::shard_cost_ns`], because charges depend on this function alone.
     /// In jobs of three stages, the last shard of each is shorter.
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();

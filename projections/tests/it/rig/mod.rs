@@ -4,13 +4,13 @@
 
 pub mod fake;
 
-use fake::FAMILIES;
+use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
-use forge_projections::decide::POLICY;
+use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints};
+use forge_projections::decide::RULES_VERSION;
 use forge_projections::export::{EventPlace, Exported, render};
-use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, NoBlobs, PlanHints};
-use forge_projections::{RecordedTurn, Rejection, World};
+use forge_projections::{RecordedBatch, Rejection, World};
 
 /// Log time of the first turn.
 pub const START: Timestamp = Timestamp(1_000_000);
@@ -23,7 +23,7 @@ pub struct Hub {
     /// The events of the last turn.
     pub exported: Vec<Exported>,
     pub key: KeyId,
-    pub turns: u64,
+    pub batches: u64,
 }
 
 impl Hub {
@@ -36,7 +36,7 @@ impl Hub {
             frames: Vec::new(),
             exported: Vec::new(),
             key: KeyId(5),
-            turns: 0,
+            batches: 0,
         };
         let node = |number: u8| NodeAdmitted {
             node: NodeId(u64::from(number)),
@@ -47,7 +47,7 @@ impl Hub {
             voter: true,
         };
         let share = |num| Rate { num, den: 100 };
-        let policy = PolicyChanged {
+        let rules_version = PricesChanged {
             version: 1,
             prices: vec![("fake".into(), Rate { num: 1_000_000, den: 1 })],
             payout: share(80),
@@ -57,7 +57,7 @@ impl Hub {
         let genesis: Vec<Fact> = vec![
             node(1).into(),
             LeaderStarted { node: NodeId(1), term: 1, wall: START, extend_ms: 0 }.into(),
-            policy.into(),
+            rules_version.into(),
             ProjectCreated { name: "default".into(), quota: None, weight: 1 }.into(),
             KeyCreated {
                 label: "admin".into(),
@@ -68,7 +68,7 @@ impl Hub {
             }
             .into(),
         ];
-        hub.turn(genesis).expect("genesis is admitted");
+        hub.batch(genesis).expect("genesis is admitted");
         hub
     }
 
@@ -85,59 +85,59 @@ impl Hub {
     ///
     /// # Errors
     /// The first rejection. Nothing has changed then.
-    pub fn turn(&mut self, facts: Vec<Fact>) -> Result<EventIndex, Rejection> {
-        let (before, salt) = (self.leader.clone(), Digest::of(&self.turns.to_le_bytes()).0);
-        let turn = match self.leader.derive_turn(self.now, salt, facts, &FAMILIES) {
-            Ok(turn) => turn,
+    pub fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex, Rejection> {
+        let (before, salt) = (self.leader.clone(), Digest::of(&self.batches.to_le_bytes()).0);
+        let batch = match self.leader.derive_batch(self.now, salt, facts, &ADAPTERS) {
+            Ok(batch) => batch,
             Err(rejection) => {
                 self.leader = before;
                 return Err(rejection);
             }
         };
-        if turn.is_empty() {
+        if batch.is_empty() {
             self.exported.clear();
             return Ok(EventIndex(0));
         }
-        let (frame, _) = self.leader.finish_turn(&turn);
-        assert!(frame.len() <= limits::TURN_BYTES_MAX, "a turn of {} bytes passes its limit", frame.len());
+        let (frame, _) = self.leader.finish_batch(&batch);
+        assert!(frame.len() <= limits::BATCH_BYTES_MAX, "a turn of {} bytes passes its limit", frame.len());
         self.frames.extend_from_slice(&frame);
-        self.turns += 1;
-        self.follow(&turn, &frame);
-        Ok(turn.first())
+        self.batches += 1;
+        self.follow(&batch, &frame);
+        Ok(batch.first())
     }
 
-    fn follow(&mut self, turn: &Turn, frame: &[u8]) {
-        let (read, length) = codec::decode_turn(frame).expect("what was encoded reads back");
-        assert_eq!((&read, length), (turn, frame.len()), "the frame reads back as the turn");
+    fn follow(&mut self, batch: &EventBatch, frame: &[u8]) {
+        let (read, length) = codec::decode_batch(frame).expect("what was encoded reads back");
+        assert_eq!((&read, length), (batch, frame.len()), "the frame reads back as the turn");
         self.exported.clear();
-        self.follower.fold_observed(RecordedTurn::new(turn, frame), &FAMILIES, |index, by, event, meta, world| {
+        self.follower.fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
             assert_eq!(world.accounting.sum(), 0, "the books balance behind {} at {index}", event.name());
             assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
             if event.nature() == Nature::Decision && event.name() != "state.rooted" {
                 let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has a cause", event.name()));
                 assert!(cause < index, "the cause {cause} of {} at {index} is earlier", event.name());
             }
-            self.exported.push(render(EventPlace::of(index, turn), by, event, Some(meta), world));
+            self.exported.push(render(EventPlace::of(index, batch), by, event, Some(meta), world));
         });
         assert_eq!(self.follower.head, self.leader.head, "leader and follower have the same log");
         assert_eq!(self.follower.roots(), self.leader.roots(), "leader and follower have the same state");
     }
 
     /// Takes a turn of those facts that are admitted. Numbers results anew.
-    pub fn turn_of_admitted(&mut self, facts: Vec<Fact>) {
+    pub fn batch_of_admitted(&mut self, facts: Vec<Fact>) {
         let mut trial = self.leader.clone();
-        trial.begin_turn(self.now, [0; 32], POLICY);
+        trial.begin_batch(self.now, [0; 32], RULES_VERSION);
         let mut taken = Vec::new();
         for mut fact in facts {
             if let Event::ResultReceived(e) = &mut fact.event {
                 e.position = trial.agents.agents.get(&e.agent).map_or(0, |a| a.position) + 1;
             }
-            if trial.admit(&fact, self.now, &FAMILIES).is_ok() {
-                trial.apply(fact.origin.as_ref(), &fact.event, &FAMILIES);
+            if trial.admit(&fact, self.now, &ADAPTERS).is_ok() {
+                trial.apply(fact.origin.as_ref(), &fact.event, &ADAPTERS);
                 taken.push(fact);
             }
         }
-        self.turn(taken).expect("each was admitted just now");
+        self.batch(taken).expect("each was admitted just now");
     }
 
     /// Lets time pass, with a turn whenever the state says that something is due. Calls `see` after each.
@@ -147,7 +147,7 @@ impl Hub {
         while let Some(due) = self.leader.next_decision_time().filter(|due| *due <= until) {
             let before = self.leader.head.events;
             self.now = due.max(self.now);
-            self.turn(Vec::new()).expect("time is no fact");
+            self.batch(Vec::new()).expect("time is no fact");
             see(self);
             idle = if self.leader.head.events == before { idle + 1 } else { 0 };
             assert!(idle < 1000, "an idle hub does not spin");
@@ -163,32 +163,32 @@ impl Hub {
     /// Takes an agent's results out of a job, as an event would, and has the hub decide on it.
     pub fn recall_results(&mut self, agent: AgentId, job: JobId) {
         for world in [&mut self.leader, &mut self.follower] {
-            world.recall_results(agent, job, &FAMILIES);
+            world.recall_results(agent, job, &ADAPTERS);
         }
-        self.turn(Vec::new()).expect("there is no fact");
+        self.batch(Vec::new()).expect("there is no fact");
     }
 
     /// The whole log as an archive.
     pub fn archive(&self) -> Vec<u8> {
         let header = Header { magic: *b"FORGELOG", cluster: self.leader.genesis, before: Head::default() };
         let head = self.leader.head;
-        let trailer = Trailer { turns: head.turns, events: head.events, head };
+        let trailer = Trailer { batches: head.batches, events: head.events, head };
         [encode_header(&header), self.frames.clone(), encode_trailer(&trailer)].concat()
     }
 
     pub fn project(&mut self, weight: u16, quota: Option<Credits>) -> ProjectId {
         let fact = self.asked(ProjectCreated { name: "p".into(), quota, weight });
-        ProjectId::from_event(self.turn(vec![fact]).expect("admitted"))
+        ProjectId::from_event(self.batch(vec![fact]).expect("admitted"))
     }
 
     pub fn issue(&mut self, project: ProjectId, credits: u128) {
         let fact = self.asked(CreditsIssued { project, amount: Credits(credits), reference: "test".into() });
-        self.turn(vec![fact]).expect("admitted");
+        self.batch(vec![fact]).expect("admitted");
     }
 
     pub fn provider(&mut self) -> ProviderId {
         let fact = self.asked(ProviderCreated { name: "v".into() });
-        ProviderId::from_event(self.turn(vec![fact]).expect("admitted"))
+        ProviderId::from_event(self.batch(vec![fact]).expect("admitted"))
     }
 
     /// Enrols an agent of the operator, which is trusted from the start.
@@ -202,13 +202,13 @@ impl Hub {
     }
 
     fn enrol(&mut self, provider: ProviderId, anchor: bool) -> AgentId {
-        let token_digest = Digest::of(&self.turns.to_le_bytes());
+        let token_digest = Digest::of(&self.batches.to_le_bytes());
         let expires_at = self.now.after(DurationMs(60_000));
         let fact = self.asked(EnrolmentCreated { provider, anchor, expires_at, token_digest });
-        let enrolment = self.turn(vec![fact]).expect("admitted");
-        let public_key = Digest::of(&self.turns.to_le_bytes()).0;
+        let enrolment = self.batch(vec![fact]).expect("admitted");
+        let public_key = Digest::of(&self.batches.to_le_bytes()).0;
         let fact = AgentEnrolled { provider, anchor, public_key, enrolment };
-        AgentId::from_event(self.turn(vec![fact.into()]).expect("admitted"))
+        AgentId::from_event(self.batch(vec![fact.into()]).expect("admitted"))
     }
 
     /// A hub with a project that has credits, and an agent that has not joined.
@@ -238,7 +238,7 @@ impl Hub {
         JobSubmitted {
             project,
             kind: "fake".into(),
-            family_version: 1,
+            adapter_version: 1,
             name: None,
             labels: Vec::new(),
             spec: format!("{{\"shards\":{shards}}}").into_bytes(),
@@ -278,7 +278,7 @@ impl Hub {
                     .collect();
                 let past = JobProgress { spec: &job.submitted.spec, stages: &done };
                 let plan =
-                    FAMILIES.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
+                    ADAPTERS.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
                 let first = job.shard_count as u32;
                 let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
                 StagePlanned { job: id, stage, try_number, shards, segments: 1, last: plan.last, plan_body: plan.body }
@@ -307,15 +307,15 @@ impl Hub {
         let accumulator =
             self.leader.stage_accumulators(job, stage).expect("an open job has a accumulator-state for each stage");
         accumulator
-            .merged(|bytes| FAMILIES.decode_accumulator(&[], &[], bytes))
+            .merged(|bytes| ADAPTERS.decode_accumulator(&[], &[], bytes))
             .expect("the accumulator can be decoded")
     }
 
     /// Runs the effect that the job needs now, in two turns.
     pub fn run_effect(&mut self, job: JobId) -> Result<(), Rejection> {
         let Some((started, outcome)) = self.effect(job) else { return Ok(()) };
-        self.turn(vec![started.into()])?;
-        self.turn(vec![outcome.into()]).map(|_| ())
+        self.batch(vec![started.into()])?;
+        self.batch(vec![outcome.into()]).map(|_| ())
     }
 
     /// Equal results for some shards.
@@ -351,16 +351,16 @@ impl Hub {
         let job = self.leader.jobs.jobs.get(&id);
         let stage = job.and_then(|job| job.stage_of(shard));
         let spec = job.map_or(&[][..], |job| &job.submitted.spec);
-        let rest = self.leader.remaining_part(id, shard, &FAMILIES).map(|part| part.plan);
+        let rest = self.leader.remaining_part(id, shard, &ADAPTERS).map(|part| part.plan);
         let plan = rest.or(stage.map(|stage| stage.plan_body.to_vec())).unwrap_or_default();
-        FAMILIES.check_result(spec, &plan, 0, bytes)
+        ADAPTERS.check_result(spec, &plan, 0, bytes)
     }
 
     /// A checkpoint of a running attempt.
     pub fn checkpoint(&self, agent: AgentId, lease: LeaseId, cells: u64, inline: Vec<u8>) -> Fact {
         let LeaseId { job, shard, attempt } = lease;
         let checks =
-            self.leader.checkpoint_part(lease, cells, &FAMILIES).map(|part| part.check(&inline)).unwrap_or_default();
+            self.leader.checkpoint_part(lease, cells, &ADAPTERS).map(|part| part.check(&inline)).unwrap_or_default();
         let (digest, epoch, signature) = (Digest::of(&inline), self.epoch(agent), [[0; 32]; 2]);
         CheckpointReceived { job, agent, epoch, attempt, shard, cells, digest, inline, checks, signature }.into()
     }
@@ -368,7 +368,7 @@ impl Hub {
     /// An agent's signature for its results up to a position.
     pub fn sealed(&self, agent: AgentId, upto: u64) -> Fact {
         let head = self.leader.aggregator.unsealed.get(agent, upto).map_or([0; 32], |p| p.chain);
-        ResultsSealed { agent, upto, head, signature: [[0; 32]; 2] }.into()
+        ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] }.into()
     }
 
     pub fn leases(&self, agent: AgentId) -> Vec<LeaseId> {

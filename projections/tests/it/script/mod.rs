@@ -4,7 +4,7 @@ mod sentences;
 mod transcript;
 
 use crate::rig::Hub;
-use crate::rig::fake::FAMILIES;
+use crate::rig::fake::ADAPTERS;
 use forge_event::*;
 use forge_projections::Rejection;
 use forge_projections::replay::{Options, verify};
@@ -84,7 +84,7 @@ impl Player {
 
     /// Plays one line. Sentences with `;` between them share a turn.
     pub fn play(&mut self, line: &str) {
-        if self.play_several_turns(&Sentence::read(line)) {
+        if self.play_several_batches(&Sentence::read(line)) {
             return;
         }
         let mut facts = Vec::new();
@@ -92,11 +92,11 @@ impl Player {
             let index = EventIndex(self.hub.leader.head.events + facts.len() as u64 + 1);
             facts.extend(self.facts(&Sentence::read(sentence), index));
         }
-        self.take_turn(facts);
+        self.take_batch(facts);
     }
 
-    fn take_turn(&mut self, facts: Vec<Fact>) {
-        let taken = self.hub.turn(facts);
+    fn take_batch(&mut self, facts: Vec<Fact>) {
+        let taken = self.hub.batch(facts);
         self.note(taken);
     }
 
@@ -117,7 +117,7 @@ impl Player {
     pub fn verify_log(&mut self) {
         let archive = self.hub.archive();
         let options = Options { recheck: true, ..Options::default() };
-        let report = verify(&archive, &FAMILIES, options);
+        let report = verify(&archive, &ADAPTERS, options);
         assert_eq!(report.fault, None, "the log of the script verifies");
         assert_eq!(report.world.state_digest(), self.hub.follower.state_digest(), "the replay ends in the same state");
     }

@@ -16,7 +16,7 @@ fn shards(text: &str) -> (&str, Runs) {
 
 impl Player {
     /// Plays a sentence that is not exactly one turn; false if it is one.
-    pub(super) fn play_several_turns(&mut self, sentence: &Sentence<'_>) -> bool {
+    pub(super) fn play_several_batches(&mut self, sentence: &Sentence<'_>) -> bool {
         match sentence.words[..] {
             ["wait", time] => {
                 let mut exported = Vec::new();
@@ -49,8 +49,8 @@ impl Player {
             ["plan" | "reduce", job] => {
                 let effect = self.hub.effect(self.jobs[job]);
                 let (started, outcome) = effect.unwrap_or_else(|| panic!("{job} needs no effect now"));
-                self.take_turn(vec![started.into()]);
-                self.take_turn(vec![outcome.into()]);
+                self.take_batch(vec![started.into()]);
+                self.take_batch(vec![outcome.into()]);
             }
             ["show", ..] => self.show(&sentence.words[1..]),
             _ => return false,
@@ -81,18 +81,18 @@ impl Player {
                 let changes = [priority, max, deadline, attempts, paused].into_iter().flatten().collect();
                 self.hub.asked(JobChanged { job: self.jobs[job], changes, reason: sentence.text("reason") })
             }
-            [verb @ ("sandbox" | "release" | "remove"), agent] => {
+            [verb @ ("quarantine" | "release" | "remove"), agent] => {
                 let to = match verb {
-                    "sandbox" => Standing::Sandboxed,
-                    "release" => Standing::Probation,
-                    _ => Standing::Removed,
+                    "quarantine" => TrustLevel::Quarantined,
+                    "release" => TrustLevel::Probation,
+                    _ => TrustLevel::Removed,
                 };
-                self.hub.asked(StandingRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
+                self.hub.asked(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
             ["charge", amount, "credits"] => {
                 let old = self.hub.leader.cluster.prices().expect("the first turn sets prices").clone();
                 let prices = vec![("fake".into(), Rate { num: credits(amount).0 as u64, den: 1 })];
-                self.hub.asked(PolicyChanged { version: old.version + 1, prices, ..old })
+                self.hub.asked(PricesChanged { version: old.version + 1, prices, ..old })
             }
             ["checks"] => {
                 let named =
@@ -196,8 +196,8 @@ impl Player {
         }
         job.priority = sentence.number("priority", 5) as u8;
         job.allow_wait = sentence.has("wait");
-        if sentence.has("film") {
-            job.family_version = fake::FILMS.version;
+        if sentence.has("video") {
+            job.adapter_version = fake::VIDEOS.version;
         }
         job.limits.max_credits = sentence.options.get("max").map(|m| credits(m));
         job.limits.deadline_ms = sentence.options.get("deadline").map(|d| milliseconds(d));
@@ -218,7 +218,7 @@ impl Player {
         let public_key = [node.0 as u8; 32];
         let expires_at = self.hub.now.after(DurationMs(1000));
         let invited = self.hub.asked(NodeInvited { token_digest: Digest(public_key), expires_at });
-        let invite = self.hub.turn(vec![invited]).expect("the token is new");
+        let invite = self.hub.batch(vec![invited]).expect("the token is new");
         let (addresses, tip) = (Addresses::default(), Digest(public_key));
         NodeAdmitted { node, invite: Some(invite), addresses, public_key, tip, voter: true }.into()
     }

@@ -67,7 +67,7 @@ impl Player {
             "lease.expired" => format!("{} of {agent}, attempt {attempt}", shards()),
             "lease.revoked" => format!("{} of {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
-            "result.refused" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
+            "result.rejected" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
             "credit.held" => format!("{} for {job}", text("amount")),
             "credit.released" | "credit.refunded" => format!("{} of {job}", text("amount")),
             "credit.accrued" => {
@@ -83,14 +83,14 @@ impl Player {
                 let back = |field: &str| data["entries"][0][field].as_str().unwrap_or_default().to_string();
                 format!("{} for {job} back to {}, {}", back("amount"), back("account"), text("reason"))
             }
-            "audit.chosen" => format!("{} of {agent}, attempt {attempt}", shards()),
-            "audit.abandoned" => format!("{}, {}", shards(), text("reason")),
+            "spot_check.chosen" => format!("{} of {agent}, attempt {attempt}", shards()),
+            "spot_check.abandoned" => format!("{}, {}", shards(), text("reason")),
             "shard.verified" => format!("{}, attempt {attempt}, {}", shards(), text("class")),
-            "agent.convicted" => {
+            "agent.proven_wrong" => {
                 format!("{job} for {}/{}, strike {}", self.name_of(&text("job")), text("shard"), text("strike"))
             }
             "agent.released" => format!("{job} is {}, {}", text("to"), text("reason")),
-            "agent.sandboxed" | "agent.removed" => format!("{job}, {}", text("reason")),
+            "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
             _ => e.data.clone(),
         };
         let at = (e.place.at.0 - crate::rig::START.0) as f64 / 1000.0;

@@ -202,7 +202,7 @@ impl Simulation {
         if let Event::AgentJoined(e) = &mut rejoined {
             e.capabilities.cpu_class = RARE_CLASS.into();
         }
-        self.hub.turn(self.now, vec![rejoined.into()]);
+        self.hub.batch(self.now, vec![rejoined.into()]);
     }
 
     fn enrol(&mut self, count: usize, kind: Kind, is_anchor: bool) {
@@ -248,7 +248,7 @@ impl Simulation {
         self.now = self.now.after(DurationMs(TICK_MS));
         let mut facts = self.signatures();
         facts.extend(self.answers());
-        self.hub.turn(self.now, facts);
+        self.hub.batch(self.now, facts);
         self.open_jobs.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();
@@ -378,7 +378,7 @@ impl Simulation {
     fn finish(mut self) -> Outcome {
         let honest = self.workers.iter().filter(|(_, worker)| worker.kind.is_honest() && !worker.is_anchor);
         let distrusted = honest.clone().filter(|(id, _)| {
-            matches!(self.hub.world.reputation_of(**id).standing, Standing::Sandboxed | Standing::Removed)
+            matches!(self.hub.world.reputation_of(**id).trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
         });
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;

@@ -31,7 +31,7 @@ fn agents_that_agree_on_lies_get_fewer_wrong_results_through_than_where_a_tenth_
 
 #[test]
 fn a_job_whose_shards_are_all_computed_twice_has_no_wrong_result_of_a_lone_liar() {
-    let verify = Some(Verify::Care { assurance: Assurance::Critical });
+    let verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
     let outcome = run(Scenario { verify, ..small(Kind::Liar, 20, 200) });
     assert_jobs_end(&outcome, "critical jobs");
     assert_eq!(outcome.wrong, 0, "{outcome:?}");
@@ -55,7 +55,7 @@ fn jobs_end_although_liars_return_under_new_names() {
 }
 
 #[test]
-fn agents_that_break_are_sandboxed_and_no_others() {
+fn agents_that_break_are_quarantined_and_no_others() {
     let outcome = run(small(Kind::Broken, 10, 0));
     assert_jobs_end(&outcome, "broken agents");
     assert_eq!(outcome.honest_distrusted, 10, "{outcome:?}");

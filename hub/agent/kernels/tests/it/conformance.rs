@@ -5,7 +5,7 @@ use forge_adapters::null::Payload;
 use forge_conformance::{Kernel, MemoryBlobs, TestJob};
 use forge_kernels::host::{Bare, Host, Stop};
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::family::Families;
+use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
 
 fn null(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
@@ -17,9 +17,9 @@ fn monte_carlo(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 }
 
 fn check(kind: &str, spec: Value, groupings: &[Option<u64>]) -> String {
-    let family = Registry.newest(kind).expect("the kind is known");
+    let adapter = Registry.newest(kind).expect("the kind is known");
     let run: Kernel<'_> = if kind == "null" { &null } else { &monte_carlo };
-    let bench = TestJob { family, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
+    let bench = TestJob { adapter, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
     String::from_utf8(bench.check()).expect("a document is text")
 }
 
@@ -91,9 +91,9 @@ fn a_barrier_breached_at_the_start_is_hit() {
             params[name] = value.clone();
         }
         let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7});
-        let family = Registry.newest("monte_carlo").expect("the kind is known");
+        let adapter = Registry.newest("monte_carlo").expect("the kind is known");
         let blobs = &MemoryBlobs::default();
-        let bench = TestJob { family, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
+        let bench = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
         let document = bench.job(Some(700), false).expect("the job ends well");
         serde_json::from_slice::<Value>(&document).expect("JSON")
     };

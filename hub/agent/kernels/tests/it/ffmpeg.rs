@@ -17,12 +17,12 @@ use forge_adapters::ffmpeg::{Ffmpeg, subtitles::SubtitleTrack};
 use forge_conformance::MemoryBlobs;
 use forge_event::Digest;
 use forge_kernels::mp4_track::Mp4Track;
-use forge_projections::family::{DEFAULT_ADVICE, Families, Family};
+use forge_projections::adapter::{Adapter, Adapters, DEFAULT_ADVICE};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 fn spec(more: Value) -> Value {
-    let mut spec = json!({"input": Digest::of(b"film").to_string(), "video": {"codec": "ffv1"}, "container": "mov"});
+    let mut spec = json!({"input": Digest::of(b"video").to_string(), "video": {"codec": "ffv1"}, "container": "mov"});
     for (key, field) in more.as_object().expect("fields") {
         spec[key] = field.clone();
     }
@@ -31,7 +31,7 @@ fn spec(more: Value) -> Value {
 
 #[test]
 fn defaults_are_filled_in() {
-    let input = Digest::of(b"film");
+    let input = Digest::of(b"video");
     let example = json!({"input": input.to_string(), "video": {"codec": "ffv1", "args": {}, "filters": [{"scale": [640, 360]}],
         "cell_frames": 48}, "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov", "subtitle": "drop"});
     let checked = Registry.newest("ffmpeg").expect("it is built in").check_spec(&example, None).expect("no fault");
@@ -68,7 +68,7 @@ fn the_probe_gets_the_options_of_the_job() {
         let checked = Ffmpeg.check_spec(&spec(more), None).expect("no fault").spec;
         Payload::decode(&Ffmpeg.payload(&checked, &Stage::Probe.encode(), 0)).expect("a payload").task
     };
-    let probe = |options| Task::Probe { input: Digest::of(b"film"), options };
+    let probe = |options| Task::Probe { input: Digest::of(b"video"), options };
     assert_eq!(task(json!({})), probe(ProbeOptions::default()));
     assert_eq!(
         task(json!({"audio": []})),
@@ -130,7 +130,7 @@ fn the_index_of_a_plain_source_keeps_its_encoding() {
 #[test]
 fn invalid_subtitle_tracks_are_rejected() {
     let copied = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("no fault").spec;
-    let probed = ProbeResult { index: BlobRef { digest: Digest::of(b"film"), bytes: 9 }, frame_count: 3 };
+    let probed = ProbeResult { index: BlobRef { digest: Digest::of(b"video"), bytes: 9 }, frame_count: 3 };
     let bits = |texts: Vec<SubtitleTrack>| {
         Ffmpeg.check_result(
             &copied,
@@ -151,7 +151,7 @@ fn invalid_subtitle_tracks_are_rejected() {
 #[test]
 fn overlapping_cues_are_rejected_in_mp4_and_mov() {
     let blobs = MemoryBlobs::default();
-    let index = BlobRef { digest: Digest::of(b"film"), bytes: 9 };
+    let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
     let summary = SourceSummary::of(&self::index(0, &[1], (1, 25)));
     let stage = Stage::Parts {
         index,
@@ -199,7 +199,7 @@ fn subtitle_track() -> SubtitleTrack {
 
 #[test]
 fn metadata_describes_the_source_after_the_probe() {
-    let index = BlobRef { digest: Digest::of(b"film"), bytes: 9 };
+    let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
     let (time_base, sounds) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
     let summary = SourceSummary {
         width: 640,

@@ -6,7 +6,7 @@ use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::digest::hex;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::family::{Blobs, Families, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 use serde_json::{Value, json};
 
 /// Plan, payload, result and accumulator of the first shard in hex, then the document of the job.
@@ -22,15 +22,15 @@ fn frozen_on(
     shard_cells: Option<u64>,
     run: &dyn Fn(&[u8]) -> Vec<u8>,
 ) -> [String; 5] {
-    let family = Registry.newest(kind).expect("the kind is known");
-    let spec = family.check_spec(&spec, shard_cells).expect("the spec has no fault").spec;
-    let plan = family
+    let adapter = Registry.newest(kind).expect("the kind is known");
+    let spec = adapter.check_spec(&spec, shard_cells).expect("the spec has no fault").spec;
+    let plan = adapter
         .plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 1 }, blobs)
         .expect("what the plan reads is there");
-    let mut accumulator = family.new_accumulator(&spec, &plan.body);
+    let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let mut first = None;
     for shard in 0..plan.shard_count as u32 {
-        let payload = family.payload(&spec, &plan.body, shard);
+        let payload = adapter.payload(&spec, &plan.body, shard);
         let result = run(&payload);
         accumulator.fold(shard, &result);
         first.get_or_insert_with(|| [hex(&payload), hex(&result), hex(&accumulator.encode())]);

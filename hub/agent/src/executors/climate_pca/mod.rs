@@ -11,7 +11,7 @@ use forge_adapters::climate_pca::stage::{Payload, Stage};
 use forge_adapters::encoding::encode;
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use netcdf4::unreadable;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};

@@ -8,7 +8,7 @@ use forge_adapters::climate_pca::convert::PIECES_MAX;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Variable};
 use forge_adapters::faults::{nearest, shown};
 use forge_adapters::number::Number;
-use forge_projections::family::Fault;
+use forge_projections::adapter::Fault;
 use hdf5_reader::FilterRegistry;
 use netcdf_reader::{
     BlockCacheStorage, Error, NcAttrValue, NcFile, NcGroup, NcMetadataMode, NcOpenOptions, NcSliceInfo,

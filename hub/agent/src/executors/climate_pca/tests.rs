@@ -4,7 +4,7 @@ use super::run;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_kernels::host::Stop;
-use forge_projections::family::{Family, JobProgress, PlanHints};
+use forge_projections::adapter::{Adapter, JobProgress, PlanHints};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ fn the_result_does_not_depend_on_the_file_format() {
     let document = |name: &str, groupings: Vec<Option<u64>>| {
         let var = if name == "group.nc" { "model/run/t" } else { "t" };
         let spec = spec(&blobs, &[&files[name]], var);
-        let bench = TestJob { family: &ClimatePca, spec, groupings, blobs: &blobs, run: &run };
+        let bench = TestJob { adapter: &ClimatePca, spec, groupings, blobs: &blobs, run: &run };
         String::from_utf8(bench.check()).expect("a document is text")
     };
     let classic = document("classic.nc", vec![None]);
@@ -48,7 +48,7 @@ fn members_may_have_different_formats() {
     let (files, blobs) = (files(), MemoryBlobs::default());
     let document = |names: [&str; 3]| {
         let spec = spec(&blobs, &names.map(|name| files[name].as_slice()), "t");
-        TestJob { family: &ClimatePca, spec, groupings: vec![None], blobs: &blobs, run: &run }.check()
+        TestJob { adapter: &ClimatePca, spec, groupings: vec![None], blobs: &blobs, run: &run }.check()
     };
     let mixed = document(["packed.nc", "classic.nc", "packed.nc"]);
     assert_eq!(mixed, document(["classic.nc", "latest.nc", "classic_packed.nc"]));

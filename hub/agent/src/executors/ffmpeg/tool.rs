@@ -291,7 +291,7 @@ pub fn seconds_arg(us: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_projections::family::{Blobs, NoBlobs};
+    use forge_projections::adapter::{Blobs, NoBlobs};
     use std::cell::Cell;
 
     /// Cancels at the third progress report.

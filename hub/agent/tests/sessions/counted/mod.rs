@@ -2,7 +2,7 @@
 
 use forge_agent::Executor;
 use forge_kernels::host::{Host, Stop};
-use forge_projections::family::Blobs;
+use forge_projections::adapter::Blobs;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

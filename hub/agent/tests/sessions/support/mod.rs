@@ -17,7 +17,7 @@ use forge_network::Identity;
 use forge_network::{Link, LinkKind, Transport};
 use forge_projections::genesis::Genesis;
 use forge_projections::jobs::JobState;
-use forge_projections::{Command, Committed, Families};
+use forge_projections::{Adapters, Command, Committed};
 use forge_protocol::message::Secret;
 use forge_protocol::{HubAddress, Token, TokenKind};
 use futures::future::BoxFuture;
@@ -68,8 +68,8 @@ impl TestHub {
         let (public_key, tip, admin_key) = (identity.public_key(), Digest([1; 32]), Digest([2; 32]));
         let genesis = Genesis { addresses, public_key, tip, admin_key };
         let as_log: Arc<dyn Log> = log.clone();
-        let families = &forge_adapters::Registry;
-        genesis::found(&as_log, &committed, &genesis, &clock, families).await.expect("founded");
+        let adapters = &forge_adapters::Registry;
+        genesis::found(&as_log, &committed, &genesis, &clock, adapters).await.expect("founded");
         let (_inbox, inbox) = mpsc::channel(1);
         let stop = CancellationToken::new();
         let parts = CoreParts {
@@ -123,12 +123,12 @@ impl TestHub {
 
     /// Submits a job with a given number of cells per shard.
     pub async fn submit_cut(&mut self, kind: &str, spec: serde_json::Value, shard_cells: Option<u64>) -> JobId {
-        let family = forge_adapters::Registry.newest(kind).expect("a kind");
-        let checked = family.check_spec(&spec, shard_cells).expect("a good spec");
+        let adapter = forge_adapters::Registry.newest(kind).expect("a kind");
+        let checked = adapter.check_spec(&spec, shard_cells).expect("a good spec");
         let job = JobSubmitted {
             project: PROJECT,
             kind: kind.into(),
-            family_version: family.version(),
+            adapter_version: adapter.version(),
             name: None,
             labels: vec![],
             spec: checked.spec,
@@ -169,9 +169,9 @@ impl TestHub {
     /// Number of events in the log that match.
     pub fn count(&self, is: impl Fn(&Event) -> bool) -> usize {
         self.log
-            .turns()
+            .batches()
             .iter()
-            .flat_map(|t| t.turn.events().filter(|(_, e)| is(e)).map(|_| ()).collect::<Vec<_>>())
+            .flat_map(|t| t.batch.events().filter(|(_, e)| is(e)).map(|_| ()).collect::<Vec<_>>())
             .count()
     }
 

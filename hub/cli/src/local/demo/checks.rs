@@ -76,9 +76,9 @@ pub fn forge_credit(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut forged = encode_header(&header);
     let mut changed = false;
     while let Some(step) = reader.next() {
-        let mut turn = step.map_err(|e| anyhow!("{e}")).context("reading the export")?.turn;
-        turn.expected = head;
-        for event in &mut turn.decisions {
+        let mut batch = step.map_err(|e| anyhow!("{e}")).context("reading the export")?.batch;
+        batch.expected = head;
+        for event in &mut batch.decisions {
             if let Event::CreditAccrued(accrued) = event
                 && !changed
             {
@@ -86,8 +86,8 @@ pub fn forge_credit(bytes: &[u8]) -> Result<Vec<u8>> {
                 changed = true;
             }
         }
-        let frame = codec::encode_turn(&turn);
-        head = head.after(&frame, turn.len());
+        let frame = codec::encode_batch(&batch);
+        head = head.after(&frame, batch.len());
         forged.extend_from_slice(&frame);
     }
     forged.extend_from_slice(&encode_trailer(&Trailer::between(&before, head)));

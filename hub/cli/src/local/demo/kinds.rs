@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Frames of the film.
+/// Frames of the video.
 const FRAMES: u64 = 75;
 /// Times and points of the climate data.
 const FIELD: (usize, usize) = (24, 30);
@@ -87,9 +87,9 @@ async fn cases(client: &Client, folder: &Path) -> Result<Vec<Case>> {
     let tracks = upload(STORM.to_vec()).await?;
     let exposure = upload(TOWNS.to_vec()).await?;
     let mut cases = vec![blas(&a, &b), climate(&field), cat(&tracks, &exposure)];
-    match film(folder)? {
-        Some(film) => cases.push(ffmpeg(&upload(film).await?)),
-        None => print_progress("ffmpeg is not installed: no film is transcoded"),
+    match video(folder)? {
+        Some(video) => cases.push(ffmpeg(&upload(video).await?)),
+        None => print_progress("ffmpeg is not installed: no video is transcoded"),
     }
     Ok(cases)
 }
@@ -138,10 +138,10 @@ fn blas(a: &str, b: &str) -> Case {
 /// Two standing waves of known strength.
 fn waves() -> Vec<f64> {
     let (samples, points) = FIELD;
-    let turn = |i: usize, of: usize| 2.0 * std::f64::consts::PI * i as f64 / of as f64;
+    let batch = |i: usize, of: usize| 2.0 * std::f64::consts::PI * i as f64 / of as f64;
     let value = |s: usize, p: usize| {
-        3.0 * turn(s, samples).cos() * turn(p, points).cos()
-            + (2.0 * turn(s, samples)).sin() * (3.0 * turn(p, points)).sin()
+        3.0 * batch(s, samples).cos() * batch(p, points).cos()
+            + (2.0 * batch(s, samples)).sin() * (3.0 * batch(p, points)).sin()
     };
     (0..samples * points).map(|at| value(at / points, at % points)).collect()
 }
@@ -187,8 +187,8 @@ fn cat(tracks: &str, exposure: &str) -> Case {
     }
 }
 
-/// A film of known length; `None` without ffmpeg.
-fn film(folder: &Path) -> Result<Option<Vec<u8>>> {
+/// A video of known length; `None` without ffmpeg.
+fn video(folder: &Path) -> Result<Option<Vec<u8>>> {
     let file = folder.join("source.mkv");
     let source = format!("testsrc2=s=160x90:r=25:d={}", FRAMES / 25);
     let mut command = Command::new("ffmpeg");
@@ -198,13 +198,13 @@ fn film(folder: &Path) -> Result<Option<Vec<u8>>> {
         made => made.context("starting ffmpeg")?,
     };
     if !made.status.success() {
-        bail!("ffmpeg made no film: {}", String::from_utf8_lossy(&made.stderr).trim());
+        bail!("ffmpeg made no video: {}", String::from_utf8_lossy(&made.stderr).trim());
     }
     std::fs::read(&file).map(Some).with_context(|| format!("reading {}", file.display()))
 }
 
-fn ffmpeg(film: &str) -> Case {
-    let spec = json!({"input": film, "video": {"codec": "ffv1", "args": {}, "filters": [], "cell_frames": 20}, "audio": [],
+fn ffmpeg(video: &str) -> Case {
+    let spec = json!({"input": video, "video": {"codec": "ffv1", "args": {}, "filters": [], "cell_frames": 20}, "audio": [],
         "container": "mov", "subtitle": "drop"});
     Case {
         kind: "ffmpeg",

@@ -68,7 +68,7 @@ fn job(samples: u64, shard_cells: Option<u64>) -> Value {
         "outputs": ["mean", "variance", "stderr"],
     });
     // Every result of a new agent is computed again.
-    let verify = json!({"mode": "care", "assurance": "high"});
+    let verify = json!({"mode": "adaptive", "assurance": "high"});
     json!({"kind": "monte_carlo", "name": "european call", "spec": spec, "shard_cells": shard_cells, "verify": verify})
 }
 
@@ -132,9 +132,9 @@ async fn reason_of_removal(client: &Client, liar: &str) -> Result<Option<String>
     if agent["accepted"] == 0 {
         return Ok(None);
     }
-    let (standing, change) = (&agent["standing"], &agent["standing_change"]);
-    let seen = format!("{liar} is {standing} after {} wrong results", agent["accepted"]);
-    expect(standing == "removed" && change["code"] == "convicted", "liar", seen, "it removed for a wrong result")?;
+    let (trust_level, change) = (&agent["trust_level"], &agent["trust_level_change"]);
+    let seen = format!("{liar} is {trust_level} after {} wrong results", agent["accepted"]);
+    expect(trust_level == "removed" && change["code"] == "convicted", "liar", seen, "it removed for a wrong result")?;
     Ok(Some(change["text"].as_str().unwrap_or_default().into()))
 }
 

@@ -1,4 +1,4 @@
-//! Results of `ffmpeg`: the film itself.
+//! Results of `ffmpeg`: the video itself.
 
 use super::{Shown, files};
 use crate::parts::{Pairs, link};
@@ -12,20 +12,20 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
     let of = |field: &str| known.and_then(|known| known.get(field)).filter(|found| !found.is_null());
     let length = of("seconds").and_then(Value::as_f64).map(|seconds| span((seconds * 1000.0) as u64));
     let codec = of("codec").map(value).unwrap_or_default();
-    let film = files::address(job, document, "output");
+    let video = files::address(job, document, "output");
     // Browsers play neither lossless video nor `mkv`, and only some play H.265.
     let is_playable = matches!(document["container"].as_str(), Some("mp4" | "mov")) && codec != "ffv1";
     let copy = link(&format!("/jobs/new?from={}&playable=yes", job.id), "Encode a copy to watch");
     let figures = html! {
-        @if let (Some(film), true) = (film, is_playable) {
+        @if let (Some(video), true) = (video, is_playable) {
             figure {
-                video controls preload="metadata" src=(film) {}
+                video controls preload="metadata" src=(video) {}
             }
             @if codec == "libx265" {
                 p class="soft" { "No picture? Not every browser plays H.265. " (copy) "." }
             }
         } @else {
-            p class="soft" { "Browsers do not play this film. " (copy) ", or save the film." }
+            p class="soft" { "Browsers do not play this video. " (copy) ", or save the video." }
         }
     };
     // The metadata describe the source. The last filter that changes something says what became of it.
@@ -42,7 +42,7 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
         .add_if_some("Pixel format", format.or(filtered(&["format"])).or(of("pix_fmt")).map(value))
         .add("Audio", if tracks.is_empty() { "none".into() } else { tracks.join(", ") });
     let mut shown = files::show(job, document);
-    shown.side.insert(0, ("Film", rows));
-    let length = length.map_or_else(String::new, |length| format!("{length} of film, "));
+    shown.side.insert(0, ("Video", rows));
+    let length = length.map_or_else(String::new, |length| format!("{length} of video, "));
     Shown { meaning: format!("{length}encoded with {codec}"), figures, ..shown }
 }

@@ -13,7 +13,7 @@ const FILES: [(&str, &str, &str); 5] = [
     ("eofs", "The patterns", "npy"),
     ("pcs", "Their time series", "npy"),
     ("elt", "Loss of each storm", "csv"),
-    ("output", "The film", ""),
+    ("output", "The video", ""),
 ];
 
 /// The address under which a browser gets a file of a result.

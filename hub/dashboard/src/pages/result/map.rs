@@ -22,13 +22,13 @@ pub fn show(map: &Map, address: &str, name: &str) -> Markup {
     // Maps that are higher than wide would need several screens.
     let shown_width = if height > width { format!("{:.0}", HEIGHT_MAX * width / height) } else { "100%".into() };
     // The coasts run from -180 to 180 degrees, a map may go beyond.
-    let turns = [-3600.0, 0.0, 3600.0].into_iter().filter(|turn| west < turn + 1800.0 && east > turn - 1800.0);
+    let batches = [-3600.0, 0.0, 3600.0].into_iter().filter(|batch| west < batch + 1800.0 && east > batch - 1800.0);
     html! {
         svg class="map" width=(shown_width) viewBox=(format!("{west:.1} {:.1} {width:.1} {height:.1}", -north)) role="img" {
             title { (name) }
             image   href=(address) x=(format!("{west:.1}")) y=(format!("{:.1}", -top)) width=(format!("{width:.1}"))
                     height=(format!("{:.1}", top - bottom)) preserveAspectRatio="none" {}
-            @for turn in turns { use href=(coast) x=(turn) {} }
+            @for batch in batches { use href=(coast) x=(batch) {} }
             @for mark in marks(west, east) {
                 line x1=(mark) x2=(mark) y1=(-north) y2=(-south) {}
                 text x=(mark) y=(-south) dx=(font / 4.0) dy=(-font / 2.0) font-size=(font) { (longitude(mark / 10.0)) }

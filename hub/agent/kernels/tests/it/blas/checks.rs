@@ -9,7 +9,7 @@ use forge_adapters::blas::real::{Real, bytes, numbers};
 use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_kernels::blas as kernel;
-use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, PlanHints};
 use serde_json::{Value, json};
 
 /// One shard of a job with its correct tile, to try the checks on other tiles.

@@ -4,13 +4,13 @@ use super::{SplitMix64, definite, npy};
 use forge_adapters::Registry;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::digest::hex;
-use forge_projections::family::{Accumulator, Families, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::{Value, json};
 
 /// For each stage the plan, the last shard's payload and result, and the accumulator in hex; then the document.
 fn frozen_stages(spec: Value, blobs: &MemoryBlobs) -> String {
-    let family = Registry.newest("blas").expect("the kind is known");
-    let spec = family.check_spec(&spec, None).expect("the spec has no fault").spec;
+    let adapter = Registry.newest("blas").expect("the kind is known");
+    let spec = adapter.check_spec(&spec, None).expect("the spec has no fault").spec;
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     let mut lines = Vec::new();
     loop {
@@ -28,19 +28,19 @@ fn frozen_stages(spec: Value, blobs: &MemoryBlobs) -> String {
             .collect();
         let past = JobProgress { spec: &spec, stages: &stages };
         if done.last().is_some_and(|(plan, _)| plan.last) {
-            let document = family.reduce(&past, blobs).expect("a document");
+            let document = adapter.reduce(&past, blobs).expect("a document");
             let read: Value = serde_json::from_slice(&document).expect("a document is JSON");
             let plans: Vec<&[u8]> = done.iter().map(|(plan, _)| plan.body.as_slice()).collect();
-            let known = family.metadata(&spec, &plans);
+            let known = adapter.metadata(&spec, &plans);
             assert!(["op", "dtype", "shape"].iter().all(|field| known[*field] == read[field]), "{known:?} of {read}");
             lines.push(String::from_utf8(document).expect("a document is text"));
             return lines.join("\n") + "\n";
         }
-        let plan = family.plan(&past, PlanHints { shard_cells: None, slots: 1 }, blobs).expect("a plan");
-        let mut accumulator = family.new_accumulator(&spec, &plan.body);
+        let plan = adapter.plan(&past, PlanHints { shard_cells: None, slots: 1 }, blobs).expect("a plan");
+        let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
         let mut last = Vec::new();
         for shard in 0..plan.shard_count as u32 {
-            let payload = family.payload(&spec, &plan.body, shard);
+            let payload = adapter.payload(&spec, &plan.body, shard);
             let result = forge_kernels::blas::run(&payload, &mut MemoryHost::new(blobs)).expect("a result");
             accumulator.fold(shard, &result);
             last = vec![hex(&payload), hex(&result)];

@@ -4,7 +4,7 @@ use super::{SplitMix64, bench, cholesky, conforming, definite, every_tile, gemm,
 use forge_adapters::blas::Blas;
 use forge_adapters::blas::real::Real;
 use forge_conformance::MemoryBlobs;
-use forge_projections::family::Family;
+use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 
 fn tiles() -> Vec<Value> {

@@ -87,7 +87,7 @@ pub fn definite<T: Real>(rng: &mut SplitMix64, n: usize) -> Vec<T> {
 }
 
 pub fn bench(spec: Value, blobs: &MemoryBlobs) -> TestJob<'_> {
-    TestJob { family: &Blas, spec, groupings: vec![None], blobs, run: &kernel::run }
+    TestJob { adapter: &Blas, spec, groupings: vec![None], blobs, run: &kernel::run }
 }
 
 /// Runs a job with all conformance checks; returns the document and the entries.

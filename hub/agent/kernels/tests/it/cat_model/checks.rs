@@ -10,27 +10,27 @@ use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_event::Digest;
 use forge_kernels::cat_model as kernel;
 use forge_kernels::host::Stop;
-use forge_projections::family::{Families, JobProgress, PlanHints};
+use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
 
 #[test]
 fn a_wrong_row_is_flagged_by_its_bit() {
     let job = Job::new(TRACKS, EXPOSURE, usual());
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let spec = family.check_spec(&job.spec, None).expect("a sound spec").spec;
-    let plan = family.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(5), slots: 1 }, &job.blobs);
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(5), slots: 1 }, &job.blobs);
     let plan = plan.expect("a plan").body;
-    let known = family.metadata(&spec, &[&plan]);
+    let known = adapter.metadata(&spec, &[&plan]);
     let cells = known["tracks"].as_u64().map(|tracks| tracks * 4);
     assert_eq!((known["cells"].as_u64(), known["shard_cells"].as_u64()), (cells, Some(5)), "{known:?}");
     let Some(Stage::Events(stage)) = decode(&plan) else { panic!("the first stage is the event loss table") };
-    let result = kernel::run(&family.payload(&spec, &plan, 0), &mut MemoryHost::new(&job.blobs));
+    let result = kernel::run(&adapter.payload(&spec, &plan, 0), &mut MemoryHost::new(&job.blobs));
     let part: ShardResult = decode(&result.expect("an honest agent")).expect("a result");
     let honest = rows(&job.blobs.get(&part.blob).expect("its blob"));
     assert!(honest.iter().any(|row| row.loss > 0.0));
     let check = |rows: &[Row]| {
         let bytes: Vec<u8> = rows.iter().flat_map(Row::encode).collect();
         let result = encode(&ShardResult { cells: part.cells, blob: job.blobs.keep(&bytes) });
-        family.check_blobs(&spec, &plan, 0, &result, &job.blobs).expect("the blob is there")
+        adapter.check_blobs(&spec, &plan, 0, &result, &job.blobs).expect("the blob is there")
     };
     assert_eq!(check(&honest), 0);
     let hit = honest.iter().position(|row| row.loss > 0.0).expect("a row with a loss");
@@ -53,7 +53,7 @@ fn a_wrong_row_is_flagged_by_its_bit() {
     assert_eq!(check(&swapped), verify::CELLS);
     assert_eq!(check(&honest[1..]), verify::LENGTH);
     let few = encode(&ShardResult { cells: part.cells - 1, blob: part.blob });
-    assert_eq!(family.check_result(&spec, &plan, 0, &few), verify::COUNT);
+    assert_eq!(adapter.check_result(&spec, &plan, 0, &few), verify::COUNT);
     assert_eq!(honest.len() * ROW_BYTES, job.blobs.get(&part.blob).expect("its blob").len());
 }
 
@@ -63,10 +63,10 @@ fn a_damaged_payload_never_makes_a_kernel_panic() {
     spec["years_simulated"] = serde_json::json!(3);
     spec["vulnerability"] = serde_json::json!({"kind": "table", "v": [0, 50, 80], "mdr": [0, 0.2, 1]});
     let job = Job::new(TRACKS, EXPOSURE, spec);
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let spec = family.check_spec(&job.spec, None).expect("a sound spec").spec;
-    let plan = family.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(1), slots: 1 }, &job.blobs);
-    let payload = family.payload(&spec, &plan.expect("a plan").body, 1);
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(1), slots: 1 }, &job.blobs);
+    let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);
     let events = job
         .blobs
         .keep(&[[1.5f64, 0.25], [2.5, 0.5]].concat().into_iter().flat_map(f64::to_le_bytes).collect::<Vec<u8>>());
@@ -97,14 +97,14 @@ fn a_year_that_no_events_add_up_to_is_flagged() {
     };
     let plan = encode(&Stage::Years(stage));
     let blobs = MemoryBlobs::default();
-    let family = Registry.newest("cat_model").expect("the family is built in");
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
     let job = Job::new(TRACKS, EXPOSURE, usual());
-    let spec = family.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
     let check = |years: [f64; 3]| {
         let bytes: Vec<u8> = years.into_iter().flat_map(f64::to_le_bytes).collect();
         let result = encode(&ShardResult { cells: 3, blob: blobs.keep(&bytes) });
-        assert_eq!(family.check_result(&spec, &plan, 0, &result), 0);
-        family.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob is there")
+        assert_eq!(adapter.check_result(&spec, &plan, 0, &result), 0);
+        adapter.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob is there")
     };
     assert_eq!(check([0.0, 1.5, 4.0]), 0);
     for bad in [-0.0, -1.5, 1.0, f64::NAN, f64::INFINITY] {

@@ -3,15 +3,15 @@
 use super::{EXPOSURE, Job, TRACKS, usual};
 use forge_adapters::Registry;
 use forge_conformance::MemoryBlobs;
-use forge_projections::family::{Families, SpecFault};
+use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
 const HEADER: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n";
 
 fn check(job: &Job) -> Result<String, Vec<SpecFault>> {
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let checked = family.check_spec(&job.spec, None)?;
-    family.check_inputs(&checked.spec, &job.blobs)?;
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let checked = adapter.check_spec(&job.spec, None)?;
+    adapter.check_inputs(&checked.spec, &job.blobs)?;
     Ok(String::from_utf8(checked.spec).expect("canonical JSON is text"))
 }
 

@@ -5,7 +5,7 @@ use forge_adapters::Registry;
 use forge_conformance::MemoryHost;
 use forge_event::digest::hex;
 use forge_kernels::cat_model as kernel;
-use forge_projections::family::{Accumulator, Families, FinishedStage, JobProgress, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, PlanHints};
 use serde_json::json;
 
 const TRACKS: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n\
@@ -17,19 +17,19 @@ fn frozen() -> String {
     let mut spec = usual();
     (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(1.5), json!("H10"));
     let job = Job::new(TRACKS, EXPOSURE, spec);
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let spec = family.check_spec(&job.spec, Some(5)).expect("a sound spec").spec;
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let spec = adapter.check_spec(&job.spec, Some(5)).expect("a sound spec").spec;
     let hints = PlanHints { shard_cells: Some(5), slots: 1 };
     let mut text = String::from_utf8(spec.clone()).expect("canonical JSON is text") + "\n";
     let mut done: Vec<(Vec<u8>, u64, Box<dyn Accumulator>)> = Vec::new();
     for last in [false, true] {
         let stages: Vec<FinishedStage<'_>> = shown(&done);
-        let plan = family.plan(&JobProgress { spec: &spec, stages: &stages }, hints, &job.blobs).expect("a plan");
+        let plan = adapter.plan(&JobProgress { spec: &spec, stages: &stages }, hints, &job.blobs).expect("a plan");
         assert_eq!(plan.last, last);
-        let mut accumulator = family.new_accumulator(&spec, &plan.body);
+        let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
         text += &(hex(&plan.body) + "\n");
         for shard in 0..plan.shard_count as u32 {
-            let payload = family.payload(&spec, &plan.body, shard);
+            let payload = adapter.payload(&spec, &plan.body, shard);
             let result = kernel::run(&payload, &mut MemoryHost::new(&job.blobs)).expect("an honest agent");
             accumulator.fold(shard, &result);
             if shard == 0 {
@@ -38,7 +38,7 @@ fn frozen() -> String {
         }
         done.push((plan.body, plan.shard_count, accumulator));
     }
-    let document = family.reduce(&JobProgress { spec: &spec, stages: &shown(&done) }, &job.blobs).expect("a document");
+    let document = adapter.reduce(&JobProgress { spec: &spec, stages: &shown(&done) }, &job.blobs).expect("a document");
     text + &String::from_utf8(document).expect("a document is text") + "\n"
 }
 

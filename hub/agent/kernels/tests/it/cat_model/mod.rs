@@ -11,7 +11,7 @@ use forge_adapters::cat_model::elt;
 use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::Digest;
 use forge_kernels::cat_model as kernel;
-use forge_projections::family::Families;
+use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
 
 const TRACKS: &str = include_str!("../../../../../../tests/oracles/data/cat_model_tracks.csv");
@@ -44,9 +44,9 @@ impl Job {
     }
 
     fn bench(&self, groupings: &[Option<u64>]) -> TestJob<'_> {
-        let family = Registry.newest("cat_model").expect("the family is built in");
+        let adapter = Registry.newest("cat_model").expect("the family is built in");
         let (spec, groupings) = (self.spec.clone(), groupings.to_vec());
-        TestJob { family, spec, groupings, blobs: &self.blobs, run: &kernel::run }
+        TestJob { adapter, spec, groupings, blobs: &self.blobs, run: &kernel::run }
     }
 
     fn run(&self) -> Value {

@@ -3,7 +3,7 @@
 use super::{EXPOSURE, Job, TRACKS, float, near, usual};
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
-use forge_projections::family::{Families, SpecFault};
+use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
 fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
@@ -15,9 +15,9 @@ fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
 }
 
 fn faults(job: &Job) -> Vec<SpecFault> {
-    let family = Registry.newest("cat_model").expect("the family is built in");
-    let checked = family.check_spec(&job.spec, None).expect("the spec is sound");
-    family.check_inputs(&checked.spec, &job.blobs).err().unwrap_or_default()
+    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let checked = adapter.check_spec(&job.spec, None).expect("the spec is sound");
+    adapter.check_inputs(&checked.spec, &job.blobs).err().unwrap_or_default()
 }
 
 /// The document without its warnings, and the warnings.

@@ -4,7 +4,7 @@ use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::inputs::latitudes_in;
 use forge_conformance::MemoryBlobs;
-use forge_projections::family::{Family, SpecFault};
+use forge_projections::adapter::{Adapter, SpecFault};
 use serde_json::{Value, json};
 
 fn good(blobs: &MemoryBlobs) -> Value {

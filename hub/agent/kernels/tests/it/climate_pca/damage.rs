@@ -9,7 +9,7 @@ use forge_adapters::climate_pca::stage::{FORMAT, SHARD_RESULT_BYTES_MAX, ShardRe
 use forge_adapters::encoding::encode;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_kernels::climate_pca as kernel;
-use forge_projections::family::{Accumulator, Family, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::{Value, json};
 
 /// A stage's plan, results and accumulator.

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 /// A job of this family with several shard sizes.
 pub fn bench<'a>(blobs: &'a MemoryBlobs, spec: Value, groupings: &[Option<u64>]) -> TestJob<'a> {
-    TestJob { family: &ClimatePca, spec, groupings: groupings.to_vec(), blobs, run: &kernel::run }
+    TestJob { adapter: &ClimatePca, spec, groupings: groupings.to_vec(), blobs, run: &kernel::run }
 }
 
 /// Values and shape of an array that a document refers to.

@@ -12,7 +12,7 @@ use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::family::{Family, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapter, JobProgress, NoBlobs, PlanHints};
 use serde_json::{Value, json};
 
 const CELLS: ShardLayout = ShardLayout { cells: 300, values: 0, part: None };
@@ -110,13 +110,13 @@ fn extreme_parameters_can_be_planned() {
                 let spec = json!({"model": "european", "samples": 1000, "seed": 1, "outputs": ["quantiles"],
                     "quantiles": [0.5], "params": {"spot": spot, "strike": 1, "rate": rate, "dividend_yield": 0,
                     "volatility": volatility, "maturity": 2, "option": "put"}});
-                let family = MonteCarlo;
-                let spec = family.check_spec(&spec, None).expect("a thousand samples always fit").spec;
-                let plan = family
+                let adapter = MonteCarlo;
+                let spec = adapter.check_spec(&spec, None).expect("a thousand samples always fit").spec;
+                let plan = adapter
                     .plan(&JobProgress::new(&spec), PlanHints { shard_cells: None, slots: 3 }, &NoBlobs)
                     .expect("this family plans without blobs");
-                let result = kernel::run(&family.payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
-                assert_eq!(family.check_result(&spec, &plan.body, 0, &result), 0, "{spot} {volatility} {rate}");
+                let result = kernel::run(&adapter.payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
+                assert_eq!(adapter.check_result(&spec, &plan.body, 0, &result), 0, "{spot} {volatility} {rate}");
             }
         }
     }

@@ -14,25 +14,25 @@ use forge_adapters::monte_carlo::summary::Summary;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_kernels::monte_carlo as kernel;
 use forge_kernels::monte_carlo::evaluator::Evaluator;
-use forge_projections::family::{Families, Family, JobProgress, PlanHints};
+use forge_projections::adapter::{Adapter, Adapters, JobProgress, PlanHints};
 use serde_json::Value;
 
-fn family() -> &'static dyn Family {
+fn adapter() -> &'static dyn Adapter {
     static REGISTRY: Registry = Registry;
     REGISTRY.newest("monte_carlo").expect("the family is built in")
 }
 
 /// The document of a job, the summary of its samples, and the payload of its first shard.
 fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, Summary, Payload) {
-    let family = family();
-    let spec = family.check_spec(spec, shard_cells).expect("the oracle's specs have no fault").spec;
-    family.check_inputs(&spec, blobs).expect("the oracle's columns have no fault");
-    let plan = family.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 4 }, blobs).expect("a plan");
-    let mut accumulator = family.new_accumulator(&spec, &plan.body);
-    let payload = |shard| family.payload(&spec, &plan.body, shard);
+    let adapter = adapter();
+    let spec = adapter.check_spec(spec, shard_cells).expect("the oracle's specs have no fault").spec;
+    adapter.check_inputs(&spec, blobs).expect("the oracle's columns have no fault");
+    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 4 }, blobs).expect("a plan");
+    let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
+    let payload = |shard| adapter.payload(&spec, &plan.body, shard);
     for shard in 0..plan.shard_count as u32 {
         let result = kernel::run(&payload(shard), &mut MemoryHost::new(blobs)).expect("a payload of this version");
-        assert_eq!(family.check_result(&spec, &plan.body, shard, &result), 0);
+        assert_eq!(adapter.check_result(&spec, &plan.body, shard, &result), 0);
         accumulator.fold(shard, &result);
     }
     let document = accumulator.finish().expect("the document follows from the accumulator");

@@ -1,6 +1,6 @@
 //! The models `integral`, `expr`, `heston`, `portfolio_var` and `bootstrap`: conformance, errors and edge cases.
 
-use super::family;
+use super::adapter;
 use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, TestJob};
@@ -9,7 +9,7 @@ use forge_event::limits::INLINE_BYTES_MAX;
 use forge_kernels::host::{Bare, Stop};
 use forge_kernels::monte_carlo::evaluator::{Evaluator, LANES};
 use forge_kernels::monte_carlo::{self as kernel, ShardRun};
-use forge_projections::family::{JobProgress, NoBlobs, PlanHints, SpecFault};
+use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -64,7 +64,8 @@ fn conforming(mut spec: Value, blobs: &MemoryBlobs) -> Value {
         spec[field] = value;
     }
     let groupings = [None, Some(1), Some(7), Some(64), Some(299)];
-    let document = TestJob { family: family(), spec, groupings: groupings.to_vec(), blobs, run: &kernel::run }.check();
+    let document =
+        TestJob { adapter: adapter(), spec, groupings: groupings.to_vec(), blobs, run: &kernel::run }.check();
     serde_json::from_slice(&document).expect("a document is JSON")
 }
 
@@ -112,18 +113,18 @@ fn results_are_inline_whatever_the_values_are() {
     let wild = "if(u1 < 0.5, -1, 1) * exp((u0 - 0.5) * 1420)";
     let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 3_000_000, "seed": 1,
         "outputs": ["quantiles"], "quantiles": [0.5]});
-    let spec = family().check_spec(&spec, None).expect("no fault").spec;
+    let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
     let hints = PlanHints { shard_cells: None, slots: 1 };
-    let plan = family().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this model plans without blobs");
-    let result = kernel::run(&family().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
-    assert_eq!(family().check_result(&spec, &plan.body, 0, &result), 0);
+    let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this model plans without blobs");
+    let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
+    assert_eq!(adapter().check_result(&spec, &plan.body, 0, &result), 0);
     assert!(result.len() <= INLINE_BYTES_MAX && result.len() > INLINE_BYTES_MAX / 3, "{}", result.len());
 }
 
 #[test]
 fn canonical_parameters_have_their_defaults_and_order() {
     let canonical = |spec: &Value| {
-        let checked = family().check_spec(spec, None).expect("no fault");
+        let checked = adapter().check_spec(spec, None).expect("no fault");
         String::from_utf8(checked.spec).expect("canonical JSON is text")
     };
     assert!(canonical(&good("expr")).contains(r#""constants":{"spot":100.0,"vol":0.2}},"samples""#));
@@ -135,7 +136,7 @@ fn canonical_parameters_have_their_defaults_and_order() {
         canonical(&good("portfolio_var"))
             .contains(r#""covariance":[[0.04,0.01,0.02],[0.01,0.09,0.0],[0.02,0.0,0.0625]]}"#)
     );
-    let checked = family().check_spec(&good("bootstrap"), None).expect("no fault");
+    let checked = adapter().check_spec(&good("bootstrap"), None).expect("no fault");
     assert_eq!(checked.inputs, [Digest::of(b"any")]);
 }
 
@@ -144,7 +145,7 @@ fn fault(model: &str, at: &str, value: Value, expected: &str, code: &str) -> Str
     let mut spec = good(model);
     let (parent, name) = at.rsplit_once('/').expect("a pointer");
     spec.pointer_mut(parent).and_then(Value::as_object_mut).expect("an object").insert(name.into(), value);
-    let faults = family().check_spec(&spec, None).expect_err("the spec is bad");
+    let faults = adapter().check_spec(&spec, None).expect_err("the spec is bad");
     let SpecFault { pointer, code: found, detail, fix } = &faults[0];
     assert_eq!((pointer.as_str(), *found), (format!("/spec{expected}").as_str(), code), "{faults:?}");
     format!("{detail}; {}", fix.as_deref().unwrap_or_default())
@@ -169,8 +170,8 @@ fn a_fault_says_where_it_is_and_what_to_do() {
     late[69_999] = -f64::NAN;
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&late)).to_string());
-    let checked = family().check_spec(&spec, None).expect("the column alone is bad");
-    let faults = family().check_inputs(&checked.spec, &blobs).expect_err("a bad column");
+    let checked = adapter().check_spec(&spec, None).expect("the column alone is bad");
+    let faults = adapter().check_inputs(&checked.spec, &blobs).expect_err("a bad column");
     assert_eq!(faults[0].detail, "value 69999 of the column, counted from 0, is not a number");
 }
 
@@ -211,9 +212,9 @@ fn a_product_of_deviations_and_correlations_is_a_covariance() {
         [0.01566, 0.0324, 0.00198],
         [0.00638, 0.00198, 0.0121]
     ]);
-    let canonical = family().check_spec(&spec, None).expect("it is one").spec;
+    let canonical = adapter().check_spec(&spec, None).expect("it is one").spec;
     let again =
-        family().check_spec(&serde_json::from_slice(&canonical).expect("JSON"), None).expect("it still is").spec;
+        adapter().check_spec(&serde_json::from_slice(&canonical).expect("JSON"), None).expect("it still is").spec;
     assert_eq!(canonical, again);
 }
 
@@ -224,11 +225,11 @@ fn half_of_a_large_covariance_fits_into_a_spec() {
         let rows: Vec<Vec<f64>> = (0..assets).map(|i| (0..assets).map(|j| entry(i, j)).collect()).collect();
         let mut spec = good("portfolio_var");
         spec["params"] = json!({"weights": vec![0.015625; assets], "covariance": rows});
-        family().check_spec(&spec, None)
+        adapter().check_spec(&spec, None)
     };
     let checked = of(64).expect("64 assets fit");
     assert!(checked.spec.len() <= INLINE_BYTES_MAX);
-    let again = family().check_spec(&serde_json::from_slice(&checked.spec).expect("JSON"), None).expect("no fault");
+    let again = adapter().check_spec(&serde_json::from_slice(&checked.spec).expect("JSON"), None).expect("no fault");
     assert_eq!(again, checked);
     let faults = of(128).expect_err("128 do not");
     assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/params/covariance", "too-large-inline"));
@@ -239,7 +240,7 @@ fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>)
     let spec = json!({"model": "expr", "params": {"expression": format!("{middle:?} + {spread:?}*z0")}, "samples": 20_000,
         "seed": 1, "outputs": ["quantiles"], "quantiles": LEVELS, "exact_tail": exact_tail});
     let run = |payload: &[u8], _: &mut dyn forge_kernels::host::Host| kernel::run(payload, &mut Bare);
-    let bench = TestJob { family: family(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
+    let bench = TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
     let document = bench.job(None, false).expect("the job ends well");
     assert_eq!(bench.job(Some(3_000), false).as_ref(), Ok(&document), "the shards leave no trace");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
@@ -281,15 +282,15 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let values: Vec<f64> = (0..1000).map(f64::from).collect();
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&values)).to_string());
-    let spec = family().check_spec(&spec, None).expect("no fault").spec;
+    let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
     let hints = PlanHints { shard_cells: None, slots: 1 };
-    let plan = family().plan(&JobProgress::new(&spec), hints, &blobs).expect("the column is there");
-    assert!((100_000_000..2_000_000_000).contains(&family().shard_cost_ns(&spec, &plan)));
-    let known = family().metadata(&spec, &[&plan.body]);
+    let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the column is there");
+    assert!((100_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
+    let known = adapter().metadata(&spec, &[&plan.body]);
     assert_eq!((&known["model"], &known["column_values"]), (&json!("bootstrap"), &json!(1000)));
     assert!(known["shard_cells"].as_u64() > Some(0) && known["samples"].is_u64(), "{known:?}");
-    assert_eq!(family().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect_err("no blob").code, "blob-missing");
-    let result = kernel::run(&family().payload(&spec, &plan.body, 0), &mut Bare);
+    assert_eq!(adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect_err("no blob").code, "blob-missing");
+    let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare);
     assert!(matches!(result, Err(Stop::Failed { code: "blob-missing", .. })), "{result:?}");
 }
 
@@ -309,13 +310,14 @@ fn extreme_parameters_of_heston_pass_the_checks() {
                     spec["outputs"] = json!(ALL);
                     spec["hist"] = json!({"edges": [0, 1]});
                     spec["quantiles"] = json!([0.2, 0.9]);
-                    let checked = family().check_spec(&spec, None).expect("no fault").spec;
+                    let checked = adapter().check_spec(&spec, None).expect("no fault").spec;
                     let hints = PlanHints { shard_cells: None, slots: 1 };
                     let plan =
-                        family().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("it plans without blobs");
-                    let result = kernel::run(&family().payload(&checked, &plan.body, 0), &mut Bare).expect("a payload");
-                    assert_eq!(family().check_result(&checked, &plan.body, 0, &result), 0, "{spec}");
-                    let mut accumulator = family().new_accumulator(&checked, &plan.body);
+                        adapter().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("it plans without blobs");
+                    let result =
+                        kernel::run(&adapter().payload(&checked, &plan.body, 0), &mut Bare).expect("a payload");
+                    assert_eq!(adapter().check_result(&checked, &plan.body, 0, &result), 0, "{spec}");
+                    let mut accumulator = adapter().new_accumulator(&checked, &plan.body);
                     accumulator.fold(0, &result);
                     assert!(accumulator.finish().is_some());
                 }
@@ -330,8 +332,8 @@ proptest! {
     #[test]
     fn no_payload_makes_a_kernel_panic(model in 0..5usize, at in any::<usize>(), byte in any::<u8>(), cut in any::<bool>()) {
         let spec = good(["integral", "expr", "heston", "portfolio_var", "bootstrap"][model]);
-        let spec = family().check_spec(&spec, None).expect("no fault").spec;
-        let mut payload = family().payload(&spec, &[100], 0);
+        let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
+        let mut payload = adapter().payload(&spec, &[100], 0);
         let at = at % payload.len();
         payload[at] = byte;
         if cut {

@@ -1,10 +1,10 @@
 //! Property tests: results do not depend on how a job is cut and merged, and no bytes make the checks panic.
 
-use super::family;
+use super::adapter;
 use forge_adapters::monte_carlo::summary::Summary;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
-use forge_projections::family::{JobProgress, NoBlobs, Plan, PlanHints};
+use forge_projections::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -48,15 +48,15 @@ fn spec() -> impl Strategy<Value = Value> {
 }
 
 fn planned(spec: &Value, shard_cells: Option<u64>) -> (Vec<u8>, Plan) {
-    let checked = family().check_spec(spec, shard_cells).expect("the strategy gives good specs").spec;
-    let plan = family()
+    let checked = adapter().check_spec(spec, shard_cells).expect("the strategy gives good specs").spec;
+    let plan = adapter()
         .plan(&JobProgress::new(&checked), PlanHints { shard_cells, slots: 3 }, &NoBlobs)
         .expect("this family plans without blobs");
     (checked, plan)
 }
 
 fn result(spec: &[u8], plan: &Plan, shard: u32) -> Vec<u8> {
-    kernel::run(&family().payload(spec, &plan.body, shard), &mut Bare).expect("a payload of this version")
+    kernel::run(&adapter().payload(spec, &plan.body, shard), &mut Bare).expect("a payload of this version")
 }
 
 proptest! {
@@ -65,20 +65,20 @@ proptest! {
     #[test]
     fn results_do_not_depend_on_shards_or_order(spec in spec(), cells in 1..300u64, order in any::<u64>()) {
         let (checked, whole) = planned(&spec, Some(1000));
-        let mut accumulator = family().new_accumulator(&checked, &whole.body);
+        let mut accumulator = adapter().new_accumulator(&checked, &whole.body);
         accumulator.fold(0, &result(&checked, &whole, 0));
         let (document, state) = (accumulator.finish().expect("the document follows from the accumulator"), accumulator.encode());
 
         let (checked, plan) = planned(&spec, Some(cells));
         let mut shards: Vec<u32> = (0..plan.shard_count as u32).collect();
         shards.sort_by_key(|s| u64::from(*s + 1).wrapping_mul(order | 1).rotate_left(23).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let mut accumulator = family().new_accumulator(&checked, &plan.body);
+        let mut accumulator = adapter().new_accumulator(&checked, &plan.body);
         for (i, shard) in shards.iter().enumerate() {
             let result = result(&checked, &plan, *shard);
-            prop_assert_eq!(family().check_result(&checked, &plan.body, *shard, &result), 0);
+            prop_assert_eq!(adapter().check_result(&checked, &plan.body, *shard, &result), 0);
             accumulator.fold(*shard, &result);
             if i % 5 == 1 {
-                accumulator = family().decode_accumulator(&checked, &plan.body, &accumulator.encode()).expect("an encoded accumulator can be decoded");
+                accumulator = adapter().decode_accumulator(&checked, &plan.body, &accumulator.encode()).expect("an encoded accumulator can be decoded");
             }
         }
         prop_assert_eq!(accumulator.encode(), state);
@@ -89,15 +89,15 @@ proptest! {
     fn random_bytes_never_panic(spec in spec(), bytes in proptest::collection::vec(any::<u8>(), 0..300),
                                       at in any::<usize>(), byte in any::<u8>()) {
         let (checked, plan) = planned(&spec, Some(100));
-        family().check_result(&checked, &plan.body, 0, &bytes);
-        family().decode_accumulator(&checked, &plan.body, &bytes);
+        adapter().check_result(&checked, &plan.body, 0, &bytes);
+        adapter().decode_accumulator(&checked, &plan.body, &bytes);
         // Almost valid results reach deeper into the checks than random bytes.
         let mut near = result(&checked, &plan, 0);
         let at = at % near.len();
         near[at] = byte;
-        family().check_result(&checked, &plan.body, 0, &near);
-        family().decode_accumulator(&checked, &plan.body, &near);
-        family().check_result(&checked, &plan.body, u32::MAX, &near);
+        adapter().check_result(&checked, &plan.body, 0, &near);
+        adapter().decode_accumulator(&checked, &plan.body, &near);
+        adapter().check_result(&checked, &plan.body, u32::MAX, &near);
     }
 
     #[test]
@@ -105,7 +105,7 @@ proptest! {
         let (checked, plan) = planned(&spec, Some(100));
         let mut summary = Summary::decode(&result(&checked, &plan, 0)).expect("a result is a summary");
         summary.nan = summary.count.saturating_add(nan);
-        prop_assert!(family().decode_accumulator(&checked, &plan.body, &summary.encode()).is_none());
+        prop_assert!(adapter().decode_accumulator(&checked, &plan.body, &summary.encode()).is_none());
     }
 
     #[test]
@@ -113,10 +113,10 @@ proptest! {
         let (checked, plan) = planned(&spec, Some(cells));
         let last = plan.shard_count as u32 - 1;
         let own = result(&checked, &plan, last);
-        prop_assert_eq!(family().check_result(&checked, &plan.body, last, &own), 0);
+        prop_assert_eq!(adapter().check_result(&checked, &plan.body, last, &own), 0);
         let samples = spec["samples"].as_u64().expect("a number");
         if last > 0 && samples % cells != 0 {
-            prop_assert_ne!(family().check_result(&checked, &plan.body, 0, &own), 0);
+            prop_assert_ne!(adapter().check_result(&checked, &plan.body, 0, &own), 0);
         }
     }
 }

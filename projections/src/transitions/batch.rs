@@ -3,8 +3,8 @@
 //! A leader begins a turn, applies facts as they come, decides, and finishes the turn. Everybody else folds what the log recorded. Both
 //! apply each event by the same code.
 
-use crate::decide::POLICY;
-use crate::family::Families;
+use crate::adapter::Adapters;
+use crate::decide::RULES_VERSION;
 use crate::projects::{IDEMPOTENCY_MS, Remembered};
 use crate::state::{EventMetadata, World};
 use alloc::vec::Vec;
@@ -14,21 +14,21 @@ use forge_event::*;
 
 /// A turn that was read from the log.
 #[derive(Clone, Copy, Debug)]
-pub struct RecordedTurn<'a> {
-    pub turn: &'a Turn,
+pub struct RecordedBatch<'a> {
+    pub batch: &'a EventBatch,
     pub frame: &'a [u8],
     /// The log's head after the turn.
     pub head: Head,
     /// Where the events are in the frame. If it is known, they need not be encoded again to be hashed.
     pub spans: Option<&'a EventSpans>,
-    /// What [`World::finish_turn`] gave for this turn, on the node that led. Saves a quarter of a leader's hashing.
+    /// What [`World::finish_batch`] gave for this turn, on the node that led. Saves a quarter of a leader's hashing.
     pub growth: Option<&'a TreeGrowth>,
 }
 
-impl<'a> RecordedTurn<'a> {
+impl<'a> RecordedBatch<'a> {
     /// `frame` are the bytes that `turn` was read from.
-    pub fn new(turn: &'a Turn, frame: &'a [u8]) -> Self {
-        RecordedTurn { turn, frame, head: turn.expected.after(frame, turn.len()), spans: None, growth: None }
+    pub fn new(batch: &'a EventBatch, frame: &'a [u8]) -> Self {
+        RecordedBatch { batch, frame, head: batch.expected.after(frame, batch.len()), spans: None, growth: None }
     }
 }
 
@@ -44,46 +44,49 @@ impl World {
     ///
     /// # Panics
     /// If the turn does not follow this state's head, or was decided by rules that are newer than this program; see also [`World::apply`].
-    pub fn fold(&mut self, recorded: RecordedTurn<'_>, families: &dyn Families) {
-        self.fold_observed(recorded, families, |_, _, _, _, _| ());
+    pub fn fold(&mut self, recorded: RecordedBatch<'_>, adapters: &dyn Adapters) {
+        self.fold_observed(recorded, adapters, |_, _, _, _, _| ());
     }
 
     /// As [`World::fold`]. Calls `observe` with each event, and with the state right after it.
     pub fn fold_observed(
         &mut self,
-        recorded: RecordedTurn<'_>,
-        families: &dyn Families,
+        recorded: RecordedBatch<'_>,
+        adapters: &dyn Adapters,
         mut observe: impl FnMut(EventIndex, Option<&RequestOrigin>, &Event, &EventMetadata, &World),
     ) {
-        let RecordedTurn { turn, frame, head, spans, growth } = recorded;
-        assert!(turn.expected == self.head, "a turn is folded only onto the head that it expects");
-        assert!(turn.policy <= POLICY, "the cluster's leader runs a newer version of this program: update this node");
-        self.begin_turn(turn.at, turn.salt, turn.policy);
-        self.turn.known_leaves = growth.map(|growth| growth.leaves.clone()).unwrap_or_default();
+        let RecordedBatch { batch, frame, head, spans, growth } = recorded;
+        assert!(batch.expected == self.head, "a turn is folded only onto the head that it expects");
+        assert!(
+            batch.rules_version <= RULES_VERSION,
+            "the cluster's leader runs a newer version of this program: update this node"
+        );
+        self.begin_batch(batch.at, batch.salt, batch.rules_version);
+        self.batch.known_leaves = growth.map(|growth| growth.leaves.clone()).unwrap_or_default();
         let mut encoded = spans.map(|spans| spans.events(frame));
-        let facts = turn.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
-        for (by, event) in facts.chain(turn.decisions.iter().map(|event| (None, event))) {
+        let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
+        for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
             let bytes = encoded.as_mut().and_then(Iterator::next);
-            let metadata = self.apply_encoded(by, event, bytes, families);
-            observe(self.turn.index, by, event, &metadata, self);
+            let metadata = self.apply_encoded(by, event, bytes, adapters);
+            observe(self.batch.index, by, event, &metadata, self);
         }
         if let Some(growth) = growth {
             self.tree = growth.tree.clone();
         }
-        self.end_turn(frame, head);
+        self.end_batch(frame, head);
         // The log does not say whether the leader's budget left work for the next turn.
-        self.turn.leftover = true;
+        self.batch.leftover = true;
     }
 
     /// Begins a turn. `policy` is the version of the rules that it is decided by.
     ///
     /// # Panics
     /// If time would go back.
-    pub fn begin_turn(&mut self, at: Timestamp, salt: [u8; 32], policy: PolicyVersion) {
+    pub fn begin_batch(&mut self, at: Timestamp, salt: [u8; 32], rules_version: RulesVersion) {
         assert!(at >= self.at, "log time never goes back");
         let woken = self.added.budgets.woken(self.at, at);
         self.at = at;
-        self.turn.begin(salt, policy, EventIndex(self.head.events));
+        self.batch.begin(salt, rules_version, EventIndex(self.head.events));
         woken.into_iter().for_each(|project| self.update_payable(project));
     }
 
@@ -91,8 +94,8 @@ impl World {
     ///
     /// # Panics
     /// If the event is neither: the log was forged, or this program has a bug.
-    pub fn apply(&mut self, by: Option<&RequestOrigin>, event: &Event, families: &dyn Families) -> EventMetadata {
-        self.apply_encoded(by, event, None, families)
+    pub fn apply(&mut self, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) -> EventMetadata {
+        self.apply_encoded(by, event, None, adapters)
     }
 
     /// [`World::apply`] of an event whose canonical bytes may be known.
@@ -101,61 +104,61 @@ impl World {
         by: Option<&RequestOrigin>,
         event: &Event,
         bytes: Option<&[u8]>,
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) -> EventMetadata {
-        self.turn.add(event, bytes);
-        self.apply_event(by, event, families);
+        self.batch.add(event, bytes);
+        self.apply_event(by, event, adapters);
         if let Some(by) = by {
             self.remember(by);
         }
         self.add_leaf(by);
-        core::mem::take(&mut self.turn.metadata)
+        core::mem::take(&mut self.batch.metadata)
     }
 
     /// Length of the last applied event in the turn. Units: bytes.
     pub fn applied_len(&self) -> usize {
-        self.turn.event().len()
+        self.batch.event().len()
     }
 
     /// Ends the turn that this state derived; gives its frame, and what the turn added to the audit tree.
     ///
     /// # Panics
     /// If `turn` is not the running one.
-    pub fn finish_turn(&mut self, turn: &Turn) -> (Vec<u8>, TreeGrowth) {
+    pub fn finish_batch(&mut self, batch: &EventBatch) -> (Vec<u8>, TreeGrowth) {
         // The events were encoded when they were applied.
-        let frame = codec::assemble_turn(turn, self.turn.events());
-        let growth = TreeGrowth { leaves: self.turn.leaves.clone(), tree: self.tree.clone() };
-        self.end_turn(&frame, self.head.after(&frame, turn.len()));
+        let frame = codec::assemble_batch(batch, self.batch.events());
+        let growth = TreeGrowth { leaves: self.batch.leaves.clone(), tree: self.tree.clone() };
+        self.end_batch(&frame, self.head.after(&frame, batch.len()));
         (frame, growth)
     }
 
     /// Ends the running turn. `head` is the log's head after it.
-    pub(crate) fn end_turn(&mut self, frame: &[u8], head: Head) {
-        if self.head.turns == 0 {
+    pub(crate) fn end_batch(&mut self, frame: &[u8], head: Head) {
+        if self.head.batches == 0 {
             self.genesis = Digest::of(frame);
         }
         self.head = head;
-        self.turn.end();
+        self.batch.end();
     }
 
     fn remember(&mut self, by: &RequestOrigin) {
         let Some(idempotency) = by.idempotency else { return };
         let project = self.projects.memory_of(by.key);
         let expires_at = self.at.after(IDEMPOTENCY_MS);
-        let request = Remembered { request: by.request, index: self.turn.index, expires_at };
+        let request = Remembered { request: by.request, index: self.batch.index, expires_at };
         self.projects.remember(project, idempotency, request, self.at);
     }
 
     /// Adds the event to the audit tree and to its project's chain of leaves.
     fn add_leaf(&mut self, by: Option<&RequestOrigin>) {
-        let ordinal = self.turn.index.0 - self.head.events - 1;
-        let id = self.turn.metadata.project;
+        let ordinal = self.batch.index.0 - self.head.events - 1;
+        let id = self.batch.metadata.project;
         let project = id.and_then(|id| self.projects.projects.get_mut(&id));
         let (project_seq, project_prev) = match &project {
             Some(p) => (p.seq + 1, p.last_leaf),
             None => (0, [0; 32]),
         };
-        let leaf = match self.turn.known_leaves.get(ordinal as usize) {
+        let leaf = match self.batch.known_leaves.get(ordinal as usize) {
             Some(leaf) => *leaf,
             None => {
                 let leaf = Leaf {
@@ -165,12 +168,12 @@ impl World {
                     project_prev,
                     time: self.at,
                     key: by.and_then(|b| b.key),
-                    salt: merkle::salt(&self.turn.salt, ordinal),
-                    body: self.turn.event(),
+                    salt: merkle::salt(&self.batch.salt, ordinal),
+                    body: self.batch.event(),
                 }
                 .hash();
                 self.tree.push(leaf);
-                self.turn.leaves.push(leaf);
+                self.batch.leaves.push(leaf);
                 leaf
             }
         };
@@ -178,6 +181,6 @@ impl World {
             project.seq = project_seq;
             project.last_leaf = leaf;
         }
-        self.turn.metadata.seq = project_seq;
+        self.batch.metadata.seq = project_seq;
     }
 }

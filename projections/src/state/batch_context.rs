@@ -2,7 +2,7 @@
 
 use super::accounting::Entry;
 use super::jobs::Failure;
-use super::verification::DueAudit;
+use super::verification::DueSpotCheck;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -103,10 +103,10 @@ impl EventMetadata {
 
 /// The running turn. Invariant: a function of the state at its start and the events since.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TurnContext {
+pub(crate) struct BatchContext {
     pub salt: [u8; 32],
-    /// Version of the rules by which the turn is decided and applied: see [`POLICY`](crate::decide::POLICY).
-    pub policy: PolicyVersion,
+    /// Version of the rules by which the turn is decided and applied: see [`RULES_VERSION`](crate::decide::POLICY).
+    pub rules_version: RulesVersion,
     /// Position of the last event.
     pub index: EventIndex,
     /// Of the last event, while it is applied.
@@ -129,20 +129,20 @@ pub(crate) struct TurnContext {
     pub unpaid: VecDeque<UnpaidResults>,
     pub voided: VecDeque<VoidedResult>,
     /// Results that others must compute again.
-    pub audits_due: VecDeque<DueAudit>,
+    pub spot_checks_due: VecDeque<DueSpotCheck>,
     /// Audits with new results.
     pub answered: VecDeque<(JobId, ShardIndex)>,
-    /// Agents whose earnings are not taken back yet, with the `agent.convicted` or `agent.sandboxed`.
+    /// Agents whose earnings are not taken back yet, with the `agent.proven_wrong` or `agent.quarantined`.
     pub forfeits: VecDeque<(EventIndex, AgentId)>,
     /// Agents whose earlier earnings may be safe by a result that was confirmed in this turn.
     pub vouched: BTreeSet<AgentId>,
     /// Agents that failed too often, with the event that proved that others can do their last shard.
     pub failing: BTreeMap<AgentId, EventIndex>,
     /// Changes of standing that operators asked for.
-    pub requested: Vec<(EventIndex, StandingRequested)>,
+    pub requested: Vec<(EventIndex, TrustLevelRequested)>,
     /// The last event that said something about an agent's honesty.
-    pub standing_cause: Option<EventIndex>,
-    /// The last `agent.convicted`, and the shard whose result was wrong.
+    pub trust_cause: Option<EventIndex>,
+    /// The last `agent.proven_wrong`, and the shard whose result was wrong.
     pub convicted: Option<(EventIndex, ShardId)>,
     /// Whether the next turn may have decisions to take at once. Not in the log: true for a state that was only folded.
     pub leftover: bool,
@@ -158,16 +158,16 @@ pub(crate) struct TurnContext {
 
 const DIGEST_BYTES: usize = 32;
 
-impl TurnContext {
+impl BatchContext {
     /// The context of a state that was read from a snapshot.
     pub fn after_snapshot() -> Self {
-        TurnContext { leftover: true, ..TurnContext::default() }
+        BatchContext { leftover: true, ..BatchContext::default() }
     }
 
     /// Starts a turn behind event `index`. Keeps the allocations of the last one.
-    pub fn begin(&mut self, salt: [u8; 32], policy: PolicyVersion, index: EventIndex) {
+    pub fn begin(&mut self, salt: [u8; 32], rules_version: RulesVersion, index: EventIndex) {
         self.salt = salt;
-        self.policy = policy;
+        self.rules_version = rules_version;
         self.index = index;
         self.undecided.clear();
         self.accepted = (AgentId(0), 0);
@@ -181,13 +181,13 @@ impl TurnContext {
         self.reduced.clear();
         self.unpaid.clear();
         self.voided.clear();
-        self.audits_due.clear();
+        self.spot_checks_due.clear();
         self.answered.clear();
         self.forfeits.clear();
         self.vouched.clear();
         self.failing.clear();
         self.requested.clear();
-        self.standing_cause = None;
+        self.trust_cause = None;
         self.convicted = None;
         self.leftover = false;
         self.end();
@@ -258,6 +258,6 @@ impl TurnContext {
         assert!(self.forfeits.is_empty(), "an agent loses its earnings in the turn of the verdict");
         assert!(self.unpaid.is_empty(), "every accepted result is paid in the same turn");
         assert!(self.voided.is_empty(), "every voided result loses its payment in the same turn");
-        assert!(self.audits_due.is_empty(), "every chosen result gets its audit in the same turn");
+        assert!(self.spot_checks_due.is_empty(), "every chosen result gets its audit in the same turn");
     }
 }

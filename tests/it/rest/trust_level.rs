@@ -31,7 +31,7 @@ async fn a_removed_agent_is_cut_off_and_ends_when_it_returns() {
     let (client, path) = (cluster.client(), format!("/v1/agents/{}/remove", agent.agent_id()));
     let reason = json!({"reason": "its results differ from day to day"});
     let removed = client.post_once(&path, "once", reason.clone()).await.is(200);
-    assert_eq!((removed.text("standing"), removed.json()["lease_limit"].as_u64()), ("removed".into(), Some(0)));
+    assert_eq!((removed.text("trust_level"), removed.json()["lease_limit"].as_u64()), ("removed".into(), Some(0)));
     let why = tokio::time::timeout(Duration::from_secs(2), agent.ended()).await.expect("it is cut off within 2 s");
     assert!(matches!(&why, Stopped::Removed(why) if why.contains("differ from day to day")), "{why:?}");
     let returned = Fleet::default().start(AgentConfig::new(&folder)).await.expect("it dials");
@@ -43,8 +43,8 @@ async fn a_removed_agent_is_cut_off_and_ends_when_it_returns() {
     // Its owner has no API key, and may still ask.
     let status: Value =
         serde_json::from_str(&Fleet::default().status(&folder).await.expect("an answer")).expect("JSON");
-    let (standing, explanation) = (&status["standing_change"], &status["explanation"]);
-    assert_eq!((&standing["code"], &explanation["decisive"]["code"]), (&json!("requested"), &json!("removed")));
+    let (trust_level, explanation) = (&status["trust_level_change"], &status["explanation"]);
+    assert_eq!((&trust_level["code"], &explanation["decisive"]["code"]), (&json!("requested"), &json!("removed")));
 }
 
 #[tokio::test]
@@ -54,16 +54,16 @@ async fn an_operator_sandboxes_and_releases_an_agent_and_says_why() {
     let client = cluster.client();
     let ask = async |verb: &str, body: Value| client.post(&format!("/v1/agents/{agent}/{verb}"), body).await;
     assert_eq!(ask("release", json!({"reason": "r"})).await.is(409).problem(), "invalid-transition");
-    assert_eq!(ask("sandbox", json!({})).await.is(422).json()["errors"][0]["pointer"], "#/reason");
-    let sandboxed = ask("sandbox", json!({"reason": "it was late"})).await.is(200).json();
-    assert_eq!((&sandboxed["standing"], &sandboxed["lease_limit"]), (&json!("sandboxed"), &json!(1)));
-    assert_eq!(sandboxed["standing_change"]["text"], "an operator sandboxed it: it was late");
-    let asked = client.get("/v1/events?type=agent.standing_requested").await.is(200).json();
+    assert_eq!(ask("quarantine", json!({})).await.is(422).json()["errors"][0]["pointer"], "#/reason");
+    let quarantined = ask("quarantine", json!({"reason": "it was late"})).await.is(200).json();
+    assert_eq!((&quarantined["trust_level"], &quarantined["lease_limit"]), (&json!("quarantined"), &json!(1)));
+    assert_eq!(quarantined["trust_level_change"]["text"], "an operator quarantined it: it was late");
+    let asked = client.get("/v1/events?type=agent.trust_level_requested").await.is(200).json();
     let key = forge_api::key::parse(&client.key).expect("it is a key").id;
     assert_eq!(asked["data"][0]["authid"], key.to_string(), "the log says who decided");
-    let listed = client.get("/v1/agents?standing=sandboxed").await.is(200).json();
+    let listed = client.get("/v1/agents?trust_level=quarantined").await.is(200).json();
     assert_eq!(listed["data"][0]["id"], agent);
-    assert_eq!(ask("release", json!({"reason": "it was the network"})).await.is(200).text("standing"), "probation");
+    assert_eq!(ask("release", json!({"reason": "it was the network"})).await.is(200).text("trust_level"), "probation");
     let unknown = client.post("/v1/agents/a999999/remove", json!({"reason": "r"})).await;
     assert_eq!(unknown.is(404).problem(), "not-found");
 }
@@ -76,9 +76,9 @@ async fn only_operators_see_which_results_are_computed_again() {
     let agent = started(&stranger(&mut cluster).await).await;
     let operator = cluster.client();
     let client = operator.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
-    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "care", "assurance": "high"}});
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "high"}});
     let job = Job::submit(&operator, job).await;
-    let events = format!("/v1/jobs/{}/events?type=audit.*", job.id);
+    let events = format!("/v1/jobs/{}/events?type=spot_check.*", job.id);
     let chosen =
         async || operator.get(&events).await.json()["data"].as_array().filter(|events| !events.is_empty()).cloned();
     let chosen = until("a result is chosen", chosen).await;
@@ -108,7 +108,7 @@ async fn an_operator_sets_how_many_results_are_computed_again() {
     let job = Job::submit(&client, null_job(200, 0)).await;
     job.result(&client).await;
     let result = &client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["result"];
-    assert_eq!((&result["verification"]["audited"], &result["providers"]), (&json!(200), &json!(2)));
+    assert_eq!((&result["verification"]["spot_checked"], &result["providers"]), (&json!(200), &json!(2)));
 
     assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 5);
     assert_eq!(client.get(&format!("/v1/verification?at={set}")).await.is(200).json()["data"][0]["value"], 100);
@@ -124,16 +124,16 @@ async fn more_results_are_checked_after_a_wrong_one() {
     }
     let client = cluster.client();
     let checks = async || client.get("/v1/verification").await.is(200).json();
-    let audited = async || {
+    let spot_checked = async || {
         let job = Job::submit(&client, null_job(200, 0)).await;
         job.result(&client).await;
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
-        shown["result"]["verification"]["audited"].as_u64().expect("a count")
+        shown["result"]["verification"]["spot_checked"].as_u64().expect("a count")
     };
     let settings = json!({"trusted_after": 1, "alert_percent": 50});
     client.send(Method::PATCH, "/v1/verification", &[], Some(settings)).await.is(200);
-    audited().await;
-    assert!((7..=14).contains(&audited().await), "5 % of 200");
+    spot_checked().await;
+    assert!((7..=14).contains(&spot_checked().await), "5 % of 200");
     assert_eq!((&checks().await["current_percent"], &checks().await["alert_until"]), (&json!(5), &Value::Null));
 
     let config = AgentConfig { registry: Registry::lying(), ..AgentConfig::new(stranger(&mut cluster).await) };
@@ -145,7 +145,7 @@ async fn more_results_are_checked_after_a_wrong_one() {
     };
     until("the liar is convicted", is_alert).await;
     liar.stop();
-    assert!((98..=140).contains(&audited().await), "half of 200, and some extra checks");
+    assert!((98..=140).contains(&spot_checked().await), "half of 200, and some extra checks");
     honest.iter().for_each(AgentHandle::stop);
 }
 
@@ -153,7 +153,7 @@ async fn more_results_are_checked_after_a_wrong_one() {
 async fn a_critical_job_is_refused_until_two_providers_are_there() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "care", "assurance": "critical"}});
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "critical"}});
     let refused = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
     assert_eq!(refused.json()["errors"][0]["pointer"], "#/verify/assurance");
     cluster.start_agents(1, 1).await;
@@ -193,6 +193,6 @@ async fn an_operator_sees_who_is_slow() {
         listed["data"].as_array()?.iter().find(|agent| agent["id"] == slow.agent_id().to_string()).cloned()
     });
     let listed = listed.await;
-    assert!(listed["slow"] == true && listed["pace_percent"].as_u64() >= Some(200), "{listed}");
+    assert!(listed["slow"] == true && listed["slowdown_percent"].as_u64() >= Some(200), "{listed}");
     assert!(client.get("/v1/agents/summary").await.is(200).json()["slow"].as_u64() >= Some(1));
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Start-time fair queueing, as between projects: the job that received the least work for its priority is served next.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct JobTurns {
+pub struct JobRotation {
     /// Jobs with unassigned shards, by shape, project and virtual time.
     order: CowMap<(u32, ProjectId, u128, JobId), ()>,
     /// Virtual time of open jobs: the work that each received, divided by the weight of its priority.
@@ -16,7 +16,7 @@ pub struct JobTurns {
     clocks: CowMap<ProjectId, u128>,
 }
 
-impl JobTurns {
+impl JobRotation {
     pub(crate) fn is_empty(&self) -> bool {
         self.times.is_empty() && self.clocks.is_empty()
     }

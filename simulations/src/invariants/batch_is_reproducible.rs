@@ -2,19 +2,19 @@
 
 use super::{Invariant, Observation};
 use forge_adapters::Registry;
-use forge_log::CommittedTurn;
+use forge_log::CommittedBatch;
 use forge_projections::World;
 
-pub struct TurnIsReproducible;
+pub struct BatchIsReproducible;
 
-impl Invariant for TurnIsReproducible {
+impl Invariant for BatchIsReproducible {
     fn name(&self) -> &'static str {
-        "turn_is_reproducible"
+        "batch_is_reproducible"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { turn, rederived: Err(why), .. } = observation else { return Ok(()) };
-        Err(format!("turn {}: {why}", turn.head.turns))
+        let Observation::Committed { batch, rederived: Err(why), .. } = observation else { return Ok(()) };
+        Err(format!("turn {}: {why}", batch.head.batches))
     }
 }
 
@@ -22,12 +22,12 @@ impl Invariant for TurnIsReproducible {
 ///
 /// # Errors
 /// The difference to the recorded turn. `world` cannot be used afterwards.
-pub fn rederive(world: &mut World, turn: &CommittedTurn) -> Result<(), String> {
-    let recorded = &turn.turn;
+pub fn rederive(world: &mut World, batch: &CommittedBatch) -> Result<(), String> {
+    let recorded = &batch.batch;
     if recorded.at < world.at {
         return Err("log time goes back".into());
     }
-    let derived = world.derive_turn(recorded.at, recorded.salt, recorded.facts.clone(), &Registry);
+    let derived = world.derive_batch(recorded.at, recorded.salt, recorded.facts.clone(), &Registry);
     let derived = derived.map_err(|why| format!("a fact is not admitted: {why}"))?;
     if derived.decisions != recorded.decisions {
         let both = derived.decisions.iter().zip(&recorded.decisions);
@@ -39,6 +39,6 @@ pub fn rederive(world: &mut World, turn: &CommittedTurn) -> Result<(), String> {
             show(&derived.decisions)
         ));
     }
-    world.finish_turn(&derived);
+    world.finish_batch(&derived);
     Ok(())
 }

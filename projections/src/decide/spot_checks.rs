@@ -4,12 +4,12 @@
 //! providers.
 
 use super::Decider;
+use crate::adapter::Adapters;
 use crate::agents::Agent;
-use crate::family::Families;
 use crate::random::Random;
 use crate::state::World;
 use crate::transitions::are_comparable;
-use crate::verification::{Audit, DueAudit, SignedResult};
+use crate::verification::{DueSpotCheck, SignedResult, SpotCheck};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -18,7 +18,7 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 /// Waiting audits that one turn considers: so many of the oldest, and so many others.
-const AUDITS_SEEN_MAX: usize = 256;
+const SPOT_CHECKS_SEEN_MAX: usize = 256;
 /// Agents that may take an audit and give no result.
 const UNANSWERED_MAX: usize = 3;
 /// Providers that prove a wrong result where no anchor is connected.
@@ -26,9 +26,9 @@ const PROVIDERS_TO_CONVICT: usize = 3;
 /// Jobs in one turn for which all sessions are searched, if an audit finds no agent at once.
 const SEARCHES_MAX: usize = 4;
 /// Audits that an agent may hold beside as many leases as it may have. So they need not wait for a free agent.
-const AUDITS_AHEAD: u32 = 4;
+const SPOT_CHECKS_AHEAD: u32 = 4;
 /// An agent with many leases may hold an eighth more.
-const AUDITS_AHEAD_DIVISOR: u32 = 8;
+const SPOT_CHECKS_AHEAD_DIVISOR: u32 = 8;
 /// Sessions that are searched for an agent of another provider.
 const SESSIONS_SEEN_MAX: usize = 64;
 
@@ -43,7 +43,7 @@ enum Verdict {
     /// Someone else must compute it too.
     Open,
     Confirmed,
-    /// These agents got the right result. `is_proven`: the others are convicted, else only sandboxed.
+    /// These agents got the right result. `is_proven`: the others are convicted, else only quarantined.
     Decided {
         right: Digest,
         is_proven: bool,
@@ -79,52 +79,61 @@ enum Auditor {
 
 impl World {
     /// Whether an anchor computed the shard, or could.
-    fn has_anchor(&self, job: JobId, audit: &Audit, families: &dyn Families) -> bool {
-        let required = self.audit_requirements(job, audit, families);
+    fn has_anchor(&self, job: JobId, spot_check: &SpotCheck, adapters: &dyn Adapters) -> bool {
+        let required = self.spot_check_requirements(job, spot_check, adapters);
         let mut anchors = self.added.verification.anchors.iter().map(|(id, ())| *id);
-        audit.results().any(|result| self.agent(result.agent).anchor)
-            || required.is_some_and(|required| anchors.any(|id| self.may_audit(id, audit, &required)))
+        spot_check.results().any(|result| self.agent(result.agent).anchor)
+            || required.is_some_and(|required| anchors.any(|id| self.may_spot_check(id, spot_check, &required)))
     }
 
     /// What an agent needs to compute a shard again: as the job, and if results depend on the builds of programs, the same builds as
     /// the first agent. `None` if that agent does not name them.
-    fn audit_requirements(&self, job: JobId, audit: &Audit, families: &dyn Families) -> Option<Requirements> {
+    fn spot_check_requirements(
+        &self,
+        job: JobId,
+        spot_check: &SpotCheck,
+        adapters: &dyn Adapters,
+    ) -> Option<Requirements> {
         let work = self.scheduler.work.get(&job).expect("audits end with their job");
         let mut required = self.scheduler.shapes[work.shape as usize].clone();
-        let builds: Vec<String> = self.builds_for(audit.result.agent, &required).cloned().collect();
-        match self.turn.policy.0 {
+        let builds: Vec<String> = self.builds_for(spot_check.result.agent, &required).cloned().collect();
+        match self.batch.rules_version.0 {
             ..4 => {}
             // Else an agent could evade all checks with a build that nobody else has.
-            7.. if are_comparable(&self.job(job).submitted, families) => {}
+            7.. if are_comparable(&self.job(job).submitted, adapters) => {}
             7.. if builds.is_empty() => return None,
             _ => required.software.extend(builds),
         }
         Some(required)
     }
 
-    fn verdict(&self, job: JobId, audit: &Audit, families: &dyn Families) -> Verdict {
+    fn verdict(&self, job: JobId, spot_check: &SpotCheck, adapters: &dyn Adapters) -> Verdict {
         let (copies, agree) = match self.job(job).submitted.verify {
             Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
             _ => (2, 2),
         };
-        if !audit.is_disputed() {
+        if !spot_check.is_disputed() {
             // An agent may have been removed after it answered, in the same turn. Then its answer confirms nothing.
             // Nor does that of a suspended agent, which may still hold leases.
-            let is_valid = |result: &&SignedResult| match self.turn.policy.0 {
+            let is_valid = |result: &&SignedResult| match self.batch.rules_version.0 {
                 ..6 => true,
                 6 => !self.is_removed(result.agent),
                 _ => !self.is_removed(result.agent) && !self.reputation_of(result.agent).is_suspended,
             };
-            return if audit.results().filter(is_valid).count() < copies { Verdict::Open } else { Verdict::Confirmed };
+            return if spot_check.results().filter(is_valid).count() < copies {
+                Verdict::Open
+            } else {
+                Verdict::Confirmed
+            };
         }
         let mut votes: BTreeMap<Digest, Vec<&SignedResult>> = BTreeMap::new();
-        audit.results().for_each(|result| votes.entry(result.digest).or_default().push(result));
+        spot_check.results().for_each(|result| votes.entry(result.digest).or_default().push(result));
         let by_anchor = |result: &&SignedResult| self.agent(result.agent).anchor;
         let proven = votes.iter().find(|(_, votes)| votes.len() >= agree && votes.iter().any(by_anchor));
         if let Some((right, _)) = proven {
             return Verdict::Decided { right: *right, is_proven: true };
         }
-        if self.has_anchor(job, audit, families) {
+        if self.has_anchor(job, spot_check, adapters) {
             return Verdict::Open;
         }
         let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, votes)| (votes.len(), *digest)).collect();
@@ -138,32 +147,32 @@ impl World {
     }
 
     /// When an audit becomes ready next, if no fact comes before.
-    pub(super) fn next_audit_time(&self) -> Option<Timestamp> {
+    pub(super) fn next_spot_check_time(&self) -> Option<Timestamp> {
         let after = (self.at.after(DurationMs(1)), JobId(0), 0);
         self.added.verification.waiting.range_from(&after).next().map(|((at, ..), ())| *at)
     }
 
     /// Whether an agent with a session could compute a shard again.
-    fn may_audit(&self, id: AgentId, audit: &Audit, required: &Requirements) -> bool {
+    fn may_spot_check(&self, id: AgentId, spot_check: &SpotCheck, required: &Requirements) -> bool {
         let is_there = self.agent(id).session.is_some_and(|session| !session.draining);
-        is_there && self.could_audit(id, audit, required)
+        is_there && self.could_spot_check(id, spot_check, required)
     }
 
     /// Whether an agent could compute a shard again if it had a session.
-    fn could_audit(&self, id: AgentId, audit: &Audit, required: &Requirements) -> bool {
+    fn could_spot_check(&self, id: AgentId, spot_check: &SpotCheck, required: &Requirements) -> bool {
         let agent = self.agent(id);
-        let is_able = self.scheduler.classes[agent.class() as usize].meets_by(self.turn.policy, required)
+        let is_able = self.scheduler.classes[agent.class() as usize].meets_by(self.batch.rules_version, required)
             && agent.capabilities.mem_bytes >= required.mem_bytes_min;
-        let is_witness = matches!(self.reputation_of(id).standing, Standing::Probation | Standing::Trusted);
-        let may_be_asked = match audit.asked.iter().filter(|asked| **asked == id).count() {
+        let is_witness = matches!(self.reputation_of(id).trust_level, TrustLevel::Probation | TrustLevel::Trusted);
+        let may_be_asked = match spot_check.asked.iter().filter(|asked| **asked == id).count() {
             0 => true,
             // Only an anchor can settle a dispute, so it gets a second chance, with more time.
-            1 if agent.anchor && self.turn.policy >= PolicyVersion(8) => {
-                audit.is_disputed() && audit.answers.iter().all(|answer| answer.agent != id)
+            1 if agent.anchor && self.batch.rules_version >= RulesVersion(8) => {
+                spot_check.is_disputed() && spot_check.answers.iter().all(|answer| answer.agent != id)
             }
             _ => false,
         };
-        is_able && is_witness && audit.result.agent != id && may_be_asked
+        is_able && is_witness && spot_check.result.agent != id && may_be_asked
     }
 
     /// Chooses at random, not the agent that is free first: else idle accomplices of a liar would get most of its audits.
@@ -172,18 +181,19 @@ impl World {
     fn auditor(
         &self,
         job: JobId,
-        audit: &Audit,
+        spot_check: &SpotCheck,
         search_all: bool,
         planned: &Planned,
-        families: &dyn Families,
+        adapters: &dyn Adapters,
     ) -> Auditor {
-        let Some(required) = self.audit_requirements(job, audit, families) else { return Auditor::Nobody };
+        let Some(required) = self.spot_check_requirements(job, spot_check, adapters) else { return Auditor::Nobody };
         let verify = self.job(job).submitted.verify;
-        let find = |must_be_foreign| self.find_auditor(job, audit, &required, must_be_foreign, search_all, planned);
+        let find =
+            |must_be_foreign| self.find_auditor(job, spot_check, &required, must_be_foreign, search_all, planned);
         match verify {
             Some(Verify::Quorum { .. }) => find(true),
             // A critical job waits for another provider. If none is left, any check is better than none.
-            _ if self.providers_needed(verify).is_some() && !audit.is_disputed() => match find(true) {
+            _ if self.providers_needed(verify).is_some() && !spot_check.is_disputed() => match find(true) {
                 Auditor::Nobody => find(false),
                 found => found,
             },
@@ -195,35 +205,35 @@ impl World {
     fn find_auditor(
         &self,
         job: JobId,
-        audit: &Audit,
+        spot_check: &SpotCheck,
         required: &Requirements,
         must_be_foreign: bool,
         search_all: bool,
         planned: &Planned,
     ) -> Auditor {
-        let providers: Vec<ProviderId> = audit.results().map(|result| self.agent(result.agent).provider).collect();
+        let providers: Vec<ProviderId> = spot_check.results().map(|result| self.agent(result.agent).provider).collect();
         let is_foreign = |id: &AgentId| !providers.contains(&self.agent(*id).provider);
-        let may = |id: &AgentId| self.may_audit(*id, audit, required) && (!must_be_foreign || is_foreign(id));
+        let may = |id: &AgentId| self.may_spot_check(*id, spot_check, required) && (!must_be_foreign || is_foreign(id));
         let has_gpus = |id: &AgentId| required.gpu.is_none() || self.room_for(*id, required) > 0;
         let has_room = |id: &AgentId| {
             let Agent { leases, window, .. } = *self.agent(*id);
-            let ahead = if self.turn.policy < PolicyVersion(6) { 0 } else { window / AUDITS_AHEAD_DIVISOR };
-            leases + planned.count(*id) < window + ahead.max(AUDITS_AHEAD) && has_gpus(id)
+            let ahead = if self.batch.rules_version < RulesVersion(6) { 0 } else { window / SPOT_CHECKS_AHEAD_DIVISOR };
+            leases + planned.count(*id) < window + ahead.max(SPOT_CHECKS_AHEAD) && has_gpus(id)
         };
-        if audit.by_anchor || audit.is_disputed() || audit.unanswered() > 0 {
+        if spot_check.by_anchor || spot_check.is_disputed() || spot_check.unanswered() > 0 {
             let anchors = || self.added.verification.anchors.iter().map(|(id, ())| *id).filter(may);
             if let Some(anchor) = anchors()
                 .filter(has_room)
-                .min_by_key(|id| (audit.asked.contains(id), self.agent(*id).leases + planned.count(*id)))
+                .min_by_key(|id| (spot_check.asked.contains(id), self.agent(*id).leases + planned.count(*id)))
             {
                 return Auditor::Free(anchor);
             }
-            if audit.is_disputed() && anchors().next().is_some() {
+            if spot_check.is_disputed() && anchors().next().is_some() {
                 return Auditor::Busy;
             }
         }
         let sessions = || self.agents.sessions.iter().map(|((_, id), ())| *id);
-        let near = || self.some_sessions(u64::from(audit.seed) << 8 | audit.asked.len() as u64);
+        let near = || self.some_sessions(u64::from(spot_check.seed) << 8 | spot_check.asked.len() as u64);
         let able = || near().filter(|id| has_room(id) && may(id));
         if let Some(chosen) = able().find(is_foreign).or_else(|| able().next()) {
             return Auditor::Free(chosen);
@@ -233,7 +243,7 @@ impl World {
         match self.best_agent(job, |id| may(&id) && has_room(&id)) {
             Some(free) => Auditor::Free(free),
             None if !search_all || sessions().any(|id| may(&id)) => Auditor::Busy,
-            None if lost().any(|id| self.could_audit(id, audit, required)) => Auditor::Busy,
+            None if lost().any(|id| self.could_spot_check(id, spot_check, required)) => Auditor::Busy,
             None => Auditor::Nobody,
         }
     }
@@ -246,7 +256,7 @@ impl World {
     /// Agents with a session, from a random one on.
     fn some_sessions(&self, seed: u64) -> Box<dyn Iterator<Item = AgentId> + '_> {
         let (sessions, count) = (&self.agents.sessions, self.agents.sessions.len().max(1));
-        let near = match self.turn.policy < PolicyVersion(4) {
+        let near = match self.batch.rules_version < RulesVersion(4) {
             true => {
                 let place = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
                 Box::new(sessions.iter().skip((place % count) as usize)) as Box<dyn Iterator<Item = _>>
@@ -259,13 +269,13 @@ impl World {
 
     /// Audits that wait for an agent: the oldest, and others from a random one on, so that a job whose agents are all busy does not
     /// hold up the rest.
-    fn waiting_audits(&self) -> Vec<(JobId, ShardIndex)> {
+    fn waiting_spot_checks(&self) -> Vec<(JobId, ShardIndex)> {
         let waiting = &self.added.verification.waiting;
         let Some(((first, ..), ())) = waiting.first() else { return Vec::new() };
-        let random = u64::from_le_bytes(*self.turn.salt.first_chunk().expect("a salt has 32 bytes"));
+        let random = u64::from_le_bytes(*self.batch.salt.first_chunk().expect("a salt has 32 bytes"));
         let ready = |((at, ..), ()): &(&(Timestamp, JobId, ShardIndex), &())| *at <= self.at;
-        let oldest = waiting.iter().take_while(ready).take(AUDITS_SEEN_MAX);
-        let others = match self.turn.policy < PolicyVersion(6) {
+        let oldest = waiting.iter().take_while(ready).take(SPOT_CHECKS_SEEN_MAX);
+        let others = match self.batch.rules_version < RulesVersion(6) {
             true => {
                 let span = self.at.0.saturating_sub(first.0) + 1;
                 let some_time = (Timestamp(first.0 + random % span), JobId(0), 0);
@@ -274,43 +284,47 @@ impl World {
             // Not from a random time: audits of a large job may all wait since the same moment.
             false => Box::new(waiting.range_from_random(Random(random))),
         };
-        let others = others.take_while(ready).take(AUDITS_SEEN_MAX);
+        let others = others.take_while(ready).take(SPOT_CHECKS_SEEN_MAX);
         oldest.chain(others).map(|((_, job, shard), ())| (*job, *shard)).collect()
     }
 }
 
 impl Decider<'_> {
     /// Starts the audits of results that were chosen in this turn.
-    pub(super) fn audits(&mut self) {
-        while let Some(first) = self.world.turn.audits_due.front().map(|due| due.result.clone()) {
+    pub(super) fn spot_checks(&mut self) {
+        while let Some(first) = self.world.batch.spot_checks_due.front().map(|due| due.result.clone()) {
             let LeaseId { job, shard, attempt } = first.lease;
             let mut shards = Runs::one(shard);
-            for DueAudit { result: next, .. } in self.world.turn.audits_due.iter().skip(1) {
+            for DueSpotCheck { result: next, .. } in self.world.batch.spot_checks_due.iter().skip(1) {
                 let is_alike = next.agent == first.agent && (next.lease.job, next.lease.attempt) == (job, attempt);
                 if !is_alike || shards.0.last().is_some_and(|run| next.lease.shard <= run.last) {
                     break;
                 }
                 shards.push(next.lease.shard);
             }
-            self.push(AuditChosen { job, agent: first.agent, attempt, shards });
+            self.push(SpotCheckChosen { job, agent: first.agent, attempt, shards });
         }
     }
 
     /// Compares the new results of audits with those of the others.
     pub(super) fn verdicts(&mut self) {
         let mut confirmed = BTreeMap::new();
-        while let Some((job, shard)) = self.world.turn.answered.pop_front() {
-            let Some(audit) = self.world.added.verification.audits.get(&(job, shard)).cloned() else { continue };
-            match self.world.verdict(job, &audit, self.families) {
+        while let Some((job, shard)) = self.world.batch.answered.pop_front() {
+            let Some(spot_check) = self.world.added.verification.spot_checks.get(&(job, shard)).cloned() else {
+                continue;
+            };
+            match self.world.verdict(job, &spot_check, self.adapters) {
                 Verdict::Open => {}
-                Verdict::Confirmed if self.world.turn.policy < PolicyVersion(6) => self.confirm(job, shard, &audit),
+                Verdict::Confirmed if self.world.batch.rules_version < RulesVersion(6) => {
+                    self.confirm(job, shard, &spot_check)
+                }
                 Verdict::Confirmed => {
-                    confirmed.insert((job, audit.result.lease.attempt, shard), audit);
+                    confirmed.insert((job, spot_check.result.lease.attempt, shard), spot_check);
                 }
                 Verdict::Decided { right, is_proven } => {
                     // A convicted agent confirms nothing any more.
                     self.confirm_all(core::mem::take(&mut confirmed));
-                    self.decide_dispute((job, shard), &audit, right, is_proven);
+                    self.decide_dispute((job, shard), &spot_check, right, is_proven);
                 }
             }
         }
@@ -318,39 +332,39 @@ impl Decider<'_> {
     }
 
     /// Confirms results, one event for each job and number of attempts.
-    fn confirm_all(&mut self, audits: BTreeMap<(JobId, AttemptNumber, ShardIndex), Arc<Audit>>) {
-        let audits: Vec<_> = audits.into_iter().collect();
-        for alike in audits.chunk_by(|((job, attempt, _), _), (next, _)| (*job, *attempt) == (next.0, next.1)) {
+    fn confirm_all(&mut self, spot_checks: BTreeMap<(JobId, AttemptNumber, ShardIndex), Arc<SpotCheck>>) {
+        let spot_checks: Vec<_> = spot_checks.into_iter().collect();
+        for alike in spot_checks.chunk_by(|((job, attempt, _), _), (next, _)| (*job, *attempt) == (next.0, next.1)) {
             let (job, attempt, _) = alike[0].0;
-            let evidence = received_events(alike.iter().flat_map(|(_, audit)| audit.confirmations()));
+            let evidence = received_events(alike.iter().flat_map(|(_, spot_check)| spot_check.confirmations()));
             let shards = Runs::ascending(alike.iter().map(|((.., shard), _)| *shard));
-            self.push(ShardVerified { job, attempt, shards, class: Class::Audited, evidence });
-            let agents: BTreeSet<AgentId> = alike.iter().map(|(_, audit)| audit.result.agent).collect();
+            self.push(ShardVerified { job, attempt, shards, class: Class::SpotChecked, evidence });
+            let agents: BTreeSet<AgentId> = alike.iter().map(|(_, spot_check)| spot_check.result.agent).collect();
             agents.into_iter().for_each(|agent| self.promote(agent));
         }
     }
 
-    fn confirm(&mut self, job: JobId, shard: ShardIndex, audit: &Arc<Audit>) {
-        self.confirm_all([((job, audit.result.lease.attempt, shard), audit.clone())].into());
+    fn confirm(&mut self, job: JobId, shard: ShardIndex, spot_check: &Arc<SpotCheck>) {
+        self.confirm_all([((job, spot_check.result.lease.attempt, shard), spot_check.clone())].into());
     }
 
     fn decide_dispute(
         &mut self,
         (job, shard): (JobId, ShardIndex),
-        audit: &Arc<Audit>,
+        spot_check: &Arc<SpotCheck>,
         right: Digest,
         is_proven: bool,
     ) {
         let (honest, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
-            audit.results().partition(|result| result.digest == right);
+            spot_check.results().partition(|result| result.digest == right);
         let by_anchor = honest.iter().any(|result| self.world.agent(result.agent).anchor);
         let against = received_events(honest);
         // Builds of one name may still differ, in the libraries of a program.
-        let must_be_equal = are_comparable(&self.world.job(job).submitted, self.families);
-        let reason = match self.world.turn.policy.0 {
-            ..7 => StandingReason::Contradicted,
-            _ if by_anchor && must_be_equal => StandingReason::Refuted,
-            _ => StandingReason::Outvoted,
+        let must_be_equal = are_comparable(&self.world.job(job).submitted, self.adapters);
+        let reason = match self.world.batch.rules_version.0 {
+            ..7 => TrustReason::Contradicted,
+            _ if by_anchor && must_be_equal => TrustReason::Refuted,
+            _ => TrustReason::Outvoted,
         };
         for result in wrong {
             let (agent, result) = (result.agent, result.received);
@@ -361,34 +375,34 @@ impl Decider<'_> {
                 let provider = self.world.agent(agent).provider;
                 let strike = self.world.added.verification.strikes.get(&provider).copied().unwrap_or(0) + 1;
                 let against = against.clone();
-                self.convict(AgentConvicted { agent, job, shard, result, against, strike }, by_anchor);
+                self.convict(AgentProvenWrong { agent, job, shard, result, against, strike }, by_anchor);
             } else {
-                self.push(AgentSandboxed { agent, reason });
+                self.push(AgentQuarantined { agent, reason });
             }
         }
         // Only now, because a stage may end with its last audit, and results that the wrong agents confirmed are checked again first.
-        let is_open = self.world.added.verification.audits.contains(&(job, shard));
+        let is_open = self.world.added.verification.spot_checks.contains(&(job, shard));
         // An anchor's own result may be right without anyone who confirms it.
-        let is_confirmed = audit.result.digest == right && audit.confirmations().next().is_some();
+        let is_confirmed = spot_check.result.digest == right && spot_check.confirmations().next().is_some();
         if is_open && is_confirmed {
-            self.confirm(job, shard, audit);
+            self.confirm(job, shard, spot_check);
         } else if is_open {
             // Usually the shard was taken back with the wrong agent's other results. Not if that agent had been removed before.
-            self.push(AuditAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+            self.push(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
         }
     }
 
     /// Ends an audit that nobody can do. If its results differ, an anchor is believed; without one, nobody is.
-    fn abandon(&mut self, job: JobId, shard: ShardIndex, audit: &Arc<Audit>, reason: AbandonReason) {
-        let anchor = audit.results().find(|result| self.world.agent(result.agent).anchor);
-        match anchor.filter(|_| audit.is_disputed()) {
-            Some(anchor) => self.decide_dispute((job, shard), audit, anchor.digest, false),
+    fn abandon(&mut self, job: JobId, shard: ShardIndex, spot_check: &Arc<SpotCheck>, reason: AbandonReason) {
+        let anchor = spot_check.results().find(|result| self.world.agent(result.agent).anchor);
+        match anchor.filter(|_| spot_check.is_disputed()) {
+            Some(anchor) => self.decide_dispute((job, shard), spot_check, anchor.digest, false),
             None => {
-                self.push(AuditAbandoned { job, shards: Runs::one(shard), reason });
-                let suspects = audit.results().filter(|_| audit.is_disputed());
+                self.push(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
+                let suspects = spot_check.results().filter(|_| spot_check.is_disputed());
                 for agent in suspects.map(|result| result.agent).collect::<Vec<_>>() {
                     if !self.world.is_removed(agent) {
-                        self.push(AgentSandboxed { agent, reason: StandingReason::Contradicted });
+                        self.push(AgentQuarantined { agent, reason: TrustReason::Contradicted });
                     }
                 }
             }
@@ -397,14 +411,14 @@ impl Decider<'_> {
 
     fn assign_planned(&mut self, planned: Planned) {
         for ((job, agent, attempt), shards) in planned.shards {
-            let role = if self.world.agent(agent).anchor { Role::Anchor } else { Role::Audit };
+            let role = if self.world.agent(agent).anchor { Role::Anchor } else { Role::SpotCheck };
             self.assign(job, agent, Runs::ascending(shards), attempt, role);
         }
     }
 
     /// Gives waiting audits to agents, and gives up those that nobody can do.
-    pub(super) fn assign_audits(&mut self, left: &mut u64) {
-        let waiting = self.world.waiting_audits();
+    pub(super) fn assign_spot_checks(&mut self, left: &mut u64) {
+        let waiting = self.world.waiting_spot_checks();
         let (mut busy, mut seen, mut planned) = (BTreeSet::new(), BTreeSet::new(), Planned::default());
         let mut done = 0;
         for (job, shard) in &waiting {
@@ -412,29 +426,29 @@ impl Decider<'_> {
                 self.assign_planned(planned);
                 return;
             }
-            if !seen.insert((*job, *shard)) && self.world.turn.policy >= PolicyVersion(6) {
+            if !seen.insert((*job, *shard)) && self.world.batch.rules_version >= RulesVersion(6) {
                 continue;
             }
             let (job, shard) = (*job, *shard);
             // It may have been assigned just now, and a decision about another one may have ended it.
-            let audit = self.world.added.verification.audits.get(&(job, shard)).cloned();
-            let Some(audit) = audit.filter(|audit| audit.ready_at.is_some()) else { continue };
-            if busy.contains(&job) && !audit.is_disputed() {
+            let spot_check = self.world.added.verification.spot_checks.get(&(job, shard)).cloned();
+            let Some(spot_check) = spot_check.filter(|spot_check| spot_check.ready_at.is_some()) else { continue };
+            if busy.contains(&job) && !spot_check.is_disputed() {
                 continue;
             }
             done += 1;
-            let next = audit.attempt.checked_add(1).filter(|_| audit.unanswered() < UNANSWERED_MAX);
+            let next = spot_check.attempt.checked_add(1).filter(|_| spot_check.unanswered() < UNANSWERED_MAX);
             let Some(attempt) = next else {
                 self.assign_planned(core::mem::take(&mut planned));
-                self.abandon(job, shard, &audit, AbandonReason::Unanswered);
+                self.abandon(job, shard, &spot_check, AbandonReason::Unanswered);
                 continue;
             };
-            match self.world.auditor(job, &audit, busy.len() < SEARCHES_MAX, &planned, self.families) {
+            match self.world.auditor(job, &spot_check, busy.len() < SEARCHES_MAX, &planned, self.adapters) {
                 Auditor::Free(agent) => {
                     *left -= 1;
                     planned.add((job, shard), agent, attempt);
                     // The next search for a free GPU must see this one as taken, and only the state counts GPUs.
-                    if self.world.turn.policy < PolicyVersion(6) || self.world.needs_gpu(job) {
+                    if self.world.batch.rules_version < RulesVersion(6) || self.world.needs_gpu(job) {
                         self.assign_planned(core::mem::take(&mut planned));
                     }
                 }
@@ -444,11 +458,11 @@ impl Decider<'_> {
                 }
                 Auditor::Nobody => {
                     self.assign_planned(core::mem::take(&mut planned));
-                    self.abandon(job, shard, &audit, AbandonReason::NoAgent);
+                    self.abandon(job, shard, &spot_check, AbandonReason::NoAgent);
                 }
             }
         }
         self.assign_planned(planned);
-        self.world.turn.leftover |= done > 0 && waiting.len() >= AUDITS_SEEN_MAX;
+        self.world.batch.leftover |= done > 0 && waiting.len() >= SPOT_CHECKS_SEEN_MAX;
     }
 }

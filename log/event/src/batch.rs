@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Version of the rules by which a turn's decisions were derived.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
-pub struct PolicyVersion(pub u32);
+pub struct RulesVersion(pub u32);
 
 /// The API key and request that caused an event.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -38,7 +38,7 @@ impl<E: Into<Event>> From<E> for Fact {
 
 /// An atomic batch: facts, then the decisions derived from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct Turn {
+pub struct EventBatch {
     /// The end of the log that this turn continues. If the log ends elsewhere, every node ignores the turn.
     pub expected: Head,
     /// Never earlier than the turn before.
@@ -46,12 +46,12 @@ pub struct Turn {
     /// Random bytes from the leader.
     #[serde(deserialize_with = "crate::digest::raw")]
     pub salt: [u8; 32],
-    pub policy: PolicyVersion,
+    pub rules_version: RulesVersion,
     pub facts: Vec<Fact>,
     pub decisions: Vec<Event>,
 }
 
-impl Turn {
+impl EventBatch {
     /// Number of events.
     pub fn len(&self) -> u64 {
         (self.facts.len() + self.decisions.len()) as u64
@@ -66,7 +66,7 @@ impl Turn {
         EventIndex(self.expected.events.saturating_add(1))
     }
 
-    /// Position of its last event. Before [`Turn::first`] if there is none.
+    /// Position of its last event. Before [`EventBatch::first`] if there is none.
     pub fn last(&self) -> EventIndex {
         EventIndex(self.expected.events.saturating_add(self.len()))
     }

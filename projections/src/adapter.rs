@@ -1,4 +1,4 @@
-//! The interface of a workload family: a kind of work, such as pricing options or transcoding films.
+//! The interface of a workload family: a kind of work, such as pricing options or transcoding videos.
 //!
 //! A family cuts a job into shards, checks their results and reduces them. It never does the work itself: agents do. The families
 //! are in `adapters/`.
@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Range;
-use forge_event::{Digest, PolicyVersion, ShardIndex};
+use forge_event::{Digest, RulesVersion, ShardIndex};
 
 /// What is wrong with a field of a spec.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -158,14 +158,14 @@ pub struct FinishedStage<'a> {
     pub accumulator: &'a dyn Accumulator,
 }
 
-/// [`Family::advice`] of families without their own.
+/// [`Adapter::advice`] of families without their own.
 pub const DEFAULT_ADVICE: &str = "every agent would find the same: look at the input and at the spec";
 
 /// A workload family.
 ///
 /// Every replica and every replay calls these functions and must get the same answer. So a change of the plan, the checks, the
-/// result or the advice needs a new [`Family::version`].
-pub trait Family: Sync + Send + Debug {
+/// result or the advice needs a new [`Adapter::version`].
+pub trait Adapter: Sync + Send + Debug {
     /// The family's name in job specs.
     fn kind(&self) -> &'static str;
 
@@ -216,7 +216,7 @@ pub trait Family: Sync + Send + Debug {
         None
     }
 
-    /// A plan whose shard 0 is the given cells of a shard. Called only within [`Family::resumable_cells`].
+    /// A plan whose shard 0 is the given cells of a shard. Called only within [`Adapter::resumable_cells`].
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, _cells: Range<u64>) -> Vec<u8> {
         plan.to_vec()
     }
@@ -256,18 +256,18 @@ pub trait Family: Sync + Send + Debug {
     /// Checks a result without reading blobs: one bit for each failed check. Never panics, whatever the bytes.
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32;
 
-    /// Bits of [`Family::check_result`] that hubs with this policy did not have. Results in their logs may fail these checks.
-    fn checks_newer_than(&self, _policy: PolicyVersion) -> u32 {
+    /// Bits of [`Adapter::check_result`] that hubs with this policy did not have. Results in their logs may fail these checks.
+    fn checks_newer_than(&self, _policy: RulesVersion) -> u32 {
         0
     }
 
     /// Blobs that a result names. The agent uploaded them before it sent the result. Called only for results that passed
-    /// [`Family::check_result`].
+    /// [`Adapter::check_result`].
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], _result: &[u8]) -> Vec<Digest> {
         Vec::new()
     }
 
-    /// Checks the blobs of a result that passed [`Family::check_result`]: further bits. Takes time linear in the bytes read.
+    /// Checks the blobs of a result that passed [`Adapter::check_result`]: further bits. Takes time linear in the bytes read.
     ///
     /// # Errors
     /// A blob cannot be read on this node. That says nothing about the result.
@@ -321,7 +321,7 @@ pub trait Accumulator: Sync + Send + Debug {
     /// Adds the result of a shard.
     ///
     /// # Panics
-    /// If the result did not pass [`Family::check_result`].
+    /// If the result did not pass [`Adapter::check_result`].
     fn fold(&mut self, shard: ShardIndex, result: &[u8]);
 
     /// Adds several shards with equal results. Must equal one call of [`Accumulator::fold`] for each.
@@ -337,7 +337,7 @@ pub trait Accumulator: Sync + Send + Debug {
     /// The parts of a resumed shard are always folded into one accumulator, never spread over two.
     ///
     /// # Panics
-    /// If [`Family::decode_accumulator`] would not read the bytes.
+    /// If [`Adapter::decode_accumulator`] would not read the bytes.
     fn merge(&mut self, other: &[u8]);
 
     /// Canonical bytes.
@@ -369,12 +369,12 @@ pub struct Estimate {
 }
 
 /// All families of this program.
-pub trait Families: Sync + Send {
+pub trait Adapters: Sync + Send {
     /// The newest version of a family.
-    fn newest(&self, kind: &str) -> Option<&dyn Family>;
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter>;
 
     /// The version of a family that a job was submitted with.
-    fn family(&self, kind: &str, version: u16) -> Option<&dyn Family>;
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter>;
 
     /// The names of all families.
     fn kinds(&self) -> Vec<&'static str>;
