@@ -61,7 +61,7 @@ def keyboard(page, hub):
     press(page, "New job")
     page.wait_for_url("**/jobs/new")
     press(page, "Run")
-    expect(page.locator(".head .st")).to_have_text("Done")
+    expect(page.locator(".page-header .status")).to_have_text("Done")
 
 
 def without_scripts(page, hub):
@@ -84,7 +84,7 @@ def without_scripts(page, hub):
     page.wait_for_url(re.compile("/jobs/j"))
     hub.wait(page.url.split("/")[-1])
     page.reload()
-    expect(page.locator(".head .st")).to_have_text("Done")
+    expect(page.locator(".page-header .status")).to_have_text("Done")
 
 
 def cancel(page, reason):
@@ -104,7 +104,7 @@ def uploads(page, hub):
         chosen.set_input_files({"name": f"{name}.npy", "mimeType": "application/octet-stream", "buffer": content})
         expect(page.locator(".upload", has=chosen).get_by_role("status")).to_have_text("Uploaded")
     page.get_by_role("button", name="Run").click()
-    expect(page.locator(".head .st")).to_have_text("Done")
+    expect(page.locator(".page-header .status")).to_have_text("Done")
     expect(page.locator("#result")).to_contain_text("30")
 
 

@@ -37,7 +37,7 @@ async function refresh() {
   try {
     const answer = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (answer.redirected) return location.reload(); // the key has ended
-    document.documentElement.classList.toggle("lost", !answer.ok);
+    document.documentElement.classList.toggle("disconnected", !answer.ok);
     if (answer.ok) {
       const next = new DOMParser().parseFromString(await answer.text(), "text/html");
       document.title = next.title;
@@ -58,12 +58,12 @@ function listen() {
   stream = new EventSource("/ui/changes");
   stream.onmessage = refresh;
   stream.onopen = () => {
-    const wasLost = document.documentElement.classList.contains("lost");
-    document.documentElement.classList.remove("lost");
+    const wasLost = document.documentElement.classList.contains("disconnected");
+    document.documentElement.classList.remove("disconnected");
     if (wasLost) refresh();
   };
   stream.onerror = () => {
-    document.documentElement.classList.add("lost");
+    document.documentElement.classList.add("disconnected");
     if (stream.readyState === EventSource.CLOSED) setTimeout(listen, RETRY_MS);
   };
 }
@@ -76,7 +76,7 @@ if (!document.cookie.includes("forge-zone=" + zone)) {
 }
 
 // Uploads the chosen files, and writes their digests into the field that they are for.
-document.documentElement.classList.add("scripts");
+document.documentElement.classList.add("js");
 const uploads = new WeakMap();
 document.addEventListener("change", async ({ target }) => {
   const field = target.type === "file" && document.getElementsByName(target.dataset.for)[0];

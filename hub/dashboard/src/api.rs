@@ -70,14 +70,14 @@ impl Api {
     ///
     /// # Errors
     /// The API's problem.
-    pub async fn get_recent<T: DeserializeOwned>(&self, path: &str, key: &str) -> Result<T, Problem> {
+    pub async fn get_cached<T: DeserializeOwned>(&self, path: &str, key: &str) -> Result<T, Problem> {
         let question = format!("{key} {:?} {:?} {path}", self.project, self.at);
-        let value = match self.node.recent.get(&question) {
+        let value = match self.node.cache.get(&question) {
             Some(value) => value,
             None => {
                 let asked = Instant::now();
                 let value: Value = self.get(path).await?;
-                self.node.recent.add(question, value.clone(), asked);
+                self.node.cache.add(question, value.clone(), asked);
                 value
             }
         };

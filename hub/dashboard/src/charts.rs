@@ -21,7 +21,7 @@ pub fn figure(finding: &str, unit: &str, chart: Markup, headings: &[&str], rows:
                         thead {
                             tr {
                                 @for heading in headings {
-                                    th scope="col" class="n" { (heading) }
+                                    th scope="col" class="num" { (heading) }
                                 }
                             }
                         }
@@ -29,7 +29,7 @@ pub fn figure(finding: &str, unit: &str, chart: Markup, headings: &[&str], rows:
                             @for row in rows {
                                 tr {
                                     @for cell in row {
-                                        td class="n" { (cell) }
+                                        td class="num" { (cell) }
                                     }
                                 }
                             }
@@ -239,7 +239,7 @@ pub fn steps(title: &str, values: &[f64], ends: &[Markup; 2]) -> Markup {
                 text x="0" y=(y_of(&y, *mark)) dy="-4" { (rounded(*mark)) }
             }
         }
-        p class="row between soft ends" {
+        p class="row between muted ends" {
             span { (ends[0]) }
             span { (ends[1]) }
         }

@@ -5,19 +5,19 @@
 
 mod api;
 mod assets;
-mod changes;
+mod cache;
 mod charts;
-mod frame;
+mod clock;
+mod components;
+mod layout;
+mod live;
 mod login;
-mod moment;
 mod pages;
-mod parts;
 mod png;
-mod recent;
 mod security;
 mod session;
 mod spec_form;
-mod text;
+mod time_travel;
 
 pub use login::LoginLinks;
 pub use security::problem_page;
@@ -25,9 +25,9 @@ pub use security::problem_page;
 use axum::Router;
 use axum::http::Extensions;
 use axum::routing::{get, post};
-use changes::Pace;
+use cache::ResponseCache;
 use forge_event::{EventIndex, Timestamp};
-use recent::Recent;
+use live::Throttle;
 use std::ops::Deref;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
@@ -56,8 +56,8 @@ pub struct Node {
 /// What all requests share.
 struct Site {
     node: Node,
-    pace: Pace,
-    recent: Recent,
+    throttle: Throttle,
+    cache: ResponseCache,
     /// Permits for arrays in memory, each of which may take 100 MB.
     arrays: Arc<Semaphore>,
 }
@@ -74,8 +74,8 @@ impl Deref for Site {
 pub fn routes(node: Node) -> Router {
     let site = Arc::new(Site {
         node,
-        pace: Pace::default(),
-        recent: Recent::default(),
+        throttle: Throttle::default(),
+        cache: ResponseCache::default(),
         arrays: Arc::new(Semaphore::new(ARRAYS_MAX)),
     });
     Router::new()
@@ -109,7 +109,7 @@ pub fn routes(node: Node) -> Router {
         .route("/login", get(login::show).post(login::log_in))
         .route("/logout", post(login::log_out))
         .route("/settings", post(login::change_settings))
-        .route("/ui/changes", get(changes::stream))
+        .route("/ui/changes", get(live::stream))
         .route("/ui/{file}", get(assets::show))
         .layer(axum::middleware::from_fn_with_state(site.clone(), security::protect))
         .with_state(site)

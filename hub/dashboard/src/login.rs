@@ -2,7 +2,7 @@
 
 use crate::Site;
 use crate::api::{Api, with_query};
-use crate::frame;
+use crate::layout;
 use crate::security::PageResult;
 use crate::session::{Cookies, Session, theme};
 use axum::body::{Body, to_bytes};
@@ -114,7 +114,7 @@ fn own_path(text: &str) -> String {
 }
 
 fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
-    frame::door(
+    layout::standalone(
         "Log in",
         theme(headers),
         html! {
@@ -133,12 +133,12 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
                 }
                 @if let Some(error) = error {
                     p #error role="alert" {
-                        span class="st bad" { (error) }
+                        span class="status error" { (error) }
                     }
                 }
-                button class="main" { "Log in" }
+                button class="primary" { "Log in" }
             }
-            p class="soft small" {
+            p class="muted small" {
                 "A new hub writes its first key to "
                 code { "admin.key" }
                 " in its data folder; "

@@ -1,7 +1,7 @@
 //! What all pages have in common: who may send a form, what a browser may load, and how errors look.
 
 use crate::session::theme;
-use crate::{Site, frame, login, moment};
+use crate::{Site, layout, login, time_travel};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
@@ -60,17 +60,17 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
         response = match problem.code {
             // Browsers leave our cookie out when a link on another site leads here. They send it when our own page leads on.
             Code::Unauthenticated if is_read && link_from.is_some_and(|from| from == "cross-site") => {
-                frame::reload(&path)
+                layout::reload(&path)
             }
             // Such as the link to an hour earlier on the page of a new job.
-            Code::NotYetCreated if let Some(first) = moment::first(&path) => Redirect::to(&first).into_response(),
+            Code::NotYetCreated if let Some(first) = time_travel::first(&path) => Redirect::to(&first).into_response(),
             Code::Unauthenticated => Redirect::to(&login::path_to(&path)).into_response(),
-            _ => frame::problem(&problem, theme),
+            _ => layout::problem(&problem, theme),
         };
     }
     // Others can be slow on purpose.
     if is_read && response.status().is_success() {
-        site.pace.record(started.elapsed());
+        site.throttle.record(started.elapsed());
     }
     restrict(response.headers_mut());
     response
@@ -78,7 +78,7 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
 
 /// A page for a problem that none of the pages could answer, such as an unknown address or an overloaded node.
 pub fn problem_page(request: &HeaderMap, problem: &Problem) -> Response {
-    let mut response = frame::problem(problem, theme(request));
+    let mut response = layout::problem(problem, theme(request));
     restrict(response.headers_mut());
     response
 }

@@ -2,9 +2,9 @@
 
 use crate::Site;
 use crate::api::{self, Api};
-use crate::moment::{self, Moment};
+use crate::clock::Clock;
 use crate::security::PageError;
-use crate::text::Times;
+use crate::time_travel::{self, PointInTime};
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -28,9 +28,9 @@ pub struct Session {
     /// Projects to choose from, if the key may see several. Not all, if there are very many.
     pub projects: Vec<Project>,
     pub version: Version,
-    pub times: Times,
+    pub clock: Clock,
     /// The earlier moment that the pages show.
-    pub past: Option<Moment>,
+    pub past: Option<PointInTime>,
     /// Index of the last event that the page can show.
     pub index: u64,
     pub theme: Option<&'static str>,
@@ -77,11 +77,11 @@ impl FromRequestParts<Arc<Site>> for Session {
             .ok_or_else(|| Problem::not_found("project that this key may see; log in with a key of a project"))?;
         api.project = (key.project.as_deref() != Some(&project.id)).then(|| project.id.clone());
         let zone = cookie(&parts.headers, "forge-zone");
-        let (mut project, mut index, mut times, mut past) = (project, index, Times::new((node.now)(), zone), None);
+        let (mut project, mut index, mut clock, mut past) = (project, index, Clock::new((node.now)(), zone), None);
         // The end of an exported log is a moment of the past, too.
-        let asked = moment::asked(&parts.uri).or_else(|| node.is_export.then(|| index.to_string()));
+        let asked = time_travel::asked(&parts.uri).or_else(|| node.is_export.then(|| index.to_string()));
         if let Some(asked) = asked {
-            let mut at = times.moment(&asked);
+            let mut at = clock.moment(&asked);
             api.at = Some(at.clone());
             let path = format!("/v1/projects/{}", project.id);
             let mut then = api.send(Method::GET, &path, HeaderMap::new(), Body::empty()).await;
@@ -97,10 +97,10 @@ impl FromRequestParts<Arc<Site>> for Session {
             let headers = then.headers().clone();
             let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
             index = header("forge-log-index").parse().unwrap_or(index);
-            let time = text::time(header("forge-log-time")).unwrap_or(times.now);
-            times = Times::new(time, zone);
+            let time = text::time(header("forge-log-time")).unwrap_or(clock.now);
+            clock = Clock::new(time, zone);
             project = api::json(then).await?;
-            past = Some(Moment { at, time, is_export: node.is_export });
+            past = Some(PointInTime { at, time, is_export: node.is_export });
         }
         Ok(Session {
             api,
@@ -108,7 +108,7 @@ impl FromRequestParts<Arc<Site>> for Session {
             project,
             projects: if projects.len() > 1 { projects } else { Vec::new() },
             version,
-            times,
+            clock,
             past,
             index,
             theme: theme(&parts.headers),

@@ -236,7 +236,7 @@ pub fn options_of(request: &Map<String, Value>) -> Vec<(String, String)> {
 }
 
 /// Text with `code` in backticks.
-pub fn marked(text: &str) -> Markup {
+pub fn inline_code(text: &str) -> Markup {
     html! {
         @for (at, part) in text.split('`').enumerate() {
             @if at % 2 == 1 {

@@ -1,19 +1,19 @@
 //! One agent: what it does, how far it is trusted and why, what it earned, and what an operator can do about it.
 
 use super::agents;
-use super::why::Why;
+use super::explanation::Why;
 use crate::api::with_query;
-use crate::frame::{self, Page, sentence};
+use crate::components::{Properties, link};
+use crate::layout::{self, Page, sentence};
 use crate::login::{field, form};
-use crate::parts::{Pairs, link};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::{bytes, credits};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::Problem;
 use forge_api::agent::{Agent, LearntRate, Provider};
+use forge_api::readable::{bytes, credits};
 use forge_api::summary::{grouped, rounded_to};
 use maud::{Markup, html};
 use serde_json::json;
@@ -41,15 +41,15 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
     let history = with_query("/log", [("type", "agent.*"), ("subject", &*id)]);
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { "Agent " (agent.id) }
                 p class="row" {
                     (agents::state(&agent))
                     (agents::trust_level(&agent))
-                    span class="soft" { (agents::place(&agent)) }
+                    span class="muted" { (agents::place(&agent)) }
                     @if agent.anchor {
-                        span class="soft" { "Belongs to the operator: others are compared with it" }
+                        span class="muted" { "Belongs to the operator: others are compared with it" }
                     }
                 }
             }
@@ -60,10 +60,10 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         @if let Some(change) = &agent.trust_level_change {
             section #trust_level class=(if agent.trust_level == "trusted" { "empty" } else { "failure" }) {
                 h2 { (sentence(&change.text)) }
-                p class="soft" { (session.times.at(&change.since)) ", event " (change.index) }
+                p class="muted" { (session.clock.at(&change.since)) ", event " (change.index) }
             }
         }
-        div class="cols" {
+        div class="with-sidebar" {
             div {
                 @if let Some(why) = &why {
                     section #why { (why.show()) }
@@ -81,7 +81,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         }
     };
     let (title, command) = (format!("Agent {id}"), format!("forge agents show {id}"));
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
         Page { title: &title, tab: "/agents", command: &command, is_live: agent.trust_level != "removed", main },
     ))
@@ -97,14 +97,14 @@ fn actions(agent: &Agent) -> Markup {
         @for (verb, name, meaning, trust_levels) in ACTIONS {
             @if trust_levels.contains(&agent.trust_level.as_str()) {
                 details class="menu" {
-                    summary class=(if verb == "remove" { "btn risk" } else { "btn" }) { (name) "…" }
+                    summary class=(if verb == "remove" { "btn danger" } else { "btn" }) { (name) "…" }
                     form method="post" action={ "/agents/" (agent.id) "/" (verb) } {
                         p { (meaning) }
                         label {
                             "Reason, for the log"
                             input name="reason" required;
                         }
-                        button class="risk" { (name) }
+                        button class="danger" { (name) }
                     }
                 }
             }
@@ -113,7 +113,7 @@ fn actions(agent: &Agent) -> Markup {
 }
 
 fn work(agent: &Agent) -> Markup {
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add("Shards done", grouped(agent.accepted))
         .add("Failed", agents::failures(agent))
         .add("Confirmed by others", grouped(agent.confirmed))
@@ -132,7 +132,7 @@ fn work(agent: &Agent) -> Markup {
 
 fn machine(agent: &Agent) -> Markup {
     let software = Some(agent.software.join(", ")).filter(|names| !names.is_empty());
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add("CPU class", &agent.class)
         .add("Memory", bytes(agent.mem_bytes))
         .add("Shards at once", agent.slots)
@@ -140,7 +140,7 @@ fn machine(agent: &Agent) -> Markup {
         .add_if_some("Software", software)
         .add_if_some("Connected to", agent.node.as_ref());
     let speed = |rate: &LearntRate| rounded_to(rate.units_per_second as f64 / 1e9, 3);
-    let speeds = agent.rates.iter().fold(Pairs::new(), |rows, rate| rows.add(&rate.kind, speed(rate)));
+    let speeds = agent.rates.iter().fold(Properties::new(), |rows, rate| rows.add(&rate.kind, speed(rate)));
     html! {
         section #machine {
             h2 { "Machine" }
@@ -148,14 +148,14 @@ fn machine(agent: &Agent) -> Markup {
             @if !agent.rates.is_empty() {
                 h2 { "Speed of its class" }
                 (speeds)
-                p class="soft small" { "1 is as fast as the hub expects of one core." }
+                p class="muted small" { "1 is as fast as the hub expects of one core." }
             }
         }
     }
 }
 
 fn earnings(provider: &Provider) -> Markup {
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add("Earned", credits(&provider.earned))
         .add("Pending", credits(&provider.pending))
         .add("Payable", credits(&provider.payable))
@@ -166,7 +166,7 @@ fn earnings(provider: &Provider) -> Markup {
         section #earnings {
             h2 { "Earned by " (provider.name) }
             (rows)
-            p class="soft small" {
+            p class="muted small" {
                 "All agents of this provider together. "
                 a href=(others) { "See them" }
                 " and "

@@ -3,14 +3,14 @@
 use super::log::FAILED_CHECKS;
 use crate::api::with_query;
 use crate::charts::bar;
-use crate::frame::{self, Page};
-use crate::parts::{headings, shown, word};
+use crate::components::{shown, table_head, word};
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::counted;
 use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Provider};
 use forge_api::page;
+use forge_api::readable::counted;
 use forge_api::readable::pace;
 use forge_api::summary::grouped;
 use forge_api::verification::Settings;
@@ -22,22 +22,22 @@ use std::collections::{BTreeMap, BTreeSet};
 const ROWS: &str = "100";
 /// States and standings with their words and shapes.
 const STATES: [(&str, &str, &str); 4] = [
-    ("busy", "At work", "run"),
+    ("busy", "At work", "active"),
     ("ready", "Ready", ""),
-    ("draining", "Draining", "wait"),
-    ("offline", "Not connected", "off"),
+    ("draining", "Draining", "pending"),
+    ("offline", "Not connected", "inactive"),
 ];
 const TRUST_LEVELS: [(&str, &str, &str); 4] = [
     ("trusted", "Trusted", "ok"),
     ("probation", "New", ""),
     ("quarantined", "Quarantined", "warn"),
-    ("removed", "Removed", "bad"),
+    ("removed", "Removed", "error"),
 ];
 
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     state: String,
     trust_level: String,
     region: String,
@@ -47,32 +47,32 @@ pub struct Asked {
     page: String,
 }
 
-pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
+pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let filters = [
-        ("state", &*asked.state),
-        ("trust_level", &asked.trust_level),
-        ("region", &asked.region),
-        ("class", &asked.class),
-        ("provider", &asked.provider),
-        ("slow", &asked.slow),
+        ("state", &*params.state),
+        ("trust_level", &params.trust_level),
+        ("region", &params.region),
+        ("class", &params.class),
+        ("provider", &params.provider),
+        ("slow", &params.slow),
     ];
-    let rest = [("limit", ROWS), ("page_token", &asked.page)];
+    let rest = [("limit", ROWS), ("page_token", &params.page)];
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", filters.into_iter().chain(rest))).await?;
     let providers = providers(&session).await?;
     let settings: Settings = session.api.get("/v1/verification").await?;
     let connected: u64 = summary.groups.iter().map(|group| group.connected).sum();
     let busy: u64 = summary.groups.iter().map(|group| group.busy).sum();
     // How many agents fit a filter is not known.
-    let all = if asked.is_filtered() { 0 } else { summary.total };
+    let all = if params.is_filtered() { 0 } else { summary.total };
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 {
                     (counted(connected, "agent")) " connected"
                     @if connected > 0 { ", " (busy * 100 / connected) "\u{a0}% at work" }
                 }
-                p class="soft" {
+                p class="muted" {
                     (counted(summary.total, "agent"))
                     " enrolled. Agents compute the shards of jobs, and their owners are "
                     a href="/providers" { "providers" }
@@ -91,7 +91,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
         @if summary.total == 0 {
             div class="empty" {
                 h2 { "No agent has enrolled yet" }
-                p class="soft" { "Create a token, and use it on the machine that shall compute:" }
+                p class="muted" { "Create a token, and use it on the machine that shall compute:" }
                 pre {
                     "forge provider create my-machines
 forge agents invite --provider v12
@@ -105,10 +105,10 @@ forge agents invite --provider v12
             }
             section #agents {
                 h2 { "All agents" }
-                (search_form(&asked, &summary))
+                (search_form(&params, &summary))
                 (table(&session, &agents.data, &providers))
                 div class="row between" {
-                    p class="soft" {
+                    p class="muted" {
                         (shown(agents.data.len(), all, "agent"))
                     }
                     @if let Some(token) = &agents.next_page_token {
@@ -120,13 +120,13 @@ forge agents invite --provider v12
             section #checks { (checks(&settings)) }
         }
     };
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
         Page { title: "Agents", tab: "/agents", command: "forge agents list", is_live: true, main },
     ))
 }
 
-impl Asked {
+impl Params {
     fn is_filtered(&self) -> bool {
         [&self.state, &self.trust_level, &self.region, &self.class, &self.provider, &self.slow]
             .iter()
@@ -144,7 +144,7 @@ pub async fn providers(session: &Session) -> Result<BTreeMap<String, Provider>, 
 fn checks(settings: &Settings) -> Markup {
     html! {
         h2 { "How agents are checked" }
-        p class="soft" {
+        p class="muted" {
             strong { (settings.summary.replace(" %", "\u{a0}%")) }
             " "
             "Other agents compute some results again. If they differ, an anchor decides: an agent of the hub’s operator. "
@@ -153,14 +153,14 @@ fn checks(settings: &Settings) -> Markup {
         }
         div class="scroll" {
             table {
-                (headings(&[("Name", ""), ("Value", "n"), ("Default", "n opt"), ("Meaning", "")]))
+                (table_head(&[("Name", ""), ("Value", "num"), ("Default", "num hide-sm"), ("Meaning", "")]))
                 tbody {
                     @for setting in &settings.data {
                         tr {
-                            th scope="row" class="id tight" { (setting.name) }
-                            td class="n" { strong { (setting.value) } }
-                            td class="n soft opt" { (setting.default) }
-                            td { (frame::sentence(&setting.meaning)) }
+                            th scope="row" class="id nowrap" { (setting.name) }
+                            td class="num" { strong { (setting.value) } }
+                            td class="num muted hide-sm" { (setting.default) }
+                            td { (layout::sentence(&setting.meaning)) }
                         }
                     }
                 }
@@ -178,16 +178,16 @@ fn groups(groups: &[AgentGroup]) -> Markup {
         |region: &str| -> u64 { groups.iter().filter(|g| g.region == region).map(|g| g.connected - g.busy).sum() };
     html! {
         h2 { "Agents by region and class" }
-        p class="soft" { "The bar is the share that is at work." }
+        p class="muted" { "The bar is the share that is at work." }
         div class="scroll" {
             table {
                 thead {
                     tr {
                         th scope="col" { "Region" }
                         @for class in &classes {
-                            th scope="col" class="n" { (class) }
+                            th scope="col" class="num" { (class) }
                         }
-                        th scope="col" class="n" { "Idle" }
+                        th scope="col" class="num" { "Idle" }
                     }
                 }
                 tbody {
@@ -197,7 +197,7 @@ fn groups(groups: &[AgentGroup]) -> Markup {
                                 @if region.is_empty() { "Not named" } @else { (region) }
                             }
                             @for class in &classes {
-                                td class="n" {
+                                td class="num" {
                                     @if let Some(group) = find(region, class) {
                                         @let own = with_query("/agents", [("region", region), ("class", class)]);
                                         a href=(own) { (grouped(group.connected)) }
@@ -205,7 +205,7 @@ fn groups(groups: &[AgentGroup]) -> Markup {
                                     }
                                 }
                             }
-                            td class="n" { (grouped(idle(region))) }
+                            td class="num" { (grouped(idle(region))) }
                         }
                     }
                 }
@@ -214,14 +214,14 @@ fn groups(groups: &[AgentGroup]) -> Markup {
     }
 }
 
-fn search_form(asked: &Asked, summary: &AgentSummary) -> Markup {
+fn search_form(params: &Params, summary: &AgentSummary) -> Markup {
     html! {
         form class="form" role="search" action="/agents" {
             @for (name, value) in {
                 [
-                    ("region", &asked.region),
-                    ("class", &asked.class),
-                    ("provider", &asked.provider),
+                    ("region", &params.region),
+                    ("class", &params.class),
+                    ("provider", &params.provider),
                 ]
             } {
                 @if !value.is_empty() {
@@ -231,17 +231,17 @@ fn search_form(asked: &Asked, summary: &AgentSummary) -> Markup {
                     }
                 }
             }
-            (choice("State", "state", &STATES, &asked.state, &summary.by_state))
-            (choice("Standing", "trust_level", &TRUST_LEVELS, &asked.trust_level, &summary.by_trust_level))
+            (choice("State", "state", &STATES, &params.state, &summary.by_state))
+            (choice("Standing", "trust_level", &TRUST_LEVELS, &params.trust_level, &summary.by_trust_level))
             label {
                 "Speed"
                 select name="slow" {
                     option value="" { "Any" }
-                    option value="true" selected[asked.slow == "true"] { "Slow (" (grouped(summary.slow)) ")" }
+                    option value="true" selected[params.slow == "true"] { "Slow (" (grouped(summary.slow)) ")" }
                 }
             }
             button { "Search" }
-            @if asked.is_filtered() {
+            @if params.is_filtered() {
                 a class="btn" href="/agents" { "Show all" }
             }
         }
@@ -278,16 +278,16 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
     html! {
         div class="scroll" {
             table {
-                (headings(&[
+                (table_head(&[
                     ("Agent", ""),
-                    ("Provider", "opt"),
-                    ("Region, class", "opt"),
+                    ("Provider", "hide-sm"),
+                    ("Region, class", "hide-sm"),
                     ("State", ""),
                     ("Standing", ""),
-                    ("Shards done", "n opt"),
-                    ("Takes", "n"),
-                    ("Failed", "n opt"),
-                    ("Latency", "n opt2"),
+                    ("Shards done", "num hide-sm"),
+                    ("Takes", "num"),
+                    ("Failed", "num hide-sm"),
+                    ("Latency", "num hide-md"),
                 ]))
                 tbody {
                     @for agent in agents {
@@ -296,11 +296,11 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                                 a class="id" href={ "/agents/" (agent.id) } { (agent.id) }
                                 @if agent.anchor { small { "anchor" } }
                             }
-                            td class="soft opt" {
+                            td class="muted hide-sm" {
                                 @let provider = providers.get(&agent.provider);
                                 (provider.map_or(&agent.provider, |provider| &provider.name))
                             }
-                            td class="opt" { (place(agent)) }
+                            td class="hide-sm" { (place(agent)) }
                             td { (state(agent)) }
                             td {
                                 (trust_level(agent))
@@ -310,13 +310,13 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                                         .as_ref()
                                         .filter(|_| agent.trust_level != "trusted")
                                 } {
-                                    small { "since " (session.times.at(&change.since)) }
+                                    small { "since " (session.clock.at(&change.since)) }
                                 }
                             }
-                            td class="n opt" { (grouped(agent.accepted)) }
-                            td class="n" { (takes(agent)) }
-                            td class="n opt" { (failures(agent)) }
-                            td class="n opt2" { (format!("{:.1} ms", agent.rtt_ms)) }
+                            td class="num hide-sm" { (grouped(agent.accepted)) }
+                            td class="num" { (takes(agent)) }
+                            td class="num hide-sm" { (failures(agent)) }
+                            td class="num hide-md" { (format!("{:.1} ms", agent.rtt_ms)) }
                         }
                     }
                 }
@@ -336,7 +336,7 @@ pub fn takes(agent: &Agent) -> Markup {
     html! {
         (pace(percent.into())) " "
         small {
-            @if agent.slow { span class="st warn" { "slow" } } @else { "usual" }
+            @if agent.slow { span class="status warn" { "slow" } } @else { "usual" }
         }
     }
 }

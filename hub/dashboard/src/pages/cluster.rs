@@ -1,16 +1,16 @@
 //! The nodes of the cluster: who leads, who lags, and what may fail.
 
 use crate::api::with_query;
-use crate::frame::{self, Page};
+use crate::components::{Properties, link, word};
+use crate::layout::{self, Page};
 use crate::login::{field, form};
-use crate::parts::{Pairs, link, word};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::{bytes, counted};
 use axum::body::Body;
 use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Member};
+use forge_api::readable::{bytes, counted};
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde_json::json;
@@ -19,7 +19,7 @@ use serde_json::json;
 const STATES: [(&str, &str, &str); 4] = [
     ("ok", "Well", "ok"),
     ("lagging", "Behind", "warn"),
-    ("lost", "Does not answer", "bad"),
+    ("lost", "Does not answer", "error"),
     ("unknown", "Unknown", ""),
 ];
 
@@ -30,15 +30,15 @@ pub async fn show(session: Session) -> PageResult {
     let cluster: Cluster = session.api.get("/v1/cluster").await?;
     let is_admin = session.may(&["cluster:admin"]);
     let id: String = cluster.id.chars().take(12).collect();
-    let log = Pairs::new()
+    let log = Properties::new()
         .add("Events", grouped(cluster.committed))
         .add("Term", grouped(cluster.term))
         .add("Cluster", format!("{id}…"));
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (headline(&cluster)) }
-                p class="soft" { (resilience(&cluster)) }
+                p class="muted" { (resilience(&cluster)) }
             }
             @if is_admin {
                 form method="post" action="/cluster/invite" {
@@ -47,16 +47,16 @@ pub async fn show(session: Session) -> PageResult {
             }
         }
         section #nodes { (nodes(&session, &cluster, is_admin)) }
-        div class="halves" {
+        div class="two-columns" {
             section #log {
                 h2 { "The log" }
                 (log)
-                p class="soft small" { "The term counts elections. Every node has the whole log." }
+                p class="muted small" { "The term counts elections. Every node has the whole log." }
             }
             (history())
         }
     };
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
         Page { title: "Cluster", tab: "/cluster", command: "forge cluster status", is_live: true, main },
     ))
@@ -65,15 +65,15 @@ pub async fn show(session: Session) -> PageResult {
 /// What the page of the past says instead.
 fn without_past(session: &Session) -> Response {
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { "Nobody knows how the nodes were then" }
-                p class="soft" { "Which nodes answer, and how fast, is not in the log. It has their changes:" }
+                p class="muted" { "Which nodes answer, and how fast, is not in the log. It has their changes:" }
             }
         }
         (history())
     };
-    frame::page(
+    layout::page(
         session,
         Page {
             title: "Cluster",
@@ -126,14 +126,14 @@ fn nodes(session: &Session, cluster: &Cluster, is_admin: bool) -> Markup {
                         th scope="col" { "Node" }
                         th scope="col" { "State" }
                         th scope="col" { "Role" }
-                        th scope="col" class="opt" { "Address" }
-                        th scope="col" class="n" { "Behind" }
-                        th scope="col" class="n opt" { "Round trip" }
-                        th scope="col" class="n opt" { "Disk left" }
-                        th scope="col" class="opt2" { "Version" }
+                        th scope="col" class="hide-sm" { "Address" }
+                        th scope="col" class="num" { "Behind" }
+                        th scope="col" class="num hide-sm" { "Round trip" }
+                        th scope="col" class="num hide-sm" { "Disk left" }
+                        th scope="col" class="hide-md" { "Version" }
                         @if is_admin && cluster.members.len() > 1 {
                             th scope="col" {
-                                span class="hide" { "Action" }
+                                span class="sr-only" { "Action" }
                             }
                         }
                     }
@@ -170,15 +170,15 @@ fn node(session: &Session, cluster: &Cluster, member: &Member, is_admin: bool) -
                     small { "in reserve" }
                 }
             }
-            td class="id soft opt" { (member.addr) }
-            td class="n" {
+            td class="id muted hide-sm" { (member.addr) }
+            td class="num" {
                 (lag)
             }
-            td class="n opt" { (member.rtt_ms.map_or_else(|| "–".into(), |ms| format!("{ms:.1} ms"))) }
-            td class="n opt" { (member.disk_free.map_or_else(|| "–".into(), bytes)) }
-            td class="soft opt2" { (member.version.as_deref().unwrap_or("–")) }
+            td class="num hide-sm" { (member.rtt_ms.map_or_else(|| "–".into(), |ms| format!("{ms:.1} ms"))) }
+            td class="num hide-sm" { (member.disk_free.map_or_else(|| "–".into(), bytes)) }
+            td class="muted hide-md" { (member.version.as_deref().unwrap_or("–")) }
             @if is_admin && cluster.members.len() > 1 {
-                td class="n" {
+                td class="num" {
                     @if may_lead {
                         form method="post" action="/cluster/leader" {
                             input type="hidden" name="node" value=(member.id);
@@ -205,12 +205,12 @@ pub async fn invite(session: Session) -> PageResult {
         serde_json::from_value(invite).unwrap_or(NodeInvite { token: None, expires_at: String::new() });
     let token = invite.token.unwrap_or_default();
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             h1 { "Add a node" }
         }
-        p class="soft" {
+        p class="muted" {
             "Run this on the new machine. The token works once, until "
-            (session.times.at(&invite.expires_at))
+            (session.clock.at(&invite.expires_at))
             ", and is not shown again."
         }
         pre tabindex="0" { "forge hub init --data hub --join " (token) "\nforge hub run --data hub" }
@@ -218,7 +218,7 @@ pub async fn invite(session: Session) -> PageResult {
             a class="btn" href="/cluster" { "Back to the cluster" }
         }
     };
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
         Page { title: "Add a node", tab: "/cluster", command: "forge cluster add", is_live: false, main },
     ))

@@ -1,6 +1,6 @@
 //! The results of many jobs as one table for other programs.
 
-use super::jobs::Asked;
+use super::jobs::Params;
 use crate::api::with_query;
 use crate::security::PageResult;
 use crate::session::Session;
@@ -15,12 +15,12 @@ use forge_api::page;
 const ROWS_MAX: usize = 20_000;
 
 /// All jobs that the search finds, as CSV.
-pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
-    let (period, mut token) = (asked.period(&session.times), String::new());
+pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
+    let (period, mut token) = (params.period(&session.clock), String::new());
     let mut text = String::from(JOB_HEADING);
     let mut count = 0;
     while count < ROWS_MAX {
-        let filters = asked.filters(&period).into_iter().chain([("limit", "500"), ("page_token", &*token)]);
+        let filters = params.filters(&period).into_iter().chain([("limit", "500"), ("page_token", &*token)]);
         let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", filters)).await?;
         text.extend(jobs.data.iter().map(job_row));
         count += jobs.data.len();

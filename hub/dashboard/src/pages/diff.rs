@@ -1,11 +1,11 @@
 //! What changed between two moments, as a part of the log's page.
 
 use crate::api::with_query;
-use crate::parts::headings;
+use crate::components::table_head;
 use crate::session::Session;
-use crate::text::credits;
 use forge_api::Problem;
 use forge_api::diff::{Change, Diff};
+use forge_api::readable::credits;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -16,34 +16,34 @@ const ROWS: &str = "100";
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     from: String,
     to: String,
     about: String,
 }
 
-impl Asked {
+impl Params {
     pub fn is_empty(&self) -> bool {
         self.from.is_empty()
     }
 }
 
-pub fn form(asked: &Asked) -> Markup {
+pub fn form(params: &Params) -> Markup {
     html! {
         h2 { "What changed between two moments" }
-        p class="soft" { "States, shards and credits, without the events in between." }
+        p class="muted" { "States, shards and credits, without the events in between." }
         form class="form" action="/log#changes" {
             label {
                 "From"
-                input name="from" required value=(asked.from) placeholder="14:30, or 18311" spellcheck="false";
+                input name="from" required value=(params.from) placeholder="14:30, or 18311" spellcheck="false";
             }
             label {
                 "To"
-                input name="to" value=(asked.to) placeholder="now" spellcheck="false";
+                input name="to" value=(params.to) placeholder="now" spellcheck="false";
             }
             label {
                 "Only about"
-                input name="about" value=(asked.about) placeholder="j1842" spellcheck="false";
+                input name="about" value=(params.about) placeholder="j1842" spellcheck="false";
             }
             button { "Compare" }
         }
@@ -51,13 +51,13 @@ pub fn form(asked: &Asked) -> Markup {
 }
 
 /// The changes that were asked for.
-pub async fn table(session: &Session, asked: &Asked) -> Result<Markup, Problem> {
-    if asked.is_empty() {
+pub async fn table(session: &Session, params: &Params) -> Result<Markup, Problem> {
+    if params.is_empty() {
         return Ok(html! {});
     }
-    let moment = |text: &str| if text.is_empty() { String::new() } else { session.times.moment(text) };
-    let (from, to) = (moment(&asked.from), moment(&asked.to));
-    let query = [("from", &*from), ("to", &to), ("subject", asked.about.trim()), ("limit", ROWS)];
+    let moment = |text: &str| if text.is_empty() { String::new() } else { session.clock.moment(text) };
+    let (from, to) = (moment(&params.from), moment(&params.to));
+    let query = [("from", &*from), ("to", &to), ("subject", params.about.trim()), ("limit", ROWS)];
     let diff: Diff = session.api.get(with_query("/v1/diff", query)).await?;
     let events = grouped(diff.to.index.saturating_sub(diff.from.index));
     Ok(html! {
@@ -65,21 +65,21 @@ pub async fn table(session: &Session, asked: &Asked) -> Result<Markup, Problem> 
             h2 {
                 @if diff.data.is_empty() { "Nothing changed" } @else { "What changed" }
                 " from "
-                (session.times.exactly_at(&diff.from.at))
+                (session.clock.exactly_at(&diff.from.at))
                 " to "
-                (session.times.exactly_at(&diff.to.at))
+                (session.clock.exactly_at(&diff.to.at))
             }
             @if !diff.data.is_empty() {
                 div class="scroll" {
                     table {
-                        (headings(&[("Subject", ""), ("What", ""), ("Before", "n"), ("After", "n"), ("Change", "n opt")]))
+                        (table_head(&[("Subject", ""), ("What", ""), ("Before", "num"), ("After", "num"), ("Change", "num hide-sm")]))
                         tbody {
                             @for change in &diff.data { (row(session, change)) }
                         }
                     }
                 }
             }
-            p class="soft row" {
+            p class="muted row" {
                 "In " (events) " events."
                 @if diff.next_page_token.is_some() { " Only the first " (ROWS) " changes are shown." }
             }
@@ -108,9 +108,9 @@ fn row(session: &Session, change: &Change) -> Markup {
                 }
             }
             td { (change.field.replace('_', " ")) }
-            td class="n soft" { (shown(&change.before)) }
-            td class="n" { (shown(&change.after)) }
-            td class="n opt" { (difference) }
+            td class="num muted" { (shown(&change.before)) }
+            td class="num" { (shown(&change.after)) }
+            td class="num hide-sm" { (difference) }
         }
     }
 }

@@ -1,10 +1,10 @@
 //! What happened, as sentences.
 
-use crate::frame::sentence;
-use crate::parts::headings;
+use crate::components::table_head;
+use crate::layout::sentence;
 use crate::session::Session;
-use crate::text::{counted, credits, value};
 use forge_api::event::CloudEvent;
+use forge_api::readable::{counted, credits, value};
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub fn index(event: &CloudEvent) -> Markup {
     let job = event.subject.as_deref().filter(|subject| subject.starts_with('j')).and_then(|id| id.split('.').next());
     let page = job.map_or_else(|| "/".into(), |job| format!("/jobs/{job}"));
     html! {
-        a class="soft" href={ (page) "?at=" (event.id) } title="See how it was then" {
+        a class="muted" href={ (page) "?at=" (event.id) } title="See how it was then" {
             (event.id.parse().map_or_else(|_| event.id.clone(), grouped))
         }
     }
@@ -39,13 +39,13 @@ pub fn table(session: &Session, events: &[CloudEvent]) -> Markup {
     html! {
         div class="scroll" {
             table {
-                (headings(&[("Index", "opt"), ("Time", ""), ("Event", "opt"), ("What happened", "")]))
+                (table_head(&[("Index", "hide-sm"), ("Time", ""), ("Event", "hide-sm"), ("What happened", "")]))
                 tbody {
                     @for event in events.iter().filter(|event| is_something(event)) {
                         tr id={ "e" (event.id) } {
-                            td class="id opt" { (index(event)) }
-                            td class="tight" { (session.times.exactly_at(&event.time)) }
-                            td class="id soft opt" { (name(event)) }
+                            td class="id hide-sm" { (index(event)) }
+                            td class="nowrap" { (session.clock.exactly_at(&event.time)) }
+                            td class="id muted hide-sm" { (name(event)) }
                             td { (what(event)) (by_key(event)) }
                         }
                     }

@@ -22,7 +22,7 @@ pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     /// Under which name it is saved.
     name: String,
 }
@@ -31,7 +31,7 @@ pub struct Asked {
 pub async fn blob(
     session: Session,
     Path(digest): Path<String>,
-    Query(asked): Query<Asked>,
+    Query(params): Query<Params>,
     headers: HeaderMap,
 ) -> PageResult {
     let mut forwarded = HeaderMap::new();
@@ -41,10 +41,10 @@ pub async fn blob(
     if let Some(elsewhere) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {
         return Ok(Redirect::temporary(elsewhere).into_response());
     }
-    let ending = asked.name.rsplit('.').next().unwrap_or_default();
+    let ending = params.name.rsplit('.').next().unwrap_or_default();
     match SHOWN.iter().find(|(known, _)| *known == ending) {
         Some((_, kind)) => drop(response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind))),
-        None => attach(response.headers_mut(), if asked.name.is_empty() { "file" } else { &asked.name }),
+        None => attach(response.headers_mut(), if params.name.is_empty() { "file" } else { &params.name }),
     }
     Ok(response)
 }

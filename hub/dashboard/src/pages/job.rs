@@ -1,15 +1,14 @@
 //! One job: how far it is, why it waits, its result, what it cost, how it was checked, and what happened.
 
+use super::explanation::Why;
 use super::result::Shown;
-use super::why::Why;
-use super::{convergence, events, shards};
+use super::{convergence, events, timeline};
 use crate::api::with_query;
-use crate::frame::{self, Page, sentence};
+use crate::components::{self, Properties, is_final, link, name_of};
+use crate::layout::{self, Page, sentence};
 use crate::login::{field, form};
-use crate::parts::{self, Pairs, is_final, link, name_of};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::{self, bytes, credits, span};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect};
@@ -17,6 +16,7 @@ use forge_api::change::RETRY_OF;
 use forge_api::event::CloudEvent;
 use forge_api::job::Job;
 use forge_api::page;
+use forge_api::readable::{self, bytes, credits, span};
 use forge_api::summary::{grouped, rounded_to};
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     // These read the job's history, and the page can do without.
     let latest = timeout(HISTORY_TIMEOUT, session.api.get::<page::Page<CloudEvent>>(latest)).await.ok().transpose()?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
-    let timeline = timeout(HISTORY_TIMEOUT, shards::show(&session, &job)).await.unwrap_or(Ok(None))?;
+    let timeline = timeout(HISTORY_TIMEOUT, timeline::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let shown = match &document {
         Some(document) => Shown::of(&session, &job, document).await,
         None => Shown::default(),
@@ -67,7 +67,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             }
             (shown.warnings())
         }
-        div class="cols" {
+        div class="with-sidebar" {
             div {
                 (shown.figures)
                 @if let Some(convergence) = convergence {
@@ -87,7 +87,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     }
                     @match &latest {
                         Some(latest) => (events::table(&session, &latest.data)),
-                        None => { p class="soft" { "The node is too busy to read it now." } }
+                        None => { p class="muted" { "The node is too busy to read it now." } }
                     }
                 }
             }
@@ -96,22 +96,25 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     };
     let command =
         if has_ended || session.past.is_some() { format!("forge job show {id}") } else { format!("forge watch {id}") };
-    Ok(frame::page(&session, Page { title: name_of(&job), tab: "/jobs", command: &command, is_live: !has_ended, main }))
+    Ok(layout::page(
+        &session,
+        Page { title: name_of(&job), tab: "/jobs", command: &command, is_live: !has_ended, main },
+    ))
 }
 
 fn head(session: &Session, job: &Job) -> Markup {
     let may_write = session.may_change("jobs:write");
     html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (name_of(job)) }
                 p class="row" {
-                    (parts::state(&job.state))
-                    span class="id soft" { (job.id) }
-                    span class="soft" {
+                    (components::state(&job.state))
+                    span class="id muted" { (job.id) }
+                    span class="muted" {
                         "Submitted "
-                        (session.times.at(&job.created_at))
-                        @if is_final(job) { ", took " (span(parts::elapsed_ms(&session.times, job))) }
+                        (session.clock.at(&job.created_at))
+                        @if is_final(job) { ", took " (span(components::elapsed_ms(&session.clock, job))) }
                     }
                 }
             }
@@ -122,14 +125,14 @@ fn head(session: &Session, job: &Job) -> Markup {
                 @if may_write && matches!(&*job.state, "planning" | "queued" | "running") {
                     (button(job, "pause", "btn", "Pause"))
                 }
-                @if may_write && job.state == "paused" { (button(job, "resume", "btn main", "Resume")) }
+                @if may_write && job.state == "paused" { (button(job, "resume", "btn primary", "Resume")) }
                 @if may_write && !is_final(job) { (cancel_menu(job)) }
                 @if may_write && is_final(job) {
                     @let can_retry = job.result.as_ref().is_none_or(|result| result.recalled_index.is_some());
-                    a class=(if can_retry { "btn" } else { "btn main" }) href={ "/jobs/new?from=" (job.id) } {
+                    a class=(if can_retry { "btn" } else { "btn primary" }) href={ "/jobs/new?from=" (job.id) } {
                         @if can_retry { "Change and run again" } @else { "Run again" }
                     }
-                    @if can_retry { (button(job, "retry", "btn main", "Retry")) }
+                    @if can_retry { (button(job, "retry", "btn primary", "Retry")) }
                 }
             }
         }
@@ -147,10 +150,10 @@ fn button(job: &Job, verb: &str, class: &str, text: &str) -> Markup {
 fn cancel_menu(job: &Job) -> Markup {
     html! {
         details class="menu" {
-            summary class="btn risk" { "Cancel…" }
+            summary class="btn danger" { "Cancel…" }
             form method="post" action={ "/jobs/" (job.id) "/cancel" } {
                 p {
-                    @if job.progress.running > 0 { (text::counted(job.progress.running, "running shard")) " will stop. " }
+                    @if job.progress.running > 0 { (readable::counted(job.progress.running, "running shard")) " will stop. " }
                     (credits(&job.credits.escrow))
                     " credits come back, "
                     (credits(&job.credits.spent))
@@ -160,7 +163,7 @@ fn cancel_menu(job: &Job) -> Markup {
                     "Reason, for the log"
                     input name="reason";
                 }
-                button class="risk" { "Cancel this job" }
+                button class="danger" { "Cancel this job" }
             }
         }
     }
@@ -172,23 +175,23 @@ fn progress(session: &Session, job: &Job) -> Markup {
     let are_done = is_planned && progress.verified == progress.planned;
     let step = |is_done: bool, is_running: bool| {
         if is_done {
-            "st ok"
+            "status ok"
         } else if is_running {
-            "st run"
+            "status active"
         } else {
-            "st"
+            "status"
         }
     };
-    let elapsed = span(parts::elapsed_ms(&session.times, job) / 1000 * 1000);
+    let elapsed = span(components::elapsed_ms(&session.clock, job) / 1000 * 1000);
     html! {
-        section #progress class="track" {
+        section #progress class="progress" {
             div class="row between" {
-                h2 { (parts::progress_text(job)) }
-                span class="soft" {
+                h2 { (components::progress_text(job)) }
+                span class="muted" {
                     "Submitted " (elapsed.replace(".0 s", " s")) " ago"
                 }
             }
-            (parts::progress_bar(job))
+            (components::progress_bar(job))
             ol class="stages" {
                 li class=(step(is_planned, true)) {
                     @if is_planned { "Planned" } @else { "Being planned" }
@@ -196,16 +199,16 @@ fn progress(session: &Session, job: &Job) -> Markup {
                 li class=(step(are_done, progress.running > 0)) {
                     (grouped(progress.verified))
                     " of "
-                    (text::counted(progress.planned, "shard"))
+                    (readable::counted(progress.planned, "shard"))
                     " done"
                     @if progress.running > 0 { ", " (grouped(progress.running)) " running" }
                 }
                 // The percentage also counts stages that are not planned yet.
                 @if is_planned && progress.percent + 1 < progress.verified * 100 / progress.planned {
-                    li class="st" { "Further stages" }
+                    li class="status" { "Further stages" }
                 }
                 @if progress.failed_attempts > 0 {
-                    li class="st warn" { (text::counted(progress.failed_attempts, "failed attempt")) ", tried again" }
+                    li class="status warn" { (readable::counted(progress.failed_attempts, "failed attempt")) ", tried again" }
                 }
                 li class=(step(false, job.state == "reducing")) { "Combine the results" }
             }
@@ -221,7 +224,7 @@ fn failure(code: &str, detail: &str, why: Option<&Why>) -> Markup {
                 h2 {
                     @if detail.is_empty() { "Somebody cancelled this job" } @else { "Cancelled: “" (detail) "”" }
                 }
-                p class="soft" { "Credits for shards that were not computed came back." }
+                p class="muted" { "Credits for shards that were not computed came back." }
             }
         };
     }
@@ -232,7 +235,7 @@ fn failure(code: &str, detail: &str, why: Option<&Why>) -> Markup {
             @if !more.is_empty() {
                 p { (sentence(more)) }
             }
-            p class="soft" {
+            p class="muted" {
                 "The error is "
                 code { (code) }
                 ". Credits for shards that were not computed came back."
@@ -244,7 +247,7 @@ fn failure(code: &str, detail: &str, why: Option<&Why>) -> Markup {
 
 /// Everything that was submitted, except what has its default meaning of "nothing".
 fn parameters(job: &Job) -> Markup {
-    let mut rows = Pairs::new().add("kind", &job.kind);
+    let mut rows = Properties::new().add("kind", &job.kind);
     let mut add = |name: &str, value: &Value| {
         let is_nothing = match value {
             Value::Null => true,
@@ -253,7 +256,7 @@ fn parameters(job: &Job) -> Markup {
             value => name == "mem_bytes_min" && value == 0,
         };
         if !is_nothing {
-            rows = std::mem::take(&mut rows).add(name.replace('_', " "), text::value(value));
+            rows = std::mem::take(&mut rows).add(name.replace('_', " "), readable::value(value));
         }
     };
     for (name, value) in job.request.iter().flatten() {
@@ -291,11 +294,11 @@ fn parameters(job: &Job) -> Markup {
 fn cost(session: &Session, job: &Job) -> Markup {
     let limit = job.request.as_ref().and_then(|request| request.get("limits")?["max_credits"].as_str());
     let has_ended = is_final(job);
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add(if has_ended { "Credits" } else { "Credits so far" }, credits(&job.credits.spent))
         .add_if_some("Reserved", (!has_ended).then(|| credits(&job.credits.escrow)))
         .add_if_some("Your limit", limit.map(credits))
-        .add("Time", span(parts::elapsed_ms(&session.times, job)));
+        .add("Time", span(components::elapsed_ms(&session.clock, job)));
     html! {
         section #cost {
             h2 { "Cost" }
@@ -308,7 +311,7 @@ fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
     let missed = result.map(|result| result.missed_checks).filter(|count| *count > 0);
     let failed = Some(job.progress.failed_attempts).filter(|count| *count > 0);
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add("Shards computed", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
         .add_if_some("Providers", result.and_then(|result| result.providers))
         .add_if_some("Checked by another agent", result.map(|result| grouped(result.verification.spot_checked)))
@@ -323,14 +326,14 @@ fn verification(job: &Job) -> Markup {
                 p { strong { "Run the job again." } " An agent that computed part of this result gave a wrong result elsewhere." }
             }
             @if let Some(result) = result {
-                p class="soft small" {
+                p class="muted small" {
                     @if result.verification.spot_checked > 0 {
                         "Other agents computed the checked shards again and got the same bits. "
                     }
                     @if result.verification.structural > 0 { "Results that nobody checked passed tests of plausibility." }
                 }
             } @else if !is_final(job) {
-                p class="soft small" { "Until the job is done, only operators see which shards are computed again." }
+                p class="muted small" { "Until the job is done, only operators see which shards are computed again." }
             }
         }
     }
@@ -345,11 +348,11 @@ fn error_bound(share: &str) -> Option<String> {
 fn keep(job: &Job) -> Markup {
     let Some(result) = &job.result else { return html! {} };
     let document = format!("JSON, {}", bytes(result.bytes));
-    let digest = text::digest(&result.digest).unwrap_or_default();
+    let digest = readable::digest(&result.digest).unwrap_or_default();
     html! {
         section #keep {
             h2 { "Keep it" }
-            dl class="pairs" {
+            dl class="properties" {
                 dt { "Result" }
                 dd {
                     a href={ "/jobs/" (job.id) "/result" } download { (document) }

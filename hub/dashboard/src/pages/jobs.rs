@@ -1,15 +1,16 @@
 //! All jobs of the project, with a search.
 
 use crate::api::with_query;
-use crate::frame::{self, Page, sentence};
-use crate::parts::{self, headings};
+use crate::clock::Clock;
+use crate::components::{self, table_head};
+use crate::layout::{self, Page, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::spec_form::KINDS;
-use crate::text::{Times, counted, credits, span};
 use axum::extract::Query;
 use forge_api::job::{Job, JobSummary};
 use forge_api::page;
+use forge_api::readable::{counted, credits, span};
 use forge_api::summary::grouped;
 use forge_event::Timestamp;
 use maud::{Markup, html};
@@ -39,7 +40,7 @@ const TABS: [(&str, &[&str]); 6] = [
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     search: String,
     kind: String,
     since: String,
@@ -49,14 +50,14 @@ pub struct Asked {
     page: String,
 }
 
-impl Asked {
+impl Params {
     fn is_filtered(&self) -> bool {
         [&self.search, &self.kind, &self.since, &self.until, &self.state].iter().any(|value| !value.is_empty())
     }
 
     /// The address of this page with another state.
     fn tab(&self, state: &str) -> String {
-        let Asked { search, kind, since, until, limit, .. } = self;
+        let Params { search, kind, since, until, limit, .. } = self;
         with_query(
             "/jobs",
             [
@@ -71,12 +72,12 @@ impl Asked {
     }
 
     /// The times after and before which the jobs were submitted; empty for any.
-    pub fn period(&self, times: &Times) -> [String; 2] {
-        let ago = |hours: u64| Timestamp(times.now.0.saturating_sub(hours * 3_600_000)).to_string();
+    pub fn period(&self, clock: &Clock) -> [String; 2] {
+        let ago = |hours: u64| Timestamp(clock.now.0.saturating_sub(hours * 3_600_000)).to_string();
         let after = match &*self.since {
             "hour" => ago(1),
-            "today" => times.midnight(0).to_string(),
-            "yesterday" => return [1, 0].map(|days| times.midnight(days).to_string()),
+            "today" => clock.midnight(0).to_string(),
+            "yesterday" => return [1, 0].map(|days| clock.midnight(days).to_string()),
             "day" => ago(24),
             "week" => ago(7 * 24),
             "month" => ago(30 * 24),
@@ -87,7 +88,7 @@ impl Asked {
 
     /// The parameters of REST's list, the state first.
     pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
-        let Asked { search, kind, state, .. } = self;
+        let Params { search, kind, state, .. } = self;
         [
             ("state", state),
             ("search", search.trim()),
@@ -99,7 +100,7 @@ impl Asked {
 
     /// The same filters as this page's address and the command line name them.
     fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
-        let Asked { search, kind, state, .. } = self;
+        let Params { search, kind, state, .. } = self;
         [("search", search.trim()), ("kind", kind), ("state", state), ("since", since), ("until", until)]
     }
 
@@ -109,76 +110,76 @@ impl Asked {
     }
 }
 
-pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
-    let period = asked.period(&session.times);
-    let filters = asked.filters(&period);
+pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
+    let period = params.period(&session.clock);
+    let filters = params.filters(&period);
     let [_, of_all_states @ ..] = filters;
     let counts: JobSummary = session.api.get(with_query("/v1/jobs/summary", of_all_states)).await?;
-    let limit = if asked.limit.is_empty() { ROWS } else { &asked.limit };
-    let rest = [("limit", limit), ("page_token", &asked.page)];
+    let limit = if params.limit.is_empty() { ROWS } else { &params.limit };
+    let rest = [("limit", limit), ("page_token", &params.page)];
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", filters.into_iter().chain(rest))).await?;
     let in_tab = |states: &[&str]| -> u64 {
         let all = counts.by_state.iter().filter(|(state, _)| states.is_empty() || states.contains(&state.as_str()));
         all.filter_map(|(_, count)| count.as_u64()).sum()
     };
-    let states: Vec<&str> = asked.state.split_terminator(',').collect();
+    let states: Vec<&str> = params.state.split_terminator(',').collect();
     let rows: Vec<&Job> = jobs.data.iter().collect();
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { "Jobs" }
                 @if counts.total > 0 {
-                    p class="soft" { (counted(counts.total, "job")) " cost " (credits(&counts.credits_spent)) " credits." }
+                    p class="muted" { (counted(counts.total, "job")) " cost " (credits(&counts.credits_spent)) " credits." }
                 }
             }
             @if session.may_change("jobs:write") {
-                a class="btn main" href="/jobs/new" { "New job" }
+                a class="btn primary" href="/jobs/new" { "New job" }
             }
         }
-        (search_form(&asked))
+        (search_form(&params))
         nav class="tabs" aria-label="States" {
             @for (name, states) in TABS {
                 @let state = states.join(",");
-                a href=(asked.tab(&state)) aria-current=[(state == asked.state).then_some("true")] {
+                a href=(params.tab(&state)) aria-current=[(state == params.state).then_some("true")] {
                     (name)
                     " "
                     span { (grouped(in_tab(states))) }
                 }
             }
         }
-        @if rows.is_empty() { (nothing(&session, &asked)) } @else { (table(&session, &rows)) }
+        @if rows.is_empty() { (nothing(&session, &params)) } @else { (table(&session, &rows)) }
         div class="row between" {
-            p class="soft" {
-                (parts::shown(rows.len(), in_tab(&states), "job"))
+            p class="muted" {
+                (components::shown(rows.len(), in_tab(&states), "job"))
             }
             @if !rows.is_empty() {
-                a href=(asked.tab(&asked.state).replacen("/jobs", "/jobs.csv", 1)) download { "Results as CSV" }
+                a href=(params.tab(&params.state).replacen("/jobs", "/jobs.csv", 1)) download { "Results as CSV" }
             }
             @if let Some(token) = &jobs.next_page_token {
-                a class="btn" href=(asked.next_page(&period, token)) { "Older jobs" }
+                a class="btn" href=(params.next_page(&period, token)) { "Older jobs" }
             }
         }
     };
-    let command = format!("forge job list{}", parts::options(asked.options(&period)));
+    let command = format!("forge job list{}", components::options(params.options(&period)));
     // Pages of older jobs stay as they are.
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
-        Page { title: "Jobs", tab: "/jobs", command: &command, is_live: asked.page.is_empty(), main },
+        Page { title: "Jobs", tab: "/jobs", command: &command, is_live: params.page.is_empty(), main },
     ))
 }
 
-fn search_form(asked: &Asked) -> Markup {
+fn search_form(params: &Params) -> Markup {
     html! {
         form class="form" role="search" action="/jobs" {
-            @if !asked.state.is_empty() {
-                input type="hidden" name="state" value=(asked.state);
+            @if !params.state.is_empty() {
+                input type="hidden" name="state" value=(params.state);
             }
             label class="wide" {
                 "Search"
                 input
                     type="search"
                     name="search"
-                    value=(asked.search)
+                    value=(params.search)
                     placeholder="Name, id, model or label, such as team=ocean"
                     spellcheck="false";
             }
@@ -187,7 +188,7 @@ fn search_form(asked: &Asked) -> Markup {
                 select name="kind" {
                     option value="" { "Any" }
                     @for (kind, _) in KINDS {
-                        option selected[kind == asked.kind] { (kind) }
+                        option selected[kind == params.kind] { (kind) }
                     }
                 }
             }
@@ -196,7 +197,7 @@ fn search_form(asked: &Asked) -> Markup {
                 select name="since" {
                     option value="" { "Any time" }
                     @for (value, name) in PERIODS {
-                        option value=(value) selected[value == asked.since] { (name) }
+                        option value=(value) selected[value == params.since] { (name) }
                     }
                 }
             }
@@ -209,16 +210,16 @@ pub fn table(session: &Session, jobs: &[&Job]) -> Markup {
     html! {
         div class="scroll" {
             table {
-                (headings(&[
+                (table_head(&[
                     ("Job", ""),
-                    ("Id", "opt"),
+                    ("Id", "hide-sm"),
                     ("State", ""),
                     ("Result, or what it waits for", ""),
-                    ("Kind", "opt"),
-                    ("Labels", "opt2"),
-                    ("Time", "n opt"),
-                    ("Credits", "n opt"),
-                    ("Submitted", "n opt"),
+                    ("Kind", "hide-sm"),
+                    ("Labels", "hide-md"),
+                    ("Time", "num hide-sm"),
+                    ("Credits", "num hide-sm"),
+                    ("Submitted", "num hide-sm"),
                 ]))
                 tbody {
                     @for job in jobs { (row(session, job)) }
@@ -233,24 +234,24 @@ fn row(session: &Session, job: &Job) -> Markup {
     html! {
         tr #(job.id) {
             th scope="row" {
-                a href={ "/jobs/" (job.id) } { (parts::name_of(job)) }
+                a href={ "/jobs/" (job.id) } { (components::name_of(job)) }
             }
-            td class="id soft opt" { (job.id) }
-            td { (parts::state(&job.state)) }
-            td class="finding" {
+            td class="id muted hide-sm" { (job.id) }
+            td { (components::state(&job.state)) }
+            td class="wrap" {
                 (outcome(job))
-                small class="narrow" { (credits(&job.credits.spent)) " credits, " (session.times.at(&job.created_at)) }
+                small class="show-sm" { (credits(&job.credits.spent)) " credits, " (session.clock.at(&job.created_at)) }
             }
-            td class="opt" { (job.kind) }
-            td class="soft opt2" {
+            td class="hide-sm" { (job.kind) }
+            td class="muted hide-md" {
                 @for label in labels {
-                    a class="soft" href=(with_query("/jobs", [("search", &*label)])) { (label) }
+                    a class="muted" href=(with_query("/jobs", [("search", &*label)])) { (label) }
                     " "
                 }
             }
-            td class="n opt" { (span(parts::elapsed_ms(&session.times, job))) }
-            td class="n opt" { (credits(&job.credits.spent)) }
-            td class="n opt" { (session.times.at(&job.created_at)) }
+            td class="num hide-sm" { (span(components::elapsed_ms(&session.clock, job))) }
+            td class="num hide-sm" { (credits(&job.credits.spent)) }
+            td class="num hide-sm" { (session.clock.at(&job.created_at)) }
         }
     }
 }
@@ -269,19 +270,19 @@ pub fn outcome(job: &Job) -> Markup {
     }
     match &job.waiting_reason {
         Some(reason) => html! { (sentence(reason.text.split(';').next().unwrap_or_default())) },
-        None if parts::is_final(job) => html! {},
-        None => html! { (parts::progress_bar(job)) (parts::progress_text(job)) },
+        None if components::is_final(job) => html! {},
+        None => html! { (components::progress_bar(job)) (components::progress_text(job)) },
     }
 }
 
-fn nothing(session: &Session, asked: &Asked) -> Markup {
-    if !asked.is_filtered() {
+fn nothing(session: &Session, params: &Params) -> Markup {
+    if !params.is_filtered() {
         return first_job(session);
     }
     html! {
         div class="empty" {
             h2 { "No job fits" }
-            p class="soft" { "Search for a part of the name, an id such as j1842, or a label such as team=ocean." }
+            p class="muted" { "Search for a part of the name, an id such as j1842, or a label such as team=ocean." }
             p {
                 a href="/jobs" { "Show all jobs" }
             }
@@ -301,9 +302,9 @@ pub fn first_job(session: &Session) -> Markup {
     html! {
         div class="empty" {
             h2 { "No job has run here yet" }
-            p class="soft" { "The first one takes a second: the price of an option, from a million random paths." }
+            p class="muted" { "The first one takes a second: the price of an option, from a million random paths." }
             p {
-                a class="btn main" href="/jobs/new" { "Start the first job" }
+                a class="btn primary" href="/jobs/new" { "Start the first job" }
             }
         }
     }

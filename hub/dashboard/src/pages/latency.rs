@@ -1,7 +1,7 @@
 //! How long things take on the node that serves the page.
 
 use crate::charts::{Scale, whisker};
-use crate::parts::headings;
+use crate::components::table_head;
 use crate::session::Session;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Method};
@@ -25,21 +25,22 @@ pub async fn show(session: &Session) -> Result<Option<Markup>, Problem> {
     };
     let slowest = steps.iter().max_by(|a, b| a.1[0].total_cmp(&b.1[0])).map_or("", |(name, _)| *name);
     let scale = Scale { first, last, is_log: true };
-    let columns = [("Step", ""), ("Log scale", "wide opt"), ("Median", "n"), ("99 %", "n"), ("99.9 %", "n opt")];
+    let columns =
+        [("Step", ""), ("Log scale", "wide hide-sm"), ("Median", "num"), ("99 %", "num"), ("99.9 %", "num hide-sm")];
     Ok(Some(html! {
         h2 { "“" (slowest) "” takes longest" }
-        p class="soft" { "Measured by " (session.version.node) " since it started." }
+        p class="muted" { "Measured by " (session.version.node) " since it started." }
         div class="scroll" {
             table {
-                (headings(&columns))
+                (table_head(&columns))
                 tbody {
                     @for (name, times) in &steps {
                         tr {
                             th scope="row" { (name) }
-                            td class="wide opt" { (whisker(&scale, times)) }
-                            td class="n" { (latency(times[0])) }
-                            td class="n" { (latency(times[1])) }
-                            td class="n opt" { (latency(times[2])) }
+                            td class="wide hide-sm" { (whisker(&scale, times)) }
+                            td class="num" { (latency(times[0])) }
+                            td class="num" { (latency(times[1])) }
+                            td class="num hide-sm" { (latency(times[2])) }
                         }
                     }
                 }

@@ -2,15 +2,15 @@
 
 use super::events;
 use crate::api::with_query;
-use crate::frame::{self, Page};
-use crate::parts::headings;
+use crate::components::table_head;
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::credits;
 use axum::extract::Query;
 use forge_api::event::CloudEvent;
 use forge_api::ledger::{AccountBalance, TrialBalance};
 use forge_api::page;
+use forge_api::readable::credits;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -22,11 +22,11 @@ const ROWS: &str = "50";
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     page: String,
 }
 
-pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
+pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let accounts = session.api.get::<page::Page<AccountBalance>>("/v1/ledger/accounts?limit=500").await?.data;
     let books: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
     let all: Option<Vec<AccountBalance>> = match session.may(&["cluster:admin", "audit:read"]) {
@@ -46,17 +46,17 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
     };
     let project = &session.project;
     let query =
-        [("type", TYPES), ("order", "desc"), ("limit", ROWS), ("page_token", &asked.page), ("project", &project.id)];
+        [("type", TYPES), ("order", "desc"), ("limit", ROWS), ("page_token", &params.page), ("project", &project.id)];
     // A key of the project must not name it twice.
     let query = query.into_iter().filter(|(name, _)| *name != "project" || session.api.project.is_none());
     let changes: Option<page::Page<CloudEvent>> = session.api.get_if_allowed(with_query("/v1/events", query)).await?;
     let reserved: Vec<&AccountBalance> =
         accounts.iter().filter(|account| account.account.starts_with("job:")).collect();
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (credits(&project.available)) " credits left" }
-                p class="soft" {
+                p class="muted" {
                     (credits(&project.escrow))
                     " more are reserved for jobs of "
                     (project.name)
@@ -65,7 +65,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
                 }
             }
         }
-        div class="cols" {
+        div class="with-sidebar" {
             div {
                 @if let Some(changes) = &changes {
                     section #statement {
@@ -94,7 +94,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
                             (books.sum)
                         }
                     }
-                    p class="soft" {
+                    p class="muted" {
                         "Credits only move between accounts, so the sum of all "
                         (grouped(books.accounts))
                         " accounts of the cluster must be zero."
@@ -109,8 +109,8 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
             }
         }
     };
-    let live = asked.page.is_empty();
-    Ok(frame::page(
+    let live = params.page.is_empty();
+    Ok(layout::page(
         &session,
         Page { title: "Ledger", tab: "/ledger", command: "forge ledger balance", is_live: live, main },
     ))
@@ -118,7 +118,7 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
 
 fn balances(accounts: &[&AccountBalance]) -> Markup {
     html! {
-        dl class="pairs" {
+        dl class="properties" {
             @for account in accounts {
                 dt { (name(&account.account)) }
                 dd { (credits(&account.balance)) }
@@ -158,18 +158,18 @@ fn statement(session: &Session, changes: &[CloudEvent]) -> Markup {
     html! {
         div class="scroll" {
             table {
-                (headings(&[("Time", ""), ("What happened", ""), ("Job", ""), ("Credits", "n")]))
+                (table_head(&[("Time", ""), ("What happened", ""), ("Job", ""), ("Credits", "num")]))
                 tbody {
                     @for event in changes.iter().filter(|event| !matches!(&*change(event), "" | "0")) {
                         tr id={ "e" (event.id) } {
-                            td class="tight" { (session.times.exactly_at(&event.time)) }
+                            td class="nowrap" { (session.clock.exactly_at(&event.time)) }
                             td { (events::what(event)) }
                             td {
                                 @if let Some(job) = event.subject.as_deref().filter(|id| id.starts_with('j')) {
                                     a class="id" href={ "/jobs/" (job) } { (job) }
                                 }
                             }
-                            td class="n" { (change(event)) }
+                            td class="num" { (change(event)) }
                         }
                     }
                 }

@@ -2,8 +2,8 @@
 
 use super::{diff, events};
 use crate::api::with_query;
-use crate::frame::{self, Page};
-use crate::parts::{self, headings};
+use crate::components::{self, table_head};
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
@@ -36,20 +36,20 @@ const GROUPS: [(&str, &str); 9] = [
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     r#type: String,
     subject: String,
     page: String,
     #[serde(flatten)]
-    compared: diff::Asked,
+    compared: diff::Params,
 }
 
-pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResult {
+pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     if session.may(&["audit:read"]) {
         // Events of nodes and agents belong to no project.
         session.api.project = None;
     }
-    let Asked { r#type: types, subject, page, compared } = &asked;
+    let Params { r#type: types, subject, page, compared } = &params;
     let subject = subject.trim();
     let query = [("type", &**types), ("subject", subject), ("order", "desc"), ("limit", ROWS), ("page_token", page)];
     let found: page::Page<CloudEvent> = session.api.get(with_query("/v1/events", query)).await?;
@@ -62,10 +62,10 @@ pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResul
         cluster.as_ref().and_then(|cluster| cluster.members.iter().map(|member| member.archived_index).max());
     let changes = diff::table(&session, compared).await?;
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (grouped(session.index)) " events" }
-                p class="soft" {
+                p class="muted" {
                     "Everything the hub did and decided is here, and nothing in it ever changes."
                     @if let Some(index) = archived.filter(|index| *index > 0) {
                         " Archived and verified up to "
@@ -77,7 +77,7 @@ pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResul
                 }
             }
         }
-        div class="halves" {
+        div class="two-columns" {
             section #moments { (earlier_moment(&session)) }
             section #diff { (diff::form(compared)) }
         }
@@ -129,8 +129,8 @@ pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResul
         }
     };
     let follow = if session.past.is_some() { " --no-follow" } else { "" };
-    let command = format!("forge log tail{follow}{}", parts::options([("subject", subject), ("type", types)]));
-    Ok(frame::page(
+    let command = format!("forge log tail{follow}{}", components::options([("subject", subject), ("type", types)]));
+    Ok(layout::page(
         &session,
         Page { title: "Log", tab: "/log", command: &command, is_live: page.is_empty() && compared.is_empty(), main },
     ))
@@ -140,7 +140,7 @@ pub async fn show(mut session: Session, Query(asked): Query<Asked>) -> PageResul
 fn earlier_moment(session: &Session) -> Markup {
     html! {
         h2 { "Go back to any moment" }
-        p class="soft" { "Every page then shows the hub as it was. In a list of events, the index leads there, too." }
+        p class="muted" { "Every page then shows the hub as it was. In a list of events, the index leads there, too." }
         form class="form" action="/log" {
             label class="wide" {
                 "Time, or index of an event"
@@ -162,15 +162,15 @@ fn table(session: &Session, found: &[CloudEvent]) -> Markup {
     html! {
         div class="scroll" {
             table {
-                (headings(&[("Index", "opt"), ("Time", ""), ("Event", "opt"), ("About", ""), ("What happened", "")]))
+                (table_head(&[("Index", "hide-sm"), ("Time", ""), ("Event", "hide-sm"), ("About", ""), ("What happened", "")]))
                 tbody {
                     @for event in found {
                         tr id={ "e" (event.id) } {
-                            td class="id opt" { (events::index(event)) }
-                            td class="tight" { (session.times.exactly_at(&event.time)) }
-                            td class="id soft opt" { (events::name(event)) }
+                            td class="id hide-sm" { (events::index(event)) }
+                            td class="nowrap" { (session.clock.exactly_at(&event.time)) }
+                            td class="id muted hide-sm" { (events::name(event)) }
                             td { (about(session, event.subject.as_deref().unwrap_or_default())) }
-                            td class="finding" {
+                            td class="wrap" {
                                 @let data = serde_json::to_string_pretty(&event.data).unwrap_or_default();
                                 details {
                                     summary { (events::what(event)) }
@@ -194,7 +194,7 @@ pub fn about(session: &Session, subject: &str) -> Markup {
         Some('v') if session.may(&["agents:admin", "cluster:admin"]) => "/providers/",
         _ => {
             return html! {
-                span class="id soft" { (subject) }
+                span class="id muted" { (subject) }
             };
         }
     };

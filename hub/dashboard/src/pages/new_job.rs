@@ -1,13 +1,12 @@
 //! A form for each kind of job, made from the description of its fields. It also repeats a job with other values.
 
 use crate::api::with_query;
-use crate::frame::{self, Page, sentence};
+use crate::components::Properties;
+use crate::layout::{self, Page, sentence};
 use crate::login::{field, form};
-use crate::parts::Pairs;
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::spec_form::{self, FormField};
-use crate::text::{counted, credits, span};
 use axum::body::Body;
 use axum::extract::Query;
 use axum::http::StatusCode;
@@ -15,6 +14,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_adapters::fields::{Kind, Type, Variant};
 use forge_api::job::Job;
 use forge_api::plan::Plan;
+use forge_api::readable::{counted, credits, span};
 use forge_api::text::duration;
 use forge_api::{Code, Problem, arguments};
 use forge_event::{Digest, JobId};
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     kind: String,
     /// Value of the field that decides about others, such as the model.
     variant: String,
@@ -47,19 +47,19 @@ struct Draft<'k> {
     problem: Option<Problem>,
 }
 
-pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
+pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let kinds = forge_adapters::descriptions();
-    if !asked.from.is_empty() {
-        let from: JobId = asked.from.parse().map_err(|_| Problem::new(Code::NotFound, "there is no such job"))?;
+    if !params.from.is_empty() {
+        let from: JobId = params.from.parse().map_err(|_| Problem::new(Code::NotFound, "there is no such job"))?;
         let job: Job = session.api.get(format!("/v1/jobs/{from}")).await?;
         let kind = kinds.iter().find(|kind| kind.name == job.kind).unwrap_or(&kinds[0]);
         let request = job.request.clone().unwrap_or_default();
         let mut spec = request.get("spec").cloned().unwrap_or_default();
-        if !asked.histogram.is_empty() {
+        if !params.histogram.is_empty() {
             let document: Value = session.api.get(format!("/v1/jobs/{from}/result")).await?;
             spec_form::add_histogram(&mut spec, &document);
         }
-        if !asked.playable.is_empty() {
+        if !params.playable.is_empty() {
             let document: Value = session.api.get(format!("/v1/jobs/{from}/result")).await?;
             let video = json!({"codec": "libx264", "args": {"pix_fmt": "yuv420p"}});
             spec = json!({"input": document["output"]["digest"], "video": video, "container": "mp4"});
@@ -68,8 +68,8 @@ pub async fn show(session: Session, Query(asked): Query<Asked>) -> PageResult {
         typed.push(("name".into(), job.name.clone().unwrap_or_default()));
         return Ok(page(&session, &Draft { kind, spec, typed, plan: None, problem: None }));
     }
-    let kind = kinds.iter().find(|kind| kind.name == asked.kind).unwrap_or(&kinds[0]);
-    let spec = spec_form::example(kind, &asked.variant);
+    let kind = kinds.iter().find(|kind| kind.name == params.kind).unwrap_or(&kinds[0]);
+    let spec = spec_form::example(kind, &params.variant);
     Ok(page(&session, &Draft { kind, spec, typed: Vec::new(), plan: None, problem: None }))
 }
 
@@ -139,7 +139,7 @@ fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
     // The same index makes the next try a repetition of this one.
     let index = if is_unknown { field(typed, "index").into() } else { session.index.to_string() };
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             h1 { "New job" }
         }
         (choice(kind, spec))
@@ -154,10 +154,10 @@ fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
                 div class="failure" role="alert" {
                     h2 {
                         @if is_unknown { "The hub did not answer in time. Press “Run” again: the job starts only once." }
-                        @else { (spec_form::marked(&sentence(&problem.detail))) }
+                        @else { (spec_form::inline_code(&sentence(&problem.detail))) }
                     }
                     @for fix in &problem.fix {
-                        p { (spec_form::marked(&sentence(fix))) }
+                        p { (spec_form::inline_code(&sentence(fix))) }
                     }
                 }
             }
@@ -165,7 +165,7 @@ fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
                 @for one in &needed { (input(one, spec, typed, &errors)) }
             }
             details
-                class="more"
+                class="advanced"
                 open[
                     others
                         .iter()
@@ -182,14 +182,14 @@ fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
             (options(typed, &errors))
             @if let Some(plan) = plan { (estimate(plan)) }
             div class="row actions" {
-                button class="main" name="do" value="run" { "Run" }
+                button class="primary" name="do" value="run" { "Run" }
                 button name="do" value="estimate" { "Estimate" }
-                span class="soft small" { "An estimate starts nothing and costs nothing." }
+                span class="muted small" { "An estimate starts nothing and costs nothing." }
             }
         }
     };
     let command = format!("forge submit {} …", kind.name);
-    frame::page(session, Page { title: "New job", tab: "/jobs", command: &command, is_live: false, main })
+    layout::page(session, Page { title: "New job", tab: "/jobs", command: &command, is_live: false, main })
 }
 
 /// The variant of the kind that a spec selects.
@@ -219,10 +219,10 @@ fn choice(kind: &Kind, spec: &Value) -> Markup {
                 }
             }
         }
-        p class="soft about" {
-            (spec_form::marked(kind.summary.split("\n\n").next().unwrap_or_default()))
+        p class="muted intro" {
+            (spec_form::inline_code(kind.summary.split("\n\n").next().unwrap_or_default()))
             " "
-            @if let Some(variant) = selected { (spec_form::marked(variant.summary)) }
+            @if let Some(variant) = selected { (spec_form::inline_code(variant.summary)) }
         }
     }
 }
@@ -246,7 +246,7 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
             span {
                 (field.name.replace('_', " "))
                 @if !field.unit.is_empty() {
-                    span class="soft" { ", " (field.unit) }
+                    span class="muted" { ", " (field.unit) }
                 }
             }
             @match &field.value {
@@ -279,9 +279,9 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
             }
             small {
                 @if let Some(error) = error {
-                    span class="st bad" { (sentence(error)) }
+                    span class="status error" { (sentence(error)) }
                 } @else {
-                    (spec_form::marked(field.meaning))
+                    (spec_form::inline_code(field.meaning))
                     @if takes_files {
                         " "
                         code { "forge blob put FILE" }
@@ -327,7 +327,7 @@ fn options(typed: &[(String, String)], errors: &[(&str, &str)]) -> Markup {
     ];
     html! {
         details
-            class="more"
+            class="advanced"
             open[
                 !field(typed, "verify").is_empty()
                 || rows.iter()
@@ -352,7 +352,7 @@ fn options(typed: &[(String, String)], errors: &[(&str, &str)]) -> Markup {
                         small {
                             @match error {
                                 Some((_, text)) => {
-                                    span class="st bad" { (sentence(text)) }
+                                    span class="status error" { (sentence(text)) }
                                 }
                                 None => { (meaning) }
                             }
@@ -388,7 +388,7 @@ fn estimate(plan: &Plan) -> Markup {
     };
     let shard_ms = (plan.shards.est_seconds.p50 * 1000.0) as u64;
     let capacity = &plan.capacity;
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add("Shards", format!("{}, {} each", counted(plan.shards.count, "shard"), span(shard_ms)))
         .add("Agents that can compute them", format!("{}, {} idle", capacity.matching_agents, capacity.idle));
     html! {
@@ -397,7 +397,7 @@ fn estimate(plan: &Plan) -> Markup {
             (rows)
             @for warning in &plan.warnings {
                 p {
-                    span class="st warn" { (sentence(warning)) }
+                    span class="status warn" { (sentence(warning)) }
                 }
             }
         }

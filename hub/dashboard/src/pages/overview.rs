@@ -3,12 +3,11 @@
 use super::{jobs, latency};
 use crate::api::with_query;
 use crate::charts::{bar, figure, steps};
-use crate::frame::{self, Page, sentence};
-use crate::parts::{Pairs, headings, link};
+use crate::components::{Properties, link, table_head};
+use crate::layout::{self, Page, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::spec_form::marked;
-use crate::text::{counted, credits};
+use crate::spec_form::inline_code;
 use forge_api::Problem;
 use forge_api::activity::Activity;
 use forge_api::agent::{Agent, AgentSummary};
@@ -17,6 +16,7 @@ use forge_api::job::{Job, JobSummary};
 use forge_api::ledger::Payout;
 use forge_api::overview::{WAITING, Waiting, waiting};
 use forge_api::page;
+use forge_api::readable::{counted, credits};
 use forge_api::summary::{grouped, rounded};
 use forge_api::verification::Settings;
 use forge_event::Timestamp;
@@ -49,9 +49,9 @@ pub async fn show(session: Session) -> PageResult {
     let counts: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*open)])).await?;
     let count = |states: &str| states.split(',').filter_map(|state| counts.by_state.get(state)?.as_u64()).sum();
     // All pages of a minute ask the same.
-    let day = Timestamp((session.times.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
+    let day = Timestamp((session.clock.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
     let today = with_query("/v1/jobs/summary", [("created_after", &*day)]);
-    let today: JobSummary = api.get_recent(&today, &session.key.id).await?;
+    let today: JobSummary = api.get_cached(&today, &session.key.id).await?;
     let cluster: Option<Cluster> =
         if session.may(&["cluster:admin", "audit:read"]) { api.get_if_allowed("/v1/cluster").await? } else { None };
     let sees_all = cluster.is_some();
@@ -63,10 +63,10 @@ pub async fn show(session: Session) -> PageResult {
     let open: Vec<&Job> = running.iter().copied().chain(&waiting.data).collect();
     let latency = if sees_all { latency::show(&session).await? } else { None };
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (headline(&notes)) }
-                p class="soft" {
+                p class="muted" {
                     (jobs_text(count(RUNNING), count(WAITING)))
                     @if let Some(agents) = &agents {
                         @let (connected, busy) = connected_and_busy(agents);
@@ -76,21 +76,21 @@ pub async fn show(session: Session) -> PageResult {
                 }
             }
             @if session.may_change("jobs:write") {
-                a class="btn main" href="/jobs/new" { "New job" }
+                a class="btn primary" href="/jobs/new" { "New job" }
             }
         }
         @if !notes.is_empty() {
-            ul #attention class="notes" {
+            ul #attention class="alerts" {
                 @for note in &notes {
                     li {
-                        strong class={ "st " (note.class) } { (note.what) }
-                        p { (marked(&note.why)) }
+                        strong class={ "status " (note.class) } { (note.what) }
+                        p { (inline_code(&note.why)) }
                         a href=(note.link.0) { (note.link.1) }
                     }
                 }
             }
         }
-        div class=(if activity.is_some() { "cols" } else { "halves" }) {
+        div class=(if activity.is_some() { "with-sidebar" } else { "two-columns" }) {
             @if let Some(activity) = &activity {
                 section #throughput { (throughput(&session, activity, sees_all)) }
             }
@@ -112,7 +112,7 @@ pub async fn show(session: Session) -> PageResult {
             section #latency { (latency) }
         }
     };
-    Ok(frame::page(&session, Page { title: "Overview", tab: "/", command: "forge job list", is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge job list", is_live: true, main }))
 }
 
 /// How many jobs run and wait, as a sentence.
@@ -164,15 +164,15 @@ async fn notes(
     if let Some(cluster) = cluster {
         if cluster.leader.is_none() {
             let why = "Jobs that run go on. New ones are taken as soon as a majority of the nodes answers.";
-            add("bad", "The cluster has no leader".into(), why.into(), "/cluster", "See the nodes");
+            add("error", "The cluster has no leader".into(), why.into(), "/cluster", "See the nodes");
         }
         for member in cluster.members.iter().filter(|member| member.state == "lost") {
             let why = format!("{} more voters may fail before the cluster stops.", cluster.quorum.tolerates);
-            add("bad", format!("Node {} does not answer", member.id), why, "/cluster", "See the nodes");
+            add("error", format!("Node {} does not answer", member.id), why, "/cluster", "See the nodes");
         }
         for member in cluster.members.iter().filter(|member| member.disk_free.is_some_and(|free| free < DISK_FREE_MIN))
         {
-            let free = crate::text::bytes(member.disk_free.unwrap_or(0));
+            let free = forge_api::readable::bytes(member.disk_free.unwrap_or(0));
             let why = "A node without space takes no more part in the log.";
             add("warn", format!("Node {} has {free} of disk left", member.id), why.into(), "/cluster", "See the nodes");
         }
@@ -183,7 +183,7 @@ async fn notes(
                 damage.events.len(),
                 damage.blobs
             );
-            add("bad", what, why, "/cluster", "See the nodes");
+            add("error", what, why, "/cluster", "See the nodes");
         }
     }
     let checks: Option<Settings> = session.api.get_if_allowed("/v1/verification").await?;
@@ -205,7 +205,7 @@ async fn notes(
     }
     if agents.is_some_and(|agents| agents.groups.is_empty()) {
         let why = "No job can be computed until one connects. `forge agents invite` prints a token for one.";
-        add("bad", "No agent is connected".into(), why.into(), "/agents", "See the agents");
+        add("error", "No agent is connected".into(), why.into(), "/agents", "See the agents");
     }
     let has_no_agent = |job: &&Job| job.waiting_reason.as_ref().is_some_and(|why| why.code == "no-matching-agent");
     for job in waiting.iter().filter(has_no_agent).take(JOBS_NOTED_MAX) {
@@ -224,7 +224,7 @@ async fn notes(
                 }
             );
             let why = "Pay outside of the hub, and note it there.";
-            add("wait", what, why.into(), "/providers", "See the payouts");
+            add("pending", what, why.into(), "/providers", "See the payouts");
         }
     }
     if let Some(failed) = today.by_state.get("failed").and_then(|count| count.as_u64()) {
@@ -261,7 +261,7 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
     };
     let unit = format!("Shards finished a second {of}, by minute");
     let time = |minute: Option<&forge_api::activity::Minute>| {
-        minute.map_or_else(|| html! {}, |minute| session.times.at(&minute.at))
+        minute.map_or_else(|| html! {}, |minute| session.clock.at(&minute.at))
     };
     let ends = [time(minutes.first()), time(activity.data.last())];
     let rows =
@@ -269,7 +269,7 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
     if rates.iter().all(|rate| *rate == 0.0) {
         return html! {
             h2 { (finding) }
-            p class="soft" { "A chart of the finished shards appears here after the first minute with some." }
+            p class="muted" { "A chart of the finished shards appears here after the first minute with some." }
         };
     }
     figure(
@@ -284,13 +284,13 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
 fn last_day(session: &Session, today: &JobSummary) -> Markup {
     let of = |state: &str| today.by_state.get(state).and_then(|count| count.as_u64()).unwrap_or(0);
     let count = |state: &str| link(&with_query("/jobs", [("state", state), ("since", "day")]), grouped(of(state)));
-    let jobs = Pairs::new()
+    let jobs = Properties::new()
         .add("Jobs started", link("/jobs?since=day", grouped(today.total)))
         .add("Done", count("succeeded"))
         .add("Failed", count("failed"))
         .add("Cancelled", count("cancelled"))
         .add("Credits they cost", credits(&today.credits_spent));
-    let left = Pairs::new()
+    let left = Properties::new()
         .add("Left", credits(&session.project.available))
         .add("Reserved for jobs", credits(&session.project.escrow));
     html! {
@@ -310,17 +310,17 @@ fn queue(open: &[&Job]) -> Markup {
         h2 { (counted(total, "shard")) (if total == 1 { " waits" } else { " wait" }) }
         div class="scroll" {
             table {
-                (headings(&[("Reason", ""), ("Share", "wide opt"), ("Shards", "n"), ("Jobs", "n")]))
+                (table_head(&[("Reason", ""), ("Share", "wide hide-sm"), ("Shards", "num"), ("Jobs", "num")]))
                 tbody {
                     @for (at, Waiting { reason, shards, jobs }) in reasons.iter().enumerate() {
                         tr {
                             th scope="row" { (sentence(reason)) }
-                            td class="wide opt" {
+                            td class="wide hide-sm" {
                                 @let class = if at == 0 { "f" } else { "f-soft" };
                                 (bar(class, *shards as f64 / most as f64))
                             }
-                            td class="n" { (grouped(*shards)) }
-                            td class="n" { (grouped(*jobs)) }
+                            td class="num" { (grouped(*shards)) }
+                            td class="num" { (grouped(*jobs)) }
                         }
                     }
                 }

@@ -3,12 +3,11 @@
 use super::agents::providers;
 use super::events;
 use crate::api::with_query;
-use crate::frame::{self, Page};
+use crate::components::{Properties, table_head};
+use crate::layout::{self, Page};
 use crate::login::{field, form};
-use crate::parts::{Pairs, headings};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::{counted, credits};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect};
@@ -17,6 +16,7 @@ use forge_api::agent::Provider;
 use forge_api::event::CloudEvent;
 use forge_api::ledger::Payout;
 use forge_api::page;
+use forge_api::readable::{counted, credits};
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -28,7 +28,7 @@ pub async fn show(session: Session) -> PageResult {
     let providers = providers(&session).await?;
     let payouts: Vec<Payout> = session.api.all("/v1/payouts").await?;
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 {
                     @match payouts.len() as u64 {
@@ -37,7 +37,7 @@ pub async fn show(session: Session) -> PageResult {
                         count => { (counted(count, "provider")) " wait for a payout" }
                     }
                 }
-                p class="soft" { "Providers own agents, and earn credits for what these compute. " (PENDING) }
+                p class="muted" { "Providers own agents, and earn credits for what these compute. " (PENDING) }
             }
         }
         @if !payouts.is_empty() {
@@ -53,13 +53,13 @@ pub async fn show(session: Session) -> PageResult {
             h2 { "All providers" }
             div class="scroll" {
                 table {
-                    (headings(&[
+                    (table_head(&[
                         ("Provider", ""),
-                        ("Earned", "n"),
-                        ("Pending", "n opt"),
-                        ("Payable", "n"),
-                        ("Paid", "n opt"),
-                        ("Taken back", "n opt2"),
+                        ("Earned", "num"),
+                        ("Pending", "num hide-sm"),
+                        ("Payable", "num"),
+                        ("Paid", "num hide-sm"),
+                        ("Taken back", "num hide-md"),
                     ]))
                     tbody {
                         @for provider in providers.values() {
@@ -67,13 +67,13 @@ pub async fn show(session: Session) -> PageResult {
                                 th scope="row" {
                                     a href={ "/providers/" (provider.id) } { (provider.name) }
                                     " "
-                                    span class="id soft" { (provider.id) }
+                                    span class="id muted" { (provider.id) }
                                 }
-                                td class="n" { (credits(&provider.earned)) }
-                                td class="n opt" { (credits(&provider.pending)) }
-                                td class="n" { (credits(&provider.payable)) }
-                                td class="n opt" { (credits(&provider.paid)) }
-                                td class="n opt2" { (credits(&provider.clawed_back)) }
+                                td class="num" { (credits(&provider.earned)) }
+                                td class="num hide-sm" { (credits(&provider.pending)) }
+                                td class="num" { (credits(&provider.payable)) }
+                                td class="num hide-sm" { (credits(&provider.paid)) }
+                                td class="num hide-md" { (credits(&provider.clawed_back)) }
                             }
                         }
                     }
@@ -81,7 +81,7 @@ pub async fn show(session: Session) -> PageResult {
             }
         }
     };
-    Ok(frame::page(
+    Ok(layout::page(
         &session,
         Page { title: "Providers", tab: "/agents", command: "forge provider list", is_live: true, main },
     ))
@@ -99,23 +99,23 @@ pub async fn one(mut session: Session, Path(id): Path<String>) -> PageResult {
         true => session.api.get_if_allowed(with_query("/v1/events", history)).await?,
         false => None,
     };
-    let amounts = Pairs::new()
+    let amounts = Properties::new()
         .add("Earned", credits(&provider.earned))
         .add("Pending", credits(&provider.pending))
         .add("Payable", credits(&provider.payable))
         .add("Paid", credits(&provider.paid))
         .add("Taken back", credits(&provider.clawed_back));
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (provider.name) " earned " (credits(&provider.earned)) " credits" }
-                p class="soft" {
+                p class="muted" {
                     a href={ "/agents?provider=" (id) } { "Its agents" }
                     " earned them by results that the hub accepted."
                 }
             }
         }
-        div class="cols" {
+        div class="with-sidebar" {
             div {
                 section #payout {
                     h2 { "Payout" }
@@ -133,29 +133,29 @@ pub async fn one(mut session: Session, Path(id): Path<String>) -> PageResult {
                 section #earnings {
                     h2 { "Credits" }
                     (amounts)
-                    p class="soft small" { (PENDING) }
+                    p class="muted small" { (PENDING) }
                 }
             }
         }
     };
     let (title, command) = (format!("Provider {id}"), format!("forge provider show {id}"));
-    Ok(frame::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live: true, main }))
 }
 
 fn request_form(session: &Session, provider: &Provider) -> Markup {
     let has_some = provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0);
     html! {
         @if !has_some {
-            p class="soft" { "Nothing can be paid out yet." }
+            p class="muted" { "Nothing can be paid out yet." }
         } @else if session.may_change("agents:admin") {
             form class="form" method="post" action={ "/providers/" (provider.id) "/payouts" } {
                 label {
                     "Credits"
                     input name="amount" value=(provider.payable) required inputmode="decimal";
                 }
-                button class="main" { "Ask for a payout" }
+                button class="primary" { "Ask for a payout" }
             }
-            p class="soft small" { "An operator pays you outside of the hub, and notes it here." }
+            p class="muted small" { "An operator pays you outside of the hub, and notes it here." }
         } @else {
             p { (credits(&provider.payable)) " credits can be paid out." }
         }
@@ -187,7 +187,7 @@ fn open_payout(session: &Session, payout: &Payout, name: &str) -> Markup {
                 " asked for "
                 strong { (credits(&payout.amount)) " credits" }
                 " "
-                span class="soft" { (session.times.at(&payout.requested_at)) }
+                span class="muted" { (session.clock.at(&payout.requested_at)) }
             }
             @if session.may_change("cluster:admin") {
                 div class="row" {

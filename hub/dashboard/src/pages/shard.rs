@@ -1,39 +1,39 @@
 //! One shard: where it is, every attempt at it, and what failed ones printed.
 
-use super::why::Why;
-use crate::frame::{self, Page};
-use crate::parts::{Pairs, headings, is_final, link, name_of, word};
+use super::explanation::Why;
+use crate::components::{Properties, is_final, link, name_of, table_head, word};
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::{counted, span};
 use axum::extract::Path;
 use forge_api::job::Job;
+use forge_api::readable::{counted, span};
 use forge_api::shard::{Attempt, Shard};
 use maud::{Markup, html};
 
 /// States of a shard with their words and shapes.
 pub const STATES: [(&str, &str, &str); 6] = [
-    ("queued", "Waiting", "wait"),
-    ("backoff", "Waiting to run again", "wait"),
-    ("running", "Running", "run"),
-    ("verifying", "Being checked", "run"),
+    ("queued", "Waiting", "pending"),
+    ("backoff", "Waiting to run again", "pending"),
+    ("running", "Running", "active"),
+    ("verifying", "Being checked", "active"),
     ("verified", "Done", "ok"),
-    ("closed", "Not needed any more", "off"),
+    ("closed", "Not needed any more", "inactive"),
 ];
 /// Outcomes of an attempt with their words and shapes.
 const OUTCOMES: [(&str, &str, &str); 7] = [
     ("accepted", "Accepted", "ok"),
-    ("voided", "Not signed in time", "bad"),
-    ("recalled", "Taken back", "bad"),
-    ("refused", "Refused", "bad"),
-    ("failed", "Failed", "bad"),
-    ("expired", "Took too long", "bad"),
-    ("revoked", "Taken away", "off"),
+    ("voided", "Not signed in time", "error"),
+    ("recalled", "Taken back", "error"),
+    ("refused", "Refused", "error"),
+    ("failed", "Failed", "error"),
+    ("expired", "Took too long", "error"),
+    ("revoked", "Taken away", "inactive"),
 ];
 
 /// Columns of the table of attempts.
 const COLUMNS: [(&str, &str); 6] =
-    [("Attempt", ""), ("Agent", ""), ("Outcome", ""), ("Started", ""), ("Waited", "n opt"), ("Ran", "n")];
+    [("Attempt", ""), ("Agent", ""), ("Outcome", ""), ("Started", ""), ("Waited", "num hide-sm"), ("Ran", "num")];
 
 pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) -> PageResult {
     let shard: Shard = session.api.get(format!("/v1/shards/{id}.{number}")).await?;
@@ -43,22 +43,22 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         true => session.api.get_if_allowed(format!("/v1/shards/{id}.{number}/explain")).await?,
         false => None,
     };
-    let facts = Pairs::new()
+    let facts = Properties::new()
         .add("Job", link(&format!("/jobs/{id}"), name_of(&job)))
         .add("Stage", shard.stage + 1)
         .add("Attempts", shard.attempts.len());
     let title = format!("Shard {number} of {}", name_of(&job));
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (title) }
                 p class="row" {
                     (word(&STATES, &shard.state))
-                    span class="id soft" { (shard.id) }
+                    span class="id muted" { (shard.id) }
                 }
             }
         }
-        div class="cols" {
+        div class="with-sidebar" {
             div {
                 section #attempts { (attempts(&session, &shard)) }
                 @if let Some(why) = &why {
@@ -72,7 +72,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         }
     };
     let command = format!("forge job logs {}", shard.id);
-    Ok(frame::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live: !is_final(&job), main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live: !is_final(&job), main }))
 }
 
 fn attempts(session: &Session, shard: &Shard) -> Markup {
@@ -86,7 +86,7 @@ fn attempts(session: &Session, shard: &Shard) -> Markup {
         @if !shard.attempts.is_empty() {
             div class="scroll" {
                 table {
-                    (headings(&COLUMNS))
+                    (table_head(&COLUMNS))
                     tbody {
                         @for attempt in &shard.attempts { (row(session, attempt)) }
                     }
@@ -123,9 +123,9 @@ fn row(session: &Session, attempt: &Attempt) -> Markup {
                 }
                 @if let Some(reason) = &attempt.reason { small { (reason) } }
             }
-            td { (session.times.exactly_at(&attempt.started)) }
-            td class="n opt" { (time(attempt.seconds.queue)) }
-            td class="n" { (time(attempt.seconds.run)) }
+            td { (session.clock.exactly_at(&attempt.started)) }
+            td class="num hide-sm" { (time(attempt.seconds.queue)) }
+            td class="num" { (time(attempt.seconds.run)) }
         }
     }
 }

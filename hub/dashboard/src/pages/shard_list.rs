@@ -2,14 +2,14 @@
 
 use super::shard::STATES;
 use crate::api::with_query;
-use crate::frame::{self, Page};
-use crate::parts::{headings, is_final, link, name_of, shown, word};
+use crate::components::{is_final, link, name_of, shown, table_head, word};
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::text::span;
 use axum::extract::{Path, Query};
 use forge_api::job::Job;
 use forge_api::page;
+use forge_api::readable::span;
 use forge_api::shard::Shard;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
@@ -20,32 +20,32 @@ const ROWS: &str = "100";
 /// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
-pub struct Asked {
+pub struct Params {
     state: String,
     page: String,
 }
 
-pub async fn show(session: Session, Path(id): Path<String>, Query(asked): Query<Asked>) -> PageResult {
+pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     let here = format!("/jobs/{id}/shards");
-    let query = [("state", &*asked.state), ("limit", ROWS), ("page_token", &asked.page)];
+    let query = [("state", &*params.state), ("limit", ROWS), ("page_token", &params.page)];
     let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{here}"), query)).await?;
-    let all = if asked.state.is_empty() { job.progress.planned } else { 0 };
+    let all = if params.state.is_empty() { job.progress.planned } else { 0 };
     let title = format!("Shards of {}", name_of(&job));
     let main = html! {
-        div class="head" {
+        div class="page-header" {
             div {
                 h1 { (title) }
-                p class="soft" {
+                p class="muted" {
                     (link(&format!("/jobs/{id}"), "Back to the job"))
                 }
             }
         }
         nav class="tabs" aria-label="States" {
-            a href=(here) aria-current=[asked.state.is_empty().then_some("true")] { "All" }
+            a href=(here) aria-current=[params.state.is_empty().then_some("true")] { "All" }
             @for (state, name, _) in STATES {
                 a   href=(with_query(&here, [("state", state)]))
-                    aria-current=[(state == asked.state).then_some("true")]
+                    aria-current=[(state == params.state).then_some("true")]
                 { (name) }
             }
         }
@@ -55,15 +55,15 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(asked): Query<
             }
         } @else { (table(&session, &id, &shards.data)) }
         div class="row between" {
-            p class="soft" { (shown(shards.data.len(), all, "shard")) }
+            p class="muted" { (shown(shards.data.len(), all, "shard")) }
             @if let Some(token) = &shards.next_page_token {
-                a class="btn" href=(with_query(&here, [("state", &*asked.state), ("page", token)])) { "More shards" }
+                a class="btn" href=(with_query(&here, [("state", &*params.state), ("page", token)])) { "More shards" }
             }
         }
     };
     let command = format!("forge job shards {id}");
-    let is_live = !is_final(&job) && asked.page.is_empty();
-    Ok(frame::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+    let is_live = !is_final(&job) && params.page.is_empty();
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
 fn table(session: &Session, job: &str, shards: &[Shard]) -> Markup {
@@ -71,7 +71,7 @@ fn table(session: &Session, job: &str, shards: &[Shard]) -> Markup {
     html! {
         div class="scroll" {
             table {
-                (headings(&[("Shard", ""), ("State", ""), ("Agent", ""), ("Attempts", "n opt"), ("Failed", "n opt"), ("Ran", "n")]))
+                (table_head(&[("Shard", ""), ("State", ""), ("Agent", ""), ("Attempts", "num hide-sm"), ("Failed", "num hide-sm"), ("Ran", "num")]))
                 tbody {
                     @for shard in shards {
                         @let number = shard.id.rsplit('.').next().unwrap_or_default();
@@ -86,9 +86,9 @@ fn table(session: &Session, job: &str, shards: &[Shard]) -> Markup {
                                     None => "–",
                                 }
                             }
-                            td class="n opt" { (grouped(shard.attempts.len() as u64)) }
-                            td class="n opt" { (shard.failed_attempts) }
-                            td class="n" { (ran.map_or_else(|| "–".into(), |seconds| span((seconds * 1000.0) as u64))) }
+                            td class="num hide-sm" { (grouped(shard.attempts.len() as u64)) }
+                            td class="num hide-sm" { (shard.failed_attempts) }
+                            td class="num" { (ran.map_or_else(|| "–".into(), |seconds| span((seconds * 1000.0) as u64))) }
                         }
                     }
                 }

@@ -1,11 +1,11 @@
 //! Results of `blas`: the size of the matrix, its extremes, and a picture of its entries.
 
 use super::{Shown, files, not_finite};
+use crate::components::Properties;
 use crate::pages::pictures::{FILE_BYTES_MAX, ResultArray, size};
-use crate::parts::Pairs;
 use crate::session::Session;
-use crate::text::value;
 use forge_api::job::Job;
+use forge_api::readable::value;
 use forge_api::summary::{grouped, rounded};
 use maud::html;
 use serde_json::Value;
@@ -26,7 +26,7 @@ pub async fn show(session: &Session, job: &Job, spec: &Value, document: &Value) 
     let ends = |better: fn(f64, f64) -> f64| entries.iter().copied().reduce(better).map(rounded);
     let count = |is: fn(&&f64) -> bool| entries.iter().filter(is).count() as u64;
     let warnings = not_finite("entries", count(|entry| entry.is_nan()), count(|entry| entry.is_infinite()));
-    let extremes = Pairs::new()
+    let extremes = Properties::new()
         .add("Type", value(&document["dtype"]))
         .add_if_some("Smallest", ends(f64::min))
         .add_if_some("Largest", ends(f64::max));

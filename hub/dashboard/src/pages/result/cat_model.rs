@@ -2,7 +2,7 @@
 
 use super::{Shown, float};
 use crate::charts::curves;
-use crate::parts::{Pairs, headings};
+use crate::components::{Properties, table_head};
 use forge_api::summary::{grouped, large, rounded};
 use maud::html;
 use serde_json::Value;
@@ -46,16 +46,16 @@ pub fn show(document: &Value) -> Shown {
             h2 { "Losses by return period" }
             div class="scroll" {
                 table {
-                    (headings(&[("Once in", ""), ("One storm loses", "n"), ("A year loses", "n"), ("95 % between", "n opt")]))
+                    (table_head(&[("Once in", ""), ("One storm loses", "num"), ("A year loses", "num"), ("95 % between", "num hide-sm")]))
                     tbody {
                         @for (at, row) in storms.iter().enumerate() {
                             tr {
                                 th scope="row" {
                                     @if let Some(years) = row["return_period"].as_f64() { (rounded(years)) " years" }
                                 }
-                                td class="n" { (loss(Some(row), "loss")) }
-                                td class="n" { (loss(years.get(at), "loss")) }
-                                td class="n opt" { (interval(years.get(at))) }
+                                td class="num" { (loss(Some(row), "loss")) }
+                                td class="num" { (loss(years.get(at), "loss")) }
+                                td class="num hide-sm" { (interval(years.get(at))) }
                             }
                         }
                     }
@@ -63,7 +63,7 @@ pub fn show(document: &Value) -> Shown {
             }
         }
     };
-    let exposure = Pairs::new()
+    let exposure = Properties::new()
         .add_if_some("Storms, with copies", document["cells"].as_u64().map(grouped))
         .add_if_some("Total value", float(&document["total_value"]).map(large));
     let side = vec![("Exposure", exposure)];

@@ -2,9 +2,9 @@
 
 use super::{Shown, files, floats, map};
 use crate::charts::bar;
-use crate::frame::sentence;
+use crate::components::table_head;
+use crate::layout::sentence;
 use crate::pages::pictures::{FILE_BYTES_MAX, map_of};
-use crate::parts::headings;
 use forge_api::job::Job;
 use forge_api::summary::estimate;
 use maud::html;
@@ -23,7 +23,7 @@ pub fn show(job: &Job, document: &Value) -> Shown {
         @if let Some(layout) = map_of(job).filter(|_| is_small) {
             section {
                 h2 { "Where the data vary together" }
-                p class="soft" {
+                p class="muted" {
                     span class="key f-above" { "above the mean" }
                     span class="key f-below" { "below it at the same time, or the other way round" }
                 }
@@ -36,21 +36,21 @@ pub fn show(job: &Job, document: &Value) -> Shown {
                         }
                     }
                 }
-                p class="soft small" { (sentence(&layout.note())) }
+                p class="muted small" { (sentence(&layout.note())) }
             }
         }
         section {
             h2 { "The first mode explains " (format!("{:.1}", shares.first().copied().unwrap_or(0.0) * 100.0)) " %" }
             div class="scroll" {
                 table {
-                    (headings(&[("Mode", ""), ("Share of the variance", "wide"), ("Share", "n"), ("Variance", "n opt")]))
+                    (table_head(&[("Mode", ""), ("Share of the variance", "wide"), ("Share", "num"), ("Variance", "num hide-sm")]))
                     tbody {
                         @for (mode, share) in shares.iter().enumerate() {
                             tr {
                                 th scope="row" { (mode + 1) }
                                 td class="wide" { (bar("f", share / most)) }
-                                td class="n" { (format!("{:.1} %", share * 100.0)) }
-                                td class="n opt" {
+                                td class="num" { (format!("{:.1} %", share * 100.0)) }
+                                td class="num hide-sm" {
                                     @if let (Some(value), Some(error)) = (values.get(mode), errors.get(mode)) {
                                         (estimate(*value, *error))
                                     }

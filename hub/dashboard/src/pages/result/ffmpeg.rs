@@ -1,9 +1,9 @@
 //! Results of `ffmpeg`: the video itself.
 
 use super::{Shown, files};
-use crate::parts::{Pairs, link};
-use crate::text::{span, value};
+use crate::components::{Properties, link};
 use forge_api::job::Job;
+use forge_api::readable::{span, value};
 use maud::html;
 use serde_json::Value;
 
@@ -22,10 +22,10 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
                 video controls preload="metadata" src=(video) {}
             }
             @if codec == "libx265" {
-                p class="soft" { "No picture? Not every browser plays H.265. " (copy) "." }
+                p class="muted" { "No picture? Not every browser plays H.265. " (copy) "." }
             }
         } @else {
-            p class="soft" { "Browsers do not play this video. " (copy) ", or save the video." }
+            p class="muted" { "Browsers do not play this video. " (copy) ", or save the video." }
         }
     };
     // The metadata describe the source. The last filter that changes something says what became of it.
@@ -36,7 +36,7 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
     let format = spec["video"]["args"].get("pix_fmt").filter(|format| format.is_string());
     let tracks: Vec<String> =
         document["audio"].as_array().into_iter().flatten().map(|track| value(&track["codec"])).collect();
-    let rows = Pairs::new()
+    let rows = Properties::new()
         .add_if_some("Frames a second", of("fps").map(value))
         .add_if_some("Size", size)
         .add_if_some("Pixel format", format.or(filtered(&["format"])).or(of("pix_fmt")).map(value))

@@ -2,9 +2,9 @@
 
 use super::Shown;
 use crate::api::with_query;
-use crate::parts::{Pairs, link, name_of};
-use crate::text::bytes;
+use crate::components::{Properties, link, name_of};
 use forge_api::job::Job;
+use forge_api::readable::bytes;
 use serde_json::Value;
 
 /// Fields of result documents that name files, with a word for each and the ending of its name.
@@ -27,7 +27,7 @@ pub fn address(job: &Job, document: &Value, field: &str) -> Option<String> {
 
 /// Links to the files.
 pub fn show(job: &Job, document: &Value) -> Shown {
-    let mut links = Pairs::new();
+    let mut links = Properties::new();
     for (field, name, _) in FILES {
         let size = document[field]["bytes"].as_u64().map(bytes);
         links = links

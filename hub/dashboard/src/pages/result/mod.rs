@@ -8,10 +8,10 @@ mod files;
 mod map;
 mod monte_carlo;
 
-use crate::frame::sentence;
-use crate::parts::Pairs;
+use crate::components::Properties;
+use crate::layout::sentence;
 use crate::session::Session;
-use crate::spec_form::marked;
+use crate::spec_form::inline_code;
 use forge_api::job::Job;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
@@ -27,7 +27,7 @@ pub struct Shown {
     /// Charts and pictures.
     pub figures: Markup,
     /// Headings and numbers for the side of the page.
-    pub side: Vec<(&'static str, Pairs)>,
+    pub side: Vec<(&'static str, Properties)>,
 }
 
 impl Shown {
@@ -49,10 +49,10 @@ impl Shown {
     pub fn warnings(&self) -> Markup {
         html! {
             @if !self.warnings.is_empty() {
-                ul #warnings class="notes" {
+                ul #warnings class="alerts" {
                     @for warning in &self.warnings {
                         li {
-                            p { strong class="st warn" { "Warning" } " " (marked(&sentence(warning))) }
+                            p { strong class="status warn" { "Warning" } " " (inline_code(&sentence(warning))) }
                         }
                     }
                 }

@@ -2,9 +2,9 @@
 
 use super::{Shown, float, floats, not_finite};
 use crate::charts::{figure, histogram};
-use crate::parts::Pairs;
-use crate::text::{counted, value};
+use crate::components::Properties;
 use forge_api::job::Job;
+use forge_api::readable::{counted, value};
 use forge_api::summary::{grouped, quantile, rounded};
 use maud::{Markup, html};
 use serde_json::Value;
@@ -14,7 +14,7 @@ const MOST: f64 = 0.8;
 
 pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
     let quantiles = document["quantiles"].as_array().into_iter().flatten().filter_map(quantile);
-    let rows = quantiles.fold(Pairs::new(), |rows, (name, value)| rows.add(name, value));
+    let rows = quantiles.fold(Properties::new(), |rows, (name, value)| rows.add(name, value));
     let rows = rows
         .add_if_some("Smallest", float(&document["min"]).map(rounded))
         .add_if_some("Largest", float(&document["max"]).map(rounded));
@@ -54,7 +54,7 @@ fn distribution(job: &Job, document: &Value) -> Markup {
     let total = document["samples"].as_f64().filter(|total| *total > 0.0);
     let (Some(total), true) = (total, edges.len() > 1 && edges.len() == counts.len() + 1) else {
         return html! {
-            p class="soft" {
+            p class="muted" {
                 "This job did not ask for a histogram. "
                 a href={ "/jobs/new?from=" (job.id) "&histogram=yes" } { "Run it again with one" }
                 " to see how the samples are distributed."

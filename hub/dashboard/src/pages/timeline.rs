@@ -1,10 +1,10 @@
 //! Which agent computed which shards of a job, and when.
 
 use crate::charts::{Stretch, lane};
-use crate::parts;
+use crate::components;
 use crate::session::Session;
-use crate::text::{counted, span};
 use forge_api::job::Job;
+use forge_api::readable::{counted, span};
 use forge_api::shard::{Attempt, Shard};
 use forge_api::summary::grouped;
 use forge_api::{Problem, page, text};
@@ -23,7 +23,7 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
         return Ok(None);
     }
     // Most shards of a running job have no attempt yet.
-    let begun = if parts::is_final(job) { "" } else { "&begun=true" };
+    let begun = if components::is_final(job) { "" } else { "&begun=true" };
     let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS}{begun}", job.id);
     let Some(shards) = session.api.get_if_allowed::<page::Page<Shard>>(path).await? else { return Ok(None) };
     let attempts: Vec<&Attempt> = shards.data.iter().flat_map(|shard| &shard.attempts).collect();
@@ -63,7 +63,7 @@ fn median<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Option<u64> {
 impl<'a> Timeline<'a> {
     fn of(session: &Session, attempts: &[&'a Attempt]) -> Option<Timeline<'a>> {
         let first = attempts.iter().map(|attempt| milliseconds(&attempt.started)).min()?;
-        let end = |attempt: &&Attempt| attempt.finished.as_deref().map_or(session.times.now.0, milliseconds);
+        let end = |attempt: &&Attempt| attempt.finished.as_deref().map_or(session.clock.now.0, milliseconds);
         let last = attempts.iter().map(end).max()?.max(first + 1);
         let mut agents: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
         for attempt in attempts {
@@ -81,7 +81,7 @@ impl<'a> Timeline<'a> {
         let class = match attempt.outcome {
             _ if is_lost(attempt) => "f-bad",
             _ if attempt.is_spot_check() => "f-spot-check",
-            None => "f run",
+            None => "f active",
             Some(_) => "f",
         };
         let end = attempt.finished.as_deref().map_or(self.last, milliseconds);
@@ -103,14 +103,14 @@ impl<'a> Timeline<'a> {
     fn show(&self, session: &Session, job: &Job, shard_count: u64) -> Markup {
         let shown = self.agents.len().min(AGENTS_MAX);
         let links = session.may(&["agents:admin"]);
-        let time = |ms: u64| session.times.exactly_at(&forge_event::Timestamp(ms).to_string());
+        let time = |ms: u64| session.clock.exactly_at(&forge_event::Timestamp(ms).to_string());
         html! {
             section #shards {
                 div class="row between" {
                     h2 { (self.headline()) }
                     a href={ "/jobs/" (job.id) "/shards" } { "All shards" }
                 }
-                p class="soft" {
+                p class="muted" {
                     @if shard_count < job.progress.planned {
                         "The latest "
                         (counted(shard_count, "shard"))
@@ -135,9 +135,9 @@ impl<'a> Timeline<'a> {
                                 th scope="col" class="wide" {
                                     span class="row between" { (time(self.first)) (time(self.last)) }
                                 }
-                                th scope="col" class="n" { "Shards" }
-                                th scope="col" class="n opt" { "Median" }
-                                th scope="col" class="n opt" { "Lost" }
+                                th scope="col" class="num" { "Shards" }
+                                th scope="col" class="num hide-sm" { "Median" }
+                                th scope="col" class="num hide-sm" { "Lost" }
                             }
                         }
                         tbody {
@@ -154,11 +154,11 @@ impl<'a> Timeline<'a> {
                                         @let stretches: Vec<_> = own.iter().map(|one| self.stretch(one)).collect();
                                         (lane(&stretches))
                                     }
-                                    td class="n" { (grouped(own.len() as u64)) }
-                                    td class="n opt" {
+                                    td class="num" { (grouped(own.len() as u64)) }
+                                    td class="num hide-sm" {
                                         (median(own.iter().copied()).map_or_else(|| "–".into(), span))
                                     }
-                                    td class="n opt" { (own.iter().filter(|attempt| is_lost(attempt)).count()) }
+                                    td class="num hide-sm" { (own.iter().filter(|attempt| is_lost(attempt)).count()) }
                                 }
                             }
                         }

@@ -1,8 +1,8 @@
 //! Why a job waits or failed, and what would help.
 
 use crate::charts::bar;
-use crate::frame::sentence;
-use crate::text::counted;
+use crate::layout::sentence;
+use forge_api::readable::counted;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -45,7 +45,7 @@ impl Why {
         html! {
             h2 { (sentence(&self.headline)) }
             @if let Some(all) = self.funnel.first().map(|first| first.n).filter(|n| *n > 0) {
-                p class="soft" { "This is how the hub looked for an agent:" }
+                p class="muted" { "This is how the hub looked for an agent:" }
                 ol class="funnel" {
                     @for step in steps {
                         li {
@@ -58,7 +58,7 @@ impl Why {
             }
             @if !self.would_help.is_empty() {
                 h3 { "What would help" }
-                dl class="pairs left" {
+                dl class="properties left" {
                     @for Suggestion { change, command, adds, moves_ahead_of } in &self.would_help {
                         dt {
                             code { (change) }

@@ -1,7 +1,5 @@
 //! Times in the zone of whoever reads a page. Durations and amounts are in `forge_api::readable`.
 
-pub use forge_api::readable::*;
-
 use forge_api::text;
 use forge_event::Timestamp;
 use jiff::civil::{DateTime, Time};
@@ -10,15 +8,15 @@ use jiff::{ToSpan, Zoned};
 use maud::{Markup, html};
 
 /// The present, and the time zone of the person who reads the page.
-pub struct Times {
+pub struct Clock {
     pub now: Timestamp,
     zone: TimeZone,
 }
 
-impl Times {
+impl Clock {
     /// `zone` is a name such as `Europe/Berlin`. Without it, times are in UTC.
-    pub fn new(now: Timestamp, zone: Option<&str>) -> Times {
-        Times { now, zone: zone.and_then(|name| TimeZone::get(name).ok()).unwrap_or(TimeZone::UTC) }
+    pub fn new(now: Timestamp, zone: Option<&str>) -> Clock {
+        Clock { now, zone: zone.and_then(|name| TimeZone::get(name).ok()).unwrap_or(TimeZone::UTC) }
     }
 
     fn local(&self, time: Timestamp) -> Option<Zoned> {
@@ -42,7 +40,7 @@ impl Times {
         self.shown(time, "%H:%M")
     }
 
-    /// As [`Times::at`], with seconds.
+    /// As [`Clock::at`], with seconds.
     pub fn exactly_at(&self, time: &str) -> Markup {
         self.shown(time, "%H:%M:%S")
     }
@@ -97,7 +95,7 @@ mod tests {
     #[test]
     fn a_moment_needs_no_day_and_no_zone() {
         let now = text::time("2026-12-20T12:00:00Z").expect("a time");
-        let berlin = Times::new(now, Some("Europe/Berlin"));
+        let berlin = Clock::new(now, Some("Europe/Berlin"));
         let cases = [
             ("14:30", "2026-12-20T13:30:00.000Z"),
             ("2026-12-19 14:30:05", "2026-12-19T13:30:05.000Z"),
@@ -112,7 +110,7 @@ mod tests {
     #[test]
     fn a_day_begins_in_the_zone_of_the_reader() {
         // In Berlin it is Monday already, and Sunday had 25 hours.
-        let berlin = Times::new(text::time("2026-10-25T23:30:00Z").expect("a time"), Some("Europe/Berlin"));
+        let berlin = Clock::new(text::time("2026-10-25T23:30:00Z").expect("a time"), Some("Europe/Berlin"));
         assert_eq!(
             [1, 0].map(|days| berlin.midnight(days).to_string()),
             ["2026-10-24T22:00:00.000Z", "2026-10-25T23:00:00.000Z"]
@@ -122,7 +120,7 @@ mod tests {
     #[test]
     fn times_are_local_and_name_other_days() {
         let noon = text::time("2026-12-20T12:00:00Z").expect("a time");
-        let at = |zone, time| Times::new(noon, zone).at(time).into_string();
+        let at = |zone, time| Clock::new(noon, zone).at(time).into_string();
         assert!(at(None, "2026-12-20T09:30:00Z").ends_with(">09:30</time>"));
         assert!(at(None, "2026-12-19T09:30:00Z").ends_with(">19 Dec 09:30</time>"));
         assert!(at(Some("no such place"), "2025-12-19T09:30:00Z").ends_with(">19 Dec 2025 09:30</time>"));

@@ -1,21 +1,22 @@
 //! Small parts that several pages share.
 
-use crate::text::{Times, about, counted};
+use crate::clock::Clock;
 use forge_api::job::Job;
+use forge_api::readable::{about, counted};
 use forge_api::summary::grouped;
 use maud::{Markup, Render, html};
 
 /// The word, the shape and colour (a class of the style sheet), and the tab of each state of a job.
 const STATES: [(&str, &str, &str); 10] = [
-    ("planning", "Planning", "wait"),
-    ("queued", "Waiting", "wait"),
-    ("paused", "Paused", "wait"),
-    ("running", "Running", "run"),
-    ("verifying", "Checking", "run"),
-    ("reducing", "Adding up", "run"),
+    ("planning", "Planning", "pending"),
+    ("queued", "Waiting", "pending"),
+    ("paused", "Paused", "pending"),
+    ("running", "Running", "active"),
+    ("verifying", "Checking", "active"),
+    ("reducing", "Adding up", "active"),
     ("succeeded", "Done", "ok"),
-    ("failed", "Failed", "bad"),
-    ("cancelled", "Cancelled", "off"),
+    ("failed", "Failed", "error"),
+    ("cancelled", "Cancelled", "inactive"),
     ("", "Unknown", ""),
 ];
 
@@ -29,7 +30,7 @@ pub fn word(table: &[(&str, &str, &str)], name: &str) -> Markup {
     let known = table.iter().find(|(known, ..)| *known == name);
     let (word, class) = known.map_or((name, ""), |(_, word, class)| (*word, *class));
     html! {
-        span class={ "st " (class) } { (word) }
+        span class={ "status " (class) } { (word) }
     }
 }
 
@@ -37,7 +38,7 @@ pub fn word(table: &[(&str, &str, &str)], name: &str) -> Markup {
 pub fn state(name: &str) -> Markup {
     let (word, class) = state_of(name);
     html! {
-        span class={ "st " (class) } { (word) }
+        span class={ "status " (class) } { (word) }
     }
 }
 
@@ -69,20 +70,20 @@ pub fn progress_bar(job: &Job) -> Markup {
 
 /// Names and values, in two columns.
 #[derive(Clone, Default)]
-pub struct Pairs(Vec<(String, Markup)>);
+pub struct Properties(Vec<(String, Markup)>);
 
-impl Pairs {
-    pub fn new() -> Pairs {
-        Pairs::default()
+impl Properties {
+    pub fn new() -> Properties {
+        Properties::default()
     }
 
-    pub fn add(mut self, name: impl Into<String>, value: impl Render) -> Pairs {
+    pub fn add(mut self, name: impl Into<String>, value: impl Render) -> Properties {
         self.0.push((name.into(), value.render()));
         self
     }
 
     /// Adds nothing without a value.
-    pub fn add_if_some(self, name: &str, value: Option<impl Render>) -> Pairs {
+    pub fn add_if_some(self, name: &str, value: Option<impl Render>) -> Properties {
         match value {
             Some(value) => self.add(name, value),
             None => self,
@@ -90,10 +91,10 @@ impl Pairs {
     }
 }
 
-impl Render for Pairs {
+impl Render for Properties {
     fn render(&self) -> Markup {
         html! {
-            dl class="pairs" {
+            dl class="properties" {
                 @for (name, value) in &self.0 {
                     dt { (name) }
                     dd { (value) }
@@ -116,7 +117,7 @@ pub fn options<'a>(options: impl IntoIterator<Item = (&'a str, &'a str)>) -> Str
 }
 
 /// The head of a table: a name and a class for each column.
-pub fn headings(columns: &[(&str, &str)]) -> Markup {
+pub fn table_head(columns: &[(&str, &str)]) -> Markup {
     html! {
         thead {
             tr {
@@ -127,9 +128,9 @@ pub fn headings(columns: &[(&str, &str)]) -> Markup {
 }
 
 /// Time from a job's submission until its end, or until now.
-pub fn elapsed_ms(times: &Times, job: &Job) -> u64 {
-    let end = job.ended_at.as_ref().map_or(0, |at| times.since(at));
-    times.since(&job.created_at).saturating_sub(end)
+pub fn elapsed_ms(clock: &Clock, job: &Job) -> u64 {
+    let end = job.ended_at.as_ref().map_or(0, |at| clock.since(at));
+    clock.since(&job.created_at).saturating_sub(end)
 }
 
 /// How much of a list a page shows.

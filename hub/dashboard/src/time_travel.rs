@@ -1,6 +1,6 @@
 //! Pages about an earlier moment (`?at=`): the line that says so, and links that keep the moment.
 
-use crate::text::Times;
+use crate::clock::Clock;
 use axum::http::Uri;
 use forge_api::summary::grouped;
 use forge_event::Timestamp;
@@ -12,7 +12,7 @@ const STEPS: [(&str, u64); 3] = [("1 h", 3_600_000), ("1 min", 60_000), ("1 s", 
 const WITHOUT_PAST: [&str; 4] = ["/ui/", "/files/", "/login", "/jobs/new"];
 
 /// The moment that a page shows.
-pub struct Moment {
+pub struct PointInTime {
     /// As the address names it.
     pub at: String,
     /// Time of the log at that moment.
@@ -48,9 +48,9 @@ pub fn first(path: &str) -> Option<String> {
     (first != path).then_some(first)
 }
 
-impl Moment {
+impl PointInTime {
     /// Says which moment a page shows, and leads to others. `path` is that of the page, `present` the time now.
-    pub fn line(&self, times: &Times, index: u64, path: &str, present: Timestamp) -> Markup {
+    pub fn line(&self, clock: &Clock, index: u64, path: &str, present: Timestamp) -> Markup {
         let step = |name: &str, time: u64| {
             html! {
                 a href=(address(path, Some(&Timestamp(time).to_string()))) { (name) }
@@ -58,10 +58,10 @@ impl Moment {
             }
         };
         html! {
-            p class="past" role="status" {
+            p class="banner" role="status" {
                 @if self.is_export { "This is an exported log. " }
                 "You see the hub as it was at "
-                (times.fully_at(self.time))
+                (clock.fully_at(self.time))
                 ", after event "
                 (grouped(index))
                 ". "
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn links_and_searches_keep_the_moment() {
-        let moment = Moment { at: "18311".into(), time: Timestamp(0), is_export: false };
+        let moment = PointInTime { at: "18311".into(), time: Timestamp(0), is_export: false };
         let page = html! {
             a href="/jobs/j5" { "> a \" b" }
             a href="/log?type=job.*&subject=j5#e7" {}

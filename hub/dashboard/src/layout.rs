@@ -2,10 +2,10 @@
 
 use crate::assets;
 use crate::session::Session;
-use crate::spec_form::marked;
-use crate::text::credits;
+use crate::spec_form::inline_code;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
+use forge_api::readable::credits;
 use forge_api::summary::grouped;
 use forge_api::{Code, Problem};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -37,7 +37,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
     let Page { title, tab, command, is_live, main } = page;
     let is_live = is_live && session.past.is_none();
     let header = html! {
-        header class="top" {
+        header class="navbar" {
             (brand())
             nav aria-label="Main" {
                 @for (path, name, scopes) in TABS {
@@ -46,12 +46,12 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
                     }
                 }
             }
-            span class="now" title={ "Log index, as node " (session.version.node) " has it" } {
+            span class="log-index" title={ "Log index, as node " (session.version.node) " has it" } {
                 @if is_live {
-                    span class="st on" { "Live" }
-                    span class="st warn" role="status" { "The hub does not answer" }
+                    span class="status live" { "Live" }
+                    span class="status warn" role="status" { "The hub does not answer" }
                 } @else {
-                    span class="soft" { "Log" }
+                    span class="muted" { "Log" }
                 }
                 " "
                 span #index class="id" { (grouped(session.index)) }
@@ -60,7 +60,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
         }
     };
     let footer = html! {
-        footer class="foot" {
+        footer class="footer" {
             span {
                 "The same in a terminal: "
                 code {
@@ -78,10 +78,10 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
         (footer)
     };
     let body = html! {
-        a class="skip" href="#main" { "Skip to content" }
+        a class="skip-link" href="#main" { "Skip to content" }
         @match &session.past {
             Some(moment) => {
-                (moment.line(&session.times, session.index, &session.path, session.api.now()))
+                (moment.line(&session.clock, session.index, &session.path, session.api.now()))
                 (moment.keep(page))
             }
             None => { (page) }
@@ -121,7 +121,7 @@ fn menu(session: &Session) -> Markup {
         details class="menu" {
             summary { (project.name) }
             div {
-                p class="soft" { "Logged in with the key “" (key.label) "” (" (key.id) ")" }
+                p class="muted" { "Logged in with the key “" (key.label) "” (" (key.id) ")" }
                 p { (credits(&project.available)) " credits left" }
                 form method="post" action="/settings" {
                     input type="hidden" name="back" value=(path);
@@ -154,9 +154,9 @@ fn menu(session: &Session) -> Markup {
 }
 
 /// A page for somebody who is not logged in.
-pub fn door(title: &str, theme: Option<&str>, content: Markup) -> Response {
+pub fn standalone(title: &str, theme: Option<&str>, content: Markup) -> Response {
     let body = html! {
-        main class="door" {
+        main class="standalone" {
             (brand())
             h1 { (title) }
             (content)
@@ -170,13 +170,13 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
     let is_unknown = problem.code == Code::OutcomeUnknown;
     let content = html! {
         p {
-            @if is_unknown { "If you changed something, look whether it was done before you try again." } @else { (marked(&sentence(&problem.detail))) }
+            @if is_unknown { "If you changed something, look whether it was done before you try again." } @else { (inline_code(&sentence(&problem.detail))) }
         }
         @if !problem.fix.is_empty() {
             h2 { "What helps" }
             ul {
                 @for fix in &problem.fix {
-                    li { (marked(&sentence(fix))) }
+                    li { (inline_code(&sentence(fix))) }
                 }
             }
         }
@@ -190,7 +190,7 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
         _ if is_unknown => "The hub did not answer in time",
         title => title.unwrap_or("Something went wrong"),
     };
-    let mut response = door(title, theme, content);
+    let mut response = standalone(title, theme, content);
     *response.status_mut() = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
 }

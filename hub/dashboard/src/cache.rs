@@ -13,14 +13,14 @@ const SHARED_MAX: Duration = Duration::from_secs(1);
 const ANSWERS_MAX: usize = 1000;
 
 #[derive(Default)]
-pub struct Recent(Mutex<HashMap<String, Answer>>);
+pub struct ResponseCache(Mutex<HashMap<String, Answer>>);
 
 struct Answer {
     until: Instant,
     value: Value,
 }
 
-impl Recent {
+impl ResponseCache {
     /// `question` must name the API key, because an answer depends on it.
     pub fn get(&self, question: &str) -> Option<Value> {
         let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +45,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_is_shared_for_as_long_as_it_is_worth() {
-        let recent = Recent::default();
+        let recent = ResponseCache::default();
         let asked = Instant::now();
         tokio::time::advance(Duration::from_millis(8)).await;
         recent.add("k5 /v1/jobs/summary".into(), Value::from(7), asked);

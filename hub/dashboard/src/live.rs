@@ -28,7 +28,7 @@ const PAGES_PER_KEY: u32 = 200;
 
 /// How often open pages may read themselves again.
 #[derive(Default)]
-pub struct Pace {
+pub struct Throttle {
     open_count: AtomicU32,
     /// Moving mean of the time that a page takes. Units: µs.
     page_us: AtomicU32,
@@ -36,7 +36,7 @@ pub struct Pace {
     open: Mutex<HashMap<String, u32>>,
 }
 
-impl Pace {
+impl Throttle {
     fn open(&self) -> MutexGuard<'_, HashMap<String, u32>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -64,22 +64,22 @@ struct OpenPage {
 impl OpenPage {
     /// `None` if this API key has as many as it may.
     fn new(site: Arc<Site>, key: String) -> Option<OpenPage> {
-        let mut open = site.pace.open();
+        let mut open = site.throttle.open();
         let count = open.entry(key.clone()).or_insert(0);
         if *count >= PAGES_PER_KEY {
             return None;
         }
         *count += 1;
         drop(open);
-        site.pace.open_count.fetch_add(1, Ordering::Relaxed);
+        site.throttle.open_count.fetch_add(1, Ordering::Relaxed);
         Some(OpenPage { site, key })
     }
 }
 
 impl Drop for OpenPage {
     fn drop(&mut self) {
-        self.site.pace.open_count.fetch_sub(1, Ordering::Relaxed);
-        let mut open = self.site.pace.open();
+        self.site.throttle.open_count.fetch_sub(1, Ordering::Relaxed);
+        let mut open = self.site.throttle.open();
         if let Some(count) = open.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
@@ -101,7 +101,7 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         // Otherwise the node would wait for its readers when it stops.
         let changed = page.site.shutdown.run_until_cancelled(changed).await;
         changed?.ok()?.ok()?;
-        sleep(page.site.pace.interval()).await;
+        sleep(page.site.throttle.interval()).await;
         // Events since `changed` may be missing in an answer that pages share, so they count as a change of their own.
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, page)))
@@ -117,11 +117,11 @@ mod tests {
 
     #[test]
     fn many_open_pages_are_updated_less_often() {
-        let pace = Pace::default();
-        assert_eq!(pace.interval(), INTERVAL_MIN);
-        (0..200).for_each(|_| pace.record(Duration::from_millis(5)));
-        pace.open_count.store(100, Ordering::Relaxed);
-        let interval = pace.interval().as_secs_f64();
+        let throttle = Throttle::default();
+        assert_eq!(throttle.interval(), INTERVAL_MIN);
+        (0..200).for_each(|_| throttle.record(Duration::from_millis(5)));
+        throttle.open_count.store(100, Ordering::Relaxed);
+        let interval = throttle.interval().as_secs_f64();
         assert!((4.9..=5.0).contains(&interval), "100 pages of 5 ms each take 0.5 s, a tenth of {interval} s");
     }
 }
