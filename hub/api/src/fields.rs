@@ -78,7 +78,7 @@ pub fn body<T>(
         Some(map) => read(&mut Fields::new("", map, known, &mut faults)),
         None => None,
     };
-    faults.unless_any(value).map_err(|faults| faults.into_iter().map(FieldFault::from).collect())
+    faults.finish(value).map_err(|faults| faults.into_iter().map(FieldFault::from).collect())
 }
 
 /// An optional nested object.

@@ -186,7 +186,7 @@ pub fn spec(kind: &Kind, typed: &[(String, String)]) -> Value {
             continue;
         }
         let value = match &one.field.value {
-            Type::Text | Type::Word(_) | Type::Blob => given.into(),
+            Type::String | Type::Enum(_) | Type::Blob => given.into(),
             Type::List(..) => match arguments::value(given) {
                 Value::Array(items) => items.into(),
                 one => vec![one].into(),

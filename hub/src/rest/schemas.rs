@@ -40,8 +40,8 @@ fn object(fields: &[Field], kind: &Kind) -> Value {
 fn property(field: &Field, kind: &Kind) -> Value {
     let mut schema = schema(&field.value, kind);
     schema["description"] = match field.unit {
-        "" => field.meaning.into(),
-        unit => format!("{} Unit: {unit}.", field.meaning).into(),
+        "" => field.description.into(),
+        unit => format!("{} Unit: {unit}.", field.description).into(),
     };
     if let Presence::Default(default) = &field.presence {
         schema["default"] = default.clone();
@@ -64,8 +64,8 @@ fn schema(value: &Type, kind: &Kind) -> Value {
             schema
         }
         Type::Boolean => json!({"type": "boolean"}),
-        Type::Text => json!({"type": "string"}),
-        Type::Word(words) => json!({"type": "string", "enum": words}),
+        Type::String => json!({"type": "string"}),
+        Type::Enum(words) => json!({"type": "string", "enum": words}),
         Type::Blob => json!({"type": "string", "pattern": "^blake3:[0-9a-f]{64}$"}),
         Type::List(items, count) => {
             let mut list = json!({"type": "array", "items": schema(items, kind), "minItems": count.start()});

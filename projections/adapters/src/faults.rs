@@ -117,7 +117,7 @@ impl Faults {
     ///
     /// # Errors
     /// All errors, in the order found.
-    pub fn unless_any<T>(self, read: Option<T>) -> Result<T, Vec<SpecFault>> {
+    pub fn finish<T>(self, read: Option<T>) -> Result<T, Vec<SpecFault>> {
         match read {
             Some(read) if self.is_empty() => Ok(read),
             _ => {

@@ -8,6 +8,7 @@
 extern crate alloc;
 
 pub mod blas;
+mod canonical;
 pub mod cat_model;
 mod check_rng;
 pub mod climate_pca;
@@ -21,7 +22,6 @@ pub mod monte_carlo;
 pub mod npy;
 pub mod null;
 pub mod number;
-mod read_spec;
 pub mod shard_results;
 pub mod shard_size;
 pub mod warnings;

@@ -24,7 +24,7 @@ pub struct Warnings(Vec<Kind>);
 
 impl Warnings {
     /// Adds a single remark. `code` is the error code under `strict`.
-    pub fn say(&mut self, code: &'static str, text: impl Into<String>) {
+    pub fn add(&mut self, code: &'static str, text: impl Into<String>) {
         self.0.push(Kind { code, text: text.into(), count: None });
     }
 
@@ -80,7 +80,7 @@ mod tests {
         (7..10).for_each(|line| {
             warnings.count("no-wind", "nodes without a wind: left out", format_args!("in line {line}"))
         });
-        warnings.say("odd", "the file is \"odd\"");
+        warnings.add("odd", "the file is \"odd\"");
         let texts = warnings.texts();
         assert_eq!(texts, ["3 nodes without a wind: left out (the first in line 7)", "the file is \"odd\""]);
         assert_eq!(warnings.faults().map(|fault| fault.code).collect::<Vec<_>>(), ["no-wind", "odd"]);

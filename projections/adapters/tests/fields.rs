@@ -157,7 +157,7 @@ impl Checker {
                 }
                 rejects(json!("x"));
             }
-            Type::Word(words) => {
+            Type::Enum(words) => {
                 words.iter().for_each(|word| accepts(json!(word)));
                 rejects(json!("qqqqqqqqqqqq"));
             }
@@ -172,7 +172,7 @@ impl Checker {
                 }
                 rejects(json!(17));
             }
-            Type::Boolean | Type::Blob | Type::Text | Type::Object(_) | Type::Map(_) => rejects(json!(17)),
+            Type::Boolean | Type::Blob | Type::String | Type::Object(_) | Type::Map(_) => rejects(json!(17)),
             Type::AnyOf(_) | Type::Variants => {}
         }
     }
@@ -186,8 +186,8 @@ fn sample(value: &Type) -> Value {
         Type::Number { min, above, .. } if min.is_finite() => json!(if *above { min + 1.0 } else { *min }),
         Type::Number { .. } => json!(0.5),
         Type::Boolean => json!(false),
-        Type::Text => json!("x"),
-        Type::Word(words) => json!(words[0]),
+        Type::String => json!("x"),
+        Type::Enum(words) => json!(words[0]),
         Type::Blob => json!(format!("blake3:{}", "7".repeat(64))),
         Type::List(items, count) => vec![sample(items); (*count.start()).max(1)].into(),
         Type::Object(fields) => {

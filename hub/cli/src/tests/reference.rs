@@ -157,7 +157,7 @@ fn row(field: &Field, object: &str, variants: Option<&str>, out: &mut String) {
         Presence::Default(default) => format!("`{default}`"),
     };
     let variants = variants.map(|values| format!(" {values} |")).unwrap_or_default();
-    writeln!(out, "| `{name}` |{variants} {kind} | {} | {default} | {limits} | {} |", field.unit, field.meaning)
+    writeln!(out, "| `{name}` |{variants} {kind} | {} | {default} | {limits} | {} |", field.unit, field.description)
         .expect("a string");
     inner_rows(&field.value, &name, out);
 }
@@ -187,8 +187,8 @@ fn type_and_limits(value: &Type) -> (String, String) {
             ("number".into(), limits)
         }
         Type::Boolean => plain("boolean"),
-        Type::Text => plain("string"),
-        Type::Word(words) => {
+        Type::String => plain("string"),
+        Type::Enum(words) => {
             (words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(" "), String::new())
         }
         Type::Blob => plain("blob"),

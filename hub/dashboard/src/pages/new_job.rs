@@ -250,7 +250,7 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
                 }
             }
             @match &field.value {
-                Type::Word(words) => {
+                Type::Enum(words) => {
                     select name=(pointer) {
                         @if !one.is_required() {
                             option value="" { (if hint.is_empty() { "–" } else { &hint }) }
@@ -281,7 +281,7 @@ fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: 
                 @if let Some(error) = error {
                     span class="status error" { (sentence(error)) }
                 } @else {
-                    (spec_form::inline_code(field.meaning))
+                    (spec_form::inline_code(field.description))
                     @if takes_files {
                         " "
                         code { "forge blob put FILE" }

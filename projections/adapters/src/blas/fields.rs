@@ -17,8 +17,8 @@ pub fn describe() -> Kind {
             | `gemm_batched` | `gemm` for each item of the first of three axes |\n\
             | `cholesky` | the lower triangular L with A = L·Lᵀ |",
         fields: vec![
-            required("op", Type::Word(&OPS), "The operation."),
-            required("dtype", Type::Word(&DTYPES), "Type of the entries, and of the arithmetic."),
+            required("op", Type::Enum(&OPS), "The operation."),
+            required("dtype", Type::Enum(&DTYPES), "Type of the entries, and of the arithmetic."),
             with_default("transA", Type::Boolean, false, "Transposes A. Not for `cholesky`."),
             with_default("transB", Type::Boolean, false, "Transposes B. For `gemm` and `gemm_batched`."),
             with_default("alpha", number(), 1.0, "Factor of the product. Not for `cholesky`."),

@@ -18,11 +18,11 @@ pub mod spec;
 pub mod verify;
 pub mod view;
 
+use crate::canonical::{canonical, parse_checked};
 use crate::encoding::{decode, encode};
 use crate::faults::Faults;
 use crate::json;
 use crate::npy::{self, Dtype};
-use crate::read_spec::{canonical, parse_checked};
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
@@ -126,7 +126,7 @@ impl Adapter for Blas {
                 "leave it out; `tile` in the spec gives rows and columns",
             );
         }
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
     }
 
@@ -143,7 +143,7 @@ impl Adapter for Blas {
                 faults.add(pointer, fault.code, fault.detail, "leave `tile` out to let the planner choose");
             }
         }
-        faults.unless_any(Some(()))
+        faults.finish(Some(()))
     }
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {

@@ -25,7 +25,7 @@ pub fn describe() -> Kind {
         with_default("autocorr_ddirection", between(0.0, 1.0), 0.5, "Correlation of the changes of direction."),
     ];
     let analytic = vec![
-        required("kind", Type::Word(&["analytic"]), "Damage grows smoothly (Emanuel 2011)."),
+        required("kind", Type::Enum(&["analytic"]), "Damage grows smoothly (Emanuel 2011)."),
         required("v_threshold", between(0.0, 200.0), "Wind below which nothing is damaged.").unit("m/s"),
         required(
             "v_half",
@@ -35,7 +35,7 @@ pub fn describe() -> Kind {
         .unit("m/s"),
     ];
     let table = vec![
-        required("kind", Type::Word(&["table"]), "Damage is interpolated between points, and constant outside."),
+        required("kind", Type::Enum(&["table"]), "Damage is interpolated between points, and constant outside."),
         required("v", list(between(0.0, 1000.0), 1..=TABLE_MAX), "Winds, ascending.").unit("m/s"),
         required("mdr", list(between(0.0, 1.0), 1..=TABLE_MAX), "Share of the value that is lost at each wind."),
     ];
@@ -46,7 +46,7 @@ pub fn describe() -> Kind {
             required("tracks", Type::Blob, "The storms."),
             required(
                 "tracks_format",
-                Type::Word(&["csv", "hurdat2", "ibtracs"]),
+                Type::Enum(&["csv", "hurdat2", "ibtracs"]),
                 "Format of the tracks: IBTrACS, HURDAT2, or CSV with the columns `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.",
             ),
             required("exposure", Type::Blob, "What can be damaged: CSV with the columns `lat,lon,value`."),
@@ -61,7 +61,7 @@ pub fn describe() -> Kind {
             .unit("hours"),
             with_default(
                 "wind",
-                Type::Word(&WIND_NAMES),
+                Type::Enum(&WIND_NAMES),
                 "H08",
                 "Wind model: Holland 2008, Holland 1980, Holland 2010, or Emanuel and Rotunno 2011.",
             ),

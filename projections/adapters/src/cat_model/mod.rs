@@ -25,9 +25,9 @@ pub mod tracks;
 pub mod verify;
 pub mod wind;
 
+use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
 use crate::json;
-use crate::read_spec::{canonical, parse_checked};
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -64,7 +64,7 @@ impl Adapter for CatModel {
         let mut faults = Faults::default();
         let read = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         let mut inputs = alloc::vec![read.tracks, read.exposure];
         if let Some(Rates::Blob(blob)) = read.rates {
             inputs.push(blob);

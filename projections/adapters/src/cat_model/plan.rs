@@ -64,7 +64,7 @@ pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
     }
     let read = tracks.ok().zip(points.ok());
     of_tracks.append(of_points);
-    faults.unless_any(read.map(|(tracks, points)| Inputs { tracks, points, warnings: of_tracks }))
+    faults.finish(read.map(|(tracks, points)| Inputs { tracks, points, warnings: of_tracks }))
 }
 
 fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {

@@ -17,23 +17,23 @@ pub fn describe() -> Kind {
             ),
             required(
                 "layout",
-                Type::Word(&["npy", "netcdf3", "netcdf"]),
+                Type::Enum(&["npy", "netcdf3", "netcdf"]),
                 "Format of the files. `netcdf` reads classic NetCDF and NetCDF-4; `netcdf3` is an older name for it.",
             ),
-            optional("var", Type::Text, "Name of the variable. Required for NetCDF, ignored for `npy`."),
+            optional("var", Type::String, "Name of the variable. Required for NetCDF, ignored for `npy`."),
             optional(
                 "lat",
-                Type::AnyOf(vec![Type::Word(&["from_file"]), Type::Blob]),
+                Type::AnyOf(vec![Type::Enum(&["from_file"]), Type::Blob]),
                 "Latitudes for the weights: from the NetCDF files, or a `.npy` blob in degrees. Required unless `weights` is `none`.",
             ),
             required(
                 "weights",
-                Type::Word(&["sqrt_cos_lat", "cos_lat", "none"]),
+                Type::Enum(&["sqrt_cos_lat", "cos_lat", "none"]),
                 "Factor of each grid point: the cosine of its latitude, its square root, or 1.",
             ),
             with_default(
                 "center",
-                Type::Word(&["grand", "member"]),
+                Type::Enum(&["grand", "member"]),
                 "grand",
                 "Subtracts the mean of all files together, or of each `member` for itself.",
             ),
@@ -47,13 +47,13 @@ pub fn describe() -> Kind {
             required("modes", Type::Integer(1..=MODES_MAX), "Number of principal components."),
             required(
                 "mask",
-                Type::Word(&["nan", "fill"]),
+                Type::Enum(&["nan", "fill"]),
                 "Which values are missing. `nan`: only NaN; a NetCDF file with fill values is refused. \
                  `fill`: also the fill values of the NetCDF file.",
             ),
             required(
                 "outputs",
-                list(Type::Word(&["eigenvalues", "eofs", "pcs", "reconstruction"]), 0..=4),
+                list(Type::Enum(&["eigenvalues", "eofs", "pcs", "reconstruction"]), 0..=4),
                 "What the result contains.",
             ),
             with_default("strict", Type::Boolean, false, "Rejects files that could only be read with warnings."),

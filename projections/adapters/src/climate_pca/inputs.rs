@@ -106,7 +106,7 @@ impl Inputs {
         }
         let ensemble = Ensemble { members, space, center_member: spec.center == Center::Member };
         check_counts(spec, &ensemble, &mut faults);
-        faults.unless_any(Some(Inputs { ensemble, latitudes, warnings }))
+        faults.finish(Some(Inputs { ensemble, latitudes, warnings }))
     }
 }
 

@@ -20,9 +20,9 @@ pub mod spec;
 pub mod stage;
 pub mod verify;
 
+use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
 use crate::json;
-use crate::read_spec::{canonical, parse_checked};
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
@@ -66,7 +66,7 @@ impl Adapter for ClimatePca {
             let detail = format!("the result document could pass {INLINE_BYTES_MAX} bytes");
             faults.add("/spec/modes", "too-large-inline", detail, "ask for fewer modes, or for no reconstruction");
         }
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
     }
 

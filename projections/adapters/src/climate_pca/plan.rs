@@ -13,8 +13,8 @@ use super::spec::{Output, Spec};
 use super::stage::{PlanBody, ShardResult, Stage, tile_of};
 use super::{certificate, convert, mean};
 use crate::blas::grid::lower_entries;
+use crate::canonical::parse_checked;
 use crate::faults::Faults;
-use crate::read_spec::parse_checked;
 use crate::shard_results::ShardResults;
 use crate::shard_size::cells_per_shard;
 use alloc::format;
@@ -157,7 +157,7 @@ pub fn check_valid(spec: &Spec, ensemble: &Ensemble, valid: u64) -> Result<(), V
     } else {
         check_modes(spec, samples, valid, &mut faults);
     }
-    faults.unless_any(Some(()))
+    faults.finish(Some(()))
 }
 
 fn gram(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {

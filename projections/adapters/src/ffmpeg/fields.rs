@@ -16,7 +16,7 @@ const INPUT: &str = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd35
 
 pub fn describe() -> Kind {
     let video = vec![
-        required("codec", Type::Word(&VideoCodec::WORDS), "Video encoder. `mp4` cannot hold `ffv1`; `mov` holds neither `libsvtav1` nor `libvpx-vp9`."),
+        required("codec", Type::Enum(&VideoCodec::WORDS), "Video encoder. `mp4` cannot hold `ffv1`; `mov` holds neither `libsvtav1` nor `libvpx-vp9`."),
         optional("args", Type::Variants, "Options of the encoder, below."),
         with_default("filters", list(Type::Object(filters()), 0..=FILTERS_MAX), json!([]), "Applied to each frame, in this order. Each item has one field."),
         optional("cell_frames", Type::Integer(1..=CELL_FRAMES_MAX), "Length of the pieces that are encoded independently. Without it 2 seconds, or the longest distance of the source's key frames.").unit("frames"),
@@ -25,7 +25,7 @@ pub fn describe() -> Kind {
         required("track", Type::Integer(0..=255), "Number of the source's audio track, from 0."),
         required(
             "codec",
-            Type::Word(&AudioCodec::WORDS),
+            Type::Enum(&AudioCodec::WORDS),
             "Audio encoder; `copy` keeps the source's data, `drop` leaves the track out. `mp4` cannot hold PCM, `mov` neither `flac` nor `libopus`.",
         ),
         optional("bitrate", Type::Integer(6_000..=510_000), "For `aac` (without it 128,000) and `libopus` (96,000).")
@@ -43,8 +43,8 @@ pub fn describe() -> Kind {
                 list(Type::Object(track), 0..=TRACKS_MAX),
                 "The audio tracks of the output; `[]` for none. Without it every track of the source, in a codec that suits the container.",
             ),
-            required("container", Type::Word(&Container::WORDS), "Format of the output."),
-            with_default("subtitle", Type::Word(&["drop", "copy"]), "drop", "`copy` keeps text subtitles."),
+            required("container", Type::Enum(&Container::WORDS), "Format of the output."),
+            with_default("subtitle", Type::Enum(&["drop", "copy"]), "drop", "`copy` keeps text subtitles."),
             with_default(
                 "keep_offset",
                 Type::Boolean,
@@ -79,7 +79,7 @@ fn filters() -> Vec<Field> {
     vec![
         optional("scale", list(side(), 2..=2), "Scales to width and height.").unit("pixels"),
         optional("crop", list(Type::Integer(0..=SIDE_MAX), 4..=4), "Crops to width, height, left, top.").unit("pixels"),
-        optional("format", Type::Word(&PixelFormat::WORDS), "Converts to a pixel format."),
+        optional("format", Type::Enum(&PixelFormat::WORDS), "Converts to a pixel format."),
         optional("eq", Type::Object(colours), "Changes the colours."),
     ]
 }
@@ -104,9 +104,9 @@ fn args(codec: VideoCodec) -> Variant {
         fields.push(with_default("lossless", Type::Boolean, is_default, meaning));
     }
     if let Some(default) = preset {
-        fields.push(with_default("preset", Type::Word(codec.presets()), default, "Speed of the encoder."));
+        fields.push(with_default("preset", Type::Enum(codec.presets()), default, "Speed of the encoder."));
     }
-    fields.push(optional("pix_fmt", Type::Word(codec.pixel_formats()), "Pixel format. Without it that of the source."));
+    fields.push(optional("pix_fmt", Type::Enum(codec.pixel_formats()), "Pixel format. Without it that of the source."));
     Variant {
         object: "/video/args",
         selector: "/video/codec",

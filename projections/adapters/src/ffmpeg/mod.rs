@@ -23,9 +23,9 @@ pub mod subtitles;
 pub mod tags;
 mod verify;
 
+use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
 use crate::json;
-use crate::read_spec::{canonical, parse_checked};
 use crate::shard_results::ShardResults;
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -115,7 +115,7 @@ impl Adapter for Ffmpeg {
         if let Some(read) = &read {
             dimensions::check_spec(&read.video(), &mut faults);
         }
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::from([read.input]) })
     }
 

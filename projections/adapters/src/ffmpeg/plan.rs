@@ -13,9 +13,9 @@ use super::stages::{
 };
 use super::subtitles::{ExpectedSubtitles, SubtitleHeader, SubtitleResult, SubtitleTrack};
 use super::verify;
+use crate::canonical::parse_checked;
 use crate::encoding;
 use crate::json;
-use crate::read_spec::parse_checked;
 use crate::shard_results::ShardResults;
 use crate::warnings::write_warnings;
 use alloc::format;

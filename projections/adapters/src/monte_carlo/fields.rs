@@ -49,7 +49,7 @@ pub fn describe() -> Kind {
                 steps(),
                 with_default(
                     "averaging",
-                    Type::Word(&["arithmetic", "geometric"]),
+                    Type::Enum(&["arithmetic", "geometric"]),
                     "arithmetic",
                     "Kind of the average.",
                 ),
@@ -64,12 +64,12 @@ pub fn describe() -> Kind {
                 required("barrier", above(0.0), "Price that is observed, at the end of each step."),
                 required(
                     "direction",
-                    Type::Word(&["up", "down"]),
+                    Type::Enum(&["up", "down"]),
                     "Whether the price must reach the barrier from below or above.",
                 ),
                 required(
                     "knock",
-                    Type::Word(&["in", "out"]),
+                    Type::Enum(&["in", "out"]),
                     "`in`: worth something only if reached; `out`: only if not.",
                 ),
             ]),
@@ -79,7 +79,7 @@ pub fn describe() -> Kind {
             "integral",
             "Integral of an expression over a box.",
             vec![
-                required("expression", Type::Text, "In `x0`, `x1`, …, one for each dimension."),
+                required("expression", Type::String, "In `x0`, `x1`, …, one for each dimension."),
                 required("lower", bounds(), "Lower bound of each dimension."),
                 required("upper", bounds(), "Upper bound of each dimension, above the lower one."),
             ],
@@ -91,7 +91,7 @@ pub fn describe() -> Kind {
             vec![
                 required(
                     "expression",
-                    Type::Text,
+                    Type::String,
                     "In `u0`, `u1`, … (uniform in 0 to 1), `z0`, `z1`, … (standard normal) and the constants.",
                 ),
                 with_default("constants", Type::Map(Box::new(number())), json!({}), "Constants by name; at most 256."),
@@ -118,7 +118,7 @@ pub fn describe() -> Kind {
             "Distribution of a statistic over random resamples of data.",
             vec![
                 required("column", Type::Blob, "A `.npy` blob with one axis."),
-                with_default("statistic", Type::Word(&["mean", "median"]), "mean", "Statistic of each resample."),
+                with_default("statistic", Type::Enum(&["mean", "median"]), "mean", "Statistic of each resample."),
             ],
             json!({"column": "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"}),
         ),
@@ -128,7 +128,7 @@ pub fn describe() -> Kind {
         name: "monte_carlo",
         summary: "Mean, spread and quantiles of a random value over many samples.",
         fields: vec![
-            required("model", Type::Word(&MODELS), "What is sampled."),
+            required("model", Type::Enum(&MODELS), "What is sampled."),
             optional("params", Type::Variants, "Parameters of the model, below. Only `pi` needs none."),
             required("samples", Type::Integer(1..=SAMPLES_MAX), "Number of samples; with `antithetic`, of pairs."),
             required("seed", Type::Seed, "Seed of the random numbers. The same seed gives the same result."),
@@ -147,7 +147,7 @@ pub fn describe() -> Kind {
             ),
             optional(
                 "outputs",
-                list(Type::Word(&OUTPUTS), 0..=OUTPUTS.len()),
+                list(Type::Enum(&OUTPUTS), 0..=OUTPUTS.len()),
                 "What the result contains. Without it `mean` and `stderr`, and `hist` or `quantiles` if these fields are given.",
             ),
             optional(
@@ -194,7 +194,7 @@ fn market() -> Vec<Field> {
         required("rate", number(), "Risk-free interest rate, continuously compounded.").unit("1/year"),
         with_default("dividend_yield", number(), 0.0, "Continuous dividend yield.").unit("1/year"),
         required("maturity", above(0.0), "Time to maturity.").unit("years"),
-        required("option", Type::Word(&["call", "put"]), "Kind of the option."),
+        required("option", Type::Enum(&["call", "put"]), "Kind of the option."),
     ]
 }
 

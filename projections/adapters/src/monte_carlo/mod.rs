@@ -19,9 +19,9 @@ pub mod summary;
 pub mod tail;
 pub mod verify;
 
+use crate::canonical::parse_checked;
 use crate::faults::Faults;
 use crate::json;
-use crate::read_spec::parse_checked;
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
@@ -68,7 +68,7 @@ impl Adapter for MonteCarlo {
                 faults.add("/spec/params/barrier", fault.code, fault.detail, "change it, or leave out `strict`");
             }
         }
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         let inputs = read.model().blob().copied().into_iter().collect();
         Ok(CheckedSpec { spec: read.canonical(), inputs })
     }

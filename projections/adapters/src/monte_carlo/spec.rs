@@ -3,8 +3,8 @@
 use super::fields::describe;
 use super::model::Model;
 use super::params::Params;
+use crate::canonical::canonical;
 use crate::faults::Faults;
-use crate::read_spec::canonical;
 use crate::warnings::Warnings;
 use alloc::format;
 use alloc::vec::Vec;
@@ -158,7 +158,7 @@ impl Spec {
                 "it is knocked out, and worth 0"
             };
             let text = format!("the spot {:?} has breached the barrier {barrier:?} from the start: {worth}", gbm.spot);
-            warnings.say("barrier-breached", text);
+            warnings.add("barrier-breached", text);
         }
         warnings
     }

@@ -6,9 +6,9 @@
 mod counter;
 pub(crate) mod fields;
 
+use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
 use crate::json;
-use crate::read_spec::{canonical, parse_checked};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
@@ -92,7 +92,7 @@ impl Adapter for Null {
             let detail = "a null shard is one cell, so `shard_cells` does not apply";
             faults.add("/shard_cells", "not-applicable", detail, "leave it out; `shards` says how many there are");
         }
-        let read = faults.unless_any(read)?;
+        let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::new() })
     }
 

@@ -2,11 +2,9 @@
 
 use crate::faults::{Faults, escaped, name};
 use crate::fields::{Field, Kind, Presence, Type, Variant};
-use crate::json;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -41,48 +39,6 @@ impl Variant {
             return None;
         }
         object(&self.fields, &Place { pointer, value: given.unwrap_or(&none), unit: "", example }, faults)
-    }
-}
-
-/// Canonical JSON: fields in the order of their type, defaults filled in, no white space, floats as in [`json::float`].
-pub fn canonical<S: Serialize>(spec: &S) -> Vec<u8> {
-    let text = serde_json::to_string(spec).expect("every spec has a JSON form");
-    let mut out = String::with_capacity(text.len());
-    let (mut is_string, mut is_escaped) = (false, false);
-    let ends_piece = |c: char| {
-        is_string ^= c == '"' && !is_escaped;
-        is_escaped = c == '\\' && !is_escaped;
-        !is_string && matches!(c, ',' | ':' | '[' | ']' | '{' | '}')
-    };
-    // serde_json writes 1e+16 and 0.00002, but logs contain 1e16 and 2e-5, and a spec has only one canonical form.
-    for piece in text.split_inclusive(ends_piece) {
-        let number = piece.trim_end_matches([',', ']', '}']);
-        match number.parse::<f64>() {
-            Ok(value) if number.contains(['.', 'e']) => {
-                json::float(&mut out, value);
-                out.push_str(&piece[number.len()..]);
-            }
-            _ => out.push_str(piece),
-        }
-    }
-    out.into_bytes()
-}
-
-/// Parses the output of [`canonical`].
-///
-/// # Panics
-/// On any other input.
-pub fn parse_checked<S: DeserializeOwned>(spec: &[u8]) -> S {
-    serde_json::from_slice(spec).expect("a checked spec is canonical")
-}
-
-/// The same JSON with 0 instead of each -0.
-pub fn without_minus_zero(value: &Value) -> Value {
-    match value {
-        Value::Number(number) if number.as_f64() == Some(0.0) && number.is_f64() => Value::from(0.0),
-        Value::Array(items) => items.iter().map(without_minus_zero).collect(),
-        Value::Object(map) => map.iter().map(|(name, value)| (name.clone(), without_minus_zero(value))).collect(),
-        other => other.clone(),
     }
 }
 
@@ -131,7 +87,7 @@ fn object(fields: &[Field], place: &Place<'_>, faults: &mut Faults) -> Option<Va
 fn shown(value: &Type, example: &Value) -> String {
     match value {
         Type::Blob => "\"blake3:…\"".into(),
-        Type::Word(words) => format!("\"{}\"", words.join("\" or \"")),
+        Type::Enum(words) => format!("\"{}\"", words.join("\" or \"")),
         Type::List(items, _) => format!("[{}]", shown(items, &example[0])),
         _ if example.is_null() => "…".into(),
         _ => format!("{example}"),
@@ -145,8 +101,8 @@ fn read(expected: &Type, place: &Place<'_>, faults: &mut Faults) -> Option<Value
         Type::Seed => faults.seed(pointer, value).map(Value::from),
         Type::Number { min, max, above } => number(place, *min, *max, *above, faults).map(Value::from),
         Type::Boolean => faults.flag(pointer, value).map(Value::from),
-        Type::Text => faults.text(pointer, value).map(Value::from),
-        Type::Word(words) => {
+        Type::String => faults.text(pointer, value).map(Value::from),
+        Type::Enum(words) => {
             // Words that are numbers may be written as such.
             let is_number = value.is_number() && words.iter().all(|word| word.parse::<u32>().is_ok());
             let number = is_number.then(|| Value::from(format!("{value}")));
@@ -232,7 +188,7 @@ fn meant<'t>(types: &'t [Type], place: &Place<'_>, faults: &mut Faults) -> Optio
     // Objects are told apart by their first field, a word.
     let words = types.iter().filter_map(|other| match other {
         Type::Object(fields) => match &fields[..] {
-            [Field { name, value: Type::Word([word]), .. }, ..] => Some((*name, *word)),
+            [Field { name, value: Type::Enum([word]), .. }, ..] => Some((*name, *word)),
             _ => None,
         },
         _ => None,
@@ -244,21 +200,9 @@ fn meant<'t>(types: &'t [Type], place: &Place<'_>, faults: &mut Faults) -> Optio
         return faults.word(&format!("{}/{name}", place.pointer), value, &words).map(|at| &types[at]);
     }
     let found = types.iter().find(|other| match (other, place.value) {
-        (Type::Word(words), Value::String(text)) => words.contains(&text.as_str()),
+        (Type::Enum(words), Value::String(text)) => words.contains(&text.as_str()),
         (Type::Blob, Value::String(_)) | (Type::List(..), Value::Array(_)) => true,
         _ => false,
     });
     found.or(types.first())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn floats_are_written_as_in_older_logs() {
-        let spec = (r#"a\" 1e+16, "#, [2e-5, 1e16, 1e-7, 0.1, -0.0, 3.0], u64::MAX);
-        let text = String::from_utf8(canonical(&spec)).expect("JSON is text");
-        assert_eq!(text, r#"["a\\\" 1e+16, ",[2e-5,1e16,1e-7,0.1,-0.0,3.0],18446744073709551615]"#);
-    }
 }

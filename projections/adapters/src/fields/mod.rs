@@ -2,6 +2,8 @@
 //!
 //! Each family has its own in `<family>/fields.rs`. `tests/fields.rs` compares them with the specs that the families accept.
 
+mod read;
+
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
@@ -42,14 +44,14 @@ pub struct Field {
     /// Empty if the value has none.
     pub unit: &'static str,
     /// Markdown.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// What an absent field means.
 #[derive(Clone, Debug)]
 pub enum Presence {
     Required,
-    /// The meaning says what happens without it.
+    /// The description says what happens without it.
     Optional,
     Default(Value),
 }
@@ -67,8 +69,8 @@ pub enum Type {
         above: bool,
     },
     Boolean,
-    Text,
-    Word(&'static [&'static str]),
+    String,
+    Enum(&'static [&'static str]),
     /// The digest of an uploaded blob.
     Blob,
     /// The range limits the number of items.
@@ -87,16 +89,16 @@ impl Field {
     }
 }
 
-pub fn required(name: &'static str, value: Type, meaning: &'static str) -> Field {
-    Field { name, value, presence: Presence::Required, unit: "", meaning }
+pub fn required(name: &'static str, value: Type, description: &'static str) -> Field {
+    Field { name, value, presence: Presence::Required, unit: "", description }
 }
 
-pub fn optional(name: &'static str, value: Type, meaning: &'static str) -> Field {
-    Field { name, value, presence: Presence::Optional, unit: "", meaning }
+pub fn optional(name: &'static str, value: Type, description: &'static str) -> Field {
+    Field { name, value, presence: Presence::Optional, unit: "", description }
 }
 
-pub fn with_default(name: &'static str, value: Type, default: impl Into<Value>, meaning: &'static str) -> Field {
-    Field { name, value, presence: Presence::Default(default.into()), unit: "", meaning }
+pub fn with_default(name: &'static str, value: Type, default: impl Into<Value>, description: &'static str) -> Field {
+    Field { name, value, presence: Presence::Default(default.into()), unit: "", description }
 }
 
 /// Any finite number.
