@@ -1,16 +1,16 @@
 //! `Hub`: the interface of a node's core for REST, agents and effects.
 
-use crate::activity::Activity;
-use crate::blobs::{Bucket, Folder};
 use crate::clock::Clock;
-use crate::committed::{CommittedWorld, Voided};
-use crate::core::Offload;
-use crate::kv::Kv;
-use crate::metrics::Metrics;
-use crate::past::PastStates;
-use crate::peers::{self, Forwarder, MemberStatus, NodeInfo, PeerRequest, PeerStatuses, TransferError};
+use crate::cluster::peers::{self, Forwarder, MemberStatus, NodeInfo, PeerRequest, PeerStatuses, TransferError};
+use crate::cluster::voters;
+use crate::node::core::Offload;
 use crate::sequencer::{Answer, LinkReply, ReplyTo, Request};
-use crate::voters;
+use crate::storage::blobs::{Bucket, Folder};
+use crate::storage::committed::{CommittedWorld, Voided};
+use crate::storage::kv::Kv;
+use crate::storage::past::PastStates;
+use crate::telemetry::activity::Activity;
+use crate::telemetry::metrics::Metrics;
 use forge_dashboard::LoginLinks;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::files::{Files, RealFiles};

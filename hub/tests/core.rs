@@ -5,11 +5,11 @@
 mod memory;
 
 use forge_event::*;
-use forge_hub::committed::CommittedWorld;
-use forge_hub::core::{self, Core, CoreParts, Offload};
 use forge_hub::handle::NodeResources;
-use forge_hub::history::{self, IndexKey, Search};
-use forge_hub::kv::Kv;
+use forge_hub::node::core::{self, Core, CoreParts, Offload};
+use forge_hub::storage::committed::CommittedWorld;
+use forge_hub::storage::history::{self, IndexKey, Search};
+use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};
 use forge_network::Identity;

@@ -12,10 +12,10 @@ use crate::rng::SimRng;
 use crate::storage::Storage;
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, EventIndex, LeaseId, NodeId, Runs};
-use forge_hub::agents::{self, SessionEvent, Sessions};
-use forge_hub::committed::CommittedWorld;
-use forge_hub::core::{self, CoreParts, Offload};
+use forge_hub::dispatcher::{self, SessionEvent, Sessions};
 use forge_hub::handle::NodeResources;
+use forge_hub::node::core::{self, CoreParts, Offload};
+use forge_hub::storage::committed::CommittedWorld;
 use forge_hub::{Hub, Metrics};
 use forge_log::{Disk, Executor, Log, Options, RaftLog, Timing};
 use forge_network::{INBOX_LINKS_MAX, Identity};
@@ -241,7 +241,7 @@ impl Cluster {
     /// Accepts connections of agents until the node crashes.
     async fn accept_agents(self, hub: Hub, mut waiting: mpsc::Receiver<Connection>, stop: CancellationToken) {
         let (sessions, mut tasks) = (Sessions::default(), JoinSet::new());
-        agents::support_sessions(&hub, &sessions, &stop, &mut tasks);
+        dispatcher::support_sessions(&hub, &sessions, &stop, &mut tasks);
         tasks.spawn(self.clone().steal_leases(hub.clone(), sessions.clone()));
         loop {
             tokio::select! { biased;
@@ -249,7 +249,7 @@ impl Cluster {
                 connection = waiting.recv() => {
                     let Some(connection) = connection else { return };
                     let key = lock(&self.0.agents)[&connection.agent()].public_key;
-                    let session = agents::serve_session(hub.clone(), sessions.clone(), connection, key, stop.clone());
+                    let session = dispatcher::serve_session(hub.clone(), sessions.clone(), connection, key, stop.clone());
                     tasks.spawn(session);
                 }
             }

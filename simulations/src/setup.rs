@@ -11,7 +11,7 @@ use crate::trace::Trace;
 use forge_adapters::Registry;
 use forge_event::*;
 use forge_hub::Hub;
-use forge_hub::genesis;
+use forge_hub::cluster::genesis;
 use forge_log::Log;
 use forge_network::Identity;
 use forge_projections::Command;

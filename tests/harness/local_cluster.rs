@@ -133,7 +133,7 @@ impl LocalCluster {
 
     /// Makes a node that does not run the only one of its cluster; gives the ids of the removed nodes, or why not.
     pub async fn recover(&self, node: &str, force: bool) -> Result<Vec<String>, String> {
-        let recovered = forge_hub::recover::recover(Path::new(self.folder_of(node)), force).await;
+        let recovered = forge_hub::node::recover::recover(Path::new(self.folder_of(node)), force).await;
         recovered.map(|r| r.removed.iter().map(ToString::to_string).collect()).map_err(|error| error.to_string())
     }
 

@@ -20,7 +20,7 @@ struct PauseLayer {
 
 /// The layer that pauses the node of this folder.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(folder: &Path) -> impl Layer<S> {
-    let target = Targets::new().with_target("forge_hub::effects::reduce", LevelFilter::DEBUG);
+    let target = Targets::new().with_target("forge_hub::planner::reduce", LevelFilter::DEBUG);
     PauseLayer { paused: folder.join(PAUSED) }.with_filter(target)
 }
 

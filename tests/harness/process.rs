@@ -10,8 +10,8 @@
 use anyhow::{Context, anyhow, bail};
 use forge_agent::AgentConfig;
 use forge_hub::Node;
-use forge_hub::config::NodeFile;
 use forge_hub::node::STORAGE_EXIT;
+use forge_hub::node::config::NodeFile;
 use forge_tests::pause;
 use serde_json::json;
 use std::path::Path;

@@ -2,7 +2,7 @@
 
 use crate::client::choose_provider;
 use crate::until::{until, within};
-use forge_hub::free_port::free_port;
+use forge_hub::node::free_port::free_port;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

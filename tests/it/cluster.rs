@@ -1,8 +1,8 @@
 //! Clusters: adding, replacing and losing nodes, and changing the leader.
 
-use forge_hub::config::Listen;
-use forge_hub::init::{self, InitError, Settings};
-use forge_hub::join::JoinError;
+use forge_hub::cluster::join::JoinError;
+use forge_hub::node::config::Listen;
+use forge_hub::node::init::{self, InitError, Settings};
 use forge_tests::*;
 use futures::StreamExt;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use crate::{Client, Process, Program, WAIT, wait_until};
 use anyhow::{Context, Result, anyhow};
-use forge_hub::config::Listen;
-use forge_hub::init::{self, Settings};
+use forge_hub::node::config::Listen;
+use forge_hub::node::init::{self, Settings};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -3,9 +3,9 @@
 use super::log_clock::{LogClock, SKEW_MAX};
 use super::machine::{Answer, Machine};
 use crate::clock::Clock;
-use crate::committed::CommittedWorld;
-use crate::metrics::Metrics;
-use crate::peers::request_node_info;
+use crate::cluster::peers::request_node_info;
+use crate::storage::committed::CommittedWorld;
+use crate::telemetry::metrics::Metrics;
 use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{Appended, Log, Refusal};
 use forge_network::Transport;
@@ -181,7 +181,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     let mut degraded = sequencer.log.storage_degraded();
     let world = sequencer.committed.read(World::clone);
     if world.head.batches == 0 {
-        // The first turn is written by [`crate::genesis`].
+        // The first turn is written by [`crate::cluster::genesis`].
         tokio::time::sleep(Duration::from_millis(5)).await;
         return;
     }

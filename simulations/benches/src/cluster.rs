@@ -3,7 +3,7 @@
 use crate::{agent_processes, machine};
 use anyhow::{Context, Result, anyhow};
 use forge_event::{KeyId, NodeId, ProjectId};
-use forge_hub::config::NodeFile;
+use forge_hub::node::config::NodeFile;
 use forge_local_cluster::{Client, LocalCluster, Process, Program};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use reqwest::Method;

@@ -84,7 +84,7 @@ fn main() -> Result<ExitCode> {
     // The processes that a bench starts.
     match arguments[..] {
         ["hub", "run", "-o", "json", "--data", folder] => {
-            forge_hub::log_thread::node_runtime()?.block_on(writers::run_node(Path::new(folder)))?;
+            forge_hub::node::log_thread::node_runtime()?.block_on(writers::run_node(Path::new(folder)))?;
         }
         ["run-agents", slots, folder] => {
             let slots = slots.parse().context("the number of slots")?;

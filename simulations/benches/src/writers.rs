@@ -3,8 +3,8 @@
 use crate::forward_links::CreditFacts;
 use anyhow::{Context, Result, anyhow};
 use forge_event::{KeyId, ProjectId};
-use forge_hub::config::NodeFile;
 use forge_hub::node::Node;
+use forge_hub::node::config::NodeFile;
 use forge_projections::{Command, CommandError, Committed};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};

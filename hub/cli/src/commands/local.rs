@@ -12,11 +12,11 @@ use crate::output::{self, column, fields, text};
 use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, Stored};
 use forge_event::Gpus;
-use forge_hub::config::NodeFile;
-use forge_hub::init::{ADMIN_KEY_FILE, InitError};
-use forge_hub::join::JoinError;
-use forge_hub::recover::{self, RecoverError};
-use forge_hub::rest::CA_FILE;
+use forge_hub::cluster::join::JoinError;
+use forge_hub::ingress::CA_FILE;
+use forge_hub::node::config::NodeFile;
+use forge_hub::node::init::{ADMIN_KEY_FILE, InitError};
+use forge_hub::node::recover::{self, RecoverError};
 use forge_projections::genesis::DEFAULT_PROJECT;
 use serde_json::json;
 use std::io;
@@ -294,7 +294,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             Ok(0)
         }
         HubVerb::Run { data, flags } => {
-            block_on(forge_hub::log_thread::node_runtime(), hub::run(&data, &flags, global.output))?
+            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output))?
         }
     }
 }

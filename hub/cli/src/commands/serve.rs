@@ -6,7 +6,7 @@ use crate::local::{ready, signal};
 use crate::output::{self, Format};
 use anyhow::Context;
 use forge_adapters::Registry;
-use forge_hub::exported;
+use forge_hub::node::exported;
 use forge_projections::replay::{Options, verify};
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};

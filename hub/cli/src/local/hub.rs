@@ -6,9 +6,9 @@ use crate::commands::CommandResult;
 use crate::fail::{Failure, OTHER, STORAGE_FAILED};
 use crate::output::{self, Format};
 use anyhow::{Context, Result};
-use forge_hub::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT};
-use forge_hub::data_folder::RecoveryAdvice;
-use forge_hub::init::{self, Settings};
+use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT};
+use forge_hub::node::data_folder::RecoveryAdvice;
+use forge_hub::node::init::{self, Settings};
 use forge_hub::node::{Node, NodeError, STORAGE_EXIT};
 use forge_protocol::token::Token;
 use serde_json::{Value, json};
@@ -63,7 +63,7 @@ pub async fn init(
 ) -> Result<Value> {
     let settings =
         Settings { listen: flags.apply_to(Listen::default()), advertise: flags.advertise.clone(), plain_rest };
-    let ca = data.join(forge_hub::rest::CA_FILE);
+    let ca = data.join(forge_hub::ingress::CA_FILE);
     match join {
         None => {
             let founded = init::found(data, cluster_name, settings).await?;
@@ -127,7 +127,7 @@ pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandRes
         context: node.name.clone(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
-        ca: node.ca_pem.as_ref().map(|_| data.join(forge_hub::rest::CA_FILE).display().to_string()),
+        ca: node.ca_pem.as_ref().map(|_| data.join(forge_hub::ingress::CA_FILE).display().to_string()),
         data: data.display().to_string(),
         node: Some(node.hub.node().to_string()),
         ..Ready::default()

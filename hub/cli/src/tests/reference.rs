@@ -88,7 +88,7 @@ fn commands(command: &clap::Command, path: &str, out: &mut String) {
 
 #[test]
 fn endpoints_are_up_to_date() {
-    let description = forge_hub::rest::openapi();
+    let description = forge_hub::ingress::openapi();
     let mut table = String::from("| request | scope | |\n|---|---|---|\n");
     for (path, methods) in description["paths"].as_object().expect("the description has paths") {
         for (method, operation) in methods.as_object().expect("a path has methods") {

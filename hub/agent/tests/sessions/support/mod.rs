@@ -8,10 +8,10 @@ pub mod memory;
 
 use forge_agent::Fleet;
 use forge_event::*;
-use forge_hub::core::{self, CoreParts, Offload};
-use forge_hub::genesis;
+use forge_hub::cluster::genesis;
 use forge_hub::handle::NodeResources;
-use forge_hub::{Clock, Hub, Metrics, agents, committed::CommittedWorld};
+use forge_hub::node::core::{self, CoreParts, Offload};
+use forge_hub::{Clock, Hub, Metrics, dispatcher, storage::committed::CommittedWorld};
 use forge_log::Log;
 use forge_network::Identity;
 use forge_network::{Link, LinkKind, Transport};
@@ -47,7 +47,7 @@ pub struct TestHub {
     pub handle: Hub,
     pub log: Arc<MemoryLog>,
     pub fleet: Fleet,
-    pub sessions: agents::Sessions,
+    pub sessions: dispatcher::Sessions,
     address: HubAddress,
     listener: tokio::task::JoinHandle<()>,
     stop: CancellationToken,
@@ -59,7 +59,7 @@ impl TestHub {
     pub async fn start() -> TestHub {
         let identity = Arc::new(Identity::from_seed([3; 32]));
         let listener =
-            agents::AgentListener::bind(&identity, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
+            dispatcher::AgentListener::bind(&identity, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
         let address = HubAddress { address: listener.address().to_string(), public_key: identity.public_key() };
         let committed = Arc::new(CommittedWorld::default());
         let log = MemoryLog::new(committed.clone());

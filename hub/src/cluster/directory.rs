@@ -1,0 +1,84 @@
+//! The keys and addresses of nodes: from the committed state, or from the invitation if there is no state yet.
+
+use crate::storage::committed::CommittedWorld;
+use forge_event::NodeId;
+use forge_log::Log;
+use forge_network::Directory;
+use forge_projections::World;
+use forge_projections::cluster::Node;
+use serde::{Deserialize, Serialize};
+use std::sync::{Arc, OnceLock, Weak};
+
+/// A node of the cluster, and how to reach it.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct SeedNode {
+    pub node: NodeId,
+    pub peers: String,
+    pub public_key: [u8; 32],
+}
+
+impl SeedNode {
+    /// All nodes of the cluster.
+    pub fn all(world: &World) -> Vec<SeedNode> {
+        let members = world.cluster.members();
+        members.map(|(node, n)| SeedNode { node, peers: n.addresses.peers.clone(), public_key: n.public_key }).collect()
+    }
+}
+
+/// Keys and addresses of the cluster's nodes.
+///
+/// Invariant: a removed node stays known while Raft still counts it as a member, because removing it needs its vote.
+pub struct NodeDirectory {
+    pub committed: Arc<CommittedWorld>,
+    pub seeds: Vec<SeedNode>,
+    /// The log that uses these links; empty until it is open.
+    log: OnceLock<Weak<dyn Log>>,
+}
+
+impl NodeDirectory {
+    pub fn new(committed: Arc<CommittedWorld>, seeds: Vec<SeedNode>) -> NodeDirectory {
+        NodeDirectory { committed, seeds, log: OnceLock::new() }
+    }
+
+    /// Sets the log that uses these links.
+    pub fn set_log(&self, log: &Arc<dyn Log>) {
+        let _ = self.log.set(Arc::downgrade(log));
+    }
+
+    /// Whether Raft still counts the node as a member.
+    fn is_raft_member(&self, node: NodeId) -> bool {
+        let log = self.log.get().and_then(Weak::upgrade);
+        log.is_some_and(|log| log.status().members.iter().any(|m| m.node == node))
+    }
+
+    fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
+        let state = self.committed.read(|w| w.cluster.nodes.get(&node).map(|n| (n.removed, known(n))));
+        match state {
+            Some((removed, answer)) => (!removed || self.is_raft_member(node)).then_some(answer),
+            None => self.seeds.iter().find(|seed| seed.node == node).map(from_seed),
+        }
+    }
+}
+
+impl Directory for NodeDirectory {
+    fn public_key(&self, node: NodeId) -> Option<[u8; 32]> {
+        self.find(node, |n| n.public_key, |seed| seed.public_key)
+    }
+
+    fn address(&self, node: NodeId) -> Option<String> {
+        self.find(node, |n| n.addresses.peers.clone(), |seed| seed.peers.clone())
+    }
+
+    fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {
+        let state = self.committed.read(|w| {
+            let found = w.cluster.nodes.iter().find(|(_, n)| n.public_key == *public_key);
+            found.map(|(id, n)| (*id, n.removed))
+        });
+        let state = state.filter(|(node, removed)| !removed || self.is_raft_member(*node)).map(|(node, _)| node);
+        state.or_else(|| {
+            let seed = self.seeds.iter().find(|seed| seed.public_key == *public_key)?;
+            // An old invitation does not let in a node that was removed since.
+            self.public_key(seed.node).map(|_| seed.node)
+        })
+    }
+}

@@ -1,0 +1,9 @@
+//! Cluster membership and communication between nodes.
+
+pub(crate) mod directory;
+pub mod genesis;
+pub mod join;
+pub mod peers;
+pub(crate) mod removal;
+pub mod upkeep;
+pub(crate) mod voters;

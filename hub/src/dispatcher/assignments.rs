@@ -1,0 +1,195 @@
+//! Assignments: what an agent gets for a lease, and the hub's checks of its result.
+//!
+//! Unlike other effects, an assignment has no start record: the event `shard.assigned` is its record.
+
+use crate::handle::Hub;
+use crate::storage::blobs::{Grant, Operation, UNREADABLE, View};
+use forge_event::*;
+use forge_projections::adapter::Adapter;
+use forge_projections::decide::LEASE_TIME_MAX;
+use forge_protocol::{Assign, BlobAccess, BlobGrant};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Jobs that one session caches; agents seldom work for more at once.
+const JOBS_MAX: usize = 8;
+
+/// The parts of a job that assignments need.
+#[derive(Clone)]
+struct Job {
+    submitted: Arc<JobSubmitted>,
+    stages: Vec<(Run, Arc<[u8]>)>,
+    adapter: &'static dyn Adapter,
+}
+
+/// Cache of the jobs of one session.
+#[derive(Default)]
+pub struct Dispatcher {
+    jobs: BTreeMap<JobId, Job>,
+}
+
+impl Dispatcher {
+    /// The assignment for a lease; `None` if the job is gone or this node does not know its family.
+    pub fn assign(&mut self, hub: &Hub, lease: LeaseId) -> Option<Assign> {
+        let (job, plan, shard) = self.job(hub, lease)?;
+        Some(Assign {
+            lease: hub.read(|world| world.swap_attempt_number(lease)),
+            kind: job.submitted.kind.clone(),
+            adapter_version: job.submitted.adapter_version,
+            // The same for work and for checks: those have shorter leases, and the agent must not know what it does.
+            deadline: hub.clock().now().after(LEASE_TIME_MAX),
+            payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
+            blobs: job.uses_blobs().then(|| blob_access(hub, job, &plan, shard, lease.job)).flatten(),
+        })
+    }
+
+    /// The checks that read blobs, if the job has any. They are slow, so they run outside the session's task.
+    pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
+        let (job, plan, shard) = self.job(hub, lease)?;
+        job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
+    }
+
+    /// The family's quick checks of a result; `None` as in [`Dispatcher::assign`].
+    pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
+        let (job, plan, shard) = self.job(hub, lease)?;
+        let bits = job.adapter.check_result(&job.submitted.spec, &plan, shard, result);
+        Some(Checks { version: job.adapter.version(), bits })
+    }
+
+    /// The job of a lease, the plan that the lease follows, and the shard's number in that plan.
+    fn job(&mut self, hub: &Hub, lease: LeaseId) -> Option<(&Job, Cow<'_, [u8]>, ShardIndex)> {
+        let known = self.jobs.get(&lease.job).is_some_and(|j| j.stage_of(lease.shard).is_some());
+        if !known {
+            let job = Job::read(hub, lease.job)?;
+            if self.jobs.len() >= JOBS_MAX {
+                self.jobs.pop_first();
+            }
+            self.jobs.insert(lease.job, job);
+        }
+        let job = self.jobs.get(&lease.job)?;
+        // Later attempts may continue from a checkpoint, with a plan for the rest of the shard.
+        if lease.attempt > 1
+            && let Some(rest) =
+                hub.read(|w| w.remaining_part(lease.job, lease.shard, hub.adapters()).map(|part| part.plan))
+        {
+            return Some((job, Cow::Owned(rest), 0));
+        }
+        let (run, plan) = job.stage_of(lease.shard)?;
+        Some((job, Cow::Borrowed(plan), lease.shard - run.first))
+    }
+}
+
+/// Check bit: the result names a blob that the agent did not upload.
+const BLOB_MISSING_BIT: u32 = 1 << 31;
+/// How long URLs stay valid. A lease ends before, even if it is extended.
+const URL_TTL: DurationMs = DurationMs(25 * 3_600_000);
+/// Largest blob that a shard may upload. Units: bytes.
+const SHARD_BLOB_BYTES_MAX: u64 = 4 << 30;
+
+/// The signed URLs for one attempt.
+fn blob_access(hub: &Hub, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) -> Option<BlobAccess> {
+    let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
+    let rest = hub.rest_access()?;
+    let scheme = if rest.ca_pem.is_some() { "https" } else { "http" };
+    let project = job.submitted.project;
+    let own = hub.node();
+    let (mut nodes, known) = hub.read(|w| {
+        let nodes: Vec<_> =
+            w.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect();
+        let bytes = |digest: &Digest| w.projects.blobs.get(project, digest).map_or(0, |blob| blob.bytes);
+        let known: Vec<(Digest, u64)> = wanted.iter().map(|digest| (*digest, bytes(digest))).collect();
+        (nodes, known)
+    });
+    nodes.sort_by_key(|(id, _)| *id != own);
+    let expires = hub.clock().now().after(URL_TTL);
+    let grant = |operation, bytes| Grant {
+        operation,
+        project,
+        bytes,
+        range: None,
+        key: None,
+        job: Some(id),
+        expires,
+        node: own,
+    };
+    let read = known.into_iter().map(|(digest, bytes)| {
+        let query = hub.sign_blob(&grant(Operation::Get, bytes), &digest);
+        BlobGrant { digest, bytes, query }
+    });
+    Some(BlobAccess {
+        bases: nodes.into_iter().map(|(_, base)| base).collect(),
+        ca: rest.ca_pem.clone(),
+        read: read.collect(),
+        write_query: hub.sign_blob(&grant(Operation::Keep, SHARD_BLOB_BYTES_MAX), &Digest::default()),
+    })
+}
+
+/// The checks of one result that read blobs.
+pub struct BlobChecks {
+    job: Job,
+    id: JobId,
+    plan: Arc<[u8]>,
+    shard: ShardIndex,
+}
+
+impl BlobChecks {
+    /// The checks for a checkpoint, whose cells are shard 0 of `plan`. `None` if the job has no blobs or is gone.
+    pub fn for_checkpoint(hub: &Hub, id: JobId, plan: Vec<u8>) -> Option<BlobChecks> {
+        let job = Job::read(hub, id).filter(Job::uses_blobs)?;
+        Some(BlobChecks { job, id, plan: plan.into(), shard: 0 })
+    }
+
+    /// Runs the checks and adds their bits to `checks`.
+    ///
+    /// # Errors
+    /// The code of an error that says nothing about the result.
+    pub async fn run(self, hub: Hub, result: Vec<u8>, checks: Checks) -> Result<(Vec<u8>, Checks), &'static str> {
+        let BlobChecks { job, id, plan, shard } = self;
+        let (spec, project) = (job.submitted.clone(), job.submitted.project);
+        let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
+        let kept = || hub.read(|w| named.iter().all(|digest| w.projects.blobs.is_kept(project, digest, id)));
+        // The agent may have uploaded them to another node: wait until this node knows of them.
+        if !kept() && hub.barrier().await.is_err() {
+            return Err(UNREADABLE);
+        }
+        if !kept() {
+            return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT, ..checks }));
+        }
+        let runtime = tokio::runtime::Handle::current();
+        let work = move || {
+            let view = View { hub: &hub, runtime, job: None };
+            let bits = job.adapter.check_blobs(&spec.spec, &plan, shard, &result, &view);
+            bits.map(|bits| (result, Checks { bits: checks.bits | bits, ..checks }))
+        };
+        match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(checked)) => Ok(checked),
+            Ok(Err(fault)) => {
+                tracing::warn!(%id, shard, code = fault.code, detail = fault.detail, "a result could not be checked");
+                Err(fault.code)
+            }
+            Err(_) => Err("check-panicked"),
+        }
+    }
+}
+
+impl Job {
+    fn read(hub: &Hub, id: JobId) -> Option<Job> {
+        hub.read(|world| {
+            let job = world.jobs.jobs.get(&id)?;
+            let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
+            let stages = job.stages.iter().map(|s| (s.shards, s.plan_body.clone())).collect();
+            Some(Job { submitted: job.submitted.clone(), stages, adapter })
+        })
+    }
+
+    /// Jobs without inputs fit completely into payloads and results.
+    fn uses_blobs(&self) -> bool {
+        !self.submitted.inputs.is_empty()
+    }
+
+    fn stage_of(&self, shard: ShardIndex) -> Option<(Run, &[u8])> {
+        let stage = self.stages.iter().find(|(run, _)| (run.first..=run.last).contains(&shard));
+        stage.map(|(run, plan)| (*run, plan.as_ref()))
+    }
+}

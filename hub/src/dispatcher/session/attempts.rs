@@ -1,0 +1,149 @@
+//! The streams of a session's attempts: each carries an assignment to the agent and its answer back.
+
+use super::Session;
+use crate::dispatcher::streams::{self, StreamResult, read_answer};
+use forge_event::{Digest, LeaseId};
+use forge_network::{Connection, StreamSender};
+use forge_protocol::limits::ATTEMPT_STREAMS_MAX;
+use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
+use futures::future::FutureExt;
+use tokio::time::Instant;
+
+/// Unfinished streams, including those that the agent does not allow yet. An agent that follows the protocol stays far below.
+const TASKS_MAX: usize = 2 * ATTEMPT_STREAMS_MAX as usize;
+
+/// The sending side of the stream of a running attempt.
+pub(super) struct Stream<C: Connection> {
+    pub send: C::Sender,
+    pub since: Instant,
+}
+
+impl<C: Connection> Session<'_, C> {
+    pub(super) fn open(&mut self, lease: LeaseId) {
+        let Some(assign) = self.dispatcher.assign(self.hub, lease) else {
+            tracing::error!(%lease, "the assignment of a lease cannot be created");
+            self.fail(lease, "not-dispatchable");
+            return;
+        };
+        self.frame_buffer.clear();
+        frame::append(&HubToAgent::Assign(assign), &mut self.frame_buffer);
+        match self.connection.open_stream().now_or_never() {
+            Some(Ok((send, recv))) => self.assign(lease, send, recv),
+            // The connection is lost; reading the control stream reports it.
+            Some(Err(_)) => {}
+            None => {
+                self.push(streams::open(self.connection.clone(), lease, self.frame_buffer.clone()));
+            }
+        }
+    }
+
+    /// Sends the assignment in `frame_buffer`.
+    fn assign(&mut self, lease: LeaseId, mut send: C::Sender, recv: C::Receiver) {
+        let since = Instant::now();
+        match send.write(&self.frame_buffer).now_or_never() {
+            Some(Ok(count)) if count == self.frame_buffer.len() => {
+                self.streams.insert(lease, Stream { send, since });
+                self.push(streams::read::<C>(lease, recv));
+            }
+            Some(Err(_)) => {}
+            partly => {
+                let from = partly.map_or(0, |written| written.unwrap_or(0));
+                self.push(streams::write::<C>(lease, send, Some(recv), self.frame_buffer.clone(), from));
+            }
+        }
+    }
+
+    /// Sends the last frame of an attempt's stream.
+    pub(super) fn finish(&mut self, lease: LeaseId, mut send: C::Sender, message: &HubToAgent) {
+        self.frame_buffer.clear();
+        frame::append(message, &mut self.frame_buffer);
+        match send.write(&self.frame_buffer).now_or_never() {
+            Some(Ok(count)) if count == self.frame_buffer.len() => send.finish(),
+            Some(Err(_)) => {}
+            partly => {
+                let from = partly.map_or(0, |written| written.unwrap_or(0));
+                self.push(streams::write::<C>(lease, send, None, self.frame_buffer.clone(), from));
+            }
+        }
+    }
+
+    pub(super) fn end_stream(&mut self, lease: LeaseId, message: &HubToAgent) {
+        if let Some(stream) = self.streams.remove(&lease) {
+            self.finish(lease, stream.send, message);
+        }
+    }
+
+    /// Runs work on a stream beside the session's other events.
+    pub(super) fn push(&mut self, task: impl Future<Output = StreamResult<C>> + Send + 'static) {
+        if self.tasks.len() >= TASKS_MAX {
+            return self.protocol_error("too many streams that the agent does not accept or end");
+        }
+        self.tasks.push(task.boxed());
+    }
+
+    pub(super) fn handle_stream(&mut self, done: StreamResult<C>) {
+        match done {
+            StreamResult::Opened { lease, mut send, recv, frame } => {
+                if self.machine.holds(lease) {
+                    self.frame_buffer = frame;
+                    self.assign(lease, send, recv);
+                } else {
+                    send.reset(CloseCode::Cancelled.number());
+                }
+            }
+            StreamResult::Assigned { lease, send, recv } => {
+                if self.machine.holds(lease) {
+                    self.streams.insert(lease, Stream { send, since: Instant::now() });
+                    self.push(streams::read::<C>(lease, recv));
+                } else {
+                    self.finish(lease, send, &HubToAgent::Cancel { reason: CancelReason::Ended });
+                }
+            }
+            StreamResult::Answered { lease, bytes } => self.handle_answer(lease, &bytes),
+            StreamResult::Checked { lease, outcome: Ok((bytes, checks)) } => {
+                let digest = Digest::of(&bytes);
+                self.machine.handle_result(Delivery { lease, digest, bytes, checks });
+            }
+            StreamResult::Checked { lease, outcome: Err(code) } => self.fail(lease, code),
+            StreamResult::CheckpointDone => self.checkpoint_pending = false,
+            StreamResult::Broken { lease } => self.fail(lease, "stream-broken"),
+            StreamResult::NothingToDo => {}
+        }
+    }
+
+    fn handle_answer(&mut self, lease: LeaseId, bytes: &[u8]) {
+        match read_answer(bytes) {
+            Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes),
+            Ok(Some(AgentToHub::Failed { code, detail })) => {
+                let (code, log) = streams::clean_failure(&code, &detail);
+                tracing::debug!(agent = %self.agent, %lease, code, log, "an agent reports a failed shard");
+                self.machine.handle_failed(lease, code, log);
+            }
+            // The agent gave up, or was told to cancel: the shard can be leased to another agent.
+            Ok(None) => self.fail(lease, "no-answer"),
+            Ok(Some(_)) => self.protocol_error("a message on an attempt's stream that belongs on another"),
+            Err(error) => self.protocol_error(&error.to_string()),
+        }
+    }
+
+    fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>) {
+        let fitting = streams::check_size_and_digest(&digest, &bytes);
+        let checks = fitting.and_then(|()| self.dispatcher.check(self.hub, lease, &bytes).ok_or("not-dispatchable"));
+        let checks = match checks {
+            Ok(checks) => checks,
+            Err(code) => return self.fail(lease, code),
+        };
+        match (checks.bits == 0).then(|| self.dispatcher.blob_checks(self.hub, lease)).flatten() {
+            Some(blob_checks) => {
+                let checked = blob_checks.run(self.hub.clone(), bytes, checks);
+                self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
+            }
+            None => drop(self.machine.handle_result(Delivery { lease, digest, bytes, checks })),
+        }
+    }
+
+    /// Ends an attempt because of an error that this node found.
+    fn fail(&mut self, lease: LeaseId, code: &'static str) {
+        self.machine.handle_failed(lease, code.into(), streams::explain_code(code).into());
+    }
+}

@@ -1,0 +1,399 @@
+//! Limits the number of REST connections, and closes those whose client is too slow.
+//!
+//! Anyone can connect, so a connection without a valid API key has a few seconds for each request, and is closed first when
+//! others need its place. One measure covers unfinished TLS handshakes, slow headers, idle connections and clients that do not
+//! read their response: how long the server has been waiting for the client.
+
+use super::limits::RestLimits;
+use axum::Extension;
+use axum::body::{Body, HttpBody};
+use axum::middleware::AddExtension;
+use axum_server::accept::Accept;
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use std::collections::{BTreeMap, HashMap};
+use std::future::{Ready, ready};
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, Ipv6Addr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tower::Layer;
+
+/// Without a valid API key: time for the TLS handshake and the first request together, and for each further request.
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
+/// With a valid key: time until the next request, or until the client reads the next part of a response.
+const AUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(120);
+/// Connections accepted beyond the limit, because some are about to close and others get a 503 response.
+const SURPLUS_MAX: usize = 256;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The open connections of a REST listener. Cheap to clone.
+#[derive(Clone)]
+pub struct Connections(Arc<Shared>);
+
+struct Shared {
+    limits: RestLimits,
+    open: Mutex<Open>,
+}
+
+#[derive(Default)]
+struct Open {
+    next: u64,
+    /// By number: oldest first.
+    connections: BTreeMap<u64, Arc<Connection>>,
+    per_address: HashMap<IpAddr, usize>,
+}
+
+/// One connection.
+pub struct Connection {
+    number: u64,
+    address: IpAddr,
+    /// The connection exceeds the limit: its requests get 503.
+    pub is_surplus: bool,
+    is_authenticated: AtomicBool,
+    close: CancellationToken,
+    activity: Mutex<Activity>,
+    all: Connections,
+}
+
+/// Whether the server works for the client, or waits for it.
+struct Activity {
+    /// Requests being handled, and responses whose next part is being produced.
+    busy_count: usize,
+    /// Start of the wait, if `busy_count` is 0 and nothing is unsent.
+    idle_since: Instant,
+    /// Parts of responses that the client has not read yet, by number, and when each was ready.
+    unsent: BTreeMap<u64, Instant>,
+    next_part: u64,
+}
+
+impl Connection {
+    fn activity(&self) -> MutexGuard<'_, Activity> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Call this when a request on this connection has a valid API key or a URL signed by a node.
+    pub fn set_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// How long the server has been waiting for the client; `None` if the client waits for the server, or the connection closes.
+    fn waiting_time(&self, now: Instant) -> Option<Duration> {
+        let activity = self.activity();
+        let idle_since = (activity.busy_count == 0).then_some(activity.idle_since);
+        // An unread response counts even if the client sends other requests meanwhile.
+        let since = activity.unsent.values().next().copied().or(idle_since);
+        since.filter(|_| !self.close.is_cancelled()).map(|since| now.saturating_duration_since(since))
+    }
+}
+
+/// Marks a connection as busy while the server handles a request or produces a part of its response.
+pub struct BusyGuard {
+    connection: Arc<Connection>,
+    is_busy: bool,
+}
+
+impl BusyGuard {
+    pub fn new(connection: Arc<Connection>) -> BusyGuard {
+        let mut guard = BusyGuard { connection, is_busy: false };
+        guard.set(true);
+        guard
+    }
+
+    fn set(&mut self, is_busy: bool) {
+        if std::mem::replace(&mut self.is_busy, is_busy) == is_busy {
+            return;
+        }
+        let mut activity = self.connection.activity();
+        if is_busy {
+            activity.busy_count += 1;
+        } else {
+            activity.busy_count -= 1;
+            activity.idle_since = Instant::now();
+        }
+    }
+}
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.set(false);
+    }
+}
+
+/// A part of a response. The HTTP server drops it once it is sent, which HTTP/2 delays until the client has room for it.
+struct Part {
+    bytes: Bytes,
+    number: u64,
+    connection: Arc<Connection>,
+}
+
+impl Part {
+    fn track(bytes: Bytes, connection: &Arc<Connection>) -> Bytes {
+        let mut activity = connection.activity();
+        let number = activity.next_part;
+        activity.next_part += 1;
+        activity.unsent.insert(number, Instant::now());
+        drop(activity);
+        Bytes::from_owner(Part { bytes, number, connection: connection.clone() })
+    }
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        let mut activity = self.connection.activity();
+        activity.unsent.remove(&self.number);
+        activity.idle_since = Instant::now();
+    }
+}
+
+/// A response's body that records when the server waits for the client to read it.
+pub struct TrackedBody {
+    /// `None` behind its end: the compression layer polls once more, which not every body allows.
+    body: Option<Body>,
+    busy: Option<BusyGuard>,
+}
+
+impl TrackedBody {
+    pub fn new(body: Body, mut busy: Option<BusyGuard>) -> TrackedBody {
+        if let Some(busy) = &mut busy {
+            busy.set(false);
+        }
+        TrackedBody { body: Some(body), busy }
+    }
+}
+
+impl HttpBody for TrackedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let TrackedBody { body, busy } = &mut *self;
+        let Some(open) = body else { return Poll::Ready(None) };
+        if let Some(busy) = busy {
+            busy.set(true);
+        }
+        let polled = Pin::new(open).poll_frame(context);
+        if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
+            *body = None;
+        }
+        let Some(busy) = busy else { return polled };
+        if polled.is_ready() {
+            busy.set(false);
+        }
+        polled.map_ok(|frame| frame.map_data(|bytes| Part::track(bytes, &busy.connection)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(HttpBody::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), HttpBody::size_hint)
+    }
+}
+
+impl Connections {
+    pub fn new(limits: RestLimits) -> Connections {
+        Connections(Arc::new(Shared { limits, open: Mutex::default() }))
+    }
+
+    fn open(&self) -> MutexGuard<'_, Open> {
+        self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a new connection; `None` if there is no room even for a 503 response.
+    fn register(&self, from: IpAddr) -> Option<Arc<Connection>> {
+        let address = client_network(from);
+        let RestLimits { connections: all, connections_per_address: per_address, .. } = self.0.limits;
+        let mut open = self.open();
+        let from_there = open.per_address.get(&address).copied().unwrap_or(0);
+        let only = (from_there >= per_address).then_some(address);
+        let is_full = open.connections.len() >= all || only.is_some();
+        let is_surplus = is_full && !open.close_one(only);
+        if open.connections.len() >= all + all.min(SURPLUS_MAX) {
+            return None;
+        }
+        let number = open.next;
+        open.next += 1;
+        let connection = Arc::new(Connection {
+            number,
+            address,
+            is_surplus,
+            is_authenticated: AtomicBool::new(false),
+            close: CancellationToken::new(),
+            activity: Mutex::new(Activity {
+                busy_count: 0,
+                idle_since: Instant::now(),
+                unsent: BTreeMap::new(),
+                next_part: 0,
+            }),
+            all: self.clone(),
+        });
+        open.connections.insert(number, connection.clone());
+        *open.per_address.entry(address).or_default() += 1;
+        Some(connection)
+    }
+
+    /// Closes connections whose client is too slow, until `stop`.
+    pub async fn sweep(self, stop: CancellationToken) {
+        let mut interval = tokio::time::interval(SWEEP_INTERVAL);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            let (now, open) = (Instant::now(), self.open());
+            for connection in open.connections.values() {
+                let timeout = match connection.is_authenticated.load(Ordering::Relaxed) {
+                    true => AUTHENTICATED_TIMEOUT,
+                    false => UNAUTHENTICATED_TIMEOUT,
+                };
+                if connection.waiting_time(now).is_some_and(|time| time >= timeout) {
+                    connection.close.cancel();
+                }
+            }
+        }
+    }
+}
+
+impl Open {
+    /// Makes room by closing a connection on which the server waits for the client: the oldest unauthenticated one, or else the
+    /// authenticated one with the longest wait. False if there is none. `only` restricts the choice to one client network.
+    fn close_one(&self, only: Option<IpAddr>) -> bool {
+        let now = Instant::now();
+        let fits = |c: &&Arc<Connection>| only.is_none_or(|address| c.address == address);
+        let strangers = self.connections.values().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
+        let unauthenticated = strangers.filter(fits).find(|c| c.waiting_time(now).is_some());
+        let authenticated = || self.connections.values().filter(fits).max_by_key(|c| c.waiting_time(now));
+        let chosen = unauthenticated.or_else(authenticated).filter(|c| c.waiting_time(now).is_some());
+        chosen.inspect(|connection| connection.close.cancel()).is_some()
+    }
+}
+
+/// The addresses that one client may have: a single IPv4 address, or an IPv6 /64.
+fn client_network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX))),
+        v4 => v4,
+    }
+}
+
+impl<S> Accept<TcpStream, S> for Connections {
+    type Stream = Stream;
+    type Service = AddExtension<S, Arc<Connection>>;
+    type Future = Ready<io::Result<(Self::Stream, Self::Service)>>;
+
+    fn accept(&self, tcp: TcpStream, service: S) -> Self::Future {
+        let taken = tcp.peer_addr().and_then(|from| {
+            tcp.set_nodelay(true)?;
+            self.register(from.ip()).ok_or_else(|| io::Error::other("too many connections"))
+        });
+        ready(taken.map(|connection| {
+            let service = Extension(connection.clone()).layer(service);
+            let closed = Box::pin(connection.close.clone().cancelled_owned());
+            (Stream { tcp, closed, connection }, service)
+        }))
+    }
+}
+
+/// A TCP stream that fails once [`Connection::close`] is cancelled.
+pub struct Stream {
+    tcp: TcpStream,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    connection: Arc<Connection>,
+}
+
+impl Stream {
+    fn unless_closed<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if polled.is_pending() && self.closed.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        polled
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let Connection { number, address, all, .. } = &*self.connection;
+        let mut open = all.open();
+        open.connections.remove(number);
+        if let Some(count) = open.per_address.get_mut(address) {
+            *count -= 1;
+            if *count == 0 {
+                open.per_address.remove(address);
+            }
+        }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.tcp).poll_read(context, out);
+        self.unless_closed(context, polled)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.tcp).poll_write(context, bytes);
+        self.unless_closed(context, polled)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.tcp).poll_write_vectored(context, parts);
+        self.unless_closed(context, polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.tcp.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::config::Limits;
+    use futures::StreamExt;
+    use std::net::Ipv4Addr;
+
+    #[tokio::test]
+    async fn an_unread_response_counts_as_waiting_even_if_the_client_sends_other_requests() {
+        let connections = Connections::new(RestLimits::of(&Limits::default(), 100));
+        let connection = connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room");
+        let body = TrackedBody::new(Body::from("a response"), Some(BusyGuard::new(connection.clone())));
+        let part = Body::new(body).into_data_stream().next().await.expect("a part").expect("no fault");
+        assert_eq!(part, "a response");
+        let later = Instant::now() + UNAUTHENTICATED_TIMEOUT;
+        let is_late = || connection.waiting_time(later).is_some_and(|time| time >= UNAUTHENTICATED_TIMEOUT);
+        drop(BusyGuard::new(connection.clone()));
+        assert!(is_late(), "another request has ended");
+        let _other = BusyGuard::new(connection.clone());
+        assert!(is_late(), "another request is being handled");
+        drop(part);
+        assert_eq!(connection.waiting_time(later), None, "everything is sent, and the client waits for the server");
+    }
+}

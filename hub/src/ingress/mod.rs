@@ -1,0 +1,145 @@
+//! The REST server: axum, one file per resource. `middleware.rs` and `request.rs` hold what all requests have in common.
+
+mod body_drain;
+mod concurrency;
+mod connections;
+mod limits;
+mod long_poll;
+mod middleware;
+mod pagination;
+mod query;
+mod rate_limits;
+mod request;
+mod response;
+mod routes;
+mod state;
+mod tls;
+pub(crate) mod trace_context;
+mod view;
+
+pub use limits::RestLimits;
+pub use routes::openapi;
+pub use tls::{CA_FILE, CA_KEY_FILE, RestCa, RestTls, TlsError};
+
+use crate::handle::Hub;
+use axum::Router;
+use axum::http::{Extensions, HeaderMap, StatusCode, Version};
+use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use connections::Connections;
+use serde_json::Value;
+use state::RestState;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tower_http::compression::CompressionLayer;
+use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
+
+/// Time for open requests to finish when the node shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit for a request's headers, and for HTTP/1's read buffer. Units: bytes.
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// Concurrent requests on one HTTP/2 connection. Clients assume 100 before they receive the server's settings, so a lower
+/// limit would reject some of their first requests.
+const STREAMS_MAX: u32 = 100;
+/// Shorter responses are not compressed. Units: bytes.
+const COMPRESS_BYTES_MIN: u64 = 1024;
+
+/// The REST server could not start, or stopped with an error.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("refusing to serve REST on {address} without TLS: only loopback addresses may do without")]
+    PlainBeyondLoopback { address: SocketAddr },
+    #[error("serving REST on {address}")]
+    Io { address: SocketAddr, source: io::Error },
+    #[error("reading the address of the REST listener")]
+    Address(#[source] io::Error),
+}
+
+/// Serves REST until `shutdown`. Event streams then end with `bye`, and open requests have 5 seconds to finish.
+///
+/// # Errors
+/// Without TLS on an address that is not loopback, or if the listener breaks.
+pub async fn serve(
+    hub: Hub,
+    listener: TcpListener,
+    tls: Option<RestTls>,
+    limits: RestLimits,
+    shutdown: CancellationToken,
+) -> Result<(), ServeError> {
+    let address = listener.local_addr().map_err(ServeError::Address)?;
+    if tls.is_none() && !address.ip().is_loopback() {
+        return Err(ServeError::PlainBeyondLoopback { address });
+    }
+    let broken = |source| ServeError::Io { address, source };
+    let (routes, description) = routes::routes().split_for_parts();
+    let description = routes::docs::description(&description);
+    let state = RestState::new(hub, limits, shutdown.clone(), &description);
+    let app = router(routes, &description, state).into_make_service();
+    let connections = Connections::new(limits);
+    let sweeper = tokio::spawn(connections.clone().sweep(shutdown.clone()));
+    let handle = axum_server::Handle::new();
+    let closer = {
+        let handle = handle.clone();
+        tokio::spawn(async move {
+            shutdown.cancelled().await;
+            handle.graceful_shutdown(Some(SHUTDOWN_TIMEOUT));
+        })
+    };
+    let mut server = axum_server::from_tcp(listener).map_err(broken)?.handle(handle);
+    let http = server.http_builder();
+    http.http1().max_buf_size(HEADER_BYTES_MAX as usize);
+    http.http2().max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX);
+    let served = match tls {
+        None => server.acceptor(connections).serve(app).await,
+        Some(tls) => {
+            let config = RustlsConfig::from_config(tls.config());
+            server.acceptor(RustlsAcceptor::new(config).acceptor(connections)).serve(app).await
+        }
+    };
+    closer.abort();
+    sweeper.abort();
+    served.map_err(broken)
+}
+
+fn router(routes: Router<RestState>, description: &Value, state: RestState) -> Router {
+    let api = routes.merge(routes::docs::serve_description(description));
+    let api = api.with_state(state.clone());
+    api.clone()
+        .merge(forge_dashboard::routes(dashboard_node(api, &state)))
+        .fallback(middleware::unknown_path)
+        .layer(axum::middleware::from_fn_with_state(state, middleware::handle))
+        .layer(
+            CompressionLayer::new().compress_when(
+                SizeAbove::new(COMPRESS_BYTES_MIN)
+                    .and(|_: StatusCode, _: Version, _: &HeaderMap, extensions: &Extensions| {
+                        extensions.get::<middleware::Authenticated>().is_some()
+                    })
+                    .and(NotForContentType::SSE)
+                    .and(NotForContentType::const_new("application/octet-stream")),
+            ),
+        )
+}
+
+/// What the dashboard gets of this node.
+fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
+    let hub = state.hub.clone();
+    forge_dashboard::Node {
+        api,
+        copy_context: |from, to| {
+            // The connection counts as authenticated, and the audit trail names the key, once the API has accepted it.
+            if let Some(caller) = from.get::<middleware::Caller>() {
+                to.insert(caller.clone());
+            }
+            if let Some(deadline) = from.get::<middleware::Deadline>() {
+                to.insert(*deadline);
+            }
+        },
+        applied: hub.applied(),
+        login_links: hub.login_links().clone(),
+        serves_tls: hub.serves_tls(),
+        is_export: hub.is_export(),
+        shutdown: state.shutdown.clone(),
+        now: Box::new(move || hub.clock().now()),
+    }
+}

@@ -1,0 +1,117 @@
+//! Limits the requests per second of each API key and project. Each node counts for itself: the limits protect its process.
+
+use super::limits::RestLimits;
+use super::response::{self, ApiError};
+use axum::http::{HeaderMap, HeaderName};
+use forge_api::{Code, Problem};
+use forge_event::{KeyId, ProjectId};
+use governor::clock::DefaultClock;
+use governor::middleware::StateInformationMiddleware;
+use governor::state::keyed::HashMapStateStore;
+use governor::{Quota, RateLimiter};
+use std::hash::Hash;
+use std::num::NonZeroU32;
+
+// Source: draft-ietf-httpapi-ratelimit-headers.
+const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
+const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+
+pub struct RateLimits {
+    limits: RestLimits,
+    keys: Limiter<KeyId>,
+    projects: Limiter<ProjectId>,
+}
+
+type Limiter<K> = RateLimiter<K, HashMapStateStore<K>, DefaultClock, StateInformationMiddleware>;
+
+/// Requests that a caller has left in this second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Remaining {
+    limits: RestLimits,
+    key: u32,
+    project: Option<u32>,
+}
+
+impl RateLimits {
+    pub fn new(limits: RestLimits) -> RateLimits {
+        RateLimits { limits, keys: limiter(limits.requests_per_key), projects: limiter(limits.requests_per_project) }
+    }
+
+    /// Counts a request.
+    ///
+    /// # Errors
+    /// 429 beyond a limit.
+    pub fn count(&self, key: KeyId, project: Option<ProjectId>) -> (Remaining, Result<(), ApiError>) {
+        let of_key = available(&self.keys, &key);
+        // Requests beyond the key's limit do not count against its project's.
+        let of_project = project.map(|project| if of_key > 0 { available(&self.projects, &project) } else { 1 });
+        let remaining = Remaining {
+            limits: self.limits,
+            key: of_key.saturating_sub(1),
+            project: of_project.map(|left| left.saturating_sub(1)),
+        };
+        let over = match (of_key, of_project) {
+            (0, _) => format!("key {key} may make {} requests a second at this node", self.limits.requests_per_key),
+            (_, Some(0)) => {
+                let project = project.unwrap_or_default();
+                format!(
+                    "project {project} may make {} requests a second at this node",
+                    self.limits.requests_per_project
+                )
+            }
+            _ => return (remaining, Ok(())),
+        };
+        (remaining, Err(Problem::new(Code::RateLimited, over).into()))
+    }
+}
+
+impl Remaining {
+    /// Writes `RateLimit` and `RateLimit-Policy`.
+    pub fn write(self, headers: &mut HeaderMap) {
+        let Remaining { limits, key, project } = self;
+        let (per_key, per_project) = (limits.requests_per_key, limits.requests_per_project);
+        let (mut policy, mut left) = (format!("\"key\";q={per_key};w=1"), format!("\"key\";r={key};t=1"));
+        if let Some(project) = project {
+            policy += &format!(", \"project\";q={per_project};w=1");
+            left += &format!(", \"project\";r={project};t=1");
+        }
+        response::set_header(headers, RATE_LIMIT_POLICY, &policy);
+        response::set_header(headers, RATE_LIMIT, &left);
+    }
+}
+
+fn limiter<K: Hash + Eq + Clone>(per_second: NonZeroU32) -> Limiter<K> {
+    RateLimiter::hashmap(Quota::per_second(per_second)).with_middleware()
+}
+
+/// Requests left, this one included; 0 if this one exceeds the limit.
+fn available<K: Hash + Eq + Clone>(limiter: &Limiter<K>, who: &K) -> u32 {
+    limiter.check_key(who).map_or(0, |state| state.remaining_burst_capacity().saturating_add(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::config::Limits;
+
+    #[test]
+    fn a_keys_requests_count_for_its_project_as_well() {
+        let limit = NonZeroU32::new;
+        let set = Limits { requests_per_key: limit(3), requests_per_project: limit(4), ..Limits::default() };
+        let rates = RateLimits::new(RestLimits::of(&set, 100));
+        let (one, other, project) = (KeyId(1), KeyId(2), Some(ProjectId(4)));
+        let first = rates.count(one, project);
+        assert!(first.1.is_ok());
+        let mut headers = HeaderMap::new();
+        first.0.write(&mut headers);
+        assert_eq!(headers[RATE_LIMIT_POLICY], "\"key\";q=3;w=1, \"project\";q=4;w=1");
+        assert_eq!(headers[RATE_LIMIT], "\"key\";r=2;t=1, \"project\";r=3;t=1");
+        assert!(rates.count(one, project).1.is_ok() && rates.count(one, project).1.is_ok());
+        let over = rates.count(one, project).1.expect_err("the key's fourth");
+        assert!(over.0.detail.contains("key k1"), "{}", over.0.detail);
+        assert!(rates.count(other, project).1.is_ok());
+        let over = rates.count(other, project).1.expect_err("the project's fifth");
+        assert!(over.0.detail.contains("project p4"), "{}", over.0.detail);
+        assert!(rates.count(other, None).1.is_ok(), "a key of the cluster has no project");
+    }
+}

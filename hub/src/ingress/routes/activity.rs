@@ -1,0 +1,27 @@
+//! What happened in the last hour.
+
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use forge_api::activity::{Activity, Minute};
+use forge_event::Scope;
+
+/// Counts finished shards and jobs by minute in the last hour: the project's, or with `?all=true` those of the cluster.
+#[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query)),
+    responses((status = 200, body = Activity)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);
+    if all {
+        request.require_scope(&[Scope::ClusterAdmin, Scope::AuditRead])?;
+    }
+    let project = if all { None } else { Some(request.project()?) };
+    let hub = request.hub();
+    let minutes = hub.activity().of(project, hub.clock().now());
+    let data = minutes.into_iter().map(|(at, counts)| Minute {
+        at: at.to_string(),
+        shards: counts.shards,
+        jobs_succeeded: counts.jobs_succeeded,
+        jobs_failed: counts.jobs_failed,
+    });
+    let data: Vec<Minute> = data.collect();
+    request.respond(|world| Ok(Activity { data: data.clone(), as_of_index: world.head.events })).await
+}

@@ -1,0 +1,200 @@
+//! Agents and their enrolment.
+
+use crate::handle::Hub;
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
+use forge_api::requests::{self, EnrolmentRequest, ReasonRequest, TrustLevelRequest};
+use forge_api::{Problem, page::Page};
+use forge_event::*;
+use forge_projections::Rejection;
+use forge_projections::agents::AgentState;
+use forge_protocol::limits::HUB_ADDRESSES_MAX;
+use forge_protocol::message::{HubAddress, Secret};
+use forge_protocol::token::{Token, TokenKind};
+use serde_json::Map;
+use std::collections::BTreeMap;
+
+/// Lists agents.
+#[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
+    params(("state" = Option<String>, Query, description = "States, separated by commas"), ("provider" = Option<String>, Query),
+        ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
+        ("slow" = Option<bool>, Query, description = "`true`: connected agents that take at least twice the usual time of their class"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["state", "provider", "trust_level", "class", "region", "slow"], false)?;
+    let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
+    let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
+    let trust_levels = request.parameter_list_of("trust_level", &TrustLevel::ALL.map(TrustLevel::name))?;
+    let (class, region) = (request.parameter("class"), request.parameter("region"));
+    let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "it is true or false"))?;
+    request
+        .respond(|world| {
+            let agents = paging.in_order(world.agents.agents.iter()).filter(|(id, _)| paging.includes(id.0));
+            let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
+            let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
+            let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
+            let agents = agents.filter(|(id, _)| slow.is_none_or(|slow| world.is_slow(**id) == slow));
+            let agents = agents.map(|(id, a)| (id.0, Agent::of(*id, a, world)));
+            let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.as_str())));
+            let agents =
+                agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.as_str())));
+            Ok(paging.page_of(agents, world.head.events))
+        })
+        .await
+}
+
+/// Counts agents by state, by standing, and by region and class.
+#[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
+    responses((status = 200, body = AgentSummary)), security(("key" = ["agents:admin"])))]
+pub async fn summary(request: ApiRequest) -> ApiResult {
+    request
+        .respond(|world| {
+            let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+            for (id, agent) in world.agents.agents.iter() {
+                *states.entry(agent.state().name()).or_insert(0u64) += 1;
+                *trust_levels.entry(world.reputation_of(*id).trust_level.name()).or_insert(0u64) += 1;
+                let capabilities = &agent.capabilities;
+                if agent.session.is_some() {
+                    let group = groups.entry((&*capabilities.region, &*capabilities.cpu_class)).or_insert((0, 0));
+                    *group = (group.0 + 1, group.1 + u64::from(agent.leases > 0));
+                }
+            }
+            let counts =
+                |m: BTreeMap<&str, u64>| m.into_iter().map(|(name, n)| (name.into(), n.into())).collect::<Map<_, _>>();
+            let group = |((region, class), (connected, busy)): ((&str, &str), (u64, u64))| AgentGroup {
+                region: region.into(),
+                class: class.into(),
+                connected,
+                busy,
+            };
+            Ok(AgentSummary {
+                total: world.agents.agents.iter().count() as u64,
+                by_state: counts(states),
+                by_trust_level: counts(trust_levels),
+                slow: world.agents.sessions.iter().filter(|((_, id), ())| world.is_slow(*id)).count() as u64,
+                groups: groups.into_iter().map(group).collect(),
+                as_of_index: world.head.events,
+            })
+        })
+        .await
+}
+
+/// Shows an agent.
+#[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
+    responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("agent {id}"));
+    let number: AgentId = id.parse().map_err(|_| missing())?;
+    request
+        .respond(|world| world.agents.agents.get(&number).map(|a| Agent::of(number, a, world)).ok_or_else(missing))
+        .await
+}
+
+/// Creates a one-time token that enrols one agent.
+#[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
+    request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"])))]
+pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let (provider, anchor, ttl) = requests::enrolment(&body)?;
+    let hub = request.hub();
+    let (token, expires_at) = new_token(hub, TokenKind::Agent, ttl);
+    let fact = EnrolmentCreated { provider, anchor, expires_at, token_digest: token.digest() };
+    let committed = request.commit(&body, fact).await.map_err(|e| e.at_field("provider"))?;
+    let first = hub.read(|w| w.projects.enrolments.get(&committed.index).map(|e| e.expires_at));
+    let enrolment = Enrolment {
+        id: committed.index.to_string(),
+        token: (!committed.replayed).then(|| token.encode()),
+        provider: provider.to_string(),
+        anchor,
+        expires_at: first.unwrap_or(expires_at).to_string(),
+    };
+    Ok(request.created(&committed, None, &enrolment))
+}
+
+/// A one-time token with the addresses of the cluster's nodes, and when it expires.
+pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timestamp) {
+    let address = |addresses: &Addresses| match kind {
+        TokenKind::Agent => addresses.agents.clone(),
+        TokenKind::Node => addresses.peers.clone(),
+    };
+    let (hubs, at) = hub.read(|world| {
+        let hubs = world.cluster.members();
+        let hubs = hubs.map(|(_, n)| HubAddress { address: address(&n.addresses), public_key: n.public_key });
+        (hubs.filter(|hub| !hub.address.is_empty()).take(HUB_ADDRESSES_MAX).collect(), world.at)
+    });
+    let token = Token { kind, cluster: hub.cluster(), secret: Secret(hub.clock().random()), hubs };
+    (token, at.max(hub.clock().now()).after(ttl))
+}
+
+/// Drains an agent: it finishes its shards and gets no new ones.
+#[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
+    request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
+pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    requests::reason(&body)?;
+    let missing = || Problem::not_found(format!("agent {id}"));
+    let agent: AgentId = id.parse().map_err(|_| missing())?;
+    request.wait_for_consistency().await?;
+    let known = request.hub().read(|w| w.agents.agents.get(&agent).map(|a| (a.epoch, a.session.map(|s| s.draining))));
+    let (epoch, session) = known.ok_or_else(missing)?;
+    let mut replayed = request.earlier_commit(&body)?.is_some();
+    match session {
+        _ if replayed => {}
+        None => {
+            let reason = format!("agent {agent} is offline");
+            return Err(Rejection::InvalidTransition { asked: "drain".into(), reason }.into());
+        }
+        Some(true) => {}
+        Some(false) => replayed = request.commit(&body, AgentDraining { agent, epoch }).await?.replayed,
+    }
+    changed(&request, agent, replayed)
+}
+
+/// The response to a request that changed an agent.
+fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
+    let read = request.hub().read(|w| (w.head.events, w.agents.agents.get(&agent).map(|a| Agent::of(agent, a, w))));
+    let shown = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
+    let mut response = response::with_log_index(response::json(StatusCode::OK, &shown), EventIndex(read.0));
+    if replayed {
+        response::set_header(response.headers_mut(), response::REPLAYED, "true");
+    }
+    Ok(response)
+}
+
+/// Sandboxes an agent: it gets one shard at a time, and all its results are computed again.
+#[utoipa::path(post, path = "/v1/agents/{id}/quarantine", operation_id = "quarantineAgent", tag = "agents",
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    security(("key" = ["agents:admin"])))]
+pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    change_trust_level(&request, &id, body, TrustLevel::Quarantined).await
+}
+
+/// Releases an agent from the quarantine. It is then treated as a new one.
+#[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    security(("key" = ["agents:admin"])))]
+pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    change_trust_level(&request, &id, body, TrustLevel::Probation).await
+}
+
+/// Removes an agent for good: its session ends, and it may not return.
+#[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    security(("key" = ["agents:admin"])))]
+pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    change_trust_level(&request, &id, body, TrustLevel::Removed).await
+}
+
+async fn change_trust_level(request: &ApiRequest, id: &str, body: Body, to: TrustLevel) -> ApiResult {
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let body = request.json_body(body).await?;
+    let reason = requests::trust_level(&body)?;
+    let committed = request.commit(&body, TrustLevelRequested { agent, to, reason }).await?;
+    changed(request, agent, committed.replayed)
+}

@@ -1,0 +1,199 @@
+//! Past attempts at shards. The state holds only live ones, so they are read from the log.
+
+use crate::ingress::response::{ApiError, history_problem};
+use crate::ingress::state::RestState;
+use crate::storage::history::{IndexKey, Search};
+use forge_api::shard::{Attempt, AttemptSeconds};
+use forge_event::*;
+use futures::StreamExt;
+use std::collections::BTreeMap;
+
+/// Most events read for one request. Of longer jobs the oldest attempts are left out.
+const EVENTS_MAX: u64 = 4_000_000;
+/// How many events after a job's end are read: leases may be revoked after it.
+const AFTER_END_MAX: u64 = 100_000;
+
+/// The attempts at some shards of a job.
+pub struct Attempts {
+    job: JobId,
+    shards: Run,
+    /// When each stage's shards became pending.
+    pending_since: Vec<(Run, Timestamp)>,
+    planned: Option<Run>,
+    requeued: BTreeMap<ShardIndex, Timestamp>,
+    /// Oldest first, with the time when each started.
+    attempts: BTreeMap<ShardIndex, Vec<(Timestamp, Attempt)>>,
+    /// False if older attempts were left out.
+    pub complete: bool,
+}
+
+impl Attempts {
+    /// Reads the log from the job's submission to `upto`.
+    ///
+    /// # Errors
+    /// If history cannot be read.
+    pub async fn read(
+        rest: &RestState,
+        job: JobId,
+        shards: Run,
+        ended: Option<EventIndex>,
+        upto: EventIndex,
+    ) -> Result<Attempts, ApiError> {
+        let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
+        let from = first_event(rest, job, end);
+        let mut attempts = Attempts {
+            job,
+            shards,
+            pending_since: Vec::new(),
+            planned: None,
+            requeued: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            complete: from == job.0,
+        };
+        let _permit = rest.permit_long_read().await;
+        let mut batches = rest.hub.history(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
+        while let Some(read) = batches.next().await {
+            let batch = read.map_err(|e| history_problem(&e))?.batch;
+            if batch.first().0 > end {
+                break;
+            }
+            for (index, event) in batch.events() {
+                attempts.apply(index, batch.at, event);
+            }
+            // Only running attempts can still change.
+            if ended.is_some_and(|ended| ended <= batch.last()) && !attempts.has_running() {
+                break;
+            }
+            // Other requests share this thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(attempts)
+    }
+
+    fn apply(&mut self, index: EventIndex, at: Timestamp, event: &Event) {
+        match event {
+            Event::StagePlanned(e) if e.job == self.job => match self.pending_since.is_empty() {
+                // Shards of the first stage become pending when the job is admitted.
+                true => self.planned = Some(e.shards),
+                false => self.pending_since.push((e.shards, at)),
+            },
+            Event::JobAdmitted(e) if e.job == self.job => {
+                self.pending_since.extend(self.planned.take().map(|shards| (shards, at)));
+            }
+            Event::ShardAssigned(e) if e.job == self.job => {
+                for shard in self.within(&e.shards) {
+                    let queued = if e.role == Role::Work { self.queued(shard) } else { None };
+                    let attempt = Attempt {
+                        id: LeaseId { job: self.job, shard, attempt: e.attempt }.to_string(),
+                        n: e.attempt,
+                        role: e.role.name().into(),
+                        agent: e.agent.to_string(),
+                        queued: queued.map(|at| at.to_string()),
+                        staged: None,
+                        started: at.to_string(),
+                        finished: None,
+                        outcome: None,
+                        reason: None,
+                        log: None,
+                        seconds: AttemptSeconds {
+                            queue: queued.map(|queued| seconds(queued, at)),
+                            ..AttemptSeconds::default()
+                        },
+                        assigned_index: index.0,
+                    };
+                    self.attempts.entry(shard).or_default().push((at, attempt));
+                }
+            }
+            Event::ResultAccepted(e) if e.job == self.job => self.ended(&e.shards, e.attempt, at, "accepted", None),
+            Event::ResultRejected(e) if e.job == self.job && e.code == ResultRejection::BadResult => {
+                self.ended(&e.shards, e.attempt, at, "refused", Some(e.code.name()));
+            }
+            Event::AttemptLogged(e) if e.job == self.job => {
+                if let Some((_, attempt)) = self.attempt(e.shard, e.attempt) {
+                    attempt.log = Some(e.text.clone());
+                }
+            }
+            Event::ShardReportedFailed(e) if e.job == self.job => {
+                self.ended(&e.shards, e.attempt, at, "failed", Some(&e.code));
+            }
+            Event::LeaseExpired(e) if e.job == self.job => self.ended(&e.shards, e.attempt, at, "expired", None),
+            Event::LeaseRevoked(e) if e.job == self.job => {
+                self.ended(&e.shards, e.attempt, at, "revoked", Some(e.reason.name()));
+            }
+            Event::ShardRequeued(e) if e.job == self.job => {
+                for shard in self.within(&e.shards) {
+                    self.requeued.insert(shard, at);
+                    if e.reason == RequeueReason::Recalled {
+                        // The event does not say which attempt was accepted.
+                        let attempts = self.attempts.get_mut(&shard).into_iter().flatten().map(|(_, attempt)| attempt);
+                        let is_work =
+                            |role: &str| Role::ALL.iter().any(|known| known.is_work() && known.name() == role);
+                        let is_taken_back =
+                            |a: &&mut Attempt| a.outcome.as_deref() == Some("accepted") && is_work(&a.role);
+                        attempts.filter(is_taken_back).for_each(|attempt| attempt.outcome = Some("recalled".into()));
+                    }
+                    let outcome = self.attempt(shard, e.attempt).and_then(|(_, attempt)| attempt.outcome.as_mut());
+                    if let (RequeueReason::Voided, Some(outcome)) = (e.reason, outcome) {
+                        *outcome = "voided".into();
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn has_running(&self) -> bool {
+        self.attempts.values().flatten().any(|(_, attempt)| attempt.outcome.is_none())
+    }
+
+    fn attempt(&mut self, shard: ShardIndex, number: AttemptNumber) -> Option<&mut (Timestamp, Attempt)> {
+        self.attempts.get_mut(&shard)?.iter_mut().find(|(_, attempt)| attempt.n == number)
+    }
+
+    /// The part of `shards` that lies in `self.shards`.
+    fn within(&self, shards: &Runs) -> Vec<ShardIndex> {
+        let intersection = |run: &Run| run.first.max(self.shards.first)..=run.last.min(self.shards.last);
+        shards.0.iter().flat_map(intersection).collect()
+    }
+
+    /// When a shard became pending last.
+    fn queued(&self, shard: ShardIndex) -> Option<Timestamp> {
+        let planned = self.pending_since.iter().find(|(run, _)| run.first <= shard && shard <= run.last);
+        self.requeued.get(&shard).copied().or(planned.map(|(_, at)| *at))
+    }
+
+    fn ended(&mut self, shards: &Runs, number: AttemptNumber, at: Timestamp, outcome: &str, reason: Option<&str>) {
+        for shard in self.within(shards) {
+            let running = self.attempt(shard, number).filter(|(_, attempt)| attempt.outcome.is_none());
+            let Some((started, attempt)) = running else { continue };
+            attempt.finished = Some(at.to_string());
+            attempt.outcome = Some(outcome.into());
+            attempt.reason = reason.map(String::from);
+            attempt.seconds.run = Some(seconds(*started, at));
+            // Results are checked when they are recorded, within one turn.
+            attempt.seconds.verify = matches!(outcome, "accepted" | "refused").then_some(0.0);
+        }
+    }
+
+    /// A shard's attempts, oldest first.
+    pub fn of(&self, shard: ShardIndex) -> Vec<Attempt> {
+        self.attempts.get(&shard).into_iter().flatten().map(|(_, attempt)| attempt.clone()).collect()
+    }
+}
+
+fn seconds(from: Timestamp, to: Timestamp) -> f64 {
+    to.since(from).0 as f64 / 1000.0
+}
+
+/// Where to start reading, so that at most [`EVENTS_MAX`] events up to `end` are read.
+fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
+    let mut left = EVENTS_MAX;
+    for stretch in rest.hub.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
+        let (first, last) = (*stretch.start(), end.min(*stretch.end()));
+        match left.checked_sub((last + 1).saturating_sub(first)) {
+            Some(rest) => left = rest,
+            None => return last + 1 - left,
+        }
+    }
+    job.0
+}

@@ -1,0 +1,230 @@
+//! The cluster: status, members, leader.
+
+use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
+use crate::handle::Hub;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::agent::NodeInvite;
+use forge_api::cluster::{Cluster, Damage, Member, Quorum};
+use forge_api::requests::{self, InviteRequest, TransferRequest};
+use forge_api::{Code, Problem};
+use forge_event::*;
+use forge_log::Status;
+use forge_projections::World;
+use forge_projections::cluster::Node;
+use forge_protocol::token::TokenKind;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+/// A member without a heartbeat response for longer is lost. Units: ms.
+const HEARD_MS_MAX: u64 = 2000;
+/// A node that is further behind lags, and is not ready. Units: Raft entries.
+pub const LAG_MAX: u64 = 1000;
+
+/// Shows the cluster as this node sees it.
+#[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
+    params(("consistency" = Option<String>, Query, description = "`local`: this node's view, also without a leader")),
+    responses((status = 200, body = Cluster)), security(("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    let hub = request.hub();
+    let (own, seen) = (hub.node_info(), hub.member_statuses().filter(|_| hub.working_leader().is_some()));
+    request.respond(|world| Ok(cluster(&request, world, &own, seen.as_deref()))).await
+}
+
+fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[MemberStatus]>) -> Cluster {
+    let hub = request.hub();
+    let status = hub.log().status();
+    let leader = hub.working_leader();
+    let view = View { hub, own, seen, status: &status, leader };
+    // A removed node is listed until the cluster can do without its vote: before, it must not be stopped.
+    let votes = |id| status.members.iter().any(|m| m.node == id && m.voter);
+    let listed = world.cluster.nodes.iter().filter(|(id, node)| !node.removed || votes(**id));
+    let members: Vec<Member> = listed.map(|(id, node)| view.member(*id, node)).collect();
+    let size = members.iter().filter(|m| m.voter).count() as u64 / 2 + 1;
+    let healthy = members.iter().filter(|m| m.voter && matches!(m.state.as_str(), "ok" | "lagging")).count() as u64;
+    Cluster {
+        id: world.genesis.hex(),
+        node: hub.node().to_string(),
+        leader: leader.map(|n| n.to_string()),
+        term: hub.term(),
+        committed: world.head.events,
+        applied: world.head.events,
+        feature_level: 1,
+        members,
+        quorum: Quorum { size, healthy, tolerates: healthy.saturating_sub(size) },
+        changing: status.changing,
+        incomplete: status.incomplete,
+        storage_degraded: status.storage_degraded,
+        damage: damage(hub, &status),
+    }
+}
+
+fn damage(hub: &Hub, status: &Status) -> Option<Damage> {
+    let events: Vec<[u64; 2]> = status.damaged.iter().map(|(first, last)| [first.0, last.0]).collect();
+    let blobs = hub.blobs().map_or(0, |folder| folder.lost_count() as u64);
+    (!events.is_empty() || blobs > 0).then_some(Damage { events, blobs })
+}
+
+/// What this node knows about the members.
+struct View<'v> {
+    hub: &'v Hub,
+    own: &'v NodeInfo,
+    /// What the leader knows about them.
+    seen: Option<&'v [MemberStatus]>,
+    status: &'v Status,
+    leader: Option<NodeId>,
+}
+
+impl View<'_> {
+    fn member(&self, id: NodeId, node: &Node) -> Member {
+        let here = self.status.node == id;
+        let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
+        let seen = self.seen.and_then(|seen| seen.iter().find(|m| m.node == id));
+        let role = match seen {
+            _ if self.leader == Some(id) => "leader",
+            _ if node.removed => "leaving",
+            _ if voter => "follower",
+            Some(seen) if seen.in_reserve => "follower",
+            _ => "learner",
+        };
+        let peer = self.hub.peer_statuses().of(id).filter(|_| !here);
+        let state = match seen {
+            _ if here => "ok",
+            Some(seen) if seen.silent_ms > HEARD_MS_MAX => "lost",
+            Some(seen) if seen.heard_ms.is_none() && self.leader != Some(id) => "unknown",
+            Some(seen) if seen.lag.is_some_and(|lag| lag > LAG_MAX) => "lagging",
+            Some(_) => "ok",
+            // Without a leader, the nodes that answer this one are reachable.
+            None if peer.is_some() => "ok",
+            None if self.hub.peer_statuses().had_time_to_poll() => "lost",
+            None => "unknown",
+        };
+        let info = if here { Some(self.own) } else { peer.as_ref().map(|seen| &seen.info) };
+        Member {
+            id: id.to_string(),
+            addr: node.addresses.rest.clone(),
+            role: role.into(),
+            voter,
+            state: state.into(),
+            last_log: if here { self.status.last_log } else { seen.and_then(|m| m.matched) },
+            lag: seen.and_then(|m| m.lag),
+            heard_ms: seen.and_then(|m| m.heard_ms),
+            rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
+            disk_free: info.and_then(|info| info.disk_free_bytes),
+            version: info.map(|info| info.version.clone()),
+            agents: node.addresses.agents.clone(),
+            peers: node.addresses.peers.clone(),
+            archived_index: node.archived_upto.0,
+        }
+    }
+}
+
+/// Creates a one-time token that admits one node.
+#[utoipa::path(post, path = "/v1/cluster/members", operation_id = "inviteNode", tag = "cluster", request_body = InviteRequest,
+    responses((status = 201, body = NodeInvite)), security(("key" = ["cluster:admin"])))]
+pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let ttl = requests::invite(&body)?;
+    let hub = request.hub();
+    let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
+    let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
+    let first =
+        hub.read(|w| w.cluster.invites.iter().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
+    let invite = NodeInvite {
+        token: (!committed.replayed).then(|| token.encode()),
+        expires_at: first.unwrap_or(expires_at).to_string(),
+    };
+    Ok(request.created(&committed, None, &invite))
+}
+
+/// Removes a node from the cluster permanently.
+#[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
+    params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Even if no quorum is left")),
+    responses((status = 200, description = "Removed; Raft's membership follows")), security(("key" = ["cluster:admin"])))]
+pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("node {id}"));
+    let node: NodeId = id.parse().map_err(|_| missing())?;
+    request.wait_for_consistency().await?;
+    let removed = request.hub().read(|w| w.cluster.nodes.get(&node).map(|n| n.removed)).ok_or_else(missing)?;
+    let mut index = *request.hub().applied().borrow();
+    if !removed {
+        if request.parameter("force_i_understand") != Some("true") {
+            check_quorum(&request, node).await?;
+        }
+        index = request.commit(&Value::Null, NodeRemoved { node }).await?.index.max(index);
+    }
+    Ok(response::with_log_index(
+        response::json(StatusCode::OK, &json!({"id": node.to_string(), "removed": true})),
+        index,
+    ))
+}
+
+/// # Errors
+/// 409 if without this node fewer than a majority of the voters would answer.
+async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError> {
+    let hub = request.hub();
+    let voters = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
+    let voters: Vec<NodeId> = voters.collect();
+    if !voters.contains(&node) {
+        return Ok(());
+    }
+    let others: Vec<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
+    if others.is_empty() {
+        let in_reserve = hub.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
+        let detail = format!("{node} is the only voter, and no other node runs and has caught up");
+        let refused = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
+        return if in_reserve { Ok(()) } else { Err(refused.into()) };
+    }
+    let asked = others.iter().map(async |other| {
+        *other == hub.node() || request_node_info(hub.transport(), hub.clock(), *other).await.is_ok()
+    });
+    let healthy = join_all(asked).await.into_iter().filter(|answers| *answers).count();
+    let needed = others.len() / 2 + 1;
+    if healthy >= needed {
+        return Ok(());
+    }
+    let left = others.len();
+    let detail = format!("without {node}, {healthy} of {left} voters would answer; {needed} are needed");
+    Err(Problem::new(Code::QuorumAtRisk, detail).with_fix("bring another node back, or add one, first").into())
+}
+
+/// Makes another node the leader.
+#[utoipa::path(post, path = "/v1/cluster/leader/transfer", operation_id = "transferLeader", tag = "cluster",
+    request_body = TransferRequest, responses((status = 200, description = "The node leads")),
+    security(("key" = ["cluster:admin"])))]
+pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let node = requests::transfer(&body)?;
+    let hub = request.hub();
+    if !hub.read(|w| w.cluster.members().any(|(id, _)| id == node)) {
+        return Err(ApiError::from(Problem::not_found(format!("node {node}"))).at_field("node"));
+    }
+    if hub.leader() != Some(node) {
+        hub.transfer_leadership(node).await.map_err(|e| transfer_problem(node, e))?;
+        let mut role = hub.log().role();
+        let leads = tokio::time::timeout_at(request.deadline, role.wait_for(|r| r.leader == Some(node))).await;
+        if !matches!(leads, Ok(Ok(_))) {
+            return Err(
+                Problem::new(Code::OutcomeUnknown, format!("{node} has not taken over yet; read the status")).into()
+            );
+        }
+    }
+    Ok(response::json(StatusCode::OK, &json!({"leader": node.to_string(), "term": hub.term()})))
+}
+
+fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
+    match error {
+        TransferError::NoLeader => Problem::new(Code::NoLeader, "no leader is known; try again"),
+        TransferError::NotAVoter => {
+            Problem::new(Code::InvalidTransition, format!("transfer: {node} does not vote (yet)"))
+        }
+        TransferError::Busy => Problem::new(Code::InvalidTransition, "the members are being changed; try again"),
+        TransferError::Refused { why } => Problem::new(Code::InvalidTransition, why),
+        TransferError::Unknown => {
+            Problem::new(Code::OutcomeUnknown, "the leader was asked to hand over and did not answer; read the status")
+        }
+    }
+}

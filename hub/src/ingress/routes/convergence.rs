@@ -1,0 +1,141 @@
+//! How a job's estimate became more exact with every result.
+
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use crate::ingress::state::RestState;
+use crate::storage::history::{IndexKey, Search};
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::convergence::{Convergence, Estimate};
+use forge_event::*;
+use forge_projections::adapter::Accumulator;
+use forge_projections::jobs::Job;
+use futures::StreamExt;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+/// Most events read for one request. The estimates of longer jobs end there.
+const EVENTS_MAX: u64 = 200_000;
+
+/// Shows estimates from the first 1, 2, 4, … results of a job, up to all it has. Only kinds that estimate a number have them.
+#[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
+    params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let view = request.view().await?;
+    let read = |known: (JobId, &Job), upto| (known.0, known.1.clone(), EventIndex(upto));
+    let (job, known, upto) = view.find(|w| request.job(w, &id).map(|known| read(known, w.head.events)))?;
+    let data = estimates(&request.rest, job, &known, upto).await?;
+    let body = Convergence { data, as_of_index: upto.0 };
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), upto)))
+}
+
+/// An attempt at a shard.
+type Attempt = (AttemptNumber, ShardIndex);
+
+/// The results of a job's only stage, in the order in which they were accepted.
+struct Folded {
+    accumulator: Box<dyn Accumulator>,
+    shard_count: u64,
+    /// The accepted attempt at each shard.
+    accepted: HashMap<ShardIndex, AttemptNumber>,
+    /// Accepted results that were taken back later, for example because their agent had given wrong ones. Known from an earlier
+    /// reading of the same events: the accumulator cannot forget a result.
+    known_withdrawn: HashSet<Attempt>,
+    /// Those of them that `known_withdrawn` lacks.
+    withdrawn: HashSet<Attempt>,
+    /// Results that are not accepted yet.
+    received: HashMap<Attempt, Arc<[u8]>>,
+    estimates: Vec<Estimate>,
+}
+
+async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) -> Result<Vec<Estimate>, ApiError> {
+    let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
+    let (Some(adapter), [stage]) = (adapter, &known.stages[..]) else { return Ok(Vec::new()) };
+    let new = |known_withdrawn| Folded {
+        accumulator: adapter.new_accumulator(&known.submitted.spec, &stage.plan_body),
+        shard_count: 0,
+        accepted: HashMap::new(),
+        known_withdrawn,
+        withdrawn: HashSet::new(),
+        received: HashMap::new(),
+        estimates: Vec::new(),
+    };
+    let _permit = rest.permit_long_read().await;
+    let end = known.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
+    let folded = new(HashSet::new()).read(rest, job, end).await?;
+    let folded = if folded.withdrawn.is_empty() { folded } else { new(folded.withdrawn).read(rest, job, end).await? };
+    Ok(folded.estimates)
+}
+
+impl Folded {
+    /// Reads the job's events up to `end`.
+    async fn read(mut self, rest: &RestState, job: JobId, end: u64) -> Result<Folded, ApiError> {
+        let mut batches = rest.hub.history(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
+        while let Some(read) = batches.next().await {
+            let batch = read.map_err(|e| history_problem(&e))?.batch;
+            if batch.first().0 > end {
+                break;
+            }
+            for (_, event) in batch.events() {
+                // Kinds whose accumulator gives no estimate are not read to their end.
+                if !self.apply(job, event) {
+                    return Ok(self);
+                }
+            }
+            // Other requests share this thread.
+            tokio::task::yield_now().await;
+        }
+        self.estimate();
+        Ok(self)
+    }
+
+    /// False if there is no estimate.
+    fn apply(&mut self, job: JobId, event: &Event) -> bool {
+        match event {
+            Event::ResultReceived(e) if e.job == job => {
+                let each = e.results.iter().flat_map(|run| {
+                    let result: Option<Arc<[u8]>> = run.inline.as_deref().map(Arc::from);
+                    std::iter::repeat_n(result, run.count as usize)
+                });
+                let shards = e.shards.0.iter().flat_map(|run| run.first..=run.last);
+                let pairs = shards.zip(each).filter_map(|(shard, result)| Some(((e.attempt, shard), result?)));
+                self.received.extend(pairs);
+            }
+            Event::ResultAccepted(e) if e.job == job && e.class != Class::Recomputed => {
+                for shard in e.shards.0.iter().flat_map(|run| run.first..=run.last) {
+                    let Some(result) = self.received.remove(&(e.attempt, shard)) else { continue };
+                    if self.known_withdrawn.contains(&(e.attempt, shard)) {
+                        continue;
+                    }
+                    self.accepted.insert(shard, e.attempt);
+                    if !self.withdrawn.is_empty() {
+                        continue;
+                    }
+                    self.accumulator.fold(shard, &result);
+                    self.shard_count += 1;
+                    if self.shard_count.is_power_of_two() && !self.estimate() {
+                        return false;
+                    }
+                }
+            }
+            Event::ShardRequeued(e) if e.job == job => {
+                let shards = e.shards.0.iter().flat_map(|run| run.first..=run.last);
+                self.withdrawn.extend(shards.filter_map(|shard| Some((self.accepted.remove(&shard)?, shard))));
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Adds what all results so far give. False if that is no estimate.
+    fn estimate(&mut self) -> bool {
+        let is_new = self.estimates.last().is_none_or(|last| last.shards < self.shard_count);
+        if self.shard_count == 0 || !is_new {
+            return true;
+        }
+        let Some(found) = self.accumulator.estimate() else { return false };
+        let (samples, value, error) = (found.samples, found.value, found.error);
+        self.estimates.push(Estimate { shards: self.shard_count, samples, value, error });
+        true
+    }
+}

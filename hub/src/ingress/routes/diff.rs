@@ -1,0 +1,88 @@
+//! What changed between two moments of the log.
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use crate::ingress::view::{moment, state_at};
+use crate::storage::past;
+use axum::http::StatusCode;
+use forge_api::diff::{Diff, Moment, Subject};
+use forge_api::{Code, Problem};
+use forge_event::*;
+use forge_projections::World;
+use tokio::sync::Semaphore;
+
+/// Comparisons that a node makes at once.
+static COMPARISONS: Semaphore = Semaphore::const_new(2);
+
+/// Lists what changed between two moments: jobs and credits of the project, or of the whole cluster with `audit:read`.
+#[utoipa::path(get, path = "/v1/diff", operation_id = "compareMoments", tag = "log",
+    params(("from" = String, Query, description = "The index of an event, a day, or a time (RFC 3339)"),
+        ("to" = Option<String>, Query, description = "As `from`; by default now"),
+        ("subject" = Option<String>, Query, description = "Id of a project, job, provider or agent"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
+    responses((status = 200, body = Diff)), security(("key" = ["jobs:read"]), ("key" = ["audit:read"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    let mut paging = PageRequest::parse(&request, &["from", "to", "subject"], false)?;
+    let from = request.parse_parameter("from", moment)?;
+    let from = from.ok_or_else(|| Problem::bad_parameter("from", "name an event or a time"))?;
+    let to = request.parse_parameter("to", moment)?;
+    // The log may have grown since the first page.
+    let to = paging.moment.map(|index| past::Moment::Event(EventIndex(index))).or(to);
+    let project = match request.has_scope(Scope::AuditRead) && request.parameter("project").is_none() {
+        true => None,
+        false => Some(request.project()?),
+    };
+    let view = request.view().await?.fixed();
+    let before = state_at(request.hub(), from).await?;
+    let after = match to {
+        Some(to) => state_at(request.hub(), to).await?,
+        None => view.read(|world| std::sync::Arc::new(world.clone())),
+    };
+    if before.head.events > after.head.events {
+        return Err(Problem::bad_parameter("from", "it is later than `to`").into());
+    }
+    paging.moment = Some(after.head.events);
+    let (sees_agents, subject) = (request.may_see_agents(), request.parameter("subject").map(String::from));
+    let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
+    // A late page takes long, because all changes before it are found again. A comparison goes on if nobody waits any more.
+    let batch = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    let compare = move || {
+        let _batch = batch;
+        let subjects = subjects(&to, &from, project, sees_agents);
+        let subjects = subjects.filter(|one| subject.as_ref().is_none_or(|subject| one.id() == *subject));
+        let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.adapters()));
+        // Neither moment changes between pages, so the place of a change in the list is its key.
+        let changes = (1..).zip(changes).filter(|(place, _)| paging.includes(*place));
+        paging.page_of(changes, to.head.events)
+    };
+    let page = tokio::task::spawn_blocking(compare).await;
+    let page = page.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    if page.next_page_token.is_some() {
+        request.hub().keep_state(after.clone());
+    }
+    let diff = Diff {
+        from: Moment::of(&before),
+        to: Moment::of(&after),
+        data: page.data,
+        next_page_token: page.next_page_token,
+    };
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &diff), EventIndex(after.head.events))))
+}
+
+/// What may have changed since `before`: projects, then jobs with the latest first, providers and agents.
+fn subjects<'w>(
+    after: &'w World,
+    before: &'w World,
+    project: Option<ProjectId>,
+    sees_agents: bool,
+) -> impl Iterator<Item = Subject> + 'w {
+    let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
+    let projects = after.projects.projects.iter().map(|(id, _)| *id).filter(move |id| is_own(*id));
+    let jobs = after.jobs.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
+    let jobs = jobs.filter(|(_, job)| job.updated.0 > before.head.events).map(|(id, _)| *id);
+    let providers = after.projects.providers.iter().map(|(id, _)| *id).filter(move |_| sees_agents);
+    let agents = after.agents.agents.iter().map(|(id, _)| *id).filter(move |_| sees_agents);
+    let projects = projects.map(Subject::Project).chain(jobs.map(Subject::Job));
+    projects.chain(providers.map(Subject::Provider)).chain(agents.map(Subject::Agent))
+}

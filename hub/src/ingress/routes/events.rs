@@ -1,0 +1,145 @@
+//! Events: a page of history, or a stream (SSE).
+
+use super::stream::{self, EventFilter, EventStream};
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::sse::{KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use forge_adapters::faults::nearest;
+use forge_api::event::{CloudEvent, type_fits};
+use forge_api::{Problem, page};
+use forge_event::*;
+use serde_json::Value;
+use std::time::Duration;
+
+const HEARTBEAT: Duration = Duration::from_secs(15);
+
+/// Lists a job's events, or streams them (`Accept: text/event-stream`): past ones first, then new ones.
+#[utoipa::path(get, path = "/v1/jobs/{id}/events", operation_id = "listJobEvents", tag = "events",
+    params(("id" = String, Path), ("type" = Option<String>, Query, description = "Names, `*` for any ending"),
+        ("after" = Option<u64>, Query),
+        ("until" = Option<String>, Query, description = "`terminal`: the stream ends with the job"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
+        (String = "text/event-stream")))),
+    security(("key" = ["jobs:read"])))]
+pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let view = request.view().await?;
+    let job = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
+    let types = types(&request)?;
+    // A job has no events before its submission.
+    let start = EventIndex(job.0 - 1);
+    let sees_spot_checks = request.may_see_agents();
+    let filter = EventFilter { job: Some(job), types, project: None, subject: None, sees_spot_checks };
+    respond(request, view, filter, start).await
+}
+
+/// Lists or streams the events of the key's project; of the whole cluster with `audit:read`.
+#[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
+    params(("subject" = Option<String>, Query), ("type" = Option<String>, Query), ("after" = Option<u64>, Query),
+        ("until" = Option<String>, Query, description = "`terminal`, with a job as `subject`: the stream ends with the job"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
+        (String = "text/event-stream")))),
+    security(("key" = ["audit:read"]), ("key" = ["jobs:read"])))]
+pub async fn all(request: ApiRequest) -> ApiResult {
+    let view = request.view().await?;
+    let project = match request.has_scope(Scope::AuditRead) && request.parameter("project").is_none() {
+        true => None,
+        false => Some(request.project()?),
+    };
+    let (mut job, mut subject) = (None, None);
+    match request.parameter("subject").map(|s| (s, s.parse::<JobId>())) {
+        Some((_, Ok(id))) => job = Some(id),
+        Some((other, Err(_))) => subject = Some(other.to_string()),
+        None => {}
+    }
+    if let (Some(id), true) = (job, project.is_some()) {
+        view.find(|w| request.job(w, &id.to_string()).map(drop))?;
+    }
+    let types = types(&request)?;
+    let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
+    let sees_spot_checks = request.may_see_agents();
+    respond(request, view, EventFilter { job, types, project, subject, sees_spot_checks }, start).await
+}
+
+/// `?type=`, if each item matches at least one event type.
+fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
+    let words = request.parameter_list("type").unwrap_or_default();
+    let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_fits(word, name));
+    match words.iter().find(is_unknown) {
+        Some(other) => {
+            let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
+            let problem = Problem::bad_parameter("type", format!("no event is called `{other}`"));
+            let near = nearest(other, &names).map(|near| format!("did you mean `{near}`?"));
+            Err(problem.with_fix(near.unwrap_or_else(|| "write a name such as job.submitted, or job.*".into())).into())
+        }
+        None => Ok(request.parameter("type").map(String::from)),
+    }
+}
+
+async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: EventIndex) -> ApiResult {
+    let until_terminal = match request.parameter("until") {
+        None => false,
+        Some("terminal") => true,
+        Some(_) => return Err(Problem::bad_parameter("until", "it is terminal").into()),
+    };
+    let accept = request.headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    if accept.contains("text/event-stream") {
+        if view.is_past() {
+            return Err(Problem::bad_parameter("at", "a stream goes on from now: use `after`, or ask for JSON").into());
+        }
+        return follow(&request, filter, start, until_terminal);
+    }
+    // The state that tells what the caller may see is that of `as_of_index`.
+    let view = view.fixed();
+    let filters = ["type", "subject", "after"];
+    let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
+    let after = after(&request)?.unwrap_or(start).max(start);
+    let as_of_index = view.index();
+    let (data, last) = match paging.descending {
+        false => {
+            let after = paging.after.map_or(after, EventIndex);
+            stream::page(&request.rest, &view, &filter, after, paging.limit).await?
+        }
+        true => {
+            let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
+            stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
+        }
+    };
+    let source = stream::source(&request.rest);
+    let data = data.iter().map(|event| event.cloud_event(&source));
+    if accept.contains("application/x-ndjson") {
+        let lines: String = data.map(|event| event + "\n").collect();
+        let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
+        return Ok(view.mark(response::with_log_index(response, as_of_index)));
+    }
+    let next_page_token = last.map(|last| paging.token(last.0));
+    let data = data.map(|event| serde_json::from_str::<Value>(&event).expect("an event is rendered as JSON")).collect();
+    let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), as_of_index)))
+}
+
+fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {
+    // A client that reconnects repeats its first URL: `Last-Event-ID` is newer than `after`.
+    let resumed = request.headers.get("last-event-id").and_then(|v| v.to_str().ok());
+    let resumed = resumed.map(str::parse::<u64>).transpose();
+    let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "it is an index"))?.map(EventIndex);
+    let after = match resumed {
+        Some(index) => index.max(start),
+        None => after(request)?.map_or(start, |after| after.max(start)),
+    };
+    let follow = EventStream::new(request, filter, after, until_terminal)?;
+    let stream = Sse::new(follow.frames()).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive"));
+    let mut response: Response = stream.into_response();
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    Ok(response)
+}
+
+fn after(request: &ApiRequest) -> Result<Option<EventIndex>, ApiError> {
+    Ok(request.parse_parameter("after", str::parse::<u64>)?.map(EventIndex))
+}

@@ -1,0 +1,166 @@
+//! What clients do with a job after its submission: change, pause, resume, cancel and retry it.
+
+use super::jobs::{explained, is_final, submit_fact};
+use super::plan::check_inputs;
+use crate::ingress::long_poll::LongPoll;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult, mark_replayed};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{StatusCode, header};
+use axum::response::Response;
+use forge_api::change::{self, ChangeRequest};
+use forge_api::job::Job;
+use forge_api::requests::{self, ReasonRequest};
+use forge_api::{Code, Problem, submit};
+use forge_event::*;
+use forge_projections::jobs::{Job as Known, JobState};
+use forge_projections::{FieldFault, Rejection, World};
+use serde_json::Value;
+use std::time::Duration;
+
+/// How long a cancel request waits for the job to end.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Changes the name, labels, priority or limits of an open job.
+///
+/// A new priority orders the waiting shards at once. Limits count from the job's submission.
+#[utoipa::path(patch, path = "/v1/jobs/{id}", operation_id = "changeJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    apply(&request, &id, &body, None, |job| change::read(&body, &job.submitted)).await
+}
+
+/// Pauses a job: no further shard is started, and the running ones are finished.
+///
+/// The job keeps its credits reserved, and its deadline does not move.
+#[utoipa::path(post, path = "/v1/jobs/{id}/pause", operation_id = "pauseJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn pause(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    set_paused(&request, &id, body, true).await
+}
+
+/// Resumes a paused job.
+#[utoipa::path(post, path = "/v1/jobs/{id}/resume", operation_id = "resumeJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    set_paused(&request, &id, body, false).await
+}
+
+async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let reason = requests::reason(&body)?;
+    apply(request, id, &body, reason, |_| Ok(vec![JobChange::Paused(paused)])).await
+}
+
+/// Records the changes that `read` finds, and responds with the job.
+async fn apply(
+    request: &ApiRequest,
+    id: &str,
+    body: &Value,
+    reason: Option<String>,
+    read: impl FnOnce(&Known) -> Result<Vec<JobChange>, Vec<FieldFault>>,
+) -> ApiResult {
+    request.wait_for_consistency().await?;
+    let mut replayed = request.earlier_commit(body)?.is_some();
+    let (job, etag, changes) = request.hub().read(|world| {
+        let (job, known) = request.job(world, id)?;
+        let mut changes = read(known).map_err(Problem::fields)?;
+        let is_paused = world.is_paused(job);
+        // The leader refuses any change of a job that is over.
+        changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
+        Ok::<_, Problem>((job, Job::etag(job, known), changes))
+    })?;
+    if !replayed {
+        request.check_if_match(&etag)?;
+        if !changes.is_empty() {
+            replayed = request.commit(body, JobChanged { job, changes, reason }).await?.replayed;
+        }
+    }
+    let adapters = request.hub().adapters();
+    let shown = |known: &Known, world: &World| {
+        (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, adapters))
+    };
+    let found = request.hub().read(|world| world.jobs.jobs.get(&job).map(|known| shown(known, world)));
+    let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
+    let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
+    response::set_header(response.headers_mut(), header::ETAG, &etag);
+    Ok(mark_replayed(response, replayed))
+}
+
+/// Submits a failed, cancelled or recalled job again, as a new one.
+///
+/// The new job has the label `retry-of` with the id of the old one. The body may change its name, labels, priority and limits.
+#[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ChangeRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    request.wait_for_consistency().await?;
+    let adapters = request.hub().adapters();
+    let submission = request.hub().read(|world| {
+        let (job, known) = request.job(world, &id)?;
+        let is_recalled =
+            world.added.verification.of_succeeded.get(&job).is_some_and(|spot_checks| spot_checks.recalled.is_some());
+        if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
+            let reason =
+                format!("{job} is {}; only a failed, cancelled or recalled job is retried", known.state.name());
+            return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
+        }
+        let again = change::retry(&body, job, &known.submitted).map_err(Problem::fields)?;
+        submit::read(&again, known.project(), adapters).map_err(Problem::fields)
+    })?;
+    if request.earlier_commit(&body)?.is_none() {
+        check_inputs(&request, &submission).await?;
+    }
+    let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
+    Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
+}
+
+/// Cancels a job. Responds when the job has ended.
+#[utoipa::path(post, path = "/v1/jobs/{id}/cancel", operation_id = "cancelJob", tag = "jobs", params(("id" = String, Path)),
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let reason = requests::reason(&body)?;
+    request.wait_for_consistency().await?;
+    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, Job::etag(n, j)));
+    let (job, state, etag) = request.hub().read(read)?;
+    let mut replayed = request.earlier_commit(&body)?.is_some();
+    if !replayed {
+        request.check_if_match(&etag)?;
+    }
+    if !state.is_final() {
+        match request.commit(&body, JobCancelRequested { job, reason }).await {
+            Ok(committed) => replayed = committed.replayed,
+            // The job ended before the cancellation was committed. Its final state decides about the response.
+            Err(refused) if refused.0.code == Code::InvalidTransition => {
+                request.barrier().await?;
+            }
+            Err(refused) => return Err(refused),
+        }
+        let wait = LongPoll { timeout: DurationMs(CANCEL_TIMEOUT.as_millis() as u64), since: None };
+        if !wait.until(&request, |w| is_final(w, job)).await {
+            return Err(Problem::new(Code::OutcomeUnknown, "the job was asked to stop and has not stopped yet").into());
+        }
+    }
+    Ok(mark_replayed(cancelled(&request, job)?, replayed))
+}
+
+fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
+    let adapters = request.hub().adapters();
+    let shown = |j: &Known, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
+    let read = |w: &World| w.jobs.jobs.get(&id).map(|j| shown(j, w));
+    let Some((index, state, ended, job)) = request.hub().read(read) else {
+        return Err(Problem::not_found(format!("job {id}")).into());
+    };
+    if state == JobState::Cancelled {
+        let response: Response = response::json(StatusCode::OK, &job);
+        return Ok(response::with_log_index(response, EventIndex(index)));
+    }
+    let reason = match ended {
+        Some(ended) => format!("job already {} at index {ended}", state.name()),
+        None => format!("job is {}", state.name()),
+    };
+    Err(Rejection::InvalidTransition { asked: "cancel".into(), reason }.into())
+}

@@ -1,0 +1,306 @@
+//! Jobs.
+
+use super::plan::{check_inputs, planned};
+use crate::ingress::long_poll::LongPoll;
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::trace_context;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::job::{Job, JobSummary};
+use forge_api::submit::{self, JobRequest};
+use forge_api::{Code, Problem, page::Page, text};
+use forge_event::*;
+use forge_projections::jobs::{Job as Known, JobState};
+use forge_projections::{Adapters, Committed, World};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+/// Submits a job.
+#[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
+    params(("wait" = Option<String>, Query, description = "Answer when the job ends, after 60s at the latest"),
+        ("until" = Option<String>, Query, description = "terminal")), responses((status = 201, body = Job)),
+    security(("key" = ["jobs:write"])))]
+pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
+    let project = request.project()?;
+    // Reject early, before the body is read, what the leader would reject anyway. A repeated request gets the first response.
+    if !request.headers.contains_key("idempotency-key") {
+        request.hub().read(|w| w.check_job_limits(project, 0, true))?;
+    }
+    let body = request.json_body(body).await?;
+    let wait = LongPoll::parse(&request)?;
+    let submission = submit::read(&body, project, request.hub().adapters())?;
+    if request.earlier_commit(&body)?.is_none() {
+        check_inputs(&request, &submission).await?;
+    }
+    if let Some(expected) = &submission.expect_plan
+        && request.earlier_commit(&body)?.is_none()
+    {
+        let digest = Digest::of(&planned(&request, &submission).await?.body).to_string();
+        if !digest.trim_start_matches("blake3:").starts_with(expected.as_str()) {
+            let detail = format!("expected the plan blake3:{expected}, it is now {digest}");
+            let problem = Problem::new(Code::PlanChanged, detail);
+            return Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest).into());
+        }
+    }
+    let (committed, submitted) = submit_fact(&request, &body, &submission.fact).await?;
+    let id = JobId::from_event(committed.index);
+    let location = Some(format!("/v1/jobs/{id}"));
+    let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
+    let in_time = wait.until(&request, |w| is_final(w, id)).await;
+    let adapters = request.hub().adapters();
+    let body = request.hub().read(|w| w.jobs.jobs.get(&id).map(|j| Job::of(id, j, w, adapters))).unwrap_or(submitted);
+    let mut response = request.created(&committed, location, &with_meta(&body, in_time));
+    response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
+    Ok(response)
+}
+
+/// Commits a submission, and gives the job as it was at that time. A repeated request gets the same job again, whatever was
+/// changed since.
+pub async fn submit_fact(
+    request: &ApiRequest,
+    body: &Value,
+    fact: &JobSubmitted,
+) -> Result<(Committed, Job), ApiError> {
+    let mut fact = fact.clone();
+    trace_context::add_to(&mut fact.labels, &request.headers);
+    let committed = request.commit(body, fact.clone()).await?;
+    let id = JobId::from_event(committed.index);
+    let mut created_at = committed.at;
+    if committed.replayed {
+        request.hub().read(|w| {
+            let Some(first) = w.jobs.jobs.get(&id) else { return };
+            created_at = first.created_at;
+            // The body is the same, but each try may have a span of its own.
+            trace_context::copy(&first.submitted.labels, &mut fact.labels);
+        });
+    }
+    let job = Job::at_submission(id, &fact, created_at);
+    Ok((committed, job))
+}
+
+pub fn is_final(world: &World, id: JobId) -> bool {
+    world.jobs.jobs.get(&id).is_some_and(|j| j.state.is_final())
+}
+
+fn with_meta(job: &Job, in_time: bool) -> Value {
+    let mut body = json!(job);
+    body["meta"] = json!({"timed_out": !in_time});
+    body
+}
+
+/// The jobs that a request asks for.
+struct JobFilter<'r> {
+    states: Option<Vec<&'r str>>,
+    kind: Option<&'r str>,
+    name: Option<&'r str>,
+    name_prefix: Option<&'r str>,
+    /// In lower case.
+    search: Option<String>,
+    key: Option<KeyId>,
+    labels: Vec<(&'r str, &'r str)>,
+    created_after: Option<Timestamp>,
+    created_before: Option<Timestamp>,
+}
+
+impl<'r> JobFilter<'r> {
+    const PARAMETERS: [&'static str; 8] =
+        ["state", "kind", "name", "name_prefix", "search", "key", "created_after", "created_before"];
+
+    fn parse(request: &'r ApiRequest) -> Result<JobFilter<'r>, ApiError> {
+        request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
+        Ok(JobFilter {
+            states: request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?,
+            kind: request.parameter("kind"),
+            name: request.parameter("name"),
+            name_prefix: request.parameter("name_prefix"),
+            search: request.parameter("search").map(str::to_lowercase),
+            key: request.parse_parameter("key", |text| match text {
+                "self" => Ok(request.key),
+                id => id.parse::<KeyId>().map_err(|_| "it is the id of an API key, such as k9, or self"),
+            })?,
+            labels: request.parameters_with_prefix("label.").collect(),
+            created_after: request.parse_parameter("created_after", text::time)?,
+            created_before: request.parse_parameter("created_before", text::time)?,
+        })
+    }
+
+    /// Whether only jobs that are not over match.
+    fn wants_open(&self) -> bool {
+        let is_final = |name: &&str| JobState::ALL.into_iter().any(|state| state.is_final() && state.name() == *name);
+        self.states.as_ref().is_some_and(|states| !states.iter().any(is_final))
+    }
+
+    /// Whether a job was submitted too early, and with it all jobs before it.
+    fn is_past(&self, job: &Known) -> bool {
+        self.created_after.is_some_and(|time| job.created_at <= time)
+    }
+
+    fn matches(&self, id: JobId, job: &Known, world: &World) -> bool {
+        let fact = &job.submitted;
+        let has =
+            |(name, value): &(&str, &str)| fact.labels.iter().any(|(n, v)| (n.as_str(), v.as_str()) == (*name, *value));
+        self.states.as_ref().is_none_or(|states| states.contains(&world.state_of(id, job).name()))
+            && self.kind.is_none_or(|kind| kind == fact.kind)
+            && self.name.is_none_or(|name| fact.name.as_deref() == Some(name))
+            && self.name_prefix.is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
+            && self.key.is_none_or(|key| job.by.key == Some(key))
+            && self.labels.iter().all(has)
+            && self.created_after.is_none_or(|time| job.created_at > time)
+            && self.created_before.is_none_or(|time| job.created_at < time)
+            && self.search.as_ref().is_none_or(|text| is_found(text, id, fact))
+    }
+}
+
+/// Whether a text is a job's id, a label such as `team=ocean`, a word that is a value in its spec, or a part of its name, its kind or a label.
+fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
+    let has = |field: &str| field.to_lowercase().contains(text);
+    let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
+    fact.name.as_deref().is_some_and(has)
+        || has(&fact.kind)
+        || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
+        || id.to_string() == text
+        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
+}
+
+/// Lists jobs, newest first.
+#[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
+    params(("state" = Option<String>, Query, description = "States, separated by commas"), ("kind" = Option<String>, Query),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query, description = "Beginning of the name"),
+        ("created_after" = Option<String>, Query), ("created_before" = Option<String>, Query),
+        ("search" = Option<String>, Query, description = "An id, a label such as `team=ocean`, a value in the spec such as `european`, or a part of the name, the kind or a label"),
+        ("label.NAME" = Option<String>, Query, description = "The label NAME has this value"),
+        ("key" = Option<String>, Query, description = "Id of an API key, or `self`: jobs submitted with it"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, body = Page<Job>)), security(("key" = ["jobs:read"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let project = request.project()?;
+    let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
+    let filter = JobFilter::parse(&request)?;
+    let adapters = request.hub().adapters();
+    // The log goes on while many jobs are searched.
+    request.view().await?.fixed().respond(|world| {
+        let shown = |(id, job): (JobId, &Known)| {
+            filter.matches(id, job, world).then(|| (id.0, Job::of(id, job, world, adapters)))
+        };
+        if !paging.descending {
+            let from = (project, JobId(paging.after.map_or(0, |after| after.saturating_add(1))));
+            let known = world.jobs.by_project.range_from(&from).map(|(key, ())| key);
+            let jobs = known.take_while(|(of, _)| *of == project);
+            let jobs = jobs.filter_map(|(_, id)| Some((*id, world.jobs.jobs.get(id)?)));
+            return Ok(paging.page_of(jobs.filter_map(shown), world.head.events));
+        }
+        let jobs = newest_first(world, project, paging.after.map(JobId), &filter);
+        Ok(paging.page_of(jobs.filter_map(shown), world.head.events))
+    })
+}
+
+/// A project's jobs that may match the filter, from the one before `before` on. Most jobs are over and old, so they end with the last one
+/// that can match.
+fn newest_first<'w>(
+    world: &'w World,
+    project: ProjectId,
+    before: Option<JobId>,
+    filter: &JobFilter,
+) -> impl Iterator<Item = (JobId, &'w Known)> {
+    let mut open_left = match world.projects.projects.get(&project) {
+        Some(project) if filter.wants_open() && before.is_none() => project.open_count,
+        _ => u64::MAX,
+    };
+    let known = world.jobs.by_project.before(&(project, before.unwrap_or(JobId(u64::MAX)))).map(|(key, ())| key);
+    let jobs = known.take_while(move |(of, _)| *of == project);
+    jobs.filter_map(|(_, id)| Some((*id, world.jobs.jobs.get(id)?))).map_while(move |(id, job)| {
+        let is_over = open_left == 0 || filter.is_past(job);
+        open_left -= u64::from(!is_over && job.ended.is_none());
+        (!is_over).then_some((id, job))
+    })
+}
+
+/// Counts jobs by state, by kind, and by the reason why they wait, and adds up their cost. Takes the filters of the list.
+#[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
+    params(("state" = Option<String>, Query), ("kind" = Option<String>, Query), ("name" = Option<String>, Query),
+        ("name_prefix" = Option<String>, Query), ("search" = Option<String>, Query), ("key" = Option<String>, Query),
+        ("label.NAME" = Option<String>, Query),
+        ("created_after" = Option<String>, Query), ("created_before" = Option<String>, Query)),
+    responses((status = 200, body = JobSummary)), security(("key" = ["jobs:read"])))]
+pub async fn summary(request: ApiRequest) -> ApiResult {
+    let project = request.project()?;
+    let filter = JobFilter::parse(&request)?;
+    let view = request.view().await?.fixed();
+    view.respond(|world| {
+        let (mut states, mut kinds, mut total, mut spent) = (BTreeMap::new(), BTreeMap::new(), 0u64, Credits(0));
+        let (mut reasons, mut waiting) = (world.waiting_reasons(), BTreeMap::new());
+        let jobs = newest_first(world, project, None, &filter);
+        for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job, world)) {
+            total += 1;
+            spent.0 += job.charged;
+            *states.entry(world.state_of(id, job).name()).or_insert(0u64) += 1;
+            *kinds.entry(job.submitted.kind.as_str()).or_insert(0u64) += 1;
+            if let Some(reason) = reasons.of(id, job) {
+                let (jobs, shards) = waiting.entry(reason).or_insert((0u64, 0u64));
+                (*jobs, *shards) = (*jobs + 1, *shards + job.queued_count());
+            }
+        }
+        let waiting = waiting
+            .into_iter()
+            .map(|(reason, (jobs, shards))| (reason.name().to_string(), json!({"jobs": jobs, "shards": shards})));
+        let counts = |m: BTreeMap<&str, u64>| m.into_iter().map(|(k, n)| (k.into(), n.into())).collect::<Map<_, _>>();
+        let (by_state, by_kind) = (counts(states), counts(kinds));
+        Ok(JobSummary {
+            total,
+            by_state,
+            by_kind,
+            credits_spent: spent.to_string(),
+            waiting: waiting.collect(),
+            as_of_index: world.head.events,
+        })
+    })
+}
+
+/// Shows a job. With `wait`, responds when it has changed or ended.
+#[utoipa::path(get, path = "/v1/jobs/{id}", operation_id = "getJob", tag = "jobs",
+    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "At most 60s; not together with `at`"),
+        ("until" = Option<String>, Query, description = "terminal"), ("since" = Option<u64>, Query)),
+    responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let wait = LongPoll::parse(&request)?;
+    let view = request.view().await?;
+    let number = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
+    let mut in_time = true;
+    if let Some(wait) = wait {
+        if view.is_past() {
+            return Err(Problem::bad_parameter("wait", "the past does not change: leave out `wait` or `at`").into());
+        }
+        let changed = |w: &World| match wait.since {
+            Some(since) => w.jobs.jobs.get(&number).is_some_and(|j| j.updated.0 > since),
+            None => is_final(w, number),
+        };
+        in_time = wait.until(&request, changed).await;
+        request.recheck_key()?;
+    }
+    let adapters = request.hub().adapters();
+    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
+    let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j), shown(n, j, w)));
+    let (index, etag, job) = view.find(read)?;
+    let body = || match wait {
+        Some(_) => response::json(StatusCode::OK, &with_meta(&job, in_time)),
+        None => response::json(StatusCode::OK, &job),
+    };
+    let mut response = response::conditional(&request.headers, &etag, body);
+    if let Some(wait) = wait {
+        response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
+    }
+    Ok(view.mark(response::with_log_index(response, EventIndex(index))))
+}
+
+/// A job whose waiting reason comes from the scheduler's explanation, which is more exact than [`Job::of`].
+pub fn explained(id: JobId, known: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+    let mut job = Job::of(id, known, world, adapters);
+    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, world.explain_job(id, false)) {
+        reason.code = why.decisive.code.name().into();
+        reason.text = why.headline;
+    }
+    job
+}

@@ -1,0 +1,99 @@
+//! API keys. A key's secret is generated here and returned once; the log has only its digest.
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::project::{Key, NewKey};
+use forge_api::requests::{self, KeyRequest};
+use forge_api::{Code, Problem, key, page::Page};
+use forge_event::*;
+use serde_json::Value;
+
+fn missing(id: &str) -> Problem {
+    Problem::not_found(format!("key {id}"))
+}
+
+/// Creates a key. Its secret is returned only here.
+#[utoipa::path(post, path = "/v1/keys", operation_id = "createKey", tag = "keys", request_body = KeyRequest,
+    responses((status = 201, body = NewKey)), security(("key" = ["cluster:admin"])))]
+pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let mut fact = requests::key(&body)?;
+    let secret = request.hub().clock().random::<{ key::SECRET_BYTES }>();
+    fact.digest = key::digest(&secret);
+    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("project"))?;
+    let id = KeyId::from_event(committed.index);
+    let created = NewKey {
+        id: id.to_string(),
+        key: (!committed.replayed).then(|| key::compose(&fact.label, id, &secret)),
+        label: fact.label,
+        scopes: fact.scopes.iter().map(|s| s.name().into()).collect(),
+        project: fact.project.map(|p| p.to_string()),
+        expires_at: fact.expires_at.map(|t| t.to_string()),
+    };
+    Ok(request.created(&committed, Some(format!("/v1/keys/{id}")), &created))
+}
+
+/// Lists keys, without their secrets.
+#[utoipa::path(get, path = "/v1/keys", operation_id = "listKeys", tag = "keys",
+    params(("project" = Option<String>, Query), ("label" = Option<String>, Query),
+        ("state" = Option<String>, Query, description = "live, expired or revoked, separated by commas"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, body = Page<Key>)), security(("key" = ["cluster:admin"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
+    let (label, states) =
+        (request.parameter("label"), request.parameter_list_of("state", &["live", "expired", "revoked"])?);
+    let project = request.requested_project()?;
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let keys = paging.in_order(world.projects.keys.iter()).filter(|(id, _)| paging.includes(id.0));
+        let keys = keys.filter(|(_, k)| project.is_none() || k.project == project);
+        let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
+        let keys = keys.map(|(id, k)| (id.0, Key::of(*id, k, now)));
+        let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.as_str())));
+        Ok(paging.page_of(keys, world.head.events))
+    })
+}
+
+/// Shows a key, without its secret. Every key may read itself.
+#[utoipa::path(get, path = "/v1/keys/{id}", operation_id = "getKey", tag = "keys", params(("id" = String, Path)),
+    responses((status = 200, body = Key)), security(("key" = [])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let number: KeyId = id.parse().map_err(|_| missing(&id))?;
+    if number != request.key && !request.has_scope(Scope::ClusterAdmin) {
+        return Err(missing(&id).into());
+    }
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let key = world.projects.keys.get(&number);
+        key.map(|k| Key::of(number, k, now)).ok_or_else(|| missing(&id))
+    })
+}
+
+/// Revokes a key permanently.
+#[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revokeKey", tag = "keys", params(("id" = String, Path)),
+    responses((status = 200, body = Key)), security(("key" = ["cluster:admin"])))]
+pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let number: KeyId = id.parse().map_err(|_| missing(&id))?;
+    request.wait_for_consistency().await?;
+    let revoked = request.hub().read(|w| w.projects.keys.get(&number).map(|k| k.revoked.is_some()));
+    let revoked = revoked.ok_or_else(|| missing(&id))?;
+    if !revoked {
+        match request.commit(&Value::Null, KeyRevoked { key: number }).await {
+            Err(refused) if refused.0.code == Code::InvalidTransition => request.barrier().await?,
+            other => drop(other?),
+        }
+    }
+    let now = request.hub().clock().now();
+    let read = request
+        .hub()
+        .read(|w| (w.head.events, w.projects.keys.get(&number).map(|k| Key::of(number, k, now.max(w.at)))));
+    let key = read.1.ok_or_else(|| missing(&id))?;
+    Ok(response::with_log_index(response::json(StatusCode::OK, &key), EventIndex(read.0)))
+}

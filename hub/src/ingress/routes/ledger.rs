@@ -1,0 +1,80 @@
+//! The ledger: balances and their sum.
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use forge_api::ledger::{AccountBalance, TrialBalance};
+use forge_api::{page::Page, text};
+use forge_event::{ProjectId, Scope};
+use forge_projections::World;
+use forge_projections::accounting::Account;
+
+/// Lists balances that are not zero: the project's, or with `?all=true` those of the whole cluster.
+#[utoipa::path(get, path = "/v1/ledger/accounts", operation_id = "listAccounts", tag = "ledger",
+    params(("all" = Option<bool>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
+        ("order" = Option<String>, Query)), responses((status = 200, body = Page<AccountBalance>)),
+    security(("key" = ["ledger:read"])))]
+pub async fn accounts(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["all"], false)?;
+    let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);
+    if all {
+        request.require_scope(&[Scope::ClusterAdmin, Scope::AuditRead])?;
+    }
+    let project = if all { None } else { Some(request.project()?) };
+    request
+        .respond(|world| {
+            let own = |account: &Account| project.is_none_or(|p| belongs(*account, p, world));
+            let mut balances: Vec<(Account, i128)> =
+                world.accounting.balances.iter().filter(|(a, _)| own(a)).map(|(a, b)| (*a, *b)).collect();
+            // The project's available credits are listed even if they are zero.
+            if let Some(available) = project.map(Account::ProjectAvailable)
+                && let Err(position) = balances.binary_search_by_key(&available, |(account, _)| *account)
+            {
+                balances.insert(position, (available, 0));
+            }
+            let keyed = balances.iter().map(|(account, balance)| (page_key(*account), account, balance));
+            let page =
+                paging.in_order(keyed).filter(|(key, ..)| paging.includes(*key)).map(|(key, account, balance)| {
+                    (key, AccountBalance { account: account.to_string(), balance: text::signed_credits(*balance) })
+                });
+            Ok(paging.page_of(page, world.head.events))
+        })
+        .await
+}
+
+/// The account's key for page tokens. It stays the same when other accounts appear or disappear.
+fn page_key(account: Account) -> u64 {
+    let (kind, id) = match account {
+        Account::ProjectAvailable(project) => (0, project.0),
+        Account::JobEscrow(job) => (1, job.0),
+        Account::ProviderHeld(provider) => (2, provider.0),
+        Account::ProviderPayable(provider) => (3, provider.0),
+        Account::HubFee => (4, 0),
+        Account::HubRounding => (5, 0),
+        Account::HubVerification => (6, 0),
+        Account::EquityIssued => (7, 0),
+    };
+    kind << 56 | id
+}
+
+/// Whether an account belongs to a project.
+pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
+    match account {
+        Account::ProjectAvailable(p) => p == project,
+        Account::JobEscrow(job) => world.jobs.jobs.get(&job).is_some_and(|j| j.project() == project),
+        _ => false,
+    }
+}
+
+/// Adds up all accounts. The sum is zero.
+#[utoipa::path(get, path = "/v1/ledger/trial-balance", operation_id = "getTrialBalance", tag = "ledger",
+    responses((status = 200, body = TrialBalance)), security(("key" = ["ledger:read"])))]
+pub async fn trial_balance(request: ApiRequest) -> ApiResult {
+    request
+        .respond(|world| {
+            let books = &world.accounting;
+            let sum = text::signed_credits(books.sum());
+            Ok(TrialBalance { sum, accounts: books.balances.len(), as_of_index: world.head.events })
+        })
+        .await
+}

@@ -1,0 +1,126 @@
+//! The replicated log: entries, export, and the digest of the state.
+
+use super::replay::{self, Replay, ReplayEnd};
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderValue, StatusCode, header};
+use forge_api::cluster::StateDigest;
+use forge_api::{Code, Problem, page::Page};
+use forge_event::*;
+use forge_log::ReadError;
+use forge_projections::World;
+use forge_projections::export::Exported;
+use serde_json::{Value, json};
+
+fn not_there(index: impl std::fmt::Display) -> Problem {
+    Problem::not_found(format!("event {index}"))
+}
+
+/// Lists the log's events, with the hash chain's digests.
+#[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
+    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), ("limit" = Option<u32>, Query),
+        ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, description = "A page of entries")), security(("key" = ["audit:read"])))]
+pub async fn read(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["from", "to"], false)?;
+    let view = request.view().await?;
+    let end = view.index();
+    let from = request.parse_parameter("from", str::parse::<u64>)?.unwrap_or(1).max(1);
+    let to = request.parse_parameter("to", str::parse::<u64>)?.unwrap_or(u64::MAX).min(end.0);
+    let (first, last) = paging.window(from, to, paging.limit as u64);
+    let mut data = entries(&request, first, last).await?;
+    if paging.descending {
+        data.reverse();
+    }
+    let (shown_to, more) = if paging.descending { (first, first > from) } else { (last, last < to) };
+    let next_page_token = (more && !data.is_empty()).then(|| paging.token(shown_to));
+    let page = Page { data, next_page_token, as_of_index: end.0 };
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), end)))
+}
+
+/// Shows one event, with the hash chain's digests before and after its turn.
+#[utoipa::path(get, path = "/v1/log/{index}", operation_id = "getLogEntry", tag = "log", params(("index" = u64, Path)),
+    responses((status = 200, description = "The entry")), security(("key" = ["audit:read"])))]
+pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
+    let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| not_there(&index))?;
+    let view = request.view().await?;
+    let end = view.index();
+    if number > end.0 {
+        return Err(not_there(number).into());
+    }
+    let entry = entries(&request, number, number).await?.pop().ok_or_else(|| not_there(number))?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &entry), end)))
+}
+
+/// The events `from..=to`.
+async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<Value>, ApiError> {
+    let mut data = Vec::new();
+    if from > to {
+        return Ok(data);
+    }
+    let replay = Replay::new(request.hub(), EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
+    let each = |events: Vec<Exported>, before: &Head, after: &Head| {
+        for event in events {
+            let mut line: Value = serde_json::from_str(&event.line()).expect("an event is rendered as JSON");
+            line["hash"] = json!(after.digest.to_string());
+            line["previous_hash"] = json!(before.digest.to_string());
+            data.push(line);
+        }
+    };
+    replay.for_each(each).await?;
+    Ok(data)
+}
+
+/// Exports the log, so that it can be verified and replayed elsewhere. Answered by this node alone.
+#[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
+    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of a turn"),
+        ("format" = Option<String>, Query, description = "forge or ndjson")),
+    responses((status = 200, description = "The archive, or a line for each event",
+        content((String = "application/octet-stream"), (String = "application/x-ndjson")))),
+    security(("key" = ["audit:read"])))]
+pub async fn export(request: ApiRequest) -> ApiResult {
+    let fresh = request.wait_for_index().await?;
+    let end = *request.hub().applied().borrow();
+    let index = |name: &str| {
+        request.parse_parameter(name, |t| match t.parse::<u64>() {
+            Ok(0) => Err("indices start at 1".to_string()),
+            other => other.map_err(|e| e.to_string()),
+        })
+    };
+    let from = EventIndex(index("from")?.unwrap_or(1));
+    let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);
+    if from > to {
+        return Err(Problem::not_found(format!("event from {from} to {to}; the log ends at {end}")).into());
+    }
+    // Check for damage first: once the response has started, it could only be cut.
+    let damaged = request.hub().log().status().damaged;
+    if let Some((first, last)) = damaged.into_iter().find(|(first, last)| *first <= to && from <= *last) {
+        return Err(history_problem(&ReadError::Damaged { first, last }).into());
+    }
+    let (kind, body) = match request.parameter("format") {
+        None | Some("forge") => (
+            "application/octet-stream",
+            Body::from_stream(request.hub().log().export(request.hub().cluster(), from, to)),
+        ),
+        Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, from, to).await?),
+        Some(_) => return Err(Problem::bad_parameter("format", "it is forge or ndjson").into()),
+    };
+    let mut response = response::with_type(StatusCode::OK, kind, body);
+    response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    Ok(fresh.mark(response::with_log_index(response, end)))
+}
+
+/// Shows the digest of this node's state. Nodes at the same index have the same digest.
+#[utoipa::path(get, path = "/v1/state/digest", operation_id = "getStateDigest", tag = "log",
+    responses((status = 200, body = StateDigest)), security(("key" = ["audit:read"]), ("key" = ["cluster:admin"])))]
+pub async fn digest(request: ApiRequest) -> ApiResult {
+    let view = request.wait_for_index().await?.at_moment_of(&request).await?;
+    let world = view.read(World::clone);
+    // Hashing takes time in proportion to what changed since the last digest, so it runs outside the async runtime.
+    let taken = tokio::task::spawn_blocking(move || world.state_digest()).await;
+    let taken = taken.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &taken), taken.index)))
+}

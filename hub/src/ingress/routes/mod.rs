@@ -1,0 +1,123 @@
+//! REST handlers, one file per resource, and the route table.
+
+mod activity;
+mod agents;
+mod attempts;
+mod blob_bytes;
+mod blobs;
+mod cluster;
+mod convergence;
+mod diff;
+pub(super) mod docs;
+mod events;
+mod explain;
+mod health;
+mod job_changes;
+mod jobs;
+mod keys;
+mod ledger;
+mod log;
+mod payouts;
+mod plan;
+mod projects;
+mod providers;
+mod replay;
+mod result;
+mod schemas;
+mod shards;
+mod statements;
+mod stream;
+mod values;
+mod verification;
+
+use crate::ingress::state::RestState;
+use forge_api::problem::ProblemBody;
+use serde_json::Value;
+use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+use utoipa::openapi::{InfoBuilder, OpenApiBuilder};
+use utoipa::{PartialSchema, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+/// The OpenAPI description. `hub/openapi.json` is its checked-in copy.
+pub fn openapi() -> Value {
+    docs::description(&routes().split_for_parts().1)
+}
+
+pub(super) fn routes() -> OpenApiRouter<RestState> {
+    let info = InfoBuilder::new()
+        .title("Forge Hub")
+        .version("1")
+        .description(Some("Submit jobs, follow them, and read everything that was decided about them."));
+    let mut description = OpenApiBuilder::new().info(info.build()).build();
+    let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some("An API key: `fk_…`"));
+    let components = description.components.get_or_insert_with(Default::default);
+    components.add_security_scheme("key", SecurityScheme::Http(scheme.build()));
+    let mut schemas = vec![(ProblemBody::name().into(), ProblemBody::schema())];
+    ProblemBody::schemas(&mut schemas);
+    components.schemas.extend(schemas);
+    OpenApiRouter::with_openapi(description)
+        .routes(routes!(plan::plan))
+        .routes(routes!(jobs::submit, jobs::list))
+        .routes(routes!(jobs::summary))
+        .routes(routes!(activity::show))
+        .routes(routes!(jobs::show, job_changes::change))
+        .routes(routes!(job_changes::cancel))
+        .routes(routes!(job_changes::pause))
+        .routes(routes!(job_changes::resume))
+        .routes(routes!(job_changes::retry))
+        .routes(routes!(result::show))
+        .routes(routes!(convergence::show))
+        .routes(routes!(events::of_job))
+        .routes(routes!(events::all))
+        .routes(routes!(shards::list))
+        .routes(routes!(shards::show))
+        .routes(routes!(shards::log))
+        .routes(routes!(explain::job))
+        .routes(routes!(explain::shard))
+        .routes(routes!(explain::agent))
+        .routes(routes!(projects::create, projects::list))
+        .routes(routes!(projects::show))
+        .routes(routes!(projects::issue))
+        .routes(routes!(projects::quota, projects::set_quota))
+        .routes(routes!(keys::create, keys::list))
+        .routes(routes!(keys::show, keys::revoke))
+        .routes(routes!(providers::create, providers::list))
+        .routes(routes!(providers::show))
+        .routes(routes!(payouts::request))
+        .routes(routes!(payouts::list))
+        .routes(routes!(payouts::confirm))
+        .routes(routes!(payouts::refuse))
+        .routes(routes!(agents::list))
+        .routes(routes!(agents::summary))
+        .routes(routes!(agents::show))
+        .routes(routes!(agents::enrol))
+        .routes(routes!(agents::drain))
+        .routes(routes!(agents::quarantine))
+        .routes(routes!(agents::release))
+        .routes(routes!(agents::remove))
+        .routes(routes!(verification::show, verification::change))
+        .routes(routes!(blobs::exists))
+        .routes(routes!(blobs::sign))
+        .routes(routes!(blob_bytes::create))
+        .routes(routes!(blob_bytes::put, blob_bytes::get))
+        .routes(routes!(ledger::accounts))
+        .routes(routes!(ledger::trial_balance))
+        .routes(routes!(statements::entries))
+        .routes(routes!(statements::statement))
+        .routes(routes!(cluster::show))
+        .routes(routes!(cluster::invite))
+        .routes(routes!(cluster::remove))
+        .routes(routes!(cluster::transfer))
+        .routes(routes!(diff::show))
+        .routes(routes!(log::digest))
+        .routes(routes!(log::read))
+        .routes(routes!(log::export))
+        .routes(routes!(log::show))
+        .routes(routes!(health::livez))
+        .routes(routes!(health::readyz))
+        .routes(routes!(health::metrics))
+        .routes(routes!(health::version))
+        .routes(routes!(docs::errors))
+        .routes(routes!(docs::error))
+}

@@ -1,0 +1,212 @@
+//! Plans: into how many shards a job would be cut, how long it would take, and what it would cost.
+
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{ApiError, ApiResult};
+use crate::storage::blobs::{UNREADABLE, View};
+use axum::body::Body;
+use forge_api::plan::{Capacity, Plan, PlannedCredits, PlannedShards, RejectedAgent, Replication, Seconds, Spans};
+use forge_api::submit::{self, JobRequest, Submission};
+use forge_api::{Code, Problem, text};
+use forge_event::*;
+use forge_projections::FieldFault;
+use forge_projections::World;
+use forge_projections::accounting::Account;
+use forge_projections::adapter::{Adapter, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
+use forge_projections::agents::Agent;
+use forge_projections::price::Price;
+use forge_projections::verification::ordered_checks_percent;
+use tokio::sync::Semaphore;
+
+/// Limits how many submissions and plans a node reads the inputs of at once.
+static READERS: Semaphore = Semaphore::const_new(8);
+
+/// Most rejected agents that a plan lists.
+const REJECTED_MAX: usize = 100;
+/// What a job takes besides its shards: planning, admission and reduction. Units: ms.
+const OVERHEAD_MS: u64 = 500;
+/// Estimate of the 95th percentile, as a multiple of the median: slower machines, some retries.
+const P95_FACTOR: u64 = 2;
+
+/// Plans a job without submitting it.
+#[utoipa::path(post, path = "/v1/plans", operation_id = "planJob", tag = "jobs", request_body = JobRequest,
+    responses((status = 200, body = Plan)), security(("key" = ["jobs:read"]), ("key" = ["jobs:write"])))]
+pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
+    let project = request.project()?;
+    let body = request.json_body(body).await?;
+    let submission = submit::read(&body, project, request.hub().adapters())?;
+    check_inputs(&request, &submission).await?;
+    let first = planned(&request, &submission).await?;
+    request.respond(|world| plan_body(&request, world, &submission, &first)).await
+}
+
+/// The plan of a submission's first stage, made by the same code that plans submitted jobs. Reads the job's inputs.
+///
+/// # Errors
+/// 422 if the inputs cannot be used.
+pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
+    let slots = request.hub().read(|w| w.slots_for(&submission.fact.requirements));
+    with_adapter(request, submission, move |adapter, fact, view| {
+        let hints = PlanHints { shard_cells: fact.shard_cells, slots };
+        adapter.plan(&JobProgress::new(&fact.spec), hints, view).map_err(|Fault { code, detail, .. }| {
+            let fix = Some("change the spec, or the inputs that it names".into());
+            vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
+        })
+    })
+    .await
+}
+
+/// Checks the blobs that a submission names, before anything is committed.
+///
+/// # Errors
+/// 422 with every fault, at the field that names the blob.
+pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Result<(), ApiError> {
+    if submission.fact.inputs.is_empty() {
+        return Ok(());
+    }
+    request.barrier().await?;
+    request.hub().read(|w| w.inputs_known(&submission.fact))?;
+    with_adapter(request, submission, |adapter, fact, view| adapter.check_inputs(&fact.spec, view)).await
+}
+
+/// Lets a submission's family work on a thread where it may read blobs.
+async fn with_adapter<T: Send + 'static>(
+    request: &ApiRequest,
+    submission: &Submission,
+    work: impl FnOnce(&dyn Adapter, &JobSubmitted, &View<'_>) -> Result<T, Vec<SpecFault>> + Send + 'static,
+) -> Result<T, ApiError> {
+    let (hub, fact) = (request.hub().clone(), submission.fact.clone());
+    let runtime = tokio::runtime::Handle::current();
+    // The work goes on if the client gives up, so it holds the permit itself.
+    let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, "no more inputs are read"))?;
+    let work = move || {
+        let _permit = permit;
+        let adapter = hub.adapters().adapter(&fact.kind, fact.adapter_version);
+        let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+        work(adapter, &fact, &View { hub: &hub, runtime, job: None }).map_err(|faults| {
+            // That the object store does not answer is no fault of the submission.
+            match faults.iter().find(|fault| fault.code == UNREADABLE && hub.bucket().is_some()) {
+                Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
+                None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
+            }
+        })
+    };
+    let done = tokio::task::spawn_blocking(work).await;
+    Ok(done.map_err(|_| Problem::new(Code::Internal, "reading the inputs ran into a bug"))??)
+}
+
+fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan: &FirstStage) -> Result<Plan, Problem> {
+    let fact = &submission.fact;
+    let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
+    let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+    world.can_verify(fact, request.hub().adapters())?;
+    let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
+    let slots = world.slots_for(&fact.requirements);
+    let units = adapter.shard_cost_ns(&fact.spec, plan);
+    let learnt = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
+    let shard_ns = learnt.unwrap_or(units);
+    let price = world.cluster.prices().and_then(|prices| Price::of_any(prices, &fact.kind));
+    let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
+    let cost = results + results * ordered_checks_percent(fact.verify) / 100;
+    let available = world.accounting.balance(Account::ProjectAvailable(fact.project));
+    let checks_percent = u128::from(world.checks_percent(fact.verify));
+    let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
+    let mut warnings = Vec::new();
+    if matching.is_empty() {
+        warnings.push("no connected agent matches the requirements".to_string());
+    }
+    if learnt.is_none() && !matching.is_empty() {
+        let warning = "no such job has run here yet: the times are those of a fast machine with nothing else to do";
+        warnings.push(warning.into());
+    }
+    if !plan.last {
+        warnings
+            .push("further stages follow from what this one finds; shards, credits and times are of the first".into());
+    }
+    if available < cost as i128 {
+        let available = text::signed_credits(available);
+        warnings.push(format!(
+            "the job needs {} credits; the project has {available} available; `forge project credits` adds some",
+            Credits(cost)
+        ));
+    }
+    Ok(Plan {
+        digest: Digest::of(&plan.body).to_string(),
+        kind: fact.kind.clone(),
+        shards: PlannedShards {
+            count: plan.shard_count,
+            est_seconds: seconds(shard_ns),
+            est_basis: if learnt.is_some() { "learnt" } else { "model" }.into(),
+        },
+        replication: Replication {
+            floor: ordered_checks_percent(fact.verify) as f64 / 100.0,
+            expected_overhead: checks_percent as f64 / 100.0,
+        },
+        credits: PlannedCredits { low: Credits(cost).to_string(), high: Credits(cost).to_string() },
+        eta: eta(plan.shard_count + checks, slots, shard_ns),
+        capacity: Capacity {
+            matching_agents: matching.len() as u64,
+            idle: matching.iter().filter(|a| a.leases == 0).count() as u64,
+        },
+        rejected_agents: rejected(world, &fact.requirements, request.may_see_agents()),
+        warnings,
+        as_of_index: world.head.events,
+    })
+}
+
+fn seconds(ns: u64) -> Seconds {
+    Seconds { p50: ns as f64 / 1e9, p95: ns.saturating_mul(P95_FACTOR) as f64 / 1e9 }
+}
+
+/// Estimated time from submission to result, if each slot computes one shard at a time. `shards` counts those that are computed
+/// again as well.
+fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<Spans> {
+    let rounds = shards.div_ceil(u64::from(Some(slots).filter(|slots| *slots > 0)?));
+    let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
+    let median = u64::try_from(median).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
+    let span = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
+    Some(Spans { p50: span(median), p95: span(median * P95_FACTOR) })
+}
+
+fn rejected(world: &World, required: &Requirements, names: bool) -> Vec<RejectedAgent> {
+    let refused = world.agents.agents.iter().filter_map(|(id, agent)| Some((id, mismatch(world, agent, required)?)));
+    let named =
+        |(id, code): (&AgentId, &str)| RejectedAgent { agent: names.then(|| id.to_string()), code: code.into() };
+    refused.take(REJECTED_MAX).map(named).collect()
+}
+
+/// The first reason why an agent cannot run the job's shards.
+fn mismatch(world: &World, agent: &Agent, required: &Requirements) -> Option<&'static str> {
+    let Some(session) = &agent.session else { return Some("offline") };
+    if session.draining {
+        return Some("draining");
+    }
+    let class = world.scheduler.classes.get(agent.class() as usize)?;
+    let lacks = |part: Requirements| !class.meets(&part);
+    let none = Requirements::default;
+    if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {
+        Some("cpu-class")
+    } else if lacks(Requirements { gpu: required.gpu.clone(), ..none() }) {
+        Some("gpu")
+    } else if agent.capabilities.mem_bytes < required.mem_bytes_min {
+        Some("memory")
+    } else if lacks(Requirements { regions: required.regions.clone(), ..none() }) {
+        Some("region")
+    } else if lacks(Requirements { software: required.software.clone(), ..none() }) {
+        Some("software")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_slots_need_fewer_rounds() {
+        let spans = eta(9, 4, 1_000_000_000).expect("there are slots");
+        assert_eq!((spans.p50.as_str(), spans.p95.as_str()), ("3500ms", "6500ms"));
+        assert_eq!(eta(9, 0, 1), None);
+        assert!(eta(u64::MAX, 1, u64::MAX).is_some());
+    }
+}

@@ -1,0 +1,132 @@
+//! Projects and their credits.
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{StatusCode, header};
+use forge_api::ledger::Transfer;
+use forge_api::project::{self as api, Project};
+use forge_api::requests::{self, CreditsRequest, ProjectRequest, QuotaRequest};
+use forge_api::{Problem, page::Page};
+use forge_event::*;
+use forge_projections::World;
+use forge_projections::projects::Project as Known;
+
+/// The id, if the caller may see the project.
+fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
+    let number: Option<ProjectId> = id.parse().ok();
+    let may = number.filter(|p| request.has_scope(Scope::ClusterAdmin) || request.key_project == Some(*p));
+    may.ok_or_else(|| Problem::not_found(format!("project {id}")))
+}
+
+/// Creates a project.
+#[utoipa::path(post, path = "/v1/projects", operation_id = "createProject", tag = "projects", request_body = ProjectRequest,
+    responses((status = 201, body = Project)), security(("key" = ["cluster:admin"])))]
+pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let fact = requests::project(&body)?;
+    let committed = request.commit(&body, fact.clone()).await?;
+    let id = ProjectId::from_event(committed.index);
+    // The project as it was created, so that a repeated request gets the same response.
+    let project = Project::of(id, &Known::of(&fact, committed.index), &World::default(), 0);
+    Ok(request.created(&committed, Some(format!("/v1/projects/{id}")), &project))
+}
+
+/// Lists the projects the key may see.
+#[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
+    params(("name" = Option<String>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
+        ("order" = Option<String>, Query)), responses((status = 200, body = Page<Project>)), security(("key" = [])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["name"], false)?;
+    let name = request.parameter("name");
+    request
+        .respond(|world| {
+            let all = request.has_scope(Scope::ClusterAdmin);
+            let projects = paging.in_order(world.projects.projects.iter()).filter(|(id, _)| paging.includes(id.0));
+            let projects = projects.filter(|(_, p)| name.is_none_or(|n| p.name == n));
+            let projects = projects.filter(|(id, _)| all || request.key_project == Some(**id));
+            let used = world.accumulator_bytes_by_project();
+            let used = |id: &ProjectId| used.get(id).copied().unwrap_or(0);
+            Ok(paging.page_of(projects.map(|(id, p)| (id.0, Project::of(*id, p, world, used(id)))), world.head.events))
+        })
+        .await
+}
+
+/// Shows a project.
+#[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path)),
+    responses((status = 200, body = Project)), security(("key" = [])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let number = visible_project(&request, &id)?;
+    request
+        .respond(|world| {
+            let project = world.projects.projects.get(&number);
+            let used = world.accumulator_bytes_by_project().remove(&number).unwrap_or(0);
+            project
+                .map(|p| Project::of(number, p, world, used))
+                .ok_or_else(|| Problem::not_found(format!("project {id}")))
+        })
+        .await
+}
+
+/// Shows a project's quota and what is used of it.
+#[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path)),
+    responses((status = 200, body = api::Quota)), security(("key" = [])))]
+pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let number = visible_project(&request, &id)?;
+    let view = request.view().await?;
+    let read = |world: &World| quota_of(world, number).map(|(set, quota)| (EventIndex(world.head.events), set, quota));
+    let (index, set, quota) = view.find(read)?;
+    let etag = api::Quota::etag(number, set);
+    let response = response::conditional(&request.headers, &etag, || response::json(StatusCode::OK, &quota));
+    Ok(view.mark(response::with_log_index(response, index)))
+}
+
+/// A project's quota, and the event that set it.
+fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Problem> {
+    let project = world.projects.projects.get(&id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
+    Ok((project.quota_set, api::Quota::of(id, project, world)))
+}
+
+/// Sets a project's quota. With `If-Match`, only if nobody has changed it meanwhile.
+#[utoipa::path(put, path = "/v1/projects/{id}/quota", operation_id = "setQuota", tag = "projects",
+    params(("id" = String, Path), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
+    responses((status = 200, body = api::Quota)), security(("key" = ["cluster:admin"])))]
+pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let number = visible_project(&request, &id)?;
+    request.require_scope(&[Scope::ClusterAdmin])?;
+    let body = request.json_body(body).await?;
+    let quota = requests::quota(&body, number)?;
+    request.wait_for_consistency().await?;
+    let (set, _) = request.hub().read(|world| quota_of(world, number))?;
+    if request.earlier_commit(&body)?.is_none() {
+        request.check_if_match(&api::Quota::etag(number, set))?;
+    }
+    // The leader compares again when it commits, so that no other change can come in between.
+    let replaces = request.headers.contains_key(header::IF_MATCH).then_some(set);
+    let committed = request.commit(&body, QuotaSet { replaces, ..quota }).await?;
+    let (set, quota) = request.hub().read(|world| quota_of(world, number))?;
+    let mut response = response::with_log_index(response::json(StatusCode::OK, &quota), committed.index);
+    response::set_header(response.headers_mut(), header::ETAG, &api::Quota::etag(number, set));
+    Ok(response)
+}
+
+/// Issues credits to a project.
+#[utoipa::path(post, path = "/v1/projects/{id}/credits", operation_id = "issueCredits", tag = "projects",
+    params(("id" = String, Path)), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
+    security(("key" = ["cluster:admin"])))]
+pub async fn issue(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let number = visible_project(&request, &id)?;
+    request.require_scope(&[Scope::ClusterAdmin])?;
+    let body = request.json_body(body).await?;
+    let fact = requests::credits(&body, number)?;
+    let committed = request.commit(&body, fact.clone()).await?;
+    let transfer = Transfer {
+        transfer: TransferId::from_event(committed.index).to_string(),
+        project: number.to_string(),
+        amount: fact.amount.to_string(),
+        reference: fact.reference,
+    };
+    Ok(request.created(&committed, None, &transfer))
+}

@@ -1,0 +1,63 @@
+//! Providers: the owners of agents, who are paid for what these compute.
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use axum::body::Body;
+use axum::extract::Path;
+use forge_api::agent::Provider;
+use forge_api::requests::{self, ProviderRequest};
+use forge_api::{Problem, page::Page};
+use forge_event::*;
+
+/// Creates a provider.
+#[utoipa::path(post, path = "/v1/providers", operation_id = "createProvider", tag = "agents", request_body = ProviderRequest,
+    responses((status = 201, body = Provider)), security(("key" = ["agents:admin"])))]
+pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let fact = requests::provider(&body)?;
+    let committed = request.commit(&body, fact.clone()).await?;
+    let id = ProviderId::from_event(committed.index);
+    let nothing = || Credits(0).to_string();
+    let provider = Provider {
+        id: id.to_string(),
+        name: fact.name,
+        earned: nothing(),
+        pending: nothing(),
+        payable: nothing(),
+        paid: nothing(),
+        clawed_back: nothing(),
+    };
+    Ok(request.created(&committed, Some(format!("/v1/providers/{id}")), &provider))
+}
+
+/// Lists providers.
+#[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "agents",
+    params(("name" = Option<String>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
+        ("order" = Option<String>, Query)), responses((status = 200, body = Page<Provider>)),
+    security(("key" = ["agents:admin"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["name"], false)?;
+    let name = request.parameter("name");
+    request
+        .respond(|world| {
+            let providers = paging.in_order(world.projects.providers.iter()).filter(|(id, _)| paging.includes(id.0));
+            let providers = providers.filter(|(_, p)| name.is_none_or(|n| p.name == n));
+            Ok(paging.page_of(providers.map(|(id, p)| (id.0, Provider::of(*id, &p.name, world))), world.head.events))
+        })
+        .await
+}
+
+/// Shows a provider and its earnings.
+#[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "agents", params(("id" = String, Path)),
+    responses((status = 200, body = Provider)), security(("key" = ["agents:admin"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("provider {id}"));
+    let number: ProviderId = id.parse().map_err(|_| missing())?;
+    request
+        .respond(|world| {
+            let provider = world.projects.providers.get(&number);
+            provider.map(|p| Provider::of(number, &p.name, world)).ok_or_else(missing)
+        })
+        .await
+}

@@ -1,0 +1,139 @@
+//! Replays a part of the log, for details that only a replay knows: an event's cause, sequence number and ledger entries.
+
+use crate::handle::Hub;
+use crate::ingress::response::{ApiError, history_problem};
+use crate::ingress::state::RestState;
+use crate::ingress::view::state_at;
+use crate::storage::past::{Moment, recorded};
+use axum::body::Body;
+use bytes::Bytes;
+use forge_api::{Code, Problem};
+use forge_event::*;
+use forge_log::{ReadBatch, ReadError};
+use forge_projections::World;
+use forge_projections::export::{Exported, Exporter};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt};
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// An NDJSON export is sent in chunks of about this size. Units: bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// The last turn of a replay.
+#[derive(Clone, Copy)]
+pub enum ReplayEnd {
+    /// The turn that holds this event.
+    Including(EventIndex),
+    /// The last turn that ends at or before this event.
+    NotPast(EventIndex),
+}
+
+impl ReplayEnd {
+    fn index(self) -> EventIndex {
+        match self {
+            ReplayEnd::Including(index) | ReplayEnd::NotPast(index) => index,
+        }
+    }
+
+    fn is_before(self, batch: &EventBatch) -> bool {
+        match self {
+            ReplayEnd::Including(index) => batch.first() > index,
+            ReplayEnd::NotPast(index) => batch.last() > index,
+        }
+    }
+}
+
+/// One replay.
+pub struct Replay {
+    world: World,
+    exporter: Exporter,
+    hub: Hub,
+    batches: BoxStream<'static, Result<ReadBatch, ReadError>>,
+    end: ReplayEnd,
+}
+
+impl Replay {
+    /// Starts a replay that renders the events from `from` on.
+    ///
+    /// # Errors
+    /// If this node cannot read these events, or cannot give the state before them now.
+    pub async fn new(hub: &Hub, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
+        let mut batches = hub.log().read(from).peekable();
+        let before = match Pin::new(&mut batches).peek().await {
+            Some(Ok(first)) => first.batch.expected.events,
+            Some(Err(error)) => return Err(history_problem(error).into()),
+            None => 0,
+        };
+        let world = match before {
+            0 => World::default(),
+            last => Arc::unwrap_or_clone(state_at(hub, Moment::Event(EventIndex(last))).await?),
+        };
+        let exporter = Exporter::new(from, end.index());
+        Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
+    }
+
+    /// Applies the next turn and returns it; `None` behind the last.
+    async fn next_batch(&mut self) -> Option<Result<EventBatch, ReadError>> {
+        let read = match self.batches.next().await? {
+            Ok(read) if self.end.is_before(&read.batch) => return None,
+            Ok(read) => read,
+            Err(error) => return Some(Err(error)),
+        };
+        self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters());
+        // Other requests share this thread.
+        tokio::task::yield_now().await;
+        Some(Ok(read.batch))
+    }
+
+    /// Replays to the end. Calls `each` with the rendered events of a turn, and with the hash chain's heads before and after it.
+    ///
+    /// # Errors
+    /// If history cannot be read.
+    pub async fn for_each(mut self, mut each: impl FnMut(Vec<Exported>, &Head, &Head)) -> Result<(), ApiError> {
+        while let Some(batch) = self.next_batch().await {
+            let batch = batch.map_err(|e| history_problem(&e))?;
+            let events = self.exporter.take();
+            if !events.is_empty() {
+                each(events, &batch.expected, &self.world.head);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The events `from..=to` as NDJSON: one event per line, then a trailer. `to` is rounded down to the end of a turn.
+///
+/// # Errors
+/// As [`Replay::new`], or if too many exports run already.
+pub async fn ndjson(rest: &RestState, from: EventIndex, to: EventIndex) -> Result<Body, ApiError> {
+    let full = |_| Problem::new(Code::Overloaded, "the node writes as many exports as it may; try again");
+    let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
+    let replay = Replay::new(&rest.hub, from, ReplayEnd::NotPast(to)).await?;
+    Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
+}
+
+fn chunks(
+    rest: RestState,
+    replay: Replay,
+    export: OwnedSemaphorePermit,
+) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
+    futures::stream::unfold(Some((rest, replay, export)), |open| async move {
+        let (rest, mut replay, export) = open?;
+        // Not held between two chunks, because the client may read slowly.
+        let _permit = rest.permit_long_read().await;
+        let mut chunk = String::new();
+        while chunk.len() < CHUNK_BYTES {
+            match replay.next_batch().await {
+                Some(Ok(_)) => chunk.push_str(&replay.exporter.lines()),
+                Some(Err(error)) => return Some((Err(error), None)),
+                None => {
+                    chunk.push_str(&replay.exporter.trailer());
+                    return Some((Ok(chunk.into()), None));
+                }
+            }
+        }
+        Some((Ok(chunk.into()), Some((rest, replay, export))))
+    })
+}

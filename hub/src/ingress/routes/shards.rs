@@ -1,0 +1,107 @@
+//! The shards of a job, and the attempts at them.
+
+use super::attempts::Attempts;
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use axum::extract::Path;
+use axum::http::{HeaderValue, StatusCode, header};
+use forge_api::shard::{self, Shard};
+use forge_api::{Problem, page::Page};
+use forge_event::{EventIndex, Run, ShardId};
+
+/// Shards that a page with a filter looks at. A job may have 2³², of which few may match.
+const SCAN_MAX: u64 = 20_000;
+
+/// Lists the shards of a job that are planned so far.
+#[utoipa::path(get, path = "/v1/jobs/{id}/shards", operation_id = "listShards", tag = "jobs",
+    params(("id" = String, Path), ("state" = Option<String>, Query, description = "States, separated by commas"),
+        ("begun" = Option<bool>, Query, description = "`true`: only shards with an attempt, also if it failed"), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    responses((status = 200, body = Page<Shard>)), security(("key" = ["jobs:read"])))]
+pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
+    let states = request.parameter_list_of("state", &shard::STATES)?;
+    let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
+    let view = request.view().await?.fixed();
+    let (job, count, ended, upto) = view
+        .find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, job.ended, EventIndex(w.head.events))))?;
+    // Without a filter, one shard more than the page has tells whether there is a next page.
+    let window_length = if states.is_some() || begun { SCAN_MAX } else { paging.limit as u64 + 1 };
+    // Page tokens hold shard numbers that start at 1, so that "after 0" is the first page.
+    let (first, last) = paging.window(1, count, window_length);
+    if first > last {
+        let empty: Page<Shard> = Page { data: Vec::new(), next_page_token: None, as_of_index: upto.0 };
+        return Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &empty), upto)));
+    }
+    let number = |key: u64| u32::try_from(key - 1).expect("a job has fewer than 2^32 shards");
+    let window = Run { first: number(first), last: number(last) };
+    let attempts = Attempts::read(&request.rest, job, window, ended, upto).await?;
+    let page = view.read(|world| {
+        let (_, known) = request.job(world, &id)?;
+        let shards = paging.in_order(first..=last).filter_map(|key| {
+            let of = (attempts.of(number(key)), attempts.complete);
+            let shard = ShardId { job, shard: number(key) };
+            let shard = Shard::of(shard, known, world, of, request.may_see_agents())?;
+            let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.as_str()));
+            (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
+        });
+        let mut page = paging.page_of(shards, upto.0);
+        let (end, more) = if paging.descending { (first, first > 1) } else { (last, last < count) };
+        if page.next_page_token.is_none() && more {
+            page.next_page_token = Some(paging.token(end));
+        }
+        Ok::<_, Problem>(page)
+    })?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), upto)))
+}
+
+/// Shows a shard with all its attempts.
+#[utoipa::path(get, path = "/v1/shards/{id}", operation_id = "getShard", tag = "jobs", params(("id" = String, Path)),
+    responses((status = 200, body = Shard)), security(("key" = ["jobs:read"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("shard {id}"));
+    let shard: ShardId = id.parse().map_err(|_| missing())?;
+    let view = request.view().await?.fixed();
+    let (attempts, upto) = attempts_at(&request, &view, shard).await?;
+    let shown = view.read(|world| {
+        let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
+        let attempts = (attempts.of(shard.shard), attempts.complete);
+        Shard::of(shard, known, world, attempts, request.may_see_agents()).ok_or_else(missing)
+    })?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), upto)))
+}
+
+/// The attempts at one shard up to the returned index.
+async fn attempts_at(request: &ApiRequest, view: &View, shard: ShardId) -> Result<(Attempts, EventIndex), ApiError> {
+    let missing = || Problem::not_found(format!("shard {shard}"));
+    let (ended, upto) = view.find(|w| {
+        let (_, known) = request.job(w, &shard.job.to_string()).map_err(|_| missing())?;
+        let planned = u64::from(shard.shard) < known.shard_count;
+        if planned { Ok((known.ended, EventIndex(w.head.events))) } else { Err(missing()) }
+    })?;
+    let window = Run { first: shard.shard, last: shard.shard };
+    Ok((Attempts::read(&request.rest, shard.job, window, ended, upto).await?, upto))
+}
+
+/// Returns the error output of a failed attempt; empty if it did not fail.
+#[utoipa::path(get, path = "/v1/shards/{id}/attempts/{n}/log", operation_id = "getAttemptLog", tag = "jobs",
+    params(("id" = String, Path), ("n" = u16, Path, description = "Of the attempt, from 1")),
+    responses((status = 200, description = "At most 4 KiB of text", content_type = "text/plain"),
+        (status = 206, description = "The bytes that `Range` asks for", content_type = "text/plain"),
+        (status = 416, description = "The log has no such bytes")),
+    security(("key" = ["jobs:read"])))]
+pub async fn log(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
+    let missing = || Problem::not_found(format!("attempt {n} at shard {id}"));
+    let shard: ShardId = id.parse().map_err(|_| missing())?;
+    let view = request.view().await?.fixed();
+    let (attempts, upto) = attempts_at(&request, &view, shard).await?;
+    let mut attempts = attempts.of(shard.shard);
+    let is_open = view.read(|w| w.jobs.jobs.get(&shard.job).is_some_and(|job| job.ended.is_none()));
+    attempts.retain(|attempt| !attempt.is_spot_check() || !is_open || request.may_see_agents());
+    let attempt = attempts.into_iter().find(|attempt| attempt.n.to_string() == n);
+    let log = attempt.ok_or_else(missing)?.log.unwrap_or_default();
+    let mut response = response::with_range(&request.headers, "text/plain; charset=utf-8", log.into_bytes());
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    Ok(view.mark(response::with_log_index(response, upto)))
+}

@@ -1,0 +1,187 @@
+//! The history of an account of the ledger.
+
+use super::ledger::belongs;
+use super::stream::{self, EventFilter};
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use axum::extract::Path;
+use axum::http::{StatusCode, header};
+use forge_api::ledger::{LedgerEntry, Statement};
+use forge_api::{Problem, page::Page, text};
+use forge_event::*;
+use forge_projections::World;
+use forge_projections::accounting::Account;
+use forge_projections::export::Exported;
+use serde_json::Value;
+
+/// Events that are read at once.
+const EVENTS_MAX: usize = 1000;
+const STATEMENT_ENTRIES_MAX: usize = 10_000;
+
+/// Lists the changes of an account, latest first.
+#[utoipa::path(get, path = "/v1/ledger/accounts/{id}/entries", operation_id = "listAccountEntries", tag = "ledger",
+    params(("id" = String, Path, description = "As `GET /v1/ledger/accounts` lists it: `project:p3:available`"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
+    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["ledger:read"])))]
+pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let paging = PageRequest::parse(&request, &[], true)?;
+    let view = request.view().await?.fixed();
+    let account = visible(&request, &view, &id)?;
+    let head = view.index();
+    let mut history =
+        History::new(&request, &view, account, paging.after.map_or(head, |last| EventIndex(last.saturating_sub(1))));
+    let mut found = Vec::new();
+    while found.len() <= paging.limit && history.is_open() {
+        found.extend(history.next().await?);
+    }
+    let found = found.into_iter().map(|change| (change.index.0, change.entry(None)));
+    let page = paging.page_of(found, head.0);
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), head)))
+}
+
+/// Shows the balance of an account at two times, and every change between them.
+#[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
+    params(("account" = Option<String>, Query, description = "Default: the project's available credits"),
+        ("from" = Option<String>, Query, description = "A time, or a day such as `2026-12-01`. Default: the account's first change"),
+        ("to" = Option<String>, Query, description = "The first time that no longer counts. Default: now"),
+        ("format" = Option<String>, Query, description = "`json` or `csv`")),
+    responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
+    security(("key" = ["ledger:read"])))]
+pub async fn statement(request: ApiRequest) -> ApiResult {
+    let from = request.parse_parameter("from", text::day_or_time)?.unwrap_or(Timestamp(0));
+    let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
+    let format = request.parameter_list_of("format", &["json", "csv"])?;
+    let view = request.view().await?.fixed();
+    let account = match request.parameter("account") {
+        Some(id) => visible(&request, &view, id)?,
+        None => Account::ProjectAvailable(request.project()?),
+    };
+    let now = |w: &World| (EventIndex(w.head.events), w.accounting.balance(account));
+    let (head, mut balance) = view.read(now);
+    let mut history = History::new(&request, &view, account, head);
+    let (mut closing, mut entries) = (balance, Vec::new());
+    'back: while history.is_open() {
+        for change in history.next().await? {
+            if change.at < from {
+                break 'back;
+            }
+            if change.at < to {
+                entries.push(change.entry(Some(balance)));
+            }
+            balance -= change.amount;
+            if change.at >= to {
+                closing = balance;
+            }
+        }
+        if entries.len() > STATEMENT_ENTRIES_MAX {
+            let detail = format!("the account has more than {STATEMENT_ENTRIES_MAX} changes in this time");
+            return Err(Problem::bad_parameter("from", detail).with_fix("ask for a shorter time").into());
+        }
+    }
+    entries.reverse();
+    let statement = Statement {
+        account: account.to_string(),
+        opening: text::signed_credits(balance),
+        closing: text::signed_credits(closing),
+        entries,
+        as_of_index: head.0,
+    };
+    let accepts = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let is_csv = format.map_or(accepts.starts_with("text/csv"), |format| format == ["csv"]);
+    let response = match is_csv {
+        true => response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv()),
+        false => response::json(StatusCode::OK, &statement),
+    };
+    Ok(view.mark(response::with_log_index(response, head)))
+}
+
+/// The account with this id.
+///
+/// # Errors
+/// 404 if there is none that the caller may see.
+fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiError> {
+    let missing = || Problem::not_found(format!("account {id}"));
+    let account: Account = id.parse().map_err(|_| missing())?;
+    let sees_all = request.has_scope(Scope::ClusterAdmin) || request.has_scope(Scope::AuditRead);
+    let project = request.requested_project()?.or(request.key_project);
+    let may = |world: &World| sees_all || project.is_some_and(|project| belongs(account, project, world));
+    Ok(view.find(|world| if may(world) { Ok(account) } else { Err(missing()) })?)
+}
+
+/// What one event changed about an account.
+struct Change {
+    index: EventIndex,
+    at: Timestamp,
+    event: &'static str,
+    amount: i128,
+    data: Value,
+}
+
+impl Change {
+    fn of(event: &Exported, account: &str) -> Option<Change> {
+        let data: Value = serde_json::from_str(&event.data).ok()?;
+        let entries = data["entries"].as_array()?.iter().filter(|entry| entry["account"] == account);
+        let amount = entries.filter_map(|entry| text::read_signed_credits(entry["amount"].as_str()?)).sum();
+        let (index, at) = (event.place.index, event.place.at);
+        (amount != 0).then_some(Change { index, at, event: event.name, amount, data })
+    }
+
+    fn entry(&self, balance: Option<i128>) -> LedgerEntry {
+        let text = |field: &str| self.data[field].as_str().filter(|text| !text.is_empty()).map(String::from);
+        LedgerEntry {
+            index: self.index.0,
+            at: self.at.to_string(),
+            r#type: self.event.into(),
+            amount: text::signed_credits(self.amount),
+            balance: balance.map(text::signed_credits),
+            job: text("job"),
+            reference: text("reference"),
+        }
+    }
+}
+
+/// Reads the changes of an account from the log, backwards.
+struct History<'r> {
+    request: &'r ApiRequest,
+    view: &'r View,
+    account: String,
+    filter: EventFilter,
+    /// The next event to read; `None` at the end.
+    upto: Option<EventIndex>,
+}
+
+impl<'r> History<'r> {
+    fn new(request: &'r ApiRequest, view: &'r View, account: Account, upto: EventIndex) -> History<'r> {
+        let (mut job, mut project) = (None, None);
+        let types = match account {
+            Account::ProjectAvailable(id) => {
+                project = Some(id);
+                "credits.issued,credit.held,credit.released,credit.refunded,credit.voided"
+            }
+            Account::JobEscrow(id) => {
+                job = Some(id);
+                "credit.*"
+            }
+            Account::EquityIssued => "credits.issued,payout.confirmed",
+            _ => "credit.*,payout.confirmed",
+        };
+        // Checks that a client ordered are paid by the job. A payment tells that one ended, but not of which shard.
+        let filter = EventFilter { job, types: Some(types.into()), project, subject: None, sees_spot_checks: true };
+        History { request, view, account: account.to_string(), filter, upto: Some(upto) }
+    }
+
+    fn is_open(&self) -> bool {
+        self.upto.is_some()
+    }
+
+    /// The next changes, latest first. There may be none among the events read.
+    async fn next(&mut self) -> Result<Vec<Change>, ApiError> {
+        let Some(upto) = self.upto else { return Ok(Vec::new()) };
+        let rest = &self.request.rest;
+        let (events, last) = stream::page_back(rest, self.view, &self.filter, EventIndex(0), upto, EVENTS_MAX).await?;
+        self.upto = last.map(|last| EventIndex(last.0 - 1));
+        Ok(events.iter().filter_map(|event| Change::of(event, &self.account)).collect())
+    }
+}

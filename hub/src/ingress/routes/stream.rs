@@ -1,0 +1,471 @@
+//! Pages and streams of events, read from the log: first history, then live events, without a gap.
+
+use super::replay::{Replay, ReplayEnd};
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{ApiError, history_problem};
+use crate::ingress::state::RestState;
+use crate::ingress::view::View;
+use crate::storage::history::{IndexKey, Search};
+use axum::response::sse::Event as Frame;
+use forge_api::event::type_fits;
+use forge_event::*;
+use forge_log::{CommittedBatch, ReadBatch, ReadError};
+use forge_projections::World;
+use forge_projections::export::{self, EventPlace, Exported, job_of, project_of};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::time::Instant;
+
+/// When a client should reconnect: usually, and after `bye`, which asks it to.
+const RETRY: Duration = Duration::from_millis(2000);
+const RETRY_BYE: Duration = Duration::from_millis(250);
+
+/// [`page_back`] reads the log in windows. The first one is enough if most events match. Each window is read from the start of
+/// its archive file, so they grow quickly, up to the length of a file.
+const BACK_EVENTS_MIN: u64 = 128;
+const BACK_EVENTS_MAX: u64 = 65_536;
+const BACK_GROWTH: u64 = 8;
+
+/// The events that a caller asks for and may see.
+#[derive(Clone)]
+pub struct EventFilter {
+    pub job: Option<JobId>,
+    /// As in `?type=`: names, and beginnings with `*`.
+    pub types: Option<String>,
+    /// `None`: all projects, for auditors.
+    pub project: Option<ProjectId>,
+    /// A subject that is not a job.
+    pub subject: Option<String>,
+    /// Whether the caller may know which results of an open job are computed again.
+    pub sees_spot_checks: bool,
+}
+
+/// Whether an event tells which results of an open job are computed again, or what came of it. Later attempts at a shard are mostly
+/// such checks, so all of them are hidden until the job ends.
+fn reveals_spot_check(event: &Event, world: &World) -> bool {
+    let job = match event {
+        Event::SpotCheckChosen(e) => e.job,
+        Event::SpotCheckAbandoned(e) => e.job,
+        Event::ShardVerified(e) => e.job,
+        Event::ShardAssigned(e) if e.attempt > 1 => e.job,
+        Event::ResultReceived(e) if e.attempt > 1 => e.job,
+        Event::ResultAccepted(e) if e.attempt > 1 => e.job,
+        Event::ResultRejected(e) if e.attempt > 1 => e.job,
+        Event::AgentProvenWrong(e) => e.job,
+        Event::CreditAccrued(e) if e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1) => {
+            e.job
+        }
+        Event::CreditVoided(e) if e.results.iter().any(|paid| paid.attempt > 1) => e.job,
+        Event::LeaseExpired(e) if e.attempt > 1 => e.job,
+        Event::LeaseRevoked(e) if e.attempt > 1 => e.job,
+        Event::ShardReportedFailed(e) if e.attempt > 1 => e.job,
+        Event::AttemptLogged(e) if e.attempt > 1 => e.job,
+        // No `_`, so that the compiler asks about new events.
+        Event::ShardAssigned(_)
+        | Event::ResultReceived(_)
+        | Event::ResultAccepted(_)
+        | Event::ResultRejected(_)
+        | Event::CreditAccrued(_)
+        | Event::LeaseExpired(_)
+        | Event::LeaseRevoked(_)
+        | Event::ShardReportedFailed(_)
+        | Event::AttemptLogged(_)
+        | Event::LeaderStarted(_)
+        | Event::NodeInvited(_)
+        | Event::NodeAdmitted(_)
+        | Event::NodeMoved(_)
+        | Event::NodeRemoved(_)
+        | Event::NodeLost(_)
+        | Event::SegmentArchived(_)
+        | Event::ProjectCreated(_)
+        | Event::KeyCreated(_)
+        | Event::KeyRevoked(_)
+        | Event::ProviderCreated(_)
+        | Event::PricesChanged(_)
+        | Event::EnrolmentCreated(_)
+        | Event::AgentEnrolled(_)
+        | Event::AgentKeyReplaced(_)
+        | Event::AgentJoined(_)
+        | Event::AgentDraining(_)
+        | Event::AgentLost(_)
+        | Event::AgentsObserved(_)
+        | Event::JobSubmitted(_)
+        | Event::JobCancelRequested(_)
+        | Event::JobChanged(_)
+        | Event::StagePlanned(_)
+        | Event::EffectStarted(_)
+        | Event::EffectFailed(_)
+        | Event::ResultsSigned(_)
+        | Event::JobReduced(_)
+        | Event::CreditsIssued(_)
+        | Event::CreditPosted(_)
+        | Event::CreditForfeited(_)
+        | Event::PayoutRequested(_)
+        | Event::PayoutConfirmed(_)
+        | Event::PayoutReturned(_)
+        | Event::JobRecalled(_)
+        | Event::StagesCompared(_)
+        | Event::ShardSkipped(_)
+        | Event::CreditRefunded(_)
+        | Event::VerificationChanged(_)
+        | Event::JobAdmitted(_)
+        | Event::JobSucceeded(_)
+        | Event::JobFailed(_)
+        | Event::JobCancelled(_)
+        | Event::ShardRequeued(_)
+        | Event::CreditHeld(_)
+        | Event::CreditVoided(_)
+        | Event::CreditReleased(_)
+        | Event::StateRooted(_)
+        | Event::BlobRecorded(_)
+        | Event::CheckpointReceived(_)
+        | Event::ShardResumed(_)
+        | Event::QuotaChanged(_)
+        | Event::QuotaSet(_)
+        | Event::AgentQuarantined(_)
+        | Event::AgentReleased(_)
+        | Event::AgentRemoved(_)
+        | Event::TrustLevelRequested(_) => return false,
+    };
+    world.jobs.jobs.get(&job).is_some_and(|job| job.ended.is_none())
+}
+
+impl EventFilter {
+    /// The matching events of a turn that come after `after`, without what only a replay knows.
+    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Vec<Exported> {
+        let takes = |index: EventIndex, event: &Event| {
+            let fits = index > after && self.types.as_ref().is_none_or(|t| type_fits(t, event.name()));
+            fits && self.job.is_none_or(|job| job_of(index, event) == Some(job))
+        };
+        if !batch.events().any(|(index, event)| takes(index, event)) {
+            return Vec::new();
+        }
+        view.read(|world| {
+            let chosen = batch.events().filter(|(index, event)| takes(*index, event));
+            let own = chosen
+                .filter(|(index, event)| self.project.is_none_or(|p| project_of(*index, event, world) == Some(p)))
+                .filter(|(_, event)| self.sees_spot_checks || !reveals_spot_check(event, world));
+            let shown = own.map(|(index, event)| {
+                let fact = batch.facts.get((index.0 - batch.first().0) as usize);
+                let place = EventPlace::of(index, batch);
+                export::render(place, fact.and_then(|fact| fact.origin.as_ref()), event, None, world)
+            });
+            shown.filter(|e| self.subject.as_ref().is_none_or(|s| e.subject.as_ref() == Some(s))).collect()
+        })
+    }
+
+    /// The matching events of a turn that come after `after`.
+    ///
+    /// # Errors
+    /// If history cannot be read.
+    async fn of_batch(
+        &self,
+        rest: &RestState,
+        view: &View,
+        batch: &EventBatch,
+        after: EventIndex,
+    ) -> Result<Vec<Exported>, ApiError> {
+        let mut shown = self.without_replay(view, batch, after);
+        // Only a replay knows the ledger entries of these events.
+        let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
+        if let Some(first) = incomplete {
+            let replay = Replay::new(&rest.hub, first, ReplayEnd::Including(batch.last())).await?;
+            let each = |events: Vec<Exported>, _: &Head, _: &Head| {
+                for event in events {
+                    if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
+                        *known = event;
+                    }
+                }
+            };
+            replay.for_each(each).await?;
+        }
+        Ok(shown)
+    }
+
+    /// The same filter for the index of history, which skips segments without matching events.
+    fn search(&self) -> Search {
+        let subject = self.subject.clone().map(IndexKey::Subject);
+        let terms = [self.job.map(IndexKey::Job), self.project.map(IndexKey::Project), subject];
+        let search = terms.into_iter().flatten().fold(Search::default(), |search, term| search.and([term]));
+        match &self.types {
+            Some(types) => {
+                let named = Event::TYPES.iter().filter(|(name, _)| type_fits(types, name));
+                search.and(named.map(|(name, _)| IndexKey::Type(name)))
+            }
+            None => search,
+        }
+    }
+
+    /// True if the filter is for one job, which ends in this turn.
+    fn ends_in(&self, batch: &EventBatch) -> bool {
+        let ends = |(index, event): (EventIndex, &Event)| {
+            let is_end = matches!(event, Event::JobSucceeded(_) | Event::JobFailed(_) | Event::JobCancelled(_));
+            is_end && job_of(index, event) == self.job
+        };
+        self.job.is_some() && batch.events().any(ends)
+    }
+}
+
+/// The name of the cluster in CloudEvents.
+pub fn source(rest: &RestState) -> String {
+    format!("/clusters/{}", rest.hub.cluster().hex())
+}
+
+/// The first `limit` events after `after` that match, and the index of the last one if there are more.
+///
+/// # Errors
+/// If history cannot be read.
+pub async fn page(
+    rest: &RestState,
+    view: &View,
+    filter: &EventFilter,
+    after: EventIndex,
+    limit: usize,
+) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
+    let end = view.index();
+    let mut events = Vec::new();
+    if after >= end {
+        return Ok((events, None));
+    }
+    let mut batches = rest.hub.history(after, filter.search());
+    while let Some(batch) = batches.next().await {
+        let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+        if batch.first() > end {
+            break;
+        }
+        // An exported log has no index: all of it is read, and other requests share this thread.
+        tokio::task::consume_budget().await;
+        events.extend(filter.of_batch(rest, view, &batch, after).await?);
+        if events.len() > limit {
+            events.truncate(limit);
+            let last = events.last().map(|e| e.place.index);
+            return Ok((events, last));
+        }
+        if batch.last() >= end {
+            break;
+        }
+    }
+    Ok((events, None))
+}
+
+/// The last `limit` matching events from after `after` to `upto`, latest first, and the index of the last one if there are more.
+///
+/// # Errors
+/// If history cannot be read.
+pub async fn page_back(
+    rest: &RestState,
+    view: &View,
+    filter: &EventFilter,
+    after: EventIndex,
+    upto: EventIndex,
+    limit: usize,
+) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
+    let mut events = Vec::new();
+    let mut length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
+    for stretch in rest.hub.event_ranges(after, filter.search()).rev() {
+        let (before, mut upto) = (EventIndex(stretch.start() - 1), upto.min(EventIndex(*stretch.end())));
+        while upto > before && events.len() <= limit {
+            let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
+            let mut window = Vec::new();
+            let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
+            while let Some(batch) = batches.next().await {
+                let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+                if batch.first() > upto {
+                    break;
+                }
+                window.extend(
+                    filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
+                );
+            }
+            events.extend(window.into_iter().rev());
+            (upto, length) = (from, (length * BACK_GROWTH).min(BACK_EVENTS_MAX));
+        }
+        if events.len() > limit {
+            break;
+        }
+    }
+    let more = events.len() > limit;
+    events.truncate(limit);
+    let last = events.last().map(|e| e.place.index).filter(|_| more);
+    Ok((events, last))
+}
+
+/// One client's stream. Invariant: it yields every matching event after the start exactly once, in order.
+pub struct EventStream {
+    rest: RestState,
+    filter: EventFilter,
+    /// The caller's API key. The stream ends when the key is revoked or expires.
+    key: KeyId,
+    expires_at: Instant,
+    /// Events up to here have been sent, or do not match.
+    cursor: EventIndex,
+    until_terminal: bool,
+    /// While the stream catches up: the turns to read, and the index of the last one.
+    history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
+    /// Held while `history` is read.
+    reads: Option<[OwnedSemaphorePermit; 2]>,
+    /// Whose concurrency limits apply.
+    project: Option<ProjectId>,
+    live: Receiver<Arc<CommittedBatch>>,
+    ready: VecDeque<Frame>,
+    has_ended: bool,
+    _permits: [OwnedSemaphorePermit; 2],
+}
+
+impl EventStream {
+    /// A stream of the events after `after`.
+    ///
+    /// # Errors
+    /// 429 if the project has too many streams, 503 if the node has.
+    pub fn new(
+        request: &ApiRequest,
+        filter: EventFilter,
+        after: EventIndex,
+        until_terminal: bool,
+    ) -> Result<EventStream, ApiError> {
+        let rest = &request.rest;
+        let project = request.key_project;
+        let permits = [rest.concurrency.acquire_in_project(project)?, rest.concurrency.acquire_at_node()?];
+        rest.hub.metrics().sse_clients.inc();
+        let mut stream = EventStream {
+            // Subscribe before reading history: turns committed meanwhile arrive twice, and the cursor skips the second copy.
+            live: rest.hub.subscribe(),
+            rest: rest.clone(),
+            filter,
+            key: request.key,
+            expires_at: request.expires_at(),
+            cursor: after,
+            until_terminal,
+            history: None,
+            reads: None,
+            project,
+            ready: VecDeque::from([Frame::default().retry(RETRY).comment("forge")]),
+            has_ended: false,
+            _permits: permits,
+        };
+        stream.catch_up();
+        Ok(stream)
+    }
+
+    /// Reads history from the cursor on: at the start, and whenever the client was too slow for the live events.
+    fn catch_up(&mut self) {
+        // The history reader may skip the event that revoked the key.
+        let read =
+            |w: &World| (EventIndex(w.head.events), w.projects.keys.get(&self.key).is_none_or(|k| k.revoked.is_some()));
+        let (end, revoked) = self.rest.hub.read(read);
+        if revoked {
+            self.bye();
+        } else if self.cursor < end {
+            let batches = self.rest.hub.history(self.cursor, self.filter.search());
+            self.history = Some((batches, end));
+        } else if self.until_terminal && self.job_has_ended() {
+            self.end();
+        }
+    }
+
+    fn job_has_ended(&self) -> bool {
+        let ended = |job: JobId| self.rest.hub.read(|w| w.jobs.jobs.get(&job).and_then(|j| j.ended));
+        self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
+    }
+
+    /// The server-sent events.
+    pub fn frames(self) -> impl futures::Stream<Item = Result<Frame, Infallible>> + Send {
+        futures::stream::unfold(self, |mut stream| async move { stream.next().await.map(|frame| (Ok(frame), stream)) })
+    }
+
+    async fn next(&mut self) -> Option<Frame> {
+        loop {
+            if let Some(frame) = self.ready.pop_front() {
+                return Some(frame);
+            }
+            if self.has_ended {
+                return None;
+            }
+            self.step_or_end().await;
+        }
+    }
+
+    async fn step_or_end(&mut self) {
+        let shutdown = self.rest.shutdown.clone();
+        let expired = tokio::time::sleep_until(self.expires_at);
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => self.bye(),
+            () = expired => self.bye(),
+            () = self.step() => {}
+        }
+    }
+
+    async fn step(&mut self) {
+        if let Some((history, end)) = &mut self.history {
+            if self.reads.is_none() {
+                self.reads = Some(self.rest.concurrency.acquire_history_read(self.project).await);
+            }
+            match history.next().await {
+                Some(Ok(read)) => self.take(&read.batch).await,
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "an event stream stops: history cannot be read");
+                    self.bye();
+                }
+                None => {
+                    self.cursor = self.cursor.max(*end);
+                    (self.history, self.reads) = (None, None);
+                    if self.until_terminal && self.job_has_ended() {
+                        self.end();
+                    }
+                }
+            }
+            return;
+        }
+        match self.live.recv().await {
+            Ok(batch) if batch.batch.last() <= self.cursor => {}
+            Ok(batch) if batch.batch.first().0 > self.cursor.0 + 1 => self.catch_up(),
+            Ok(batch) => self.take(&batch.batch).await,
+            Err(RecvError::Lagged(_)) => self.catch_up(),
+            Err(RecvError::Closed) => self.bye(),
+        }
+    }
+
+    async fn take(&mut self, batch: &EventBatch) {
+        match self.filter.of_batch(&self.rest, &View::present(&self.rest.hub), batch, self.cursor).await {
+            Ok(events) => self.ready.extend(events.iter().map(|event| frame(event, &source(&self.rest)))),
+            Err(_) => return self.bye(),
+        }
+        self.cursor = self.cursor.max(batch.last());
+        if batch.events().any(|(_, event)| matches!(event, Event::KeyRevoked(e) if e.key == self.key)) {
+            return self.bye();
+        }
+        if self.until_terminal && self.filter.ends_in(batch) {
+            self.end();
+        }
+    }
+
+    /// Ends the stream because its job has ended.
+    fn end(&mut self) {
+        self.ready.push_back(Frame::default().event("end").data(format!("{{\"index\":{}}}", self.cursor)));
+        self.has_ended = true;
+    }
+
+    /// Ends the stream early; the client may reconnect.
+    fn bye(&mut self) {
+        self.ready
+            .push_back(Frame::default().event("bye").retry(RETRY_BYE).data(format!("{{\"index\":{}}}", self.cursor)));
+        self.has_ended = true;
+    }
+}
+
+impl Drop for EventStream {
+    fn drop(&mut self) {
+        self.rest.hub.metrics().sse_clients.dec();
+    }
+}
+
+fn frame(event: &Exported, source: &str) -> Frame {
+    Frame::default().id(event.place.index.to_string()).event(event.name).data(event.cloud_event(source))
+}

@@ -1,0 +1,30 @@
+//! The settings for checks of results.
+
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use crate::ingress::view::View;
+use axum::body::Body;
+use forge_api::verification::{self, Settings, SettingsPatch};
+
+/// Shows how often results are checked, and how soon agents gain and lose trust.
+#[utoipa::path(get, path = "/v1/verification", operation_id = "getVerification", tag = "agents",
+    responses((status = 200, body = Settings)), security(("key" = ["agents:admin"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    respond(request.view().await?)
+}
+
+/// Changes some of these settings. They apply at once, also to running jobs.
+#[utoipa::path(patch, path = "/v1/verification", operation_id = "changeVerification", tag = "agents",
+    request_body = SettingsPatch, responses((status = 200, body = Settings)), security(("key" = ["cluster:admin"])))]
+pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let changed = verification::read(&body)?;
+    let replayed = !changed.settings.is_empty() && request.commit(&body, changed).await?.replayed;
+    let settings = respond(View::present(request.hub()))?;
+    Ok(response::mark_replayed(settings, replayed))
+}
+
+fn respond(view: View) -> ApiResult {
+    let now = view.now();
+    view.respond(|world| Ok(Settings::of(world, now)))
+}

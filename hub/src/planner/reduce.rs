@@ -1,0 +1,59 @@
+//! Combines a job's finished stages into its result document.
+
+use super::effect::{ask_adapter, fault};
+use crate::handle::Hub;
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::*;
+use forge_projections::adapter::Fault;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use tokio::runtime::Handle;
+
+/// # Errors
+/// A code and detail for the job's `error`.
+pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
+    let document = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
+    if document.len() > INLINE_BYTES_MAX {
+        let detail = format!("the result has {} bytes; at most {INLINE_BYTES_MAX} travel in the log", document.len());
+        return Err(fault("too-large-inline", detail));
+    }
+    let (digest, bytes) = (Digest::of(&document), document.len() as u64);
+    let outputs = named_blobs(&document);
+    tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "a reduction is made");
+    Ok(JobReduced { job, version, try_number, digest, bytes, document: Some(document), outputs }.into())
+}
+
+/// All blobs in a document, sorted. They are objects with the fields `digest` and `bytes`.
+fn named_blobs(document: &[u8]) -> Vec<Digest> {
+    fn collect(value: &Value, found: &mut BTreeSet<Digest>) {
+        match value {
+            Value::Array(items) => items.iter().for_each(|item| collect(item, found)),
+            Value::Object(fields) => {
+                let digest = fields.get("digest").and_then(Value::as_str).and_then(|text| text.parse().ok());
+                if let Some(digest) = digest.filter(|_| fields.contains_key("bytes")) {
+                    found.insert(digest);
+                }
+                fields.values().for_each(|item| collect(item, found));
+            }
+            _ => {}
+        }
+    }
+    let mut found = BTreeSet::new();
+    // A document that is not JSON names no blobs.
+    collect(&serde_json::from_slice(document).unwrap_or_default(), &mut found);
+    found.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blobs_are_found_anywhere_in_a_document() {
+        let (a, b) = (Digest([1; 32]), Digest([2; 32]));
+        let document =
+            format!(r#"{{"C":{{"digest":"{b}","bytes":1}},"parts":[{{"digest":"{a}","bytes":2}}],"x":"{a}"}}"#);
+        assert_eq!(named_blobs(document.as_bytes()), [a, b]);
+        assert!(named_blobs(b"{}").is_empty() && named_blobs(b"no").is_empty());
+    }
+}

@@ -1,0 +1,142 @@
+//! Reports what happens in the cluster: in counts of each minute for the charts, in metrics and in log lines.
+//!
+//! Each node reports for itself, from the events that it applies.
+
+use crate::handle::Hub;
+use crate::telemetry::log_lines;
+use forge_event::*;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::broadcast::error::RecvError;
+
+const MINUTES: usize = 60;
+const MINUTE_MS: u64 = 60_000;
+
+/// What happened in a minute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Counts {
+    pub shards: u64,
+    pub jobs_succeeded: u64,
+    pub jobs_failed: u64,
+}
+
+struct Minute {
+    start: Timestamp,
+    projects: BTreeMap<ProjectId, Counts>,
+}
+
+/// The last hour, oldest minute first.
+#[derive(Default)]
+pub struct Activity(Mutex<VecDeque<Minute>>);
+
+impl Activity {
+    /// Each minute since this node started, up to an hour. `project`: only what belongs to it.
+    pub fn of(&self, project: Option<ProjectId>, now: Timestamp) -> Vec<(Timestamp, Counts)> {
+        self.advance(now);
+        let minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sum = |minute: &Minute| {
+            let own = minute.projects.iter().filter(|(id, _)| project.is_none_or(|project| project == **id));
+            own.fold(Counts::default(), |sum, (_, one)| Counts {
+                shards: sum.shards + one.shards,
+                jobs_succeeded: sum.jobs_succeeded + one.jobs_succeeded,
+                jobs_failed: sum.jobs_failed + one.jobs_failed,
+            })
+        };
+        minutes.iter().map(|minute| (minute.start, sum(minute))).collect()
+    }
+
+    /// Adds the minutes until `now`, and drops those before the last hour.
+    fn advance(&self, now: Timestamp) {
+        let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = now.0 / MINUTE_MS * MINUTE_MS;
+        let oldest = current.saturating_sub((MINUTES as u64 - 1) * MINUTE_MS);
+        let next = minutes.back().map_or(current, |last| last.start.0 + MINUTE_MS).max(oldest);
+        for start in (next..=current).step_by(MINUTE_MS as usize) {
+            minutes.push_back(Minute { start: Timestamp(start), projects: BTreeMap::new() });
+        }
+        while minutes.len() > MINUTES {
+            minutes.pop_front();
+        }
+    }
+
+    fn add(&self, now: Timestamp, counted: &[(ProjectId, Counts)]) {
+        self.advance(now);
+        let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(minute) = minutes.back_mut() else { return };
+        for (project, new) in counted {
+            let counts = minute.projects.entry(*project).or_default();
+            counts.shards += new.shards;
+            counts.jobs_succeeded += new.jobs_succeeded;
+            counts.jobs_failed += new.jobs_failed;
+        }
+    }
+}
+
+/// What an event adds to the counts of its job's project.
+fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
+    let none = Counts::default();
+    match event {
+        // A shard that is computed again, to check it, counts once.
+        Event::ResultAccepted(e) if e.class != Class::Recomputed => {
+            Some((e.job, Counts { shards: e.shards.count(), ..none }))
+        }
+        Event::JobSucceeded(e) => Some((e.job, Counts { jobs_succeeded: 1, ..none })),
+        Event::JobFailed(e) => Some((e.job, Counts { jobs_failed: 1, ..none })),
+        _ => None,
+    }
+}
+
+/// Reports the events that this node applies from now on.
+pub async fn report(hub: Hub) {
+    let (mut batches, mut led) = (hub.subscribe(), 0);
+    // Those of events that were applied before.
+    hub.take_voided();
+    loop {
+        let batch = match batches.recv().await {
+            Ok(batch) => batch,
+            Err(RecvError::Lagged(batches)) => {
+                tracing::warn!(batches, "too much happened at once: log lines, metrics and charts lack some of it");
+                continue;
+            }
+            Err(RecvError::Closed) => return,
+        };
+        let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
+        // Turns of earlier terms had their lines from the leader of that time.
+        let leads = hub.is_leader() && batch.term == hub.term();
+        let (counted, ended): (Vec<(ProjectId, Counts)>, _) = hub.read(|world| {
+            hub.metrics().of_log.count(&batch, world);
+            let project = |job: &JobId| world.jobs.jobs.get(job).map(|job| job.project());
+            let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
+            (counted.collect(), log_lines::ended_jobs(&batch, world))
+        });
+        hub.metrics().of_log.count_voided(hub.take_voided());
+        // Not while the state is read: nothing could be applied until somebody reads the node's output.
+        if leads {
+            log_lines::write(&batch, &ended, &mut led);
+        }
+        if !counted.is_empty() {
+            hub.activity().add(hub.clock().now(), &counted);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_hour_is_kept_by_minute_and_project() {
+        let activity = Activity::default();
+        let at = |minute: u64| Timestamp(minute * MINUTE_MS + 5);
+        let shards = |shards| Counts { shards, ..Counts::default() };
+        activity.add(at(100), &[(ProjectId(1), shards(3)), (ProjectId(2), shards(4))]);
+        activity.add(at(102), &[(ProjectId(1), shards(5))]);
+        let seen =
+            |project, now| activity.of(project, now).into_iter().map(|(_, counts)| counts.shards).collect::<Vec<_>>();
+        assert_eq!(seen(None, at(102)), [7, 0, 5]);
+        assert_eq!(seen(Some(ProjectId(1)), at(103)), [3, 0, 5, 0]);
+        assert_eq!(seen(None, at(161)).len(), MINUTES);
+        assert_eq!(seen(None, at(161))[0], 5, "minute 100 is over an hour old");
+        assert_eq!(activity.of(None, at(5000)).len(), MINUTES);
+    }
+}

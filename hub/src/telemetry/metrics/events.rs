@@ -1,0 +1,150 @@
+//! Counts what happens in the cluster, from the events that this node applies.
+
+use super::{COARSE, buckets};
+use crate::storage::committed::Voided;
+use forge_event::*;
+use forge_log::CommittedBatch;
+use forge_projections::World;
+use forge_projections::jobs::JobState;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+use std::sync::atomic::AtomicU64;
+
+type Label = (&'static str, String);
+type Amount = Counter<f64, AtomicU64>;
+
+const CHECKS: [&str; 4] = ["confirmed", "disputed", "wrong", "abandoned"];
+const FLOWS: [&str; 9] =
+    ["issued", "reserved", "released", "charged", "refunded", "earned", "voided", "forfeited", "paid"];
+
+#[derive(Debug)]
+pub struct EventCounters {
+    jobs: Family<[Label; 2], Counter>,
+    job_durations: Family<[Label; 1], Histogram, fn() -> Histogram>,
+    shards: Family<[Label; 1], Counter>,
+    requeued: Family<[Label; 1], Counter>,
+    checks: Family<[Label; 1], Counter>,
+    credits: Family<[Label; 1], Amount>,
+}
+
+impl Default for EventCounters {
+    /// With a line for each label that is known now: Prometheus does not see an increase from nothing to 1.
+    fn default() -> EventCounters {
+        let counters = EventCounters {
+            jobs: Family::default(),
+            job_durations: Family::new_with_constructor(|| Histogram::new(buckets(&COARSE, -1, 6))),
+            shards: Family::default(),
+            requeued: Family::default(),
+            checks: Family::default(),
+            credits: Family::default(),
+        };
+        for kind in forge_projections::Adapters::kinds(&forge_adapters::Registry) {
+            for state in JobState::ALL.into_iter().filter(|state| state.is_final()) {
+                counters.job(kind, state);
+            }
+            drop(counters.job_durations.get_or_create(&[("kind", kind.into())]));
+            drop(counters.shards.get_or_create(&[("kind", kind.into())]));
+        }
+        for reason in RequeueReason::ALL {
+            drop(counters.requeued.get_or_create(&[("reason", reason.name().into())]));
+        }
+        CHECKS.iter().for_each(|outcome| counters.check(outcome, 0));
+        FLOWS.iter().for_each(|flow| counters.credit(flow, Credits(0)));
+        counters
+    }
+}
+
+impl EventCounters {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("jobs_ended", "Jobs that ended", self.jobs.clone());
+        registry.register(
+            "job_duration_seconds",
+            "From the submission of a job to its end",
+            self.job_durations.clone(),
+        );
+        registry.register(
+            "shards_computed",
+            "Accepted results, without those that only check others",
+            self.shards.clone(),
+        );
+        let help = "Shards that wait again, because their attempt gave no result that counts";
+        registry.register("shards_requeued", help, self.requeued.clone());
+        let help = "Results that other agents computed again. `wrong`: the agent was convicted; \
+            `disputed`: it is not clear yet who is wrong; `abandoned`: no other agent could do it";
+        registry.register("checks", help, self.checks.clone());
+        let help = "Credits. `issued` to projects, `reserved` for their jobs and `released` after them, `charged` for results, \
+            `earned` by providers, `forfeited` by wrong agents, `paid` out. Results that their agent does not sign are done again: \
+            subtract `refunded` from `charged`, and `voided` from `earned`";
+        registry.register("credits", help, self.credits.clone());
+    }
+
+    fn job(&self, kind: &str, state: JobState) -> Counter {
+        self.jobs.get_or_create(&[("kind", kind.into()), ("state", state.name().into())]).clone()
+    }
+
+    fn check(&self, outcome: &str, count: u64) {
+        self.checks.get_or_create(&[("outcome", outcome.into())]).inc_by(count);
+    }
+
+    fn credit(&self, flow: &str, amount: Credits) {
+        self.credits.get_or_create(&[("flow", flow.into())]).inc_by(amount.0 as f64 / 1e6);
+    }
+
+    /// `world`: the state after the turn, or a later one.
+    pub fn count(&self, batch: &CommittedBatch, world: &World) {
+        for (_, event) in batch.batch.events() {
+            self.count_event(batch.batch.at, event, world);
+        }
+    }
+
+    pub fn count_voided(&self, voided: Voided) {
+        self.credit("refunded", voided.refunded);
+        self.credit("voided", voided.unearned);
+    }
+
+    fn count_event(&self, now: Timestamp, event: &Event, world: &World) {
+        match event {
+            Event::ResultAccepted(e) if e.class != Class::Recomputed => {
+                if let Some(job) = world.jobs.jobs.get(&e.job) {
+                    self.shards.get_or_create(&[("kind", job.submitted.kind.clone())]).inc_by(e.shards.count());
+                }
+            }
+            Event::ShardRequeued(e) => {
+                self.requeued.get_or_create(&[("reason", e.reason.name().into())]).inc_by(e.shards.count());
+            }
+            Event::JobSucceeded(e) => self.job_ended(e.job, JobState::Succeeded, now, world),
+            Event::JobFailed(e) => self.job_ended(e.job, JobState::Failed, now, world),
+            Event::JobCancelled(e) => self.job_ended(e.job, JobState::Cancelled, now, world),
+            Event::ShardVerified(e) => self.check("confirmed", e.shards.count()),
+            Event::AgentProvenWrong(_) => self.check("wrong", 1),
+            Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
+            Event::SpotCheckAbandoned(e) => self.check("abandoned", e.shards.count()),
+            Event::CreditsIssued(e) => self.credit("issued", e.amount),
+            Event::CreditHeld(e) => self.credit("reserved", e.amount),
+            Event::CreditReleased(e) => self.credit("released", e.amount),
+            Event::CreditAccrued(e) => {
+                if let Some((charge, payout)) = world.charge_of(e) {
+                    self.credit("earned", payout);
+                    if e.purpose == Purpose::Result {
+                        self.credit("charged", charge);
+                    }
+                }
+            }
+            Event::CreditRefunded(e) => self.credit("refunded", e.amount),
+            Event::CreditForfeited(e) => self.credit("forfeited", e.amount),
+            Event::PayoutConfirmed(e) => self.credit("paid", e.amount),
+            _ => {}
+        }
+    }
+
+    fn job_ended(&self, id: JobId, state: JobState, now: Timestamp, world: &World) {
+        if let Some(job) = world.jobs.jobs.get(&id) {
+            let kind = &job.submitted.kind;
+            self.job(kind, state).inc();
+            let seconds = now.since(job.created_at).0 as f64 / 1000.0;
+            self.job_durations.get_or_create(&[("kind", kind.clone())]).observe(seconds);
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Telemetry: metrics, recent activity and log lines.
+
+pub mod activity;
+mod log_lines;
+pub mod metrics;
