@@ -71,7 +71,7 @@ codes! {
     OffsetMismatch "offset-mismatch" 409 no "The upload does not stand there"
         "A resumed upload goes on where the last one stopped on this node; `upload_offset` says where that is. So does a HEAD request to the same URL."
         "the upload stands at byte 1048576; go on with Upload-Offset: 1048576, or begin anew at 0";
-    ContainerRefusesCodec "container-refuses-codec" 422 no "The container cannot hold this codec"
+    UnsupportedCodec "unsupported-codec" 422 no "The container cannot hold this codec"
         "The output container does not support a chosen codec. Choose another container or codec."
         "#/spec/container: mp4 does not hold ffv1";
     NotYet "not-yet" 422 no "This hub cannot do this yet"

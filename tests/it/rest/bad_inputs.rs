@@ -1,9 +1,9 @@
 //! Bad inputs are rejected at the right field, with a suggestion, and leave nothing behind.
 //!
 //! The cases are those of `projections/adapters/tests/bad_input`. Some faults show only while a job runs, and end it:
-//! - `ffmpeg`: `input-unreadable`, `input-truncated`, `input-damaged`, `no-video`, `no-frames`, `format-not-taken`,
-//!   `resolution-changes`, `negative-pts`, `times-not-ascending`, `audio-unreadable`, `subtitle-unreadable`, `cues-overlap`, and
-//!   `container-refuses-codec` for copied tracks;
+//! - `ffmpeg`: `input-unreadable`, `input-truncated`, `input-damaged`, `no-video`, `no-frames`, `unsupported-format`,
+//!   `resolution-changes`, `negative-pts`, `non-monotonic-timestamps`, `audio-unreadable`, `subtitle-unreadable`, `cues-overlap`, and
+//!   `unsupported-codec` for copied tracks;
 //! - `climate_pca`: `too-large` and other faults of numbers that are not read in advance, and `rank-deficient`;
 //! - `blas`: `not-positive-definite`.
 

@@ -1,40 +1,37 @@
-//! Parses mp4 and mov files with one track, as encoders write them.
-//!
-//! Never panics, whatever the bytes.
+//! Parses the single-track MP4 and MOV files that ffmpeg's encoders write. Never panics on malformed input.
 
 use alloc::vec::Vec;
 use forge_adapters::ffmpeg::mp4_reader::{ByteReader, child, children, full};
-use forge_adapters::ffmpeg::parts::Sizes;
+use forge_adapters::ffmpeg::part_file::Sizes;
 
-/// Most samples of a track.
 const SAMPLES_MAX: u64 = 1 << 31;
 
-/// The only track of an mp4 or mov file.
+/// The single track of an MP4 or MOV file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mp4Track {
-    /// First sample entry, without its `btrt` box, because bit rates differ between cells.
+    /// The sample entry, minus its `btrt` box because bitrates vary between segments.
     pub entry: Vec<u8>,
-    /// Time scales of the movie and of the track. Units: ticks per second.
+    /// Ticks per second for the movie and for the track.
     pub movie_scale: u32,
     pub timescale: u32,
-    /// Units: 1/65536 pixel.
+    /// Display size, in 16.16 fixed point.
     pub width: u32,
     pub height: u32,
-    /// Edit list: duration (movie's ticks) and media time (track's ticks; -1 for an empty edit).
+    /// Edit list as `(duration in movie ticks, media time in track ticks)`. A media time of -1 is an empty edit.
     pub edits: Vec<(u64, i64)>,
-    /// Runs of equal sample durations: count, duration.
+    /// Run-length encoded sample durations as `(count, duration)`.
     pub durations: Vec<(u32, u32)>,
-    /// Runs of equal composition offsets: count, offset.
+    /// Run-length encoded composition offsets as `(count, offset)`.
     pub offsets: Vec<(u32, i32)>,
-    /// Numbers of the sync samples, from 1. `None`: all samples are sync samples.
+    /// One-based sync sample numbers, or `None` if every sample is a sync sample.
     pub sync: Option<Vec<u32>>,
     pub sizes: Sizes,
-    /// The samples in decoding order. An encoder that writes a single track leaves no gaps between them.
+    /// The samples in decode order. They are contiguous in a single-track file.
     pub media: Vec<u8>,
 }
 
 impl Mp4Track {
-    /// Parses a file; `None` unless it has exactly one valid track.
+    /// Parses a file, or returns `None` unless it has exactly one valid track.
     pub fn read(file: &[u8]) -> Option<Mp4Track> {
         let moov = child(file, b"moov")?;
         let mut traks = children(moov).filter(|(name, _)| name == b"trak");
@@ -69,7 +66,7 @@ impl Mp4Track {
         (timed == samples && (shifted == samples || track.offsets.is_empty())).then_some(track)
     }
 
-    /// Composition time of each sample, in decoding order. Units: ticks of the track.
+    /// Returns each sample's composition time in track ticks, in decode order.
     pub fn times(&self) -> Vec<i64> {
         let mut times = Vec::with_capacity(self.sizes.count() as usize);
         let mut at = 0i64;
@@ -84,7 +81,7 @@ impl Mp4Track {
         times
     }
 
-    /// Whether decoding can start at this sample, counted from 0.
+    /// Whether the sample at this zero-based index is a sync sample.
     pub fn is_sync(&self, sample: u32) -> bool {
         self.sync.as_ref().is_none_or(|sync| sync.binary_search(&(sample + 1)).is_ok())
     }
@@ -97,7 +94,7 @@ fn read_scale(body: &[u8]) -> Option<u32> {
     fields.u32().filter(|scale| *scale > 0)
 }
 
-/// Width and height, the last fields of a `tkhd` box.
+/// Reads the width and height from the end of a `tkhd` box.
 fn read_dimensions(body: &[u8]) -> Option<(u32, u32)> {
     let end = body.len().checked_sub(8)?;
     let mut fields = ByteReader(&body[end..]);
@@ -138,7 +135,7 @@ fn read_sizes(body: &[u8]) -> Option<Sizes> {
     (0..count).map(|_| fields.u32()).collect::<Option<Vec<u32>>>().map(Sizes::Each)
 }
 
-/// Length of a visual sample entry before its child boxes. Units: bytes.
+/// Size of a visual sample entry up to its child boxes.
 const VISUAL_ENTRY: usize = 86;
 
 fn read_entry(stsd: &[u8]) -> Option<Vec<u8>> {
@@ -162,7 +159,7 @@ fn read_entry(stsd: &[u8]) -> Option<Vec<u8>> {
     Some(kept)
 }
 
-/// The samples; `None` if the file has more or fewer bytes of them. A file without samples may have fragments.
+/// Returns the `mdat` body if its size matches the sample table. A fragmented file has an empty sample table.
 fn read_media(file: &[u8], sizes: &Sizes) -> Option<Vec<u8>> {
     if sizes.sum() == 0 {
         return Some(Vec::new());

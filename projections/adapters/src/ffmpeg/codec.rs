@@ -1,6 +1,6 @@
-//! Codecs, options and filters that a job may use, and their ffmpeg arguments.
+//! The allowlist of codecs, encoder options and filters, and their translation to ffmpeg arguments.
 //!
-//! Security: only numbers and names listed in this file reach a command line, never text from a client.
+//! Only numbers and the names listed here ever reach a command line. Client-supplied strings never do.
 
 use alloc::format;
 use alloc::string::String;
@@ -17,7 +17,7 @@ pub enum Container {
 }
 
 impl Container {
-    /// In the order of the variants.
+    /// Names in variant order.
     pub const WORDS: [&'static str; 3] = ["mp4", "mov", "mkv"];
 
     pub fn word(self) -> &'static str {
@@ -49,7 +49,7 @@ const SPEEDS: [&str; 14] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "1
 impl VideoCodec {
     pub const ALL: [VideoCodec; 5] =
         [VideoCodec::X264, VideoCodec::X265, VideoCodec::SvtAv1, VideoCodec::Vp9, VideoCodec::Ffv1];
-    /// In the order of [`VideoCodec::ALL`].
+    /// Names in the order of [`VideoCodec::ALL`].
     pub const WORDS: [&'static str; 5] = ["libx264", "libx265", "libsvtav1", "libvpx-vp9", "ffv1"];
 
     pub fn word(self) -> &'static str {
@@ -65,7 +65,7 @@ impl VideoCodec {
         }
     }
 
-    /// Largest `crf`; 0 if the codec has no such option.
+    /// Maximum `crf`, or 0 if the codec has no such option.
     pub fn crf_max(self) -> u64 {
         match self {
             VideoCodec::X264 | VideoCodec::X265 => 51,
@@ -74,7 +74,7 @@ impl VideoCodec {
         }
     }
 
-    /// Whether the codec has a constant quantiser (`qp`), up to [`VideoCodec::crf_max`].
+    /// Whether the codec has a constant-QP mode. `qp` has the same range as `crf`.
     pub fn has_qp(self) -> bool {
         matches!(self, VideoCodec::X264 | VideoCodec::X265 | VideoCodec::SvtAv1)
     }
@@ -83,7 +83,7 @@ impl VideoCodec {
         self != VideoCodec::SvtAv1
     }
 
-    /// Values of `preset`.
+    /// Valid values of `preset`.
     pub fn presets(self) -> &'static [&'static str] {
         match self {
             VideoCodec::X264 | VideoCodec::X265 => &PRESETS,
@@ -114,7 +114,7 @@ impl VideoCodec {
         }
     }
 
-    /// Estimated encoding time per pixel at the default preset. Units: nanoseconds.
+    /// Estimated encoding time per pixel at the default preset, in nanoseconds.
     pub fn pixel_cost_ns(self) -> u64 {
         match self {
             VideoCodec::X264 | VideoCodec::SvtAv1 => 60,
@@ -132,7 +132,7 @@ pub enum Quality {
     Lossless,
 }
 
-/// Pixel format for the filter `format`.
+/// Target of the `format` filter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PixelFormat {
@@ -147,7 +147,7 @@ pub enum PixelFormat {
 }
 
 impl PixelFormat {
-    /// In the order of the variants.
+    /// Names in variant order.
     pub const WORDS: [&'static str; 8] = PIXELS;
 
     pub fn word(self) -> &'static str {
@@ -155,7 +155,7 @@ impl PixelFormat {
     }
 }
 
-/// A filter that changes each frame independently of the others.
+/// A stateless filter: each output frame depends on a single input frame.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Filter {
@@ -173,8 +173,8 @@ pub enum Filter {
 }
 
 impl Filter {
-    /// ffmpeg's notation of this filter.
-    pub fn text(&self) -> String {
+    /// Formats the filter in ffmpeg's filtergraph syntax.
+    pub fn to_filtergraph(&self) -> String {
         match *self {
             Filter::Scale(w, h) => format!("scale={w}:{h}"),
             Filter::Crop(w, h, x, y) => format!("crop={w}:{h}:{x}:{y}:exact=1"),
@@ -186,7 +186,7 @@ impl Filter {
     }
 }
 
-/// Settings of the output's video stream.
+/// Encoding settings for the output video stream.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Video {
     pub codec: VideoCodec,
@@ -203,25 +203,25 @@ impl Video {
         self.quality == Quality::Lossless
     }
 
-    /// Whether the encoded bytes depend on the ffmpeg build and the CPU. Only FFV1 without format conversion does
-    /// not.
+    /// Whether the bitstream depends on the ffmpeg build and the CPU. It does for everything except FFV1 with no
+    /// filter other than `crop` and no pixel format conversion.
     pub fn depends_on_encoder(&self) -> bool {
-        let touched = self.filters.iter().any(|f| !matches!(f, Filter::Crop(..)));
-        self.codec != VideoCodec::Ffv1 || self.pix_fmt.is_some() || touched
+        let alters_pixels = self.filters.iter().any(|f| !matches!(f, Filter::Crop(..)));
+        self.codec != VideoCodec::Ffv1 || self.pix_fmt.is_some() || alters_pixels
     }
 
-    /// ffmpeg's notation of all filters, each followed by a comma.
+    /// Formats the filters as an ffmpeg filter chain with a trailing comma.
     pub fn filter_chain(&self) -> String {
-        let mut chain: String = self.filters.iter().map(|f| f.text() + ",").collect();
-        if let Some(place) = self.pix_fmt {
-            chain += &format!("format={},", self.codec.pixel_formats()[usize::from(place)]);
+        let mut chain: String = self.filters.iter().map(|f| f.to_filtergraph() + ",").collect();
+        if let Some(position) = self.pix_fmt {
+            chain += &format!("format={},", self.codec.pixel_formats()[usize::from(position)]);
         }
         chain
     }
 
-    /// Arguments for the encoder: one thread, closed groups of pictures, no encoder version in the stream.
+    /// Returns encoder arguments for reproducible output: one thread, closed GOPs, no version string in the bitstream.
     pub fn encoder(&self) -> String {
-        let preset = self.preset.map_or("", |place| self.codec.presets()[usize::from(place)]);
+        let preset = self.preset.map_or("", |position| self.codec.presets()[usize::from(position)]);
         let quality = match (self.quality, self.codec) {
             (Quality::Crf(crf), _) => format!("-crf {crf}"),
             (Quality::Qp(qp), _) => format!("-qp {qp}"),
@@ -230,7 +230,7 @@ impl Video {
             (Quality::Lossless, _) => "-qp 0".into(),
         };
         let options = match self.codec {
-            // NAL units of type 6 (SEI) would name the encoder's version.
+            // Strip SEI NAL units (type 6), which contain the encoder version.
             VideoCodec::X264 => format!(
                 "-preset {preset} {quality} -x264-params open-gop=0:sliced-threads=0 -bsf:v filter_units=remove_types=6"
             ),
@@ -249,7 +249,7 @@ impl Video {
     }
 }
 
-/// How an audio track is treated.
+/// The encoder for an audio track, or `copy` or `drop`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AudioCodec {
@@ -275,7 +275,7 @@ impl AudioCodec {
         AudioCodec::Copy,
         AudioCodec::Drop,
     ];
-    /// In the order of [`AudioCodec::ALL`].
+    /// Names in the order of [`AudioCodec::ALL`].
     pub const WORDS: [&'static str; 7] = ["aac", "libopus", "flac", "pcm_s16le", "pcm_s24le", "copy", "drop"];
 
     pub fn word(self) -> &'static str {
@@ -291,12 +291,12 @@ impl AudioCodec {
         }
     }
 
-    /// Whether decoded samples are identical to the source's.
+    /// Whether the output decodes to exactly the source's samples.
     pub fn lossless(self) -> bool {
         !matches!(self, AudioCodec::Aac | AudioCodec::Opus)
     }
 
-    /// Codec of tracks for which the job names none.
+    /// Returns the codec to use when the spec has no `audio` list.
     pub fn default_for(container: Container, lossless: bool) -> AudioCodec {
         match (container, lossless) {
             (_, false) => AudioCodec::Aac,
@@ -305,12 +305,12 @@ impl AudioCodec {
         }
     }
 
-    /// Supported channel layouts, if ffmpeg does not pick a supported one by itself.
+    /// Supported channel layouts, for encoders where ffmpeg fails to negotiate one.
     pub fn channel_layouts(self) -> Option<&'static str> {
         (self == AudioCodec::Opus).then_some("mono|stereo|3.0|quad|5.0|5.1|6.1|7.1")
     }
 
-    /// Default bit rate, if the codec has one. Units: bits per second.
+    /// Default bitrate in bits per second, if the codec has one.
     pub fn default_bitrate(self) -> Option<u32> {
         match self {
             AudioCodec::Aac => Some(128_000),
@@ -320,7 +320,7 @@ impl AudioCodec {
     }
 }
 
-/// Whether `copy` can put a source's codec into `container`.
+/// Whether an audio stream in `codec` can be stream-copied into `container`.
 pub fn copy_fits(codec: &str, container: Container) -> bool {
     let mp4 = ["aac", "mp3", "ac3", "eac3", "alac", "opus", "flac"].contains(&codec);
     let mov =
@@ -328,23 +328,23 @@ pub fn copy_fits(codec: &str, container: Container) -> bool {
     match container {
         Container::Mp4 => mp4,
         Container::Mov => mov,
-        // Parts are stored as mp4 or mov before they are muxed into mkv.
+        // Part files are MP4 or MOV even when the output is Matroska.
         Container::Mkv => mp4 || mov,
     }
 }
 
-/// Settings of an audio track of the output.
+/// Encoding settings for one output audio track.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Audio {
-    /// Position among the source's audio tracks, from 0.
+    /// Zero-based index among the source's audio tracks.
     pub track: u8,
     pub codec: AudioCodec,
-    /// Units: bits per second. `None`: the codec has none, or the encoder chooses it by the number of channels.
+    /// Bits per second. `None` if the codec has no bitrate or the encoder should derive it from the channel count.
     pub bitrate: Option<u32>,
 }
 
 impl Audio {
-    /// Arguments for the encoder.
+    /// Returns the encoder arguments.
     pub fn encoder(&self) -> String {
         let exact = if self.codec == AudioCodec::Copy { "" } else { "-threads:a 1 -flags:a +bitexact" };
         let bitrate = self.bitrate.map_or(String::new(), |bitrate| format!("-b:a {bitrate}"));

@@ -1,4 +1,4 @@
-//! Follows the frame size through the filter chain, to reject a job whose encoder would refuse the frames.
+//! Tracks the frame size through the filter chain to reject jobs that a filter or the encoder would fail on.
 
 use super::codec::{Filter, Video, VideoCodec};
 use crate::faults::Faults;
@@ -8,7 +8,7 @@ use forge_projections::adapter::{Fault, SpecFault};
 
 /// ffmpeg requires (width + 128)·(height + 128) to be less than this.
 const AREA_MAX: u64 = (i32::MAX / 8) as u64;
-/// Smallest width and height that `libx265` accepts.
+/// Minimum width and height for `libx265`.
 const X265_SIDE_MIN: u32 = 16;
 
 /// Format of the source's frames.
@@ -22,12 +22,12 @@ pub struct SourceFormat<'a> {
 #[derive(Clone, Copy)]
 enum Dimensions {
     Unknown,
-    /// Size in the file. Rotation metadata may swap the sides.
+    /// The coded size. Rotation metadata may swap width and height.
     MaybeRotated(u32, u32),
     Known(u32, u32),
 }
 
-/// Chroma subsampling, which decides whether sides must be even.
+/// Chroma subsampling, which determines whether the dimensions must be even.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Chroma {
     Unknown,
@@ -37,7 +37,7 @@ enum Chroma {
 }
 
 impl Chroma {
-    /// Parses ffmpeg's name of a pixel format.
+    /// Derives the subsampling from an ffmpeg pixel format name.
     fn of(format: &str) -> Chroma {
         match () {
             () if format.contains("420") || format.starts_with("nv12") || format.starts_with("p010") => Chroma::Yuv420,
@@ -52,17 +52,17 @@ impl Chroma {
     }
 }
 
-/// Adds faults that the spec alone shows.
+/// Reports the errors that can be detected without the source.
 pub fn check_spec(video: &Video, faults: &mut Faults) {
     if let Err(fault) = walk(video, None) {
         faults.push(fault);
     }
 }
 
-/// Checks again once the source is known.
+/// Repeats the check with the probed source format.
 ///
 /// # Errors
-/// The reason why a filter or the encoder would fail.
+/// Fails if a filter or the encoder would reject the frames.
 pub fn check_source(video: &Video, source: SourceFormat<'_>) -> Result<(), Fault> {
     walk(video, Some(source)).map_err(|SpecFault { pointer, code, detail, fix }| {
         Fault::new(code, format!("{pointer}: {detail}; {}", fix.unwrap_or_default()))
@@ -90,8 +90,8 @@ fn walk(video: &Video, source: Option<SourceFormat<'_>>) -> Result<(), SpecFault
             Filter::Eq { .. } => {}
         }
     }
-    if let Some(place) = video.pix_fmt {
-        chroma = Chroma::of(video.codec.pixel_formats()[usize::from(place)]);
+    if let Some(position) = video.pix_fmt {
+        chroma = Chroma::of(video.codec.pixel_formats()[usize::from(position)]);
     } else if video.codec == VideoCodec::SvtAv1 {
         chroma = Chroma::Yuv420;
     }
@@ -104,9 +104,9 @@ fn check_area(pointer: &str, width: u32, height: u32) -> Result<(), SpecFault> {
     }
     Err(SpecFault {
         pointer: pointer.into(),
-        code: "picture-too-large",
-        detail: format!("a picture of {width}x{height} is more than ffmpeg handles"),
-        fix: Some(format!("make (width + 128) times (height + 128) less than {AREA_MAX}")),
+        code: "frame-too-large",
+        detail: format!("frame size {width}x{height} exceeds ffmpeg's limit"),
+        fix: Some(format!("keep (width + 128) * (height + 128) below {AREA_MAX}")),
     })
 }
 
@@ -122,14 +122,14 @@ fn check_window(pointer: &str, dimensions: Dimensions, [right, bottom]: [u32; 2]
     }
     Err(SpecFault {
         pointer: pointer.into(),
-        code: "crop-outside-picture",
-        detail: format!("the window ends at {right},{bottom}, outside of the picture of {width}x{height}"),
-        fix: Some("make left + width and top + height no more than the picture's sides".into()),
+        code: "crop-out-of-bounds",
+        detail: format!("the crop area extends to ({right}, {bottom}), outside the {width}x{height} frame"),
+        fix: Some("keep left + width and top + height within the frame size".into()),
     })
 }
 
 fn check_encoder(codec: VideoCodec, pointer: &str, dimensions: Dimensions, chroma: Chroma) -> Result<(), SpecFault> {
-    let (width, height, turned) = match dimensions {
+    let (width, height, maybe_rotated) = match dimensions {
         Dimensions::Unknown => return Ok(()),
         Dimensions::Known(width, height) => (width, height, false),
         Dimensions::MaybeRotated(width, height) => (width, height, true),
@@ -137,31 +137,33 @@ fn check_encoder(codec: VideoCodec, pointer: &str, dimensions: Dimensions, chrom
     if codec == VideoCodec::X265 && width.min(height) < X265_SIDE_MIN {
         return Err(SpecFault {
             pointer: pointer.into(),
-            code: "picture-too-small",
-            detail: format!("`libx265` takes no side below {X265_SIDE_MIN}; these pictures are {width}x{height}"),
+            code: "frame-too-small",
+            detail: format!(
+                "`libx265` requires frames of at least {X265_SIDE_MIN}x{X265_SIDE_MIN}, got {width}x{height}"
+            ),
             fix: Some(format!("scale to at least {X265_SIDE_MIN}x{X265_SIDE_MIN}, or use libx264")),
         });
     }
-    let halves = matches!(codec, VideoCodec::X264 | VideoCodec::X265 | VideoCodec::SvtAv1);
+    let needs_even = matches!(codec, VideoCodec::X264 | VideoCodec::X265 | VideoCodec::SvtAv1);
     let odd = match chroma {
         Chroma::Yuv420 => width % 2 == 1 || height % 2 == 1,
-        Chroma::Yuv422 => width % 2 == 1 && (!turned || height % 2 == 1),
+        Chroma::Yuv422 => width % 2 == 1 && (!maybe_rotated || height % 2 == 1),
         Chroma::Yuv444 | Chroma::Unknown => false,
     };
-    if !halves || !odd {
+    if !needs_even || !odd {
         return Ok(());
     }
     let (even_width, even_height) = (width.next_multiple_of(2), height.next_multiple_of(2));
     let other = if codec == VideoCodec::SvtAv1 { "" } else { ", or set `pix_fmt` to yuv444p" };
     Err(SpecFault {
         pointer: pointer.into(),
-        code: "odd-sides",
+        code: "odd-dimensions",
         detail: format!(
-            "`{}` takes even sides at {}; these pictures are {width}x{height}",
+            "`{}` requires even dimensions with {} chroma subsampling, got {width}x{height}",
             codec.word(),
             chroma.word()
         ),
-        fix: Some(format!("scale to {even_width}x{even_height} or other even sides{other}")),
+        fix: Some(format!("scale to an even size such as {even_width}x{even_height}{other}")),
     })
 }
 
@@ -177,45 +179,48 @@ mod tests {
         Video { codec, quality: Quality::Crf(23), preset: None, pix_fmt: None, filters: Vec::from(filters) }
     }
 
-    /// Fault codes before and after the source is known.
+    /// Returns the error codes without and with the source format.
     fn codes(video: &Video, source: SourceFormat<'_>) -> (Option<&'static str>, Option<&'static str>) {
-        let code = |walked: Result<(), SpecFault>| walked.err().map(|refusal| refusal.code);
+        let code = |walked: Result<(), SpecFault>| walked.err().map(|fault| fault.code);
         (code(walk(video, None)), code(walk(video, Some(source))))
     }
 
     #[test]
-    fn subsampled_formats_need_even_sides() {
+    fn subsampled_formats_need_even_dimensions() {
         let odd = [Filter::Scale(63, 48)];
-        assert_eq!(codes(&video(VideoCodec::X264, &odd), SOURCE), (None, Some("odd-sides")));
-        assert_eq!(codes(&video(VideoCodec::SvtAv1, &odd), SOURCE), (Some("odd-sides"), Some("odd-sides")));
+        assert_eq!(codes(&video(VideoCodec::X264, &odd), SOURCE), (None, Some("odd-dimensions")));
+        assert_eq!(codes(&video(VideoCodec::SvtAv1, &odd), SOURCE), (Some("odd-dimensions"), Some("odd-dimensions")));
         assert_eq!(codes(&video(VideoCodec::Vp9, &odd), SOURCE), (None, None));
         assert_eq!(codes(&video(VideoCodec::Ffv1, &odd), SOURCE), (None, None));
-        let said = [Filter::Scale(63, 48), Filter::Format(PixelFormat::Yuv420p)];
-        assert_eq!(codes(&video(VideoCodec::X265, &said), SOURCE), (Some("odd-sides"), Some("odd-sides")));
-        let whole = Video { pix_fmt: Some(2), ..video(VideoCodec::X264, &said) };
-        assert_eq!(codes(&whole, SOURCE), (None, None), "4:4:4 takes any");
-        let across = Video { pix_fmt: Some(1), ..video(VideoCodec::X264, &[Filter::Scale(64, 47)]) };
-        assert_eq!(codes(&across, SOURCE), (None, None), "4:2:2 shares colours across only");
+        let explicit = [Filter::Scale(63, 48), Filter::Format(PixelFormat::Yuv420p)];
+        assert_eq!(
+            codes(&video(VideoCodec::X265, &explicit), SOURCE),
+            (Some("odd-dimensions"), Some("odd-dimensions"))
+        );
+        let yuv444 = Video { pix_fmt: Some(2), ..video(VideoCodec::X264, &explicit) };
+        assert_eq!(codes(&yuv444, SOURCE), (None, None), "4:4:4 allows any size");
+        let yuv422 = Video { pix_fmt: Some(1), ..video(VideoCodec::X264, &[Filter::Scale(64, 47)]) };
+        assert_eq!(codes(&yuv422, SOURCE), (None, None), "4:2:2 is only subsampled horizontally");
         let source = SourceFormat { width: 161, ..SOURCE };
-        assert_eq!(codes(&video(VideoCodec::X264, &[]), source), (None, Some("odd-sides")));
+        assert_eq!(codes(&video(VideoCodec::X264, &[]), source), (None, Some("odd-dimensions")));
     }
 
     #[test]
-    fn crop_windows_must_lie_within_the_frame() {
+    fn crop_area_must_lie_within_the_frame() {
         let crop = |w, h, x, y| video(VideoCodec::Ffv1, &[Filter::Crop(w, h, x, y)]);
-        assert_eq!(codes(&crop(400, 400, 0, 0), SOURCE), (None, Some("crop-outside-picture")));
-        assert_eq!(codes(&crop(100, 100, 61, 0), SOURCE), (None, Some("crop-outside-picture")));
+        assert_eq!(codes(&crop(400, 400, 0, 0), SOURCE), (None, Some("crop-out-of-bounds")));
+        assert_eq!(codes(&crop(100, 100, 61, 0), SOURCE), (None, Some("crop-out-of-bounds")));
         assert_eq!(codes(&crop(100, 100, 60, 20), SOURCE), (None, None));
-        assert_eq!(codes(&crop(120, 160, 0, 0), SOURCE), (None, None), "the picture may be turned");
+        assert_eq!(codes(&crop(120, 160, 0, 0), SOURCE), (None, None), "the source may be rotated");
         let scaled = video(VideoCodec::Ffv1, &[Filter::Scale(64, 48), Filter::Crop(64, 48, 1, 0)]);
-        assert_eq!(codes(&scaled, SOURCE).0, Some("crop-outside-picture"));
+        assert_eq!(codes(&scaled, SOURCE).0, Some("crop-out-of-bounds"));
     }
 
     #[test]
     fn frames_must_have_a_supported_size() {
         let huge = video(VideoCodec::Ffv1, &[Filter::Scale(16_384, 16_384)]);
-        assert_eq!(codes(&huge, SOURCE).0, Some("picture-too-large"));
+        assert_eq!(codes(&huge, SOURCE).0, Some("frame-too-large"));
         assert_eq!(codes(&video(VideoCodec::Ffv1, &[Filter::Scale(16_384, 8192)]), SOURCE), (None, None));
-        assert_eq!(codes(&video(VideoCodec::X265, &[Filter::Scale(64, 8)]), SOURCE).0, Some("picture-too-small"));
+        assert_eq!(codes(&video(VideoCodec::X265, &[Filter::Scale(64, 8)]), SOURCE).0, Some("frame-too-small"));
     }
 }

@@ -1,22 +1,27 @@
-//! `ffmpeg`: transcodes a video in parallel. The output has the same time stamps, and with a lossless codec the same
-//! pixels, as a single ffmpeg run over the whole file.
+//! The `ffmpeg` kind: parallel video transcoding.
 //!
-//! A *cell* is a run of consecutive frames that is encoded on its own; a shard encodes one or more cells. A job has
-//! four stages: probe (one agent decodes the source once), parts (agents encode cells and audio tracks), mux (one
-//! agent joins the parts), check (one agent decodes the output). The hub runs no codec; agents call the `ffmpeg`
-//! installed on their machine.
+//! The output has the same timestamps as a single ffmpeg run over the whole file and, with a lossless codec, the same
+//! pixels. The unit of work is a *segment*, a run of consecutive frames that is encoded as a closed GOP sequence.
+//! A job has four stages:
+//!
+//! 1. **Probe.** One agent decodes the source and indexes its frames.
+//! 2. **Encode.** Agents encode segments, audio tracks and subtitle tracks into part files.
+//! 3. **Mux.** One agent assembles the part files into the output container.
+//! 4. **Check.** One agent decodes the output and compares it with the index.
+//!
+//! The hub never runs a codec. Agents call their locally installed `ffmpeg`.
 
-mod cells;
 pub mod codec;
+pub mod defects;
 mod dimensions;
 pub(crate) mod fields;
 pub mod mp4_layout;
 pub mod mp4_reader;
 mod mp4_writer;
-pub mod parts;
+pub mod part_file;
 mod plan;
+mod segments;
 pub mod source_index;
-pub mod source_info;
 pub mod spec;
 pub mod stages;
 pub mod subtitles;
@@ -37,65 +42,58 @@ use forge_projections::adapter::{
 use forge_projections::price::ShardCosts;
 use serde_json::Value;
 use spec::Spec;
-use stages::{PlanBody, Stage, SubtitlePlan};
+use stages::Stage;
 
-/// Failure codes caused by the input or the spec, so that trying another agent is pointless. Each has an explanation
-/// for the user.
+/// Failures caused by the input or the spec, which another agent would hit too, each with advice for the user.
 const PERMANENT: [(&str, &str); 24] = [
     (
         "audio-unreadable",
-        "ffmpeg cannot decode an audio track, or encode it as asked; use another codec, or leave it out with codec drop",
+        "ffmpeg failed to decode or encode an audio track; try another codec, or set the track's codec to `drop`",
     ),
-    (
-        "cells-differ",
-        "the encoder begins cells with different stream headers; set `cell_frames` so high that there is one cell, or use another codec",
-    ),
-    (
-        "cues-overlap",
-        "cues of a subtitle track overlap, which mp4 and mov cannot hold; use mkv, or set `subtitle` to drop",
-    ),
+    ("cues-overlap", "MP4 and MOV do not support overlapping subtitle cues; use `mkv`, or set `subtitle` to `drop`"),
     (
         "encode-failed",
-        "the encoder or a filter does not take these pictures with these options; compare sides, pixel format and options in `video` with what the codec allows",
+        "the encoder or a filter rejected the frames; check that the codec supports the resolution, pixel format and options in `video`",
+    ),
+    ("input-damaged", "the input has corrupt frames; upload an intact copy, or turn off `strict`"),
+    ("input-is-a-playlist", "playlists and manifests are not supported; upload the video file itself"),
+    ("input-too-large", "the input exceeds 64 GiB; split it into several files"),
+    ("input-truncated", "the input is truncated; upload the complete file, or turn off `strict`"),
+    ("input-unreadable", "ffmpeg cannot read the input; use ffprobe to check that it is a valid video file"),
+    ("negative-pts", "the input has negative timestamps; turn off `keep_offset`, or shift the timestamps with ffmpeg"),
+    ("no-frames", "the input has no decodable frames; upload a playable video"),
+    ("no-samples", "an audio track is empty; set its codec to `drop`"),
+    ("no-video", "the input has no video stream; upload a video file"),
+    (
+        "non-monotonic-timestamps",
+        "the input has discontinuous or duplicate timestamps; regenerate them with ffmpeg, or turn off `strict`",
     ),
     (
-        "format-not-taken",
-        "the input is of a container that is not read here; convert it to mp4, mov, mkv, ts, avi, flv, ogg, nut, mxf or ivf",
+        "nondeterministic-decode",
+        "the input decodes differently on each run; re-encode it with ffmpeg and upload it again",
     ),
-    ("input-damaged", "pictures of the input cannot be decoded; upload an undamaged copy, or leave out `strict`"),
-    ("input-is-a-playlist", "the input names other files, which are not read; upload the video itself"),
+    ("output-mismatch", "the decoded output does not match what was encoded; try another codec or pixel format"),
+    ("output-too-large", "the output exceeds 2 GiB; lower the resolution or quality, or split the input"),
+    ("part-unreadable", "the encoded segments could not be joined; try another codec or container"),
+    ("resolution-changes", "the resolution changes mid-stream; split the input at that point"),
     (
-        "input-not-taken",
-        "the input has streams, formats or times beyond what is handled; remux it with ffmpeg, with fewer streams",
+        "segment-mismatch",
+        "the encoder produced different codec parameters for different segments; raise `segment_frames` to cover the whole video, or try another codec",
     ),
-    ("input-too-large", "the input passes 64 GiB; cut it into several files"),
-    ("input-truncated", "the input ends before its last picture; upload it whole, or leave out `strict`"),
-    ("input-unreadable", "ffmpeg cannot read the input; look at it with ffprobe, and upload a video"),
+    ("subtitle-unreadable", "a subtitle track cannot be read; repair it, or set `subtitle` to `drop`"),
+    ("time-out-of-range", "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
+    ("too-many-frames", "the input exceeds 4,194,304 frames; split it into several files"),
     (
-        "negative-pts",
-        "something of the input is shown before time 0; leave out `keep_offset`, or shift its times with ffmpeg",
+        "unsupported-format",
+        "the input container is not supported; remux it to MP4, MOV, Matroska, MPEG-TS, AVI, FLV, Ogg, NUT, MXF or IVF",
     ),
-    ("no-frames", "no picture of the input can be shown; upload a video"),
-    ("no-samples", "an audio track is empty; leave it out with codec drop"),
-    ("no-video", "no stream of the input is a video; upload a video"),
     (
-        "output-differs",
-        "the output does not decode to what went into it, so the encoder is not true to this input and these options; use another codec or pixel format",
+        "unsupported-input",
+        "the input's streams, formats or timestamps exceed the supported limits; remux it with ffmpeg, keeping only the streams you need",
     ),
-    ("output-too-large", "the output passes 2 GiB; ask for smaller pictures or less quality, or cut the input"),
-    ("part-unreadable", "parts of the output do not fit together; use another codec or container"),
-    ("pictures-differ", "the input decodes differently from run to run; repair it with ffmpeg, and upload it anew"),
-    ("resolution-changes", "pictures of different sizes are in one stream; cut the input where they change"),
-    ("subtitle-unreadable", "a subtitle track cannot be read; set `subtitle` to drop, or repair the track"),
-    ("time-out-of-range", "a time of the input is out of the range that is handled; rewrite its times with ffmpeg"),
-    (
-        "times-not-ascending",
-        "the clock of the input jumps or stands still; rewrite its times with ffmpeg, or leave out `strict`",
-    ),
-    ("too-many-frames", "the input has more pictures than are taken; cut it into several files"),
 ];
 
-/// The workload family `ffmpeg`.
+/// Adapter for the `ffmpeg` kind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Ffmpeg;
 
@@ -129,17 +127,19 @@ impl Adapter for Ffmpeg {
 
     fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {
         match Stage::of(&plan.body) {
-            Stage::Parts { cells, cells_per_shard, .. } => plan::parts_cost_ns(&cells, cells_per_shard),
+            Stage::Encode { segments, segments_per_shard, .. } => {
+                plan::video_shard_cost_ns(&segments, segments_per_shard)
+            }
             _ => 5_000_000_000,
         }
     }
 
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
-        match PlanBody::of(&plan.body) {
-            PlanBody { stage: Stage::Parts { audio_tracks, cells, cells_per_shard, summary, .. }, subtitles } => {
+        match Stage::of(&plan.body) {
+            Stage::Encode { audio_tracks, subtitle_tracks, segments, segments_per_shard, summary, .. } => {
                 let pixels = u64::from(summary.width) * u64::from(summary.height);
                 let frame_ns = pixels.saturating_mul(parse_checked::<Spec>(spec).codec().pixel_cost_ns());
-                plan::parts_costs(audio_tracks.len() + subtitles.tracks().len(), &cells, cells_per_shard, frame_ns)
+                plan::encode_costs(audio_tracks.len() + subtitle_tracks.len(), &segments, segments_per_shard, frame_ns)
             }
             _ => ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan)),
         }
@@ -149,21 +149,24 @@ impl Adapter for Ffmpeg {
         let spec = parse_checked::<Spec>(spec);
         let mut known =
             json::object([("codec", spec.codec().word().into()), ("container", spec.container.word().into())]);
-        for PlanBody { stage, subtitles } in plans.iter().map(|plan| PlanBody::of(plan)) {
-            let Stage::Parts { cells, cells_per_shard, agent_class, summary, .. } = stage else { continue };
-            if let SubtitlePlan::Tracks(tracks) = subtitles {
-                let codecs: Vec<String> = tracks.into_iter().map(|track| track.codec).collect();
+        for stage in plans.iter().map(|plan| Stage::of(plan)) {
+            let Stage::Encode { subtitle_tracks, segments, segments_per_shard, agent_class, summary, .. } = stage
+            else {
+                continue;
+            };
+            if spec.copies_subtitles() {
+                let codecs: Vec<String> = subtitle_tracks.into_iter().map(|track| track.codec).collect();
                 known.extend(json::object([("subtitle_streams", codecs.into())]));
             }
             known.extend(json::object([
-                ("frames", cells.iter().map(|frames| u64::from(*frames)).sum::<u64>().into()),
-                ("fps", summary.fps(cells.iter().map(|frames| u64::from(*frames)).sum()).into()),
+                ("frames", segments.iter().map(|frames| u64::from(*frames)).sum::<u64>().into()),
+                ("fps", summary.fps(segments.iter().map(|frames| u64::from(*frames)).sum()).into()),
                 ("seconds", summary.seconds().into()),
-                ("picture", Value::from(alloc::vec![summary.width, summary.height])),
+                ("resolution", Value::from(alloc::vec![summary.width, summary.height])),
                 ("pix_fmt", summary.pix_fmt.into()),
                 ("audio_streams", summary.audio_codecs.into()),
-                ("cells", cells.len().into()),
-                ("shard_cells", cells_per_shard.into()),
+                ("segments", segments.len().into()),
+                ("shard_cells", segments_per_shard.into()),
                 ("agent_class", agent_class.into()),
             ]));
         }
@@ -171,7 +174,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
-        plan::payload(&parse_checked::<Spec>(spec), PlanBody::of(plan), shard).encode()
+        plan::payload(&parse_checked::<Spec>(spec), Stage::of(plan), shard).encode()
     }
 
     fn is_permanent(&self, code: &str) -> bool {
@@ -186,7 +189,7 @@ impl Adapter for Ffmpeg {
         4
     }
 
-    /// The bytes of a video may depend on the agent's build of ffmpeg.
+    /// The output may depend on the agent's ffmpeg build.
     fn has_equal_results(&self) -> bool {
         false
     }
@@ -196,15 +199,15 @@ impl Adapter for Ffmpeg {
     }
 
     fn shard_blobs(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Vec<Digest> {
-        plan::shard_blobs(&parse_checked::<Spec>(spec), &PlanBody::of(plan))
+        plan::shard_blobs(&parse_checked::<Spec>(spec), &Stage::of(plan))
     }
 
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
-        verify::check_result(&parse_checked::<Spec>(spec), &PlanBody::of(plan), shard, result)
+        verify::check_result(&parse_checked::<Spec>(spec), &Stage::of(plan), shard, result)
     }
 
-    fn result_blobs(&self, spec: &[u8], plan: &[u8], result: &[u8]) -> Vec<Digest> {
-        verify::result_blobs(&parse_checked::<Spec>(spec), &Stage::of(plan), result)
+    fn result_blobs(&self, _spec: &[u8], plan: &[u8], result: &[u8]) -> Vec<Digest> {
+        verify::result_blobs(&Stage::of(plan), result)
     }
 
     fn check_blobs(
@@ -215,7 +218,7 @@ impl Adapter for Ffmpeg {
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        verify::check_blobs(&parse_checked::<Spec>(spec), &PlanBody::of(plan), shard, result, blobs)
+        verify::check_blobs(&parse_checked::<Spec>(spec), &Stage::of(plan), shard, result, blobs)
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
@@ -223,8 +226,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        // A result has two or three digests and lengths; results of the probe and the check list up to 64 subtitle
-        // tracks.
+        // Each result holds up to three digests and lengths. Probe and check results also list up to 64 subtitle tracks.
         4096 + 256 * plan.shard_count
     }
 

@@ -1,13 +1,13 @@
-//! Layout of the output file (mp4 or mov): where each byte comes from.
+//! Computes the byte layout of an MP4 or MOV output file.
 //!
-//! Time stamps come from the source index, never from an encoder. Decoding times are the presentation times minus the
-//! largest reordering delay; an edit list removes that delay and adds the start offset.
+//! Timestamps come from the source index, never from an encoder. DTS is PTS minus the maximum reordering delay; an edit
+//! list cancels that delay and applies the start offset.
 //!
 //! Source: ISO/IEC 14496-12; QuickTime File Format.
 
 use super::codec::Container;
 use super::mp4_writer::BoxWriter;
-use super::parts::{AudioHeader, Sizes, VideoHeader, checked_header};
+use super::part_file::{AudioHeader, Sizes, VideoHeader, checked_header};
 use super::source_index::SourceIndex;
 use super::stages::BlobRef;
 use super::subtitles::{self, SubtitleHeader};
@@ -18,20 +18,20 @@ use forge_projections::adapter::{Blobs, Fault};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Longest chunk before another track may follow. Units: half seconds.
+/// Maximum chunk duration, which sets the interleaving granularity.
 const CHUNK_HALF_SECONDS: u64 = 1;
 
-/// A range of bytes copied from a part.
+/// A byte range to copy from a part file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Piece {
-    /// Index into the video parts, then the audio parts, then the subtitle parts.
+    /// Index into the concatenated list of video, audio and subtitle parts.
     pub part: usize,
-    /// Offset in the part's blob.
+    /// Offset within the part file.
     pub first: u64,
     pub bytes: u64,
 }
 
-/// An output file: generated header, then ranges copied from parts.
+/// An output file: a generated header followed by ranges copied from part files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     pub header: Vec<u8>,
@@ -39,13 +39,13 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Length of the file. Units: bytes.
+    /// Total file size.
     pub fn bytes(&self) -> u64 {
         self.header.len() as u64 + self.pieces.iter().map(|p| p.bytes).sum::<u64>()
     }
 }
 
-/// A part's header, and the offset of the media data in its blob.
+/// A part file's header and the offset of its media data.
 pub type Placed<T> = (T, u64);
 
 /// A track of the output.
@@ -53,14 +53,14 @@ struct OutputTrack<'a> {
     entry: &'a [u8],
     timescale: u32,
     kind: TrackKind,
-    /// Units: ticks of the track. Empty time before the track; decoded but skipped; shown.
     start: u64,
+    /// Leading media time that is decoded but not presented. Like `start` and `duration`, in track ticks.
     skip: u64,
-    shown: u64,
+    duration: u64,
     durations: Vec<(u32, u32)>,
-    /// Runs of composition offsets; empty if all are 0.
+    /// Run-length encoded composition offsets; empty if all are 0.
     offsets: Vec<(u32, u32)>,
-    /// Numbers of the sync samples, from 1. `None`: all.
+    /// One-based sync sample numbers, or `None` if every sample is a sync sample.
     sync: Option<Vec<u32>>,
     sizes: Cow<'a, Sizes>,
     chunks: Vec<Chunk>,
@@ -72,7 +72,7 @@ enum TrackKind {
     Video(u32, u32),
     /// Language.
     Audio([u8; 3]),
-    /// Width and height of the video, language, shown by default.
+    /// Video width and height, language, default flag.
     Subtitles(u32, u32, [u8; 3], bool),
 }
 
@@ -84,12 +84,12 @@ impl OutputTrack<'_> {
 
 struct Chunk {
     samples: u32,
-    /// Decoding time of the first sample, including the start offset. Units: ticks of the track.
+    /// DTS of the first sample in track ticks, including the start offset.
     time: u64,
     piece: Piece,
 }
 
-/// Appends a sample to the last chunk, or to a new one if the last would be too long.
+/// Appends a sample to the last chunk, or starts a new chunk if that one is full.
 fn push_sample(chunks: &mut Vec<Chunk>, starts_chunk: bool, time: u64, timescale: u32, piece: Piece) {
     match chunks.last_mut() {
         Some(chunk) if !starts_chunk && 2 * (time - chunk.time) < CHUNK_HALF_SECONDS * u64::from(timescale) => {
@@ -100,10 +100,10 @@ fn push_sample(chunks: &mut Vec<Chunk>, starts_chunk: bool, time: u64, timescale
     }
 }
 
-/// Computes the layout from the video, audio and subtitle parts.
+/// Reads the headers of the video, audio and subtitle parts and computes the layout.
 ///
 /// # Errors
-/// Errors of [`Blobs`] and of [`layout`].
+/// Fails if a part cannot be read or if [`layout`] fails.
 pub fn layout_of_parts(
     container: Container,
     index: &SourceIndex,
@@ -116,11 +116,11 @@ pub fn layout_of_parts(
     layout(container, index, &headers(video, blobs)?, &headers(audio, blobs)?, &headers(subtitles, blobs)?)
 }
 
-/// Computes the layout from the headers of the parts.
+/// Computes the layout from the part headers.
 ///
 /// # Errors
-/// `part-unreadable` if the video parts do not hold each frame of the index once; `time-out-of-range` if a duration
-/// does not fit the format.
+/// `part-unreadable` if the video parts do not contain each indexed frame exactly once, or `time-out-of-range` if a
+/// duration overflows its field.
 pub fn layout(
     container: Container,
     index: &SourceIndex,
@@ -129,7 +129,7 @@ pub fn layout(
     subtitles: &[Placed<SubtitleHeader>],
 ) -> Result<Layout, Fault> {
     let mut tracks = Vec::from([video_track(index, video_parts)?]);
-    let languages = index.info.output_audio.iter().map(|audio| audio.language).chain(core::iter::repeat(*b"und"));
+    let languages = index.output_audio.iter().map(|audio| audio.language).chain(core::iter::repeat(*b"und"));
     for (part, (audio, language)) in (video_parts.len()..).zip(audio_parts.iter().zip(languages)) {
         tracks.push(audio_track(part, audio, language));
     }
@@ -138,7 +138,7 @@ pub fn layout(
     }
     let mut order: Vec<(usize, usize)> = Vec::new();
     let mut next: Vec<usize> = tracks.iter().map(|_| 0).collect();
-    // The earliest chunk goes first; the earlier track wins a tie.
+    // Interleave chunks by time, breaking ties by track order.
     while let Some(track) = (0..tracks.len()).filter(|t| next[*t] < tracks[*t].chunks.len()).min_by(|a, b| {
         let at = |t: usize| (u128::from(tracks[t].chunks[next[t]].time), u128::from(tracks[t].timescale));
         let ((ta, sa), (tb, sb)) = (at(*a), at(*b));
@@ -149,13 +149,16 @@ pub fn layout(
     }
     let pieces: Vec<Piece> = order.iter().map(|(track, chunk)| tracks[*track].chunks[*chunk].piece).collect();
     let media: u64 = pieces.iter().map(|p| p.bytes).sum();
-    let tags = &index.info.tags;
-    let front = header(container, &tracks, &order, 0, media, tags).len() as u64;
-    Ok(Layout { header: header(container, &tracks, &order, front, media, tags), pieces })
+    let tags = &index.tags;
+    let header_bytes = header(container, &tracks, &order, 0, media, tags).len() as u64;
+    Ok(Layout { header: header(container, &tracks, &order, header_bytes, media, tags), pieces })
 }
 
 fn out_of_range() -> Fault {
-    Fault::new("time-out-of-range", "a gap between two pictures or cues is longer than the container can say")
+    Fault::new(
+        "time-out-of-range",
+        "the gap between two frames or cues exceeds the container's maximum sample duration",
+    )
 }
 
 fn push_run(runs: &mut Vec<(u32, u32)>, value: u32) {
@@ -166,18 +169,18 @@ fn push_run(runs: &mut Vec<(u32, u32)>, value: u32) {
 }
 
 fn video_track<'a>(index: &SourceIndex, video_parts: &'a [Placed<VideoHeader>]) -> Result<OutputTrack<'a>, Fault> {
-    let samples = || video_parts.iter().flat_map(|(header, _)| &header.cells).flat_map(|c| &c.samples);
+    let samples = || video_parts.iter().flat_map(|(header, _)| &header.segments).flat_map(|c| &c.samples);
     if samples().count() != index.frame_count() as usize {
-        return Err(Fault::new("part-unreadable", "the parts do not hold every picture once"));
+        return Err(Fault::new("part-unreadable", "the encoded frame count does not match the source"));
     }
     let (num, den) = index.time_base;
     let num = u64::from(num);
     let pts: Vec<u64> = index.pts().into_iter().map(|t| t * num).collect();
     let mut shown = Vec::with_capacity(pts.len());
     let mut first = 0;
-    for cell in video_parts.iter().flat_map(|(header, _)| &header.cells) {
-        shown.extend(cell.samples.iter().map(|s| pts[first + s.display_index as usize]));
-        first += cell.samples.len();
+    for segment in video_parts.iter().flat_map(|(header, _)| &header.segments) {
+        shown.extend(segment.samples.iter().map(|s| pts[first + s.display_index as usize]));
+        first += segment.samples.len();
     }
     let delay = pts.iter().zip(&shown).map(|(decoded, shown)| decoded.saturating_sub(*shown)).max().unwrap_or(0);
     let (mut durations, mut offsets) = (Vec::new(), Vec::new());
@@ -197,7 +200,7 @@ fn video_track<'a>(index: &SourceIndex, video_parts: &'a [Placed<VideoHeader>]) 
         kind: TrackKind::Video(header.width, header.height),
         start: pts[0],
         skip: delay,
-        shown: index.duration() * num,
+        duration: index.duration() * num,
         durations,
         offsets,
         sync: (sync.len() < pts.len()).then_some(sync),
@@ -211,10 +214,10 @@ fn video_chunks(video_parts: &[Placed<VideoHeader>], pts: &[u64], timescale: u32
     let mut at = 0;
     for (part, (header, media)) in video_parts.iter().enumerate() {
         let mut first = *media;
-        for (in_cell, sample) in header.cells.iter().flat_map(|c| c.samples.iter().enumerate()) {
+        for (in_segment, sample) in header.segments.iter().flat_map(|c| c.samples.iter().enumerate()) {
             let bytes = u64::from(sample.bytes);
-            // Each cell starts a new chunk, so the file does not depend on how cells were grouped into shards.
-            push_sample(&mut chunks, in_cell == 0, pts[at], timescale, Piece { part, first, bytes });
+            // Each segment starts a new chunk, so the file does not depend on how segments were grouped into shards.
+            push_sample(&mut chunks, in_segment == 0, pts[at], timescale, Piece { part, first, bytes });
             first += bytes;
             at += 1;
         }
@@ -240,7 +243,7 @@ fn audio_track(part: usize, (header, media): &Placed<AudioHeader>, language: [u8
         kind: TrackKind::Audio(language),
         start: header.start,
         skip: header.priming,
-        shown: header.duration,
+        duration: header.duration,
         durations: header.durations.clone(),
         offsets: Vec::new(),
         sync: None,
@@ -249,9 +252,10 @@ fn audio_track(part: usize, (header, media): &Placed<AudioHeader>, language: [u8
     }
 }
 
-/// A subtitle track has no edit list, because edit lists round times between time scales. It starts at time 0, and
-/// empty samples fill its gaps. An empty sample also follows the last cue, because players extend the last sample to
-/// the end of the movie.
+/// Builds a subtitle track.
+///
+/// It has no edit list, which would round cue times to the movie timescale. Instead it starts at time 0 and empty
+/// samples fill the gaps. One more follows the last cue, because players hold the last sample until the movie ends.
 fn subtitle_track<'a>(
     part: usize,
     (header, media): &'a Placed<SubtitleHeader>,
@@ -284,7 +288,7 @@ fn subtitle_track<'a>(
         kind: TrackKind::Subtitles(width, height, header.language, header.is_default),
         start: 0,
         skip: 0,
-        shown: header.cues.last().map_or(0, |cue| cue.end + 1),
+        duration: header.cues.last().map_or(0, |cue| cue.end + 1),
         durations,
         offsets: Vec::new(),
         sync: None,
@@ -293,8 +297,7 @@ fn subtitle_track<'a>(
     })
 }
 
-/// Time scale in which the edit lists of all tracks are exact, or the video's scale if that would be too large.
-/// Units: ticks per second.
+/// Returns a timescale in which every edit list is exact, or the video timescale if that would overflow.
 fn movie_scale(tracks: &[OutputTrack<'_>]) -> u32 {
     let gcd = |mut a: u64, mut b: u64| {
         while b > 0 {
@@ -315,11 +318,11 @@ fn rescaled(ticks: u64, from: u32, to: u32) -> u64 {
     ((u128::from(ticks) * to + from / 2) / from) as u64
 }
 
-/// Start and duration of a track in the movie's ticks. Rounds up for subtitles, so that no cue is cut off.
+/// Returns a track's start and duration in movie ticks. Subtitle durations round up so that no cue is cut off.
 fn span(track: &OutputTrack<'_>, scale: u32) -> (u64, u64) {
-    let shown = rescaled(track.shown, track.timescale, scale);
+    let shown = rescaled(track.duration, track.timescale, scale);
     let cut = track.is_subtitles()
-        && u128::from(shown) * u128::from(track.timescale) < u128::from(track.shown) * u128::from(scale);
+        && u128::from(shown) * u128::from(track.timescale) < u128::from(track.duration) * u128::from(scale);
     (rescaled(track.start, track.timescale, scale), shown + u64::from(cut))
 }
 
@@ -330,14 +333,14 @@ fn header(
     container: Container,
     tracks: &[OutputTrack<'_>],
     order: &[(usize, usize)],
-    front: u64,
+    header_bytes: u64,
     media: u64,
     tags: &Tags,
 ) -> Vec<u8> {
-    let mut places: Vec<Vec<u64>> = tracks.iter().map(|_| Vec::new()).collect();
-    let mut at = front;
+    let mut chunk_offsets: Vec<Vec<u64>> = tracks.iter().map(|_| Vec::new()).collect();
+    let mut at = header_bytes;
     for (track, chunk) in order {
-        places[*track].push(at);
+        chunk_offsets[*track].push(at);
         at += tracks[*track].chunks[*chunk].piece.bytes;
     }
     let scale = movie_scale(tracks);
@@ -358,8 +361,8 @@ fn header(
                 .matrix();
             w.u32s(&[0; 6]).u32s(&[tracks.len() as u32 + 1]);
         });
-        for ((id, track), places) in (1..).zip(tracks).zip(&places) {
-            w.boxed(b"trak", |w| write_track(w, id, track, places, scale, quicktime));
+        for ((id, track), chunk_offsets) in (1..).zip(tracks).zip(&chunk_offsets) {
+            w.boxed(b"trak", |w| write_track(w, id, track, chunk_offsets, scale, quicktime));
         }
         tags.write(w, container);
     });
@@ -367,13 +370,20 @@ fn header(
     writer.0
 }
 
-fn write_track(w: &mut BoxWriter, id: u32, track: &OutputTrack<'_>, places: &[u64], scale: u32, quicktime: bool) {
+fn write_track(
+    w: &mut BoxWriter,
+    id: u32,
+    track: &OutputTrack<'_>,
+    chunk_offsets: &[u64],
+    scale: u32,
+    quicktime: bool,
+) {
     let (start, shown) = span(track, scale);
-    // Players show one track of each alternate group.
+    // Players present one track per alternate group.
     let (group, volume, (width, height), flags) = match track.kind {
         TrackKind::Video(width, height) => (0, 0, (width, height), 3),
         TrackKind::Audio(_) => (1, 0x100, (0, 0), 3),
-        // Flags: in the movie, and enabled if shown by default.
+        // Flags: track_in_movie, plus track_enabled for the default track.
         TrackKind::Subtitles(width, height, _, shown) => (2, 0, (width, height), 2 | u32::from(shown)),
     };
     w.full(b"tkhd", 1, flags, |w| {
@@ -426,7 +436,7 @@ fn write_track(w: &mut BoxWriter, id: u32, track: &OutputTrack<'_>, places: &[u6
                     w.u32s(&[1]).full(b"url ", 0, 1, |_| {});
                 });
             });
-            w.boxed(b"stbl", |w| write_tables(w, track, places));
+            w.boxed(b"stbl", |w| write_tables(w, track, chunk_offsets));
         });
     });
 }
@@ -434,7 +444,7 @@ fn write_track(w: &mut BoxWriter, id: u32, track: &OutputTrack<'_>, places: &[u6
 fn write_handler(w: &mut BoxWriter, class: &[u8; 4], kind: &[u8], name: &[u8], quicktime: bool) {
     w.full(b"hdlr", 0, 0, |w| {
         w.raw(class).raw(kind).u32s(&[0, 0, 0]);
-        // QuickTime strings start with their length, ISO strings end with a zero.
+        // QuickTime uses Pascal strings; ISO uses null-terminated strings.
         if quicktime {
             w.raw(&[name.len() as u8]).raw(name);
         } else {
@@ -448,7 +458,7 @@ fn write_pairs(w: &mut BoxWriter, pairs: &[(u32, u32)]) {
     pairs.iter().for_each(|(a, b)| _ = w.u32s(&[*a, *b]));
 }
 
-fn write_tables(w: &mut BoxWriter, track: &OutputTrack<'_>, places: &[u64]) {
+fn write_tables(w: &mut BoxWriter, track: &OutputTrack<'_>, chunk_offsets: &[u64]) {
     w.full(b"stsd", 0, 0, |w| _ = w.u32s(&[1]).raw(track.entry));
     w.full(b"stts", 0, 0, |w| write_pairs(w, &track.durations));
     if !track.offsets.is_empty() {
@@ -471,5 +481,5 @@ fn write_tables(w: &mut BoxWriter, track: &OutputTrack<'_>, places: &[u64]) {
         Sizes::Equal { bytes, count } => _ = w.u32s(&[*bytes, *count]),
         Sizes::Each(sizes) => _ = w.u32s(&[0, sizes.len() as u32]).u32s(sizes),
     });
-    w.full(b"co64", 0, 0, |w| _ = w.u32s(&[places.len() as u32]).u64s(places));
+    w.full(b"co64", 0, 0, |w| _ = w.u32s(&[chunk_offsets.len() as u32]).u64s(chunk_offsets));
 }

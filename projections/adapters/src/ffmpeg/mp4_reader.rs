@@ -1,7 +1,8 @@
-//! Boxes of mp4 and mov files.
+//! Parses MP4 and MOV boxes. Never panics on malformed input.
 //!
-//! Source: ISO/IEC 14496-12; QuickTime File Format. Never panics, whatever the bytes. The crate `mp4-atom` does not
-//! fit: it needs `std`, and sample entries must be copied unchanged.
+//! The `mp4-atom` crate is not an option: it requires `std`, and we need to copy sample entries verbatim.
+//!
+//! Source: ISO/IEC 14496-12; QuickTime File Format.
 
 /// Reads big-endian fields from the front of a slice.
 pub struct ByteReader<'a>(pub &'a [u8]);
@@ -21,13 +22,13 @@ impl<'a> ByteReader<'a> {
         Some(u64::from(self.u32()?) << 32 | u64::from(self.u32()?))
     }
 
-    /// Reads a u64 in version 1 of a box, a u32 in version 0.
+    /// Reads a field that is 64 bits wide in version 1 of a box and 32 bits wide in version 0.
     pub fn u64_or_u32(&mut self, version: u8) -> Option<u64> {
         if version == 1 { self.u64() } else { self.u32().map(u64::from) }
     }
 }
 
-/// Name and body of each box in `bytes`. Stops at the first box that exceeds them.
+/// Iterates over the type and body of each box in `bytes`, stopping at the first truncated box.
 pub fn children(bytes: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = ByteReader(bytes);
     core::iter::from_fn(move || {
@@ -58,14 +59,14 @@ pub fn full(body: &[u8]) -> Option<(u8, ByteReader<'_>)> {
 pub enum VideoPresence {
     /// There is no video track.
     NoTrack,
-    /// The video tracks list no samples. Fragments may still have some.
+    /// The video tracks have empty sample tables. The file may still be fragmented.
     NoSample,
-    /// Possibly; only a demuxer can tell.
+    /// There may be video; only a demuxer can tell for sure.
     Some,
 }
 
 impl VideoPresence {
-    /// Examines a complete `moov` box.
+    /// Inspects a complete `moov` box, including its header.
     pub fn of(moov: &[u8]) -> VideoPresence {
         let Some(moov) = child(moov, b"moov").filter(|moov| child(moov, b"cmov").is_none()) else {
             return VideoPresence::Some;
@@ -75,7 +76,7 @@ impl VideoPresence {
         for mdia in media.filter(|mdia| child(mdia, b"hdlr").and_then(|hdlr| hdlr.get(8..12)) == Some(b"vide")) {
             let stbl = child(mdia, b"minf").and_then(|minf| child(minf, b"stbl"));
             let sizes = stbl.and_then(|stbl| child(stbl, b"stsz").or_else(|| child(stbl, b"stz2")));
-            // The sample count follows version, flags and the common sample size.
+            // The sample count follows the version, the flags and the default sample size.
             if sizes.and_then(|sizes| sizes.get(8..12)) != Some(&[0; 4]) {
                 return VideoPresence::Some;
             }

@@ -1,8 +1,8 @@
-//! Writes boxes of mp4 and mov files.
+//! Writes MP4 and MOV boxes.
 
 use alloc::vec::Vec;
 
-/// The bytes written so far. Numbers are big-endian.
+/// An output buffer that writes integers in big-endian order.
 #[derive(Default)]
 pub struct BoxWriter(pub Vec<u8>);
 
@@ -31,8 +31,8 @@ impl BoxWriter {
         let start = self.0.len();
         self.u32s(&[0]).raw(name);
         fill(self);
-        let size =
-            u32::try_from(self.0.len() - start).expect("tables of 2^22 pictures and 2^31 samples stay below 4 GiB");
+        let size = u32::try_from(self.0.len() - start)
+            .expect("sample tables for 2^22 frames and 2^31 audio samples fit in 4 GiB");
         self.0[start..start + 4].copy_from_slice(&size.to_be_bytes());
         self
     }

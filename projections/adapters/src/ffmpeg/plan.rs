@@ -1,18 +1,17 @@
-//! Plans each stage from the results of the one before, and writes the result document.
+//! Plans each stage from the results of the previous one, and writes the result document.
 
-use super::cells;
 use super::codec::{AudioCodec, Container, copy_fits};
+use super::defects::Warning;
 use super::dimensions::{self, SourceFormat};
-use super::parts::{VideoHeader, checked_header};
+use super::part_file::{VideoHeader, checked_header};
+use super::segments;
 use super::source_index::SourceIndex;
-use super::source_info::Warning;
 use super::spec::Spec;
 use super::stages::{
-    AudioResult, AudioTrack, BlobRef, CellsTask, ExpectedOutput, ExpectedWithSubtitles, PAYLOAD_FORMAT, Payload,
-    PlanBody, ProbeOptions, SourceSummary, Stage, SubtitlePlan, SubtitlesTask, Task, VideoResult,
+    AudioResult, AudioTrack, BlobRef, ExpectedOutput, FORMAT, Payload, ProbeOptions, ProbeResult, SegmentsTask,
+    SourceSummary, Stage, SubtitlesTask, Task, VideoResult, with_cues,
 };
 use super::subtitles::{ExpectedSubtitles, SubtitleHeader, SubtitleResult, SubtitleTrack};
-use super::verify;
 use crate::canonical::parse_checked;
 use crate::encoding;
 use crate::json;
@@ -26,21 +25,22 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_projections::price::ShardCosts;
 
-/// Estimated time of a frame where its size is not known. Units: nanoseconds.
+/// Estimated encoding time per frame when the resolution is unknown.
 const FRAME_COST_NS: u64 = 20_000_000;
 
-/// Estimated time of a video shard. Units: nanoseconds.
-pub fn parts_cost_ns(cells: &[u32], cells_per_shard: u32) -> u64 {
-    cells.iter().take(cells_per_shard as usize).map(|frames| u64::from(*frames) * FRAME_COST_NS).sum()
+/// Estimates the run time of a video shard.
+pub fn video_shard_cost_ns(segments: &[u32], segments_per_shard: u32) -> u64 {
+    segments.iter().take(segments_per_shard as usize).map(|frames| u64::from(*frames) * FRAME_COST_NS).sum()
 }
 
-/// Estimated time of an audio or subtitle shard. Units: nanoseconds.
+/// Estimated run time of an audio or subtitle shard.
 const TRACK_COST_NS: u64 = 1_000_000_000;
 
-/// Cost of each shard of the second stage: audio and subtitle tracks, then groups of cells.
-pub fn parts_costs(tracks: usize, cells: &[u32], cells_per_shard: u32, frame_ns: u64) -> ShardCosts {
-    let frames = |cells: &[u32]| cells.iter().map(|frames| u64::from(*frames)).sum::<u64>();
-    let groups = cells.chunks(cells_per_shard.max(1) as usize).map(|cells| frames(cells).saturating_mul(frame_ns));
+/// Estimates the cost of each shard of the encode stage: audio tracks, subtitle tracks, then groups of segments.
+pub fn encode_costs(tracks: usize, segments: &[u32], segments_per_shard: u32, frame_ns: u64) -> ShardCosts {
+    let frames = |segments: &[u32]| segments.iter().map(|frames| u64::from(*frames)).sum::<u64>();
+    let groups =
+        segments.chunks(segments_per_shard.max(1) as usize).map(|segments| frames(segments).saturating_mul(frame_ns));
     core::iter::repeat_n(TRACK_COST_NS, tracks).chain(groups).collect()
 }
 
@@ -48,9 +48,9 @@ pub fn parts_costs(tracks: usize, cells: &[u32], cells_per_shard: u32, frame_ns:
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
     let (body, shard_count, last) = match past.stages {
-        [] => (PlanBody { stage: Stage::Probe, subtitles: SubtitlePlan::None }, 1, false),
+        [] => (Stage::Probe, 1, false),
         [probe] => {
-            let (body, count) = plan_parts(&spec, probe, hints, blobs)?;
+            let (body, count) = plan_encode(&spec, probe, hints, blobs)?;
             (body, count, false)
         }
         [_, parts] => (plan_mux(parts, blobs)?, 1, false),
@@ -58,122 +58,121 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     };
     let body = body.encode();
     if body.len() > INLINE_BYTES_MAX {
-        return Err(Fault::new("too-many-cells", "the list of the parts is too long: set `cell_frames` higher"));
+        return Err(Fault::new(
+            "too-many-segments",
+            "the job has too many segments to plan; increase `segment_frames`",
+        ));
     }
     Ok(Plan { shard_count, segments: 1, body, last })
 }
 
 /// Decodes the results of shards `from..to`.
 fn results<T: serde::Serialize + serde::de::DeserializeOwned>(
-    gathered: &ShardResults,
+    finished: &ShardResults,
     from: usize,
     to: usize,
 ) -> Vec<T> {
-    let parts = gathered.parts().skip(from).take(to - from);
+    let parts = finished.parts().skip(from).take(to - from);
     parts.map(|part| encoding::decode(part).expect("stored results passed their checks")).collect()
 }
 
-/// Subtitle tracks to copy. Fails if the container does not support one of them.
-fn plan_subtitles(spec: &Spec, subtitles: Vec<SubtitleTrack>) -> Result<SubtitlePlan, Fault> {
-    if !spec.copies_subtitles() {
-        return Ok(SubtitlePlan::None);
-    }
-    if let Some((track, track_info)) =
-        (0..).zip(&subtitles).find(|(_, track_info)| track_info.output_codec(spec.container).is_none())
-    {
-        let (container, codec): (_, &str) = (spec.container.word(), &track_info.codec);
-        let detail = format!(
-            "`{container}` does not take `{codec}`, which subtitle track {track} is: only text is copied; \
-             set `subtitle` to \"drop\", or leave this track out of the input"
-        );
-        return Err(Fault::new("container-refuses-codec", detail));
-    }
-    Ok(SubtitlePlan::Tracks(subtitles))
+fn check_subtitle_codecs(tracks: &[SubtitleTrack], container: Container) -> Result<(), Fault> {
+    let Some(track) = tracks.iter().position(|track| track.output_codec(container).is_none()) else { return Ok(()) };
+    let detail = format!(
+        "subtitle track {track} is `{}`, but only text subtitles can be copied; \
+         set `subtitle` to `drop`, or remove the track from the input",
+        tracks[track].codec
+    );
+    Err(Fault::new("unsupported-codec", detail))
 }
 
-fn plan_parts(
+fn plan_encode(
     spec: &Spec,
     probe: &FinishedStage<'_>,
     hints: PlanHints,
     blobs: &dyn Blobs,
-) -> Result<(PlanBody, u64), Fault> {
-    let gathered = ShardResults::of(probe);
-    let result = gathered.parts().next().expect("the probe has one shard");
-    let (probed, subtitles) = verify::decode_probe_result(spec, result).expect("stored results passed their checks");
-    let subtitles = plan_subtitles(spec, subtitles)?;
+) -> Result<(Stage, u64), Fault> {
+    let probed: ProbeResult = results(&ShardResults::of(probe), 0, 1).remove(0);
+    let subtitle_tracks = probed.subtitle_tracks;
+    check_subtitle_codecs(&subtitle_tracks, spec.container)?;
     let index = SourceIndex::read(&probed.index, blobs)?;
     let source = SourceFormat { width: index.width, height: index.height, pix_fmt: &index.pix_fmt };
     dimensions::check_source(&spec.video(), source)?;
     let mut audio_tracks = Vec::new();
     for audio in spec.output_tracks(&index) {
         let Some(stream) = index.audio_tracks.get(usize::from(audio.track)) else {
-            let detail = format!("there is no audio track {}: the input has {}", audio.track, index.audio_tracks.len());
+            let detail = format!(
+                "audio track {} does not exist; the input has {} audio track(s)",
+                audio.track,
+                index.audio_tracks.len()
+            );
             return Err(Fault::new("no-such-track", detail));
         };
         if audio.codec == AudioCodec::Copy && !copy_fits(&stream.codec, spec.container) {
-            let detail =
-                format!("`{}` does not take `{}`, which track {} is", spec.container.word(), stream.codec, audio.track);
-            return Err(Fault::new("container-refuses-codec", detail));
+            let detail = format!(
+                "audio track {} is `{}`, which cannot be copied into `{}`; re-encode it",
+                audio.track,
+                stream.codec,
+                spec.container.word()
+            );
+            return Err(Fault::new("unsupported-codec", detail));
         }
         let pcm = matches!(audio.codec, AudioCodec::PcmS16 | AudioCodec::PcmS24);
         let pcm = pcm || audio.codec == AudioCodec::Copy && stream.codec.starts_with("pcm_");
         let as_mov = spec.container == Container::Mov || pcm;
         audio_tracks.push(AudioTrack { stream: stream.stream, audio, as_mov });
     }
-    let cells = cells::cells(&index, spec.cell_frames());
-    if cells.len() > cells::CELLS_MAX {
-        let detail = format!("{} cells; at most {}: set `cell_frames` higher", cells.len(), cells::CELLS_MAX);
-        return Err(Fault::new("too-many-cells", detail));
+    let segments = segments::segments(&index, spec.segment_frames());
+    if segments.len() > segments::SEGMENTS_MAX {
+        let detail = format!(
+            "{} segments exceed the limit of {}; increase `segment_frames`",
+            segments.len(),
+            segments::SEGMENTS_MAX
+        );
+        return Err(Fault::new("too-many-segments", detail));
     }
     let frame_cost = u64::from(index.width) * u64::from(index.height) * spec.codec().pixel_cost_ns();
-    let cells_per_shard = cells::cells_per_shard(&cells, frame_cost, hints.shard_cells, hints.slots);
-    let shards = (audio_tracks.len() + subtitles.tracks().len()) as u64
-        + (cells.len() as u64).div_ceil(u64::from(cells_per_shard));
+    let segments_per_shard = segments::segments_per_shard(&segments, frame_cost, hints.shard_cells, hints.slots);
+    let shards = (audio_tracks.len() + subtitle_tracks.len()) as u64
+        + (segments.len() as u64).div_ceil(u64::from(segments_per_shard));
     let summary = SourceSummary::of(&index);
-    let stage = Stage::Parts {
+    let stage = Stage::Encode {
         index: probed.index,
         agent_class: index.agent_class,
         audio_tracks,
-        cells,
-        cells_per_shard,
+        subtitle_tracks,
+        segments,
+        segments_per_shard,
         summary,
     };
-    Ok((PlanBody { stage, subtitles }, shards))
+    Ok((stage, shards))
 }
 
-fn plan_mux(parts: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let PlanBody { stage: Stage::Parts { index, agent_class, audio_tracks, .. }, subtitles } = PlanBody::of(parts.plan)
-    else {
-        panic!("the second stage encodes parts")
+fn plan_mux(parts: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault> {
+    let Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, .. } = Stage::of(parts.plan) else {
+        panic!("the second stage is the encode stage")
     };
-    let gathered = ShardResults::of(parts);
-    let front = audio_tracks.len() + subtitles.tracks().len();
-    let audio_parts: Vec<AudioResult> = results(&gathered, 0, audio_tracks.len());
-    let subtitles = match subtitles {
-        SubtitlePlan::Tracks(_) => SubtitlePlan::Parts(results(&gathered, audio_tracks.len(), front)),
-        _ => SubtitlePlan::None,
-    };
-    let video: Vec<VideoResult> = results(&gathered, front, gathered.len());
+    let finished = ShardResults::of(parts);
+    let front = audio_tracks.len() + subtitle_tracks.len();
+    let audio_parts: Vec<AudioResult> = results(&finished, 0, audio_tracks.len());
+    let subtitle_parts = results(&finished, audio_tracks.len(), front);
+    let video: Vec<VideoResult> = results(&finished, front, finished.len());
     let mut first: Option<VideoHeader> = None;
     for video in &video {
         let (header, _): (VideoHeader, u64) = checked_header(&video.part, blobs)?;
         let of = |header: &VideoHeader| (header.entry.clone(), header.width, header.height);
         if first.as_ref().is_some_and(|first| of(first) != of(&header)) {
-            return Err(Fault::new("cells-differ", "encoders of different cells do not agree on the stream's header"));
+            return Err(Fault::new("segment-mismatch", "segments were encoded with different codec parameters"));
         }
         first.get_or_insert(header);
     }
-    Ok(PlanBody {
-        stage: Stage::Mux { index, agent_class, video_parts: video.iter().map(|p| p.part).collect(), audio_parts },
-        subtitles,
-    })
+    let video_parts = video.iter().map(|result| result.part).collect();
+    Ok(Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts })
 }
 
-fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let PlanBody { stage: Stage::Mux { index: index_blob, video_parts, audio_parts, .. }, subtitles } =
-        PlanBody::of(mux.plan)
-    else {
-        panic!("the third stage muxes")
+fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault> {
+    let Stage::Mux { index: index_blob, video_parts, audio_parts, subtitle_parts, .. } = Stage::of(mux.plan) else {
+        panic!("the third stage is the mux stage")
     };
     let index = SourceIndex::read(&index_blob, blobs)?;
     let output: BlobRef = results(&ShardResults::of(mux), 0, 1).remove(0);
@@ -183,47 +182,42 @@ fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result
     let scaled = |ticks: &u64| if mkv { (ticks * num * 1000 + den / 2) / den } else { ticks * num };
     let pts: Vec<u8> = index.pts().iter().map(scaled).flat_map(u64::to_le_bytes).collect();
     let frames_digest = if spec.video().lossless() { Some(frames_digest(&video_parts, blobs)?) } else { None };
-    // Matroska has no edit lists, so priming samples may become audible. Their number is then not compared.
+    // Matroska has no edit lists, so priming samples may be decoded too. Skip the sample count where that can happen.
     let compared = |(found, audio): (&AudioResult, super::codec::Audio)| {
         ((!mkv || audio.codec.lossless() && found.md5.is_some()).then_some(found.sample_count), found.md5)
     };
     let audio = audio_parts.iter().zip(spec.output_tracks(&index)).map(compared).collect();
+    let expected_cues = |part| {
+        let (header, _): (SubtitleHeader, u64) = checked_header(&part, blobs)?;
+        Ok(ExpectedSubtitles::of(&header.cues))
+    };
     let expected = ExpectedOutput {
         frame_count: index.frame_count(),
         timescale,
         pts_digest: Digest::of(&pts),
         frames_digest,
         audio,
+        subtitles: with_cues(&subtitle_parts).map(expected_cues).collect::<Result<_, Fault>>()?,
     };
-    let expected_cues = |subtitle: &SubtitleResult| {
-        let (header, _): (SubtitleHeader, u64) = checked_header(&subtitle.part, blobs)?;
-        Ok(ExpectedSubtitles::of(&header.cues))
-    };
-    let subtitles = match &subtitles {
-        SubtitlePlan::Parts(_) => {
-            SubtitlePlan::Expected(subtitles.non_empty_parts().map(expected_cues).collect::<Result<_, Fault>>()?)
-        }
-        _ => SubtitlePlan::None,
-    };
-    Ok(PlanBody { stage: Stage::Check { output, expected }, subtitles })
+    Ok(Stage::Check { output, expected })
 }
 
 fn frames_digest(video_parts: &[BlobRef], blobs: &dyn Blobs) -> Result<Digest, Fault> {
     let mut all = Vec::new();
     for part in video_parts {
         let (header, _): (VideoHeader, u64) = checked_header(part, blobs)?;
-        all.extend(header.cells.iter().flat_map(|c| c.frame_md5s.iter().flatten()));
+        all.extend(header.segments.iter().flat_map(|c| c.frame_md5s.iter().flatten()));
     }
     Ok(Digest::of(&all))
 }
 
 /// Builds the payload of a shard.
-pub fn payload(spec: &Spec, PlanBody { stage, subtitles }: PlanBody, shard: ShardIndex) -> Payload {
+pub fn payload(spec: &Spec, stage: Stage, shard: ShardIndex) -> Payload {
     let (input, container) = (spec.input, spec.container);
     let (agent_class, task) = match stage {
         Stage::Probe => {
             let options = ProbeOptions {
-                names_class: spec.depends_on_encoder(),
+                pins_class: spec.depends_on_encoder(),
                 lists_subtitles: spec.copies_subtitles(),
                 audio_tracks: spec.named_tracks().map(|tracks| tracks.iter().map(|audio| audio.track).collect()),
                 keep_offset: spec.keep_offset,
@@ -231,40 +225,34 @@ pub fn payload(spec: &Spec, PlanBody { stage, subtitles }: PlanBody, shard: Shar
             };
             (String::new(), Task::Probe { input, options })
         }
-        Stage::Parts { index, agent_class, audio_tracks, cells, cells_per_shard, .. } => {
-            let task = match part_kind(shard, audio_tracks.len(), subtitles.tracks().len()) {
+        Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, segments, segments_per_shard, .. } => {
+            let task = match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
                 PartKind::Audio(track) => Task::Audio { input, index, track: audio_tracks[track] },
-                PartKind::Subtitles(place) => {
-                    let (track, track_info) = (place as u32, subtitles.tracks()[place].clone());
-                    Task::Subtitles(SubtitlesTask { input, index, track, track_info, container })
+                PartKind::Subtitles(position) => {
+                    let (track, source_track) = (position as u32, subtitle_tracks[position].clone());
+                    Task::Subtitles(SubtitlesTask { input, index, track, source_track, container })
                 }
                 PartKind::Video(position) => {
-                    let (from, to) = cell_range(position, cells.len(), cells_per_shard);
-                    let (first, cells) = (cells[..from].iter().sum(), cells[from..to].to_vec());
-                    Task::Cells(CellsTask { input, index, video: spec.video(), container, first, cells })
+                    let (from, to) = segment_range(position, segments.len(), segments_per_shard);
+                    let (first, segments) = (segments[..from].iter().sum(), segments[from..to].to_vec());
+                    Task::Segments(SegmentsTask { input, index, video: spec.video(), container, first, segments })
                 }
             };
             (agent_class, task)
         }
-        Stage::Mux { index, agent_class, video_parts, audio_parts } => {
+        Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts } => {
             let audio_parts = audio_parts.iter().map(|s| s.part).collect();
-            // Only the mkv muxer is ffmpeg's own; mp4 and mov files do not depend on its build.
+            // Only Matroska is muxed by ffmpeg. We write MP4 and MOV ourselves, so any agent can mux them.
             let agent_class = if container == Container::Mkv { agent_class } else { String::new() };
-            let subtitle_parts = subtitles.non_empty_parts().map(|subtitle| subtitle.part).collect();
+            let subtitle_parts = with_cues(&subtitle_parts).collect();
             (agent_class, Task::Mux { index, parts: [video_parts, audio_parts, subtitle_parts], container })
         }
-        Stage::Check { output, expected } => match subtitles {
-            SubtitlePlan::Expected(subtitles) => (
-                String::new(),
-                Task::CheckWithSubtitles { output, expected: ExpectedWithSubtitles { output: expected, subtitles } },
-            ),
-            _ => (String::new(), Task::Check { output, expected }),
-        },
+        Stage::Check { output, expected } => (String::new(), Task::Check { output, expected }),
     };
-    Payload { format: PAYLOAD_FORMAT, agent_class, task }
+    Payload { format: FORMAT, agent_class, task }
 }
 
-/// What a shard of the second stage encodes, with the index of the track or of the group of cells.
+/// What an encode shard works on: the index of a track or of a group of segments.
 pub enum PartKind {
     Audio(usize),
     Subtitles(usize),
@@ -279,26 +267,22 @@ pub fn part_kind(shard: ShardIndex, audio_parts: usize, subtitles: usize) -> Par
     }
 }
 
-/// Range of cells in a group: first, end.
-pub fn cell_range(position: usize, cells: usize, cells_per_shard: u32) -> (usize, usize) {
-    let from = position * cells_per_shard as usize;
-    assert!(from < cells, "a shard of the plan");
-    (from, cells.min(from + cells_per_shard as usize))
+/// Returns the half-open range of segments in a group.
+pub fn segment_range(position: usize, segments: usize, segments_per_shard: u32) -> (usize, usize) {
+    let from = position * segments_per_shard as usize;
+    assert!(from < segments, "shard index out of range");
+    (from, segments.min(from + segments_per_shard as usize))
 }
 
-/// Blobs that a shard reads.
-pub fn shard_blobs(spec: &Spec, PlanBody { stage, subtitles }: &PlanBody) -> Vec<Digest> {
+/// Returns the blobs that the shards of a stage read.
+pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
     let mut blobs = match stage {
         Stage::Probe => Vec::from([spec.input]),
-        Stage::Parts { index, .. } => Vec::from([spec.input, index.digest]),
-        Stage::Mux { index, video_parts, audio_parts, .. } => {
-            let audio_parts = audio_parts.iter().map(|s| &s.part);
-            let parts = video_parts
-                .iter()
-                .chain(audio_parts)
-                .chain(subtitles.non_empty_parts().map(|t| &t.part))
-                .map(|b| b.digest);
-            parts.chain([index.digest]).collect()
+        Stage::Encode { index, .. } => Vec::from([spec.input, index.digest]),
+        Stage::Mux { index, video_parts, audio_parts, subtitle_parts, .. } => {
+            let audio_parts = audio_parts.iter().map(|result| result.part);
+            let parts = video_parts.iter().copied().chain(audio_parts).chain(with_cues(subtitle_parts));
+            parts.map(|part| part.digest).chain([index.digest]).collect()
         }
         Stage::Check { output, .. } => Vec::from([output.digest]),
     };
@@ -311,7 +295,7 @@ pub fn shard_blobs(spec: &Spec, PlanBody { stage, subtitles }: &PlanBody) -> Vec
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
     let [_, parts, mux, check] = past.stages else { panic!("a job has four stages") };
-    let Stage::Mux { index: index_blob, audio_parts, .. } = Stage::of(mux.plan) else {
+    let Stage::Mux { index: index_blob, audio_parts, subtitle_parts, .. } = Stage::of(mux.plan) else {
         panic!("the third stage muxes")
     };
     let Stage::Check { output, .. } = Stage::of(check.plan) else { panic!("the fourth stage checks") };
@@ -332,9 +316,11 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         json::write(out, format_args!(r#"{{"track":{track},"codec":"{codec}","samples":{samples}}}"#));
     });
     if spec.copies_subtitles() {
-        let (planned, encoded) = (PlanBody::of(parts.plan).subtitles, PlanBody::of(mux.plan).subtitles);
+        let Stage::Encode { subtitle_tracks, .. } = Stage::of(parts.plan) else {
+            panic!("the second stage is the encode stage")
+        };
         out.push_str(",\"subtitles\":");
-        let subtitles: Vec<_> = (0..).zip(planned.tracks()).zip(encoded.parts()).collect();
+        let subtitles: Vec<_> = (0..).zip(&subtitle_tracks).zip(&subtitle_parts).collect();
         json::list(
             &mut out,
             &subtitles,
@@ -350,7 +336,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     } else {
         json::write(&mut out, format_args!(",\"agent_class\":\"{}\"", index.agent_class));
     }
-    let warnings: Vec<String> = index.info.warnings.iter().map(Warning::sentence).collect();
+    let warnings: Vec<String> = index.warnings.iter().map(Warning::message).collect();
     write_warnings(&mut out, &warnings);
     out.push('}');
     Ok(out.into_bytes())

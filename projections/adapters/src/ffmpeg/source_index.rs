@@ -1,8 +1,8 @@
-//! The index of a source: time stamp and checksum of every frame, as found by the probe. All later stages must
-//! reproduce them.
+//! The source index: the timestamp and checksum of every frame, recorded by the probe and reproduced by later stages.
 
-use super::source_info::SourceInfo;
+use super::defects::Warning;
 use super::stages::BlobRef;
+use super::tags::Tags;
 use crate::encoding;
 use alloc::format;
 use alloc::string::String;
@@ -10,82 +10,88 @@ use alloc::vec::Vec;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
-/// Version of the encoding.
+/// Format version of the index.
 pub const FORMAT: u8 = 1;
-/// Most frames of a source: 19 hours at 60 per second.
+/// Maximum number of frames in a source: 19 hours at 60 fps.
 pub const FRAMES_MAX: usize = 1 << 22;
-/// Longest encoded index. Units: bytes.
 pub const INDEX_BYTES_MAX: u64 = 32 * FRAMES_MAX as u64;
+const WARNINGS_MAX: usize = 1000;
 
 /// An audio stream of the source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AudioStream {
-    /// Position among all streams.
+    /// Stream index in the container.
     pub stream: u32,
-    /// ffmpeg's name of the codec.
+    /// ffmpeg codec name.
     pub codec: String,
 }
 
-/// Frames and streams of a source.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// An audio track that is copied or encoded into the output.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OutputAudio {
+    /// Zero-based index among the source's audio tracks.
+    pub track: u8,
+    /// ISO 639-2 code, or `und`.
+    pub language: [u8; 3],
+}
+
+/// Everything that the probe learns about a source. Times are in ticks of `time_base`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourceIndex {
     pub format: u8,
-    /// Agent class that must run all of the job's shards; empty if the output does not depend on the encoder's build.
+    /// The agent class that must run the job's shards, or empty if the output does not depend on the ffmpeg build.
     pub agent_class: String,
-    /// ffmpeg's name of the container.
+    /// ffmpeg demuxer name.
     pub demuxer: String,
-    /// Position of the video stream among all streams.
+    /// Index of the video stream in the container.
     pub stream: u32,
-    /// Duration of a tick in seconds: numerator, denominator.
+    /// Seconds per tick, as `(numerator, denominator)`.
     pub time_base: (u32, u32),
     pub width: u32,
     pub height: u32,
-    /// ffmpeg's name of the pixel format.
+    /// ffmpeg pixel format name.
     pub pix_fmt: String,
-    /// Time stamp of the first frame in the output. Units: ticks, here and below.
+    /// Output timestamp of the first frame.
     pub first_pts: u64,
-    /// From each frame to the next, at least 1.
+    /// Interval from each frame to the next; at least 1.
     pub pts_deltas: Vec<u64>,
     /// Display duration of the last frame.
     pub last_duration: u64,
-    /// MD5 of each decoded frame, before any filter.
+    /// MD5 of each decoded frame, before filtering.
     pub frame_md5s: Vec<[u8; 16]>,
-    /// Indices of the key frames, ascending.
-    pub key_frames: Vec<u32>,
+    /// Indices of the keyframes, ascending.
+    pub keyframes: Vec<u32>,
     pub audio_tracks: Vec<AudioStream>,
-    /// Encoded after the other fields, and only if it is not the default, so that older indexes remain readable.
-    #[serde(skip)]
-    pub info: SourceInfo,
+    /// The source timestamp that maps to 0 in the output.
+    pub origin_pts: i64,
+    /// Streams to remux before decoding, to remove timestamp discontinuities. Usually empty.
+    pub remuxed_streams: Vec<u32>,
+    /// Whether the probe corrected any timestamps. If so, encoders are fed evenly spaced frames.
+    pub is_retimed: bool,
+    /// The audio tracks to include, in output order.
+    pub output_audio: Vec<OutputAudio>,
+    pub tags: Tags,
+    pub warnings: Vec<Warning>,
 }
 
 impl SourceIndex {
     /// Reads the index that the probe stored.
     ///
     /// # Errors
-    /// Errors of [`Blobs`]; `video-unreadable`.
+    /// Fails if the blob cannot be read, or with `index-unreadable` if it is malformed.
     pub fn read(blob: &BlobRef, blobs: &dyn Blobs) -> Result<SourceIndex, Fault> {
         let bytes = blobs.whole(&blob.digest, INDEX_BYTES_MAX)?;
         SourceIndex::decode(&bytes)
-            .ok_or_else(|| Fault::new("video-unreadable", format!("{} is no video", blob.digest)))
+            .ok_or_else(|| Fault::new("index-unreadable", format!("{} is not a valid source index", blob.digest)))
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = encoding::encode(self);
-        if self.info != SourceInfo::default() {
-            bytes.append(&mut encoding::encode(&self.info));
-        }
-        bytes
+        encoding::encode(self)
     }
 
     /// Decodes and validates an index.
     pub fn decode(bytes: &[u8]) -> Option<SourceIndex> {
-        let (mut index, rest) = postcard::take_from_bytes::<SourceIndex>(bytes).ok()?;
-        if !rest.is_empty() {
-            index.info = encoding::decode(rest).filter(SourceInfo::is_valid)?;
-        }
-        if index.encode() != bytes {
-            return None;
-        }
+        let index: SourceIndex = encoding::decode(bytes)?;
         let count = index.frame_md5s.len();
         let (num, den) = index.time_base;
         let scale = (1..=1_000_000).contains(&num) && (1..=i32::MAX as u32).contains(&den);
@@ -93,22 +99,30 @@ impl SourceIndex {
         let ends = ends.checked_add(index.last_duration)?.checked_mul(u64::from(num))?;
         let times = index.pts_deltas.iter().all(|g| *g >= 1)
             && index.last_duration >= 1
-            && ends <= u64::from(den) * super::parts::SECONDS_MAX;
+            && ends <= u64::from(den) * super::part_file::SECONDS_MAX;
         let counts = (1..=FRAMES_MAX).contains(&count) && index.pts_deltas.len() + 1 == count;
-        let keys =
-            index.key_frames.is_sorted_by(|a, b| a < b) && index.key_frames.iter().all(|k| (*k as usize) < count);
+        let keys = index.keyframes.is_sorted_by(|a, b| a < b) && index.keyframes.iter().all(|k| (*k as usize) < count);
         let texts = index.agent_class.len() <= 200 && index.demuxer.len() <= 200 && index.audio_tracks.len() <= 256;
         let word = |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()) && text.len() <= 32;
         let texts = texts && word(&index.pix_fmt) && !index.pix_fmt.is_empty();
-        let good = index.format == FORMAT && scale && times && counts && keys && texts;
-        good.then_some(index)
+        let audio = index.remuxed_streams.len() <= 257
+            && index.output_audio.len() <= 256
+            && index.output_audio.iter().all(|audio| audio.language.iter().all(u8::is_ascii_lowercase));
+        let rest =
+            index.origin_pts.unsigned_abs() < 1 << 60 && index.tags.is_valid() && index.warnings.len() <= WARNINGS_MAX;
+        (index.format == FORMAT && scale && times && counts && keys && texts && audio && rest).then_some(index)
+    }
+
+    /// Whether the output needs tags or track languages.
+    pub fn has_metadata(&self) -> bool {
+        !self.tags.is_empty() || self.output_audio.iter().any(|audio| audio.language != *b"und")
     }
 
     pub fn frame_count(&self) -> u32 {
         self.frame_md5s.len() as u32
     }
 
-    /// Time stamps of all frames in the output, ascending. Units: ticks.
+    /// Returns the output timestamp of every frame, in ascending order.
     pub fn pts(&self) -> Vec<u64> {
         let mut pts = Vec::with_capacity(self.frame_md5s.len());
         pts.push(self.first_pts);
@@ -120,17 +134,17 @@ impl SourceIndex {
         pts
     }
 
-    /// Converts an output time stamp to the source's. Units: ticks.
+    /// Converts an output timestamp to a source timestamp.
     pub fn source_pts(&self, pts: u64) -> i64 {
-        (pts as i64).saturating_add(self.info.origin_pts)
+        (pts as i64).saturating_add(self.origin_pts)
     }
 
-    /// Average display duration of a frame. Units: ticks.
+    /// Mean display duration of a frame.
     pub fn mean_frame_duration(&self) -> u64 {
         (self.duration() / u64::from(self.frame_count())).max(1)
     }
 
-    /// Time from the first frame's start to the last frame's end. Units: ticks.
+    /// Time from the start of the first frame to the end of the last.
     pub fn duration(&self) -> u64 {
         self.pts_deltas.iter().sum::<u64>() + self.last_duration
     }

@@ -1,4 +1,4 @@
-//! Data of each stage: plans, payloads sent to agents, and results.
+//! Plans, payloads and results for each stage.
 
 use super::codec::{Audio, Container, Video};
 use super::source_index::{AudioStream, SourceIndex};
@@ -9,12 +9,8 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Version of payloads. Agents reject others.
-pub const PAYLOAD_FORMAT: u8 = 2;
-/// Version of plans.
+/// Format version of plans and payloads.
 pub const FORMAT: u8 = 1;
-/// Version of plans with subtitles.
-pub const FORMAT_WITH_SUBTITLES: u8 = 2;
 
 /// Digest and length of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -26,10 +22,10 @@ pub struct BlobRef {
 /// An audio track to encode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AudioTrack {
-    /// Position among all streams of the source.
+    /// Stream index in the source container.
     pub stream: u32,
     pub audio: Audio,
-    /// Stored as mov instead of mp4 until it is muxed.
+    /// Whether to encode into MOV rather than MP4 before muxing.
     pub as_mov: bool,
 }
 
@@ -43,23 +39,18 @@ pub struct AudioResult {
     pub md5: Option<[u8; 16]>,
 }
 
-/// Contents that the output must have.
+/// What the check stage must find when it decodes the output.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExpectedOutput {
     pub frame_count: u32,
-    /// Units: ticks per second.
+    /// Ticks per second.
     pub timescale: u32,
-    /// BLAKE3 of all time stamps (u64, little-endian).
+    /// BLAKE3 of all timestamps (u64, little-endian).
     pub pts_digest: Digest,
     /// BLAKE3 of the MD5s of all frames, if the codec is lossless.
     pub frames_digest: Option<Digest>,
-    /// For each track: number of samples (`None`: not compared) and MD5 as in [`AudioResult`].
+    /// Per track, the sample count and the MD5 from its [`AudioResult`]. `None` values are not compared.
     pub audio: Vec<(Option<u64>, Option<[u8; 16]>)>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ExpectedWithSubtitles {
-    pub output: ExpectedOutput,
     pub subtitles: Vec<ExpectedSubtitles>,
 }
 
@@ -72,11 +63,11 @@ pub struct SourceSummary {
     pub width: u32,
     pub height: u32,
     pub pix_fmt: String,
-    /// Duration of a tick in seconds: numerator, denominator.
+    /// Seconds per tick, as `(numerator, denominator)`.
     pub time_base: (u32, u32),
-    /// Units: ticks.
+    /// In ticks.
     pub duration: u64,
-    /// Codecs of the first [`SUMMARY_AUDIO_MAX`] audio tracks, cut to [`CODEC_CHARS_MAX`] characters.
+    /// Codecs of the first [`SUMMARY_AUDIO_MAX`] audio tracks, truncated to [`CODEC_CHARS_MAX`] characters.
     pub audio_codecs: Vec<String>,
 }
 
@@ -103,144 +94,96 @@ impl SourceSummary {
     }
 }
 
-/// Plan of a stage, without subtitles.
+/// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
     /// One shard decodes the source.
     Probe,
-    /// One shard per audio track, then one per copied subtitle track, then one per `cells_per_shard` cells.
-    Parts {
+    /// One shard per audio track, then one per copied subtitle track, then one per `segments_per_shard` segments.
+    Encode {
         index: BlobRef,
         agent_class: String,
         audio_tracks: Vec<AudioTrack>,
-        cells: Vec<u32>,
-        cells_per_shard: u32,
+        subtitle_tracks: Vec<SubtitleTrack>,
+        segments: Vec<u32>,
+        segments_per_shard: u32,
         summary: SourceSummary,
     },
-    /// One shard joins the parts.
-    Mux { index: BlobRef, agent_class: String, video_parts: Vec<BlobRef>, audio_parts: Vec<AudioResult> },
+    /// One shard muxes the part files.
+    Mux {
+        index: BlobRef,
+        agent_class: String,
+        video_parts: Vec<BlobRef>,
+        audio_parts: Vec<AudioResult>,
+        subtitle_parts: Vec<SubtitleResult>,
+    },
     /// One shard decodes the output.
     Check { output: BlobRef, expected: ExpectedOutput },
 }
 
-/// Subtitles in the plan of a stage.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub enum SubtitlePlan {
-    /// Subtitles are dropped, or this is the probe.
-    None,
-    /// Parts: tracks to encode, in the source's order.
-    Tracks(Vec<SubtitleTrack>),
-    /// Mux: the encoded tracks.
-    Parts(Vec<SubtitleResult>),
-    /// Check: expected contents of each track.
-    Expected(Vec<ExpectedSubtitles>),
-}
-
-impl SubtitlePlan {
-    pub fn tracks(&self) -> &[SubtitleTrack] {
-        if let SubtitlePlan::Tracks(tracks) = self { tracks } else { &[] }
-    }
-
-    pub fn parts(&self) -> &[SubtitleResult] {
-        if let SubtitlePlan::Parts(parts) = self { parts } else { &[] }
-    }
-
-    /// Parts with at least one cue; the others are left out of the output.
-    pub fn non_empty_parts(&self) -> impl Iterator<Item = &SubtitleResult> {
-        self.parts().iter().filter(|result| result.cue_count > 0)
-    }
-}
-
-/// Body of a plan.
-///
-/// Encoded as version and stage, followed by subtitles only if there are any: plans without subtitles keep their
-/// original encoding.
-#[derive(Clone, PartialEq, Debug)]
-pub struct PlanBody {
-    pub stage: Stage,
-    pub subtitles: SubtitlePlan,
-}
-
-impl PlanBody {
-    pub fn encode(&self) -> Vec<u8> {
-        match &self.subtitles {
-            SubtitlePlan::None => encoding::encode(&(FORMAT, &self.stage)),
-            subtitles => encoding::encode(&(FORMAT_WITH_SUBTITLES, &self.stage, subtitles)),
-        }
-    }
-
-    /// # Panics
-    /// If `body` is not a valid plan.
-    pub fn of(body: &[u8]) -> PlanBody {
-        let read = match body.first() {
-            Some(&FORMAT) => encoding::decode::<(u8, Stage)>(body)
-                .map(|(_, stage)| PlanBody { stage, subtitles: SubtitlePlan::None }),
-            Some(&FORMAT_WITH_SUBTITLES) => encoding::decode::<(u8, Stage, SubtitlePlan)>(body)
-                .map(|(_, stage, subtitles)| PlanBody { stage, subtitles }),
-            _ => None,
-        };
-        read.expect("the body of a plan of this version")
-    }
-}
-
 impl Stage {
-    /// Encodes a plan without subtitles.
-    pub fn encode(self) -> Vec<u8> {
-        PlanBody { stage: self, subtitles: SubtitlePlan::None }.encode()
+    pub fn encode(&self) -> Vec<u8> {
+        encoding::encode(&(FORMAT, self))
     }
 
+    /// Decodes the body of a plan.
+    ///
     /// # Panics
-    /// If `body` is not a valid plan.
+    /// Panics if `body` was not produced by [`Stage::encode`].
     pub fn of(body: &[u8]) -> Stage {
-        PlanBody::of(body).stage
+        let Some((FORMAT, stage)) = encoding::decode(body) else { panic!("malformed ffmpeg plan") };
+        stage
     }
 }
 
-/// Options of the probe.
+/// Returns the subtitle parts that contain cues. Empty tracks are omitted from the output.
+pub fn with_cues(subtitles: &[SubtitleResult]) -> impl Iterator<Item = BlobRef> {
+    subtitles.iter().filter(|result| result.cue_count > 0).map(|result| result.part)
+}
+
+/// Probe options, derived from the spec.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeOptions {
-    /// The index must name the agent's class.
-    pub names_class: bool,
-    /// The result must list subtitle tracks.
+    /// Record the agent's class in the index.
+    pub pins_class: bool,
+    /// List the subtitle tracks in the result.
     pub lists_subtitles: bool,
-    /// Audio tracks of the output; `None`: all that can be decoded.
+    /// The audio tracks to include, or `None` for every decodable track.
     pub audio_tracks: Option<Vec<u8>>,
-    /// The output keeps the source's time stamps.
+    /// Preserve the source's start time.
     pub keep_offset: bool,
-    /// Damage is an error instead of a warning.
+    /// Treat defects as errors instead of warnings.
     pub strict: bool,
 }
 
 /// The work of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Task {
-    /// Result: [`ProbeResult`], or [`ProbeResultWithSubtitles`] if `lists_subtitles` is set.
+    /// Result: [`ProbeResult`].
     Probe { input: Digest, options: ProbeOptions },
     /// Result: [`VideoResult`].
-    Cells(CellsTask),
+    Segments(SegmentsTask),
     /// Result: [`AudioResult`].
     Audio { input: Digest, index: BlobRef, track: AudioTrack },
     /// Result: [`SubtitleResult`].
     Subtitles(SubtitlesTask),
-    /// `parts`: video, audio, subtitles. Result: the output as [`BlobRef`].
+    /// `parts` holds the video, audio and subtitle parts. Result: the output's [`BlobRef`].
     Mux { index: BlobRef, parts: [Vec<BlobRef>; 3], container: Container },
     /// Result: `expected`, if the output matches it.
     Check { output: BlobRef, expected: ExpectedOutput },
-    /// As `Check`, with subtitles. Result: `expected`.
-    CheckWithSubtitles { output: BlobRef, expected: ExpectedWithSubtitles },
 }
 
-/// Encodes consecutive cells.
+/// Encodes consecutive segments.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct CellsTask {
+pub struct SegmentsTask {
     pub input: Digest,
     pub index: BlobRef,
     pub video: Video,
     pub container: Container,
-    /// First frame of the first cell.
+    /// First frame of the first segment.
     pub first: u32,
-    /// Number of frames of each cell.
-    pub cells: Vec<u32>,
+    /// Number of frames of each segment.
+    pub segments: Vec<u32>,
 }
 
 /// Encodes a subtitle track.
@@ -248,16 +191,16 @@ pub struct CellsTask {
 pub struct SubtitlesTask {
     pub input: Digest,
     pub index: BlobRef,
-    /// Position among the source's subtitle tracks.
+    /// Index among the source's subtitle tracks.
     pub track: u32,
-    pub track_info: SubtitleTrack,
+    pub source_track: SubtitleTrack,
     pub container: Container,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Payload {
     pub format: u8,
-    /// Agent class that must run the shard; empty: any.
+    /// The agent class that must run the shard, or empty for any.
     pub agent_class: String,
     pub task: Task,
 }
@@ -267,24 +210,18 @@ impl Payload {
         encoding::encode(self)
     }
 
-    /// Decodes a payload of this version.
+    /// Decodes a payload, or returns `None` if it is malformed or has another format version.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
-        encoding::decode(bytes).filter(|payload: &Payload| payload.format == PAYLOAD_FORMAT)
+        encoding::decode(bytes).filter(|payload: &Payload| payload.format == FORMAT)
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProbeResult {
     pub index: BlobRef,
     pub frame_count: u32,
-}
-
-/// Result of the probe if the job copies subtitles.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ProbeResultWithSubtitles {
-    pub probed: ProbeResult,
-    /// All subtitle tracks of the source.
-    pub subtitles: Vec<SubtitleTrack>,
+    /// Empty unless the job copies subtitles.
+    pub subtitle_tracks: Vec<SubtitleTrack>,
 }
 
 /// Result of a video shard.

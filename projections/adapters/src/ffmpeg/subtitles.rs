@@ -1,9 +1,9 @@
-//! Text subtitles: tracks of the source, encoded parts, and what the output must contain.
+//! Text subtitles: source tracks, encoded parts and expected output.
 //!
-//! Units of all times: milliseconds from time 0 of the output.
+//! All times are in milliseconds on the output timeline.
 
 use super::codec::Container;
-use super::parts::SECONDS_MAX;
+use super::part_file::SECONDS_MAX;
 use super::stages::BlobRef;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,22 +12,22 @@ use serde::{Deserialize, Serialize};
 
 pub const SUBTITLE_TRACKS_MAX: usize = 64;
 pub const CUES_MAX: usize = 1 << 20;
-/// Time scale of subtitle tracks. Units: ticks per second.
+/// Ticks per second in subtitle tracks.
 pub const TIMESCALE: u32 = 1000;
 /// An empty 3GPP timed text sample. It fills each gap between cues and follows the last cue.
 pub const EMPTY_SAMPLE: [u8; 2] = [0, 0];
-/// Version of the encoding.
+/// Format version of the header.
 pub const FORMAT: u8 = 1;
 const CODEC_BYTES_MAX: usize = 32;
 
-/// A subtitle track of the source, which may also hold images.
+/// A subtitle track of the source, either text or bitmap.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SubtitleTrack {
-    /// Position among all streams.
+    /// Stream index in the container.
     pub stream: u32,
-    /// ffmpeg's name of the codec.
+    /// ffmpeg codec name.
     pub codec: String,
-    /// The samples are 3GPP timed text, which mp4 and mov take unchanged.
+    /// Whether the samples are 3GPP timed text, which can be copied into MP4 and MOV as is.
     pub tx3g: bool,
     /// ISO 639-2 code, or `und`.
     pub language: [u8; 3],
@@ -36,14 +36,14 @@ pub struct SubtitleTrack {
 }
 
 impl SubtitleTrack {
-    /// False for values that no honest agent sends.
+    /// Validates an agent-reported track.
     pub fn is_valid(&self) -> bool {
         let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
         let codec = (1..=CODEC_BYTES_MAX).contains(&self.codec.len()) && self.codec.bytes().all(word);
         codec && self.language.iter().all(u8::is_ascii_lowercase)
     }
 
-    /// Codec in the output; `None` if the container does not support this track.
+    /// Returns the output codec, or `None` if the track cannot be converted for `container`.
     pub fn output_codec(&self, container: Container) -> Option<&'static str> {
         match (self.codec.as_str(), container) {
             ("subrip" | "ass" | "ssa" | "mov_text" | "webvtt", Container::Mp4 | Container::Mov) => Some("mov_text"),
@@ -54,7 +54,7 @@ impl SubtitleTrack {
         }
     }
 
-    /// ffmpeg's encoder for the output.
+    /// Returns the ffmpeg encoder that produces [`SubtitleTrack::output_codec`].
     pub fn encoder(&self, container: Container) -> &'static str {
         match (self.codec.as_str(), container) {
             ("mov_text", Container::Mkv) => "subrip",
@@ -65,7 +65,7 @@ impl SubtitleTrack {
     }
 }
 
-/// A text with its display time.
+/// A single subtitle and its display interval.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cue {
     pub start: u64,
@@ -75,28 +75,28 @@ pub struct Cue {
     pub md5: [u8; 16],
 }
 
-/// Header of a part that holds a subtitle track.
+/// Header of a subtitle part.
 ///
-/// For mp4 and mov, the data are timed text samples with [`EMPTY_SAMPLE`] in the gaps. For mkv, they are a Matroska
-/// file with one track. There are no data if there are no cues.
+/// For MP4 and MOV, the media data is timed text samples with an [`EMPTY_SAMPLE`] in each gap. For Matroska, it is a
+/// single-track Matroska file. A track without cues has no media data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SubtitleHeader {
     pub format: u8,
     pub language: [u8; 3],
     pub is_default: bool,
-    /// Sample entry of an ISO file, including its box header; empty for mkv.
+    /// ISO sample entry, including its box header. Empty for Matroska.
     pub entry: Vec<u8>,
     pub cues: Vec<Cue>,
 }
 
 impl SubtitleHeader {
-    /// Whether this can be the encoding of `text` for `container`.
+    /// Whether this is a plausible encoding of `track` for `container`.
     pub fn is_valid(&self, track: &SubtitleTrack, container: Container) -> bool {
         let latest = SECONDS_MAX * u64::from(TIMESCALE);
         let ends = || core::iter::once(0).chain(self.cues.iter().map(|c| c.end));
         let good = |(cue, before): (&Cue, u64)| match container {
             Container::Mkv => cue.start <= cue.end && cue.end <= latest,
-            // Samples follow each other without overlap.
+            // Timed text samples cannot overlap.
             _ => {
                 before <= cue.start
                     && cue.start < cue.end
@@ -111,13 +111,13 @@ impl SubtitleHeader {
             && self.cues.iter().zip(ends()).all(good)
     }
 
-    /// Each cue with the length of the gap before it.
+    /// Iterates over the cues, each with the length of the preceding gap.
     pub fn cues_with_gaps(&self) -> impl Iterator<Item = (u64, &Cue)> {
         let ends = core::iter::once(0).chain(self.cues.iter().map(|c| c.end));
         self.cues.iter().zip(ends).map(|(cue, before)| (cue.start.saturating_sub(before), cue))
     }
 
-    /// Length of all samples, for mp4 and mov. Units: bytes.
+    /// Total size of the timed text samples.
     pub fn media_bytes(&self) -> u64 {
         let empties = self.cues_with_gaps().filter(|(gap, _)| *gap > 0).count() + usize::from(!self.cues.is_empty());
         self.cues.iter().map(|cue| u64::from(cue.bytes)).sum::<u64>() + (empties * EMPTY_SAMPLE.len()) as u64
@@ -128,11 +128,11 @@ impl SubtitleHeader {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SubtitleResult {
     pub part: BlobRef,
-    /// Tracks without cues are left out of the output.
+    /// Tracks without cues are omitted from the output.
     pub cue_count: u32,
 }
 
-/// Contents that a subtitle track of the output must have.
+/// What the check stage must find in an output subtitle track.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExpectedSubtitles {
     pub cue_count: u32,

@@ -1,7 +1,6 @@
-//! File metadata in mp4 and mov: date, place, title and so on, and chapters.
+//! MP4 and MOV file metadata: tags such as title, date and location, and chapters.
 //!
-//! Source: QuickTime File Format, "User data atoms" and "Metadata"; chapters in Nero's `chpl` box, which ffmpeg reads
-//! and writes.
+//! Source: QuickTime File Format, "User data atoms" and "Metadata". Chapters use Nero's `chpl` box, like ffmpeg.
 
 use super::codec::Container;
 use super::mp4_writer::BoxWriter;
@@ -13,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 type Atom = &'static [u8; 4];
 
-/// ffmpeg's name of each tag, its atom in mov, and its atom in the `ilst` box of mp4 (`None`: written as in mov).
+/// Each tag's ffmpeg name, its MOV atom, and its MP4 `ilst` atom (`None` to use the MOV form in MP4 too).
 const TEXTS: [(&str, Atom, Option<Atom>); 17] = [
     ("title", b"\xa9nam", Some(b"\xa9nam")),
     ("artist", b"\xa9ART", Some(b"\xa9ART")),
@@ -33,7 +32,7 @@ const TEXTS: [(&str, Atom, Option<Atom>); 17] = [
     ("make", b"\xa9mak", None),
     ("model", b"\xa9mod", None),
 ];
-/// Names that phones use.
+/// QuickTime metadata keys written by phones, and the equivalent ffmpeg tags.
 const ALIASES: [(&str, &str); 6] = [
     ("com.apple.quicktime.location.iso6709", "location"),
     ("com.apple.quicktime.make", "make"),
@@ -42,18 +41,17 @@ const ALIASES: [(&str, &str); 6] = [
     ("com.apple.quicktime.title", "title"),
     ("com.apple.quicktime.description", "description"),
 ];
-/// Units: bytes.
 const TEXT_BYTES_MAX: usize = 32_000;
-/// Limited by a one-byte count.
+/// The `chpl` chapter count is a single byte.
 const CHAPTERS_MAX: usize = 255;
-/// Seconds from 1904, the epoch of QuickTime, to 1970.
+/// Seconds from the QuickTime epoch (1904) to the Unix epoch.
 const EPOCH: u64 = 2_082_844_800;
 /// Language code `und`, five bits per letter.
 const UNDETERMINED: u16 = 0x55c4;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Chapter {
-    /// Time in the output. Units: 100 ns.
+    /// Output time, in units of 100 ns.
     pub start: u64,
     /// At most 255 bytes.
     pub title: String,
@@ -63,33 +61,33 @@ pub struct Chapter {
 pub struct Tags {
     /// Recording time.
     pub created: Option<Timestamp>,
-    /// Index into [`TEXTS`], ascending, and the value.
+    /// `(index into TEXTS, value)`, sorted by index.
     texts: Vec<(u8, String)>,
     pub chapters: Vec<Chapter>,
 }
 
 impl Tags {
-    /// Adds a tag if mp4 and mov support it. The first value of a name wins.
+    /// Adds a tag if MP4 and MOV support it. The first value for each name wins.
     pub fn add(&mut self, name: &str, text: &str) {
         let name = name.to_ascii_lowercase();
         let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name.as_str(), |(_, known)| known);
-        let Some(place) = TEXTS.iter().position(|(known, ..)| *known == name) else { return };
+        let Some(position) = TEXTS.iter().position(|(known, ..)| *known == name) else { return };
         if text.is_empty() {
             return;
         }
-        if let Err(at) = self.texts.binary_search_by_key(&(place as u8), |(place, _)| *place) {
-            self.texts.insert(at, (place as u8, text[..text.floor_char_boundary(TEXT_BYTES_MAX)].into()));
+        if let Err(at) = self.texts.binary_search_by_key(&(position as u8), |(position, _)| *position) {
+            self.texts.insert(at, (position as u8, text[..text.floor_char_boundary(TEXT_BYTES_MAX)].into()));
         }
     }
 
-    /// Parses a time as ffmpeg writes it, `2024-07-01T10:00:00.000000Z`. Ignores other texts.
+    /// Sets the recording time from an ffmpeg timestamp such as `2024-07-01T10:00:00.000000Z`, if it parses.
     pub fn set_created(&mut self, text: &str) {
         let seconds = text.split('.').next().and_then(time::iso);
         let seconds = seconds.and_then(|seconds| u64::try_from(seconds).ok());
         self.created = seconds.map(|seconds| Timestamp(seconds * 1000)).or(self.created);
     }
 
-    /// Recording time on QuickTime's clock; 0 if unknown. Units: seconds.
+    /// Recording time in seconds since the QuickTime epoch, or 0 if unknown.
     pub(super) fn created_s(&self) -> u64 {
         self.created.map_or(0, |created| created.0 / 1000 + EPOCH)
     }
@@ -98,7 +96,7 @@ impl Tags {
         *self == Tags::default()
     }
 
-    /// Adds a chapter. `start` in units of 100 ns.
+    /// Adds a chapter. `start` is in units of 100 ns.
     pub fn add_chapter(&mut self, start: u64, title: &str) {
         if self.chapters.len() < CHAPTERS_MAX {
             self.chapters.push(Chapter { start, title: title[..title.floor_char_boundary(255)].into() });
@@ -106,7 +104,8 @@ impl Tags {
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        let known = |(place, text): &(u8, String)| usize::from(*place) < TEXTS.len() && text.len() <= TEXT_BYTES_MAX;
+        let known =
+            |(position, text): &(u8, String)| usize::from(*position) < TEXTS.len() && text.len() <= TEXT_BYTES_MAX;
         self.created.is_none_or(|created| created.0 < 1 << 50)
             && self.texts.is_sorted_by(|a, b| a.0 < b.0)
             && self.texts.iter().all(known)
@@ -119,12 +118,11 @@ impl Tags {
         if self.texts.is_empty() && self.chapters.is_empty() {
             return;
         }
-        // In mp4, players look for titles in `ilst`; location and camera are written as phones do it, in QuickTime's
-        // form.
-        let listed = |place: u8| TEXTS[usize::from(place)].2.filter(|_| container != Container::Mov);
+        // MP4 players look for titles in `ilst`. Location and camera tags use the QuickTime form, as phones do.
+        let listed = |position: u8| TEXTS[usize::from(position)].2.filter(|_| container != Container::Mov);
         w.boxed(b"udta", |w| {
-            for (place, text) in self.texts.iter().filter(|(place, _)| listed(*place).is_none()) {
-                w.boxed(TEXTS[usize::from(*place)].1, |w| {
+            for (position, text) in self.texts.iter().filter(|(position, _)| listed(*position).is_none()) {
+                w.boxed(TEXTS[usize::from(*position)].1, |w| {
                     w.u16s(&[text.len() as u16, UNDETERMINED]).raw(text.as_bytes());
                 });
             }
@@ -136,11 +134,12 @@ impl Tags {
                     }
                 });
             }
-            if self.texts.iter().any(|(place, _)| listed(*place).is_some()) {
+            if self.texts.iter().any(|(position, _)| listed(*position).is_some()) {
                 w.full(b"meta", 0, 0, |w| {
                     w.full(b"hdlr", 0, 0, |w| _ = w.u32s(&[0]).raw(b"mdirappl").u32s(&[0, 0]).raw(&[0]));
                     w.boxed(b"ilst", |w| {
-                        for (name, text) in self.texts.iter().filter_map(|(place, text)| Some((listed(*place)?, text)))
+                        for (name, text) in
+                            self.texts.iter().filter_map(|(position, text)| Some((listed(*position)?, text)))
                         {
                             // Type 1: UTF-8.
                             w.boxed(name, |w| _ = w.boxed(b"data", |w| _ = w.u32s(&[1, 0]).raw(text.as_bytes())));

@@ -1,4 +1,4 @@
-//! `ffmpeg`, as far as it shows before an agent decodes anything.
+//! Invalid `ffmpeg` specs, and inputs that can be rejected without decoding.
 
 use super::{Cases, with};
 use forge_event::Digest;
@@ -17,7 +17,7 @@ pub fn add(cases: &mut Cases) {
 fn specs(cases: &mut Cases, good: &Value) {
     let mut of = cases.of(KIND, good);
     of.fields(
-        "fields that are missing, of another type or of no name",
+        "missing, mistyped or unknown fields",
         [
             ("/input", json!(null), "", "missing-field"),
             ("/input", json!("video.mp4"), "", "bad-digest"),
@@ -32,16 +32,16 @@ fn specs(cases: &mut Cases, good: &Value) {
         ],
     );
     of.fields(
-        "cells that are none",
+        "invalid segment length",
         [
-            ("/video/cell_frames", json!(0), "", "out-of-range"),
-            ("/video/cell_frames", json!(100_001), "", "out-of-range"),
+            ("/video/segment_frames", json!(0), "", "out-of-range"),
+            ("/video/segment_frames", json!(100_001), "", "out-of-range"),
         ],
     );
     of.shard_cells(0, "out-of-range");
     let filter = |filter: Value| json!([filter]);
     of.fields(
-        "filters beyond the allow-list",
+        "filters not on the allowlist",
         [
             ("/video/filters", filter(json!({"scale": "640:360,movie=x"})), "/0/scale", "out-of-range"),
             ("/video/filters", filter(json!({"scale": [0, 2]})), "/0/scale", "out-of-range"),
@@ -57,19 +57,14 @@ fn specs(cases: &mut Cases, good: &Value) {
         ],
     );
     of.fields(
-        "pictures that no encoder takes",
+        "invalid frame size",
         [
-            ("/video/filters", filter(json!({"scale": [16_384, 16_384]})), "/0/scale", "picture-too-large"),
-            (
-                "/video/filters",
-                json!([{"scale": [64, 48]}, {"crop": [64, 48, 1, 0]}]),
-                "/1/crop",
-                "crop-outside-picture",
-            ),
+            ("/video/filters", filter(json!({"scale": [16_384, 16_384]})), "/0/scale", "frame-too-large"),
+            ("/video/filters", json!([{"scale": [64, 48]}, {"crop": [64, 48, 1, 0]}]), "/1/crop", "crop-out-of-bounds"),
         ],
     );
     of.fields(
-        "audio that is none",
+        "invalid audio tracks",
         [
             ("/audio", json!([{"track": 0, "codec": "mp3"}]), "/0/codec", "unknown-value"),
             ("/audio", json!([{"track": 256, "codec": "copy"}]), "/0/track", "out-of-range"),
@@ -81,7 +76,7 @@ fn specs(cases: &mut Cases, good: &Value) {
         ],
     );
     of.fields(
-        "flags that are none",
+        "non-boolean flags",
         [("/keep_offset", json!(1), "", "wrong-type"), ("/strict", json!("yes"), "", "wrong-type")],
     );
     of.fields(
@@ -90,7 +85,7 @@ fn specs(cases: &mut Cases, good: &Value) {
     );
     let x264 = with(good, "/video", json!({"codec": "libx264", "args": {}}));
     cases.of(KIND, &x264).fields(
-        "options beyond the allow-list",
+        "options not on the allowlist",
         [
             ("/video/args/x264-params", json!("qp=0"), "", "unknown-field"),
             ("/video/args/b", json!("2M"), "", "unknown-field"),
@@ -105,26 +100,31 @@ fn specs(cases: &mut Cases, good: &Value) {
     for (codec, args) in [("libx264", json!({"pix_fmt": "yuv420p"})), ("libx265", json!({"pix_fmt": "yuv422p"}))] {
         let video = json!({"codec": codec, "args": args, "filters": [{"scale": [63, 48]}]});
         let spec = with(good, "/video", video);
-        cases.of(KIND, good).spec("odd sides where pixels share colours", spec, "/video/filters/0/scale", "odd-sides");
+        cases.of(KIND, good).spec(
+            "odd dimensions with chroma subsampling",
+            spec,
+            "/video/filters/0/scale",
+            "odd-dimensions",
+        );
     }
     let whole = json!({"codec": "libx264", "args": {"pix_fmt": "yuv444p"}, "filters": [{"scale": [63, 47]}]});
-    cases.of(KIND, good).taken("odd sides where they do not", "/video", whole);
+    cases.of(KIND, good).taken("odd dimensions without chroma subsampling", "/video", whole);
     let lossy = with(good, "/video/args", json!({"lossless": false}));
-    cases.of(KIND, good).spec("ffv1 with a loss", lossy, "/video/args/lossless", "out-of-range");
+    cases.of(KIND, good).spec("lossy ffv1", lossy, "/video/args/lossless", "out-of-range");
 }
 
 fn containers(cases: &mut Cases, good: &Value) {
     for (container, codec) in [("mp4", "ffv1"), ("mov", "libsvtav1"), ("mov", "libvpx-vp9")] {
         let spec = with(&with(good, "/container", json!(container)), "/video/codec", json!(codec));
-        let what = "a container that does not take the codec";
-        cases.of(KIND, good).spec(what, spec, "/video/codec", "container-refuses-codec");
+        let what = "codec not supported by the container";
+        cases.of(KIND, good).spec(what, spec, "/video/codec", "unsupported-codec");
     }
     let x264 = with(good, "/video/codec", json!("libx264"));
     for (container, codec) in [("mov", "flac"), ("mov", "libopus"), ("mp4", "pcm_s16le"), ("mp4", "pcm_s24le")] {
         let audio = with(&x264, "/audio", json!([{"track": 0, "codec": codec}]));
         let spec = with(&audio, "/container", json!(container));
-        let what = "a container that does not take the codec";
-        cases.of(KIND, good).spec(what, spec, "/audio/0/codec", "container-refuses-codec");
+        let what = "codec not supported by the container";
+        cases.of(KIND, good).spec(what, spec, "/audio/0/codec", "unsupported-codec");
     }
 }
 
@@ -132,7 +132,7 @@ fn boxed(name: &[u8; 4], body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32 + 8).to_be_bytes(), &name[..], body].concat()
 }
 
-/// A `trak` of this handler, with so many samples.
+/// Builds a `trak` box with the given handler type and sample count.
 fn track(handler: &[u8; 4], samples: u32) -> Vec<u8> {
     let hdlr = boxed(b"hdlr", &[&[0; 8], &handler[..], &[0; 13]].concat());
     let stsz = boxed(b"stsz", &[&[0; 8][..], &samples.to_be_bytes()].concat());
@@ -154,7 +154,7 @@ fn file(parts: &[&Vec<u8>]) -> Vec<u8> {
 }
 
 fn inputs(cases: &mut Cases, good: &Value) {
-    let (video, sound) = (movie(&track(b"vide", 25)), movie(&track(b"soun", 25)));
+    let (video, audio) = (movie(&track(b"vide", 25)), movie(&track(b"soun", 25)));
     let cut = mdat()[..80].to_vec();
     let fragmented = movie(&[track(b"vide", 0), boxed(b"mvex", &[0; 32])].concat());
     let rows = [
@@ -164,9 +164,9 @@ fn inputs(cases: &mut Cases, good: &Value) {
         ("truncation", b"short".to_vec(), "input-unreadable"),
         ("zero frames", file(&[&movie(&track(b"vide", 0)), &mdat()]), "no-frames"),
         ("zero frames", file(&[&fragmented]), "no-frames"),
-        ("no video", file(&[&sound, &mdat()]), "no-video"),
-        ("image as video", b"\x89PNG\r\n\x1a\n 0123456789".to_vec(), "format-not-taken"),
-        ("image as video", b"\xff\xd8\xff\xe0\0\x10JFIF\0 0123456789".to_vec(), "format-not-taken"),
+        ("no video", file(&[&audio, &mdat()]), "no-video"),
+        ("image as video", b"\x89PNG\r\n\x1a\n 0123456789".to_vec(), "unsupported-format"),
+        ("image as video", b"\xff\xd8\xff\xe0\0\x10JFIF\0 0123456789".to_vec(), "unsupported-format"),
         ("playlists", b"#EXTM3U\n#EXT-X-VERSION:3\n".to_vec(), "input-is-a-playlist"),
         ("playlists", b"ffconcat version 1.0\nfile x".to_vec(), "input-is-a-playlist"),
         ("playlists", b"<?xml version=\"1.0\"?><MPD></MPD>".to_vec(), "input-is-a-playlist"),
@@ -176,11 +176,11 @@ fn inputs(cases: &mut Cases, good: &Value) {
         cases.of(KIND, good).fields(what, [("/input", input, "", code)]);
     }
     let missing = json!(format!("{}", Digest::of(b"not uploaded")));
-    cases.of(KIND, good).fields("a blob that is not there", [("/input", missing, "", "blob-missing")]);
+    cases.of(KIND, good).fields("missing blob", [("/input", missing, "", "blob-missing")]);
     let both = cases.keep(&file(&[&movie(&[track(b"soun", 25), track(b"vide", 25)].concat()), &mdat()]));
     let mut of = cases.of(KIND, good);
-    of.taken("more than one stream, the video not first", "/input", both);
+    of.taken("video is not the first stream", "/input", both);
     let fragment = boxed(b"moof", &[0; 16]);
     let fragments = of.keep(&file(&[&fragmented, &fragment, &mdat()]));
-    of.taken("frames that are all in fragments", "/input", fragments);
+    of.taken("fragmented MP4", "/input", fragments);
 }

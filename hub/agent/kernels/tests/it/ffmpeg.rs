@@ -1,17 +1,13 @@
-//! Tests of the family `ffmpeg` that need no ffmpeg: specs, inputs and the layout of output files.
+//! Tests of the `ffmpeg` kind that do not need the ffmpeg binary: specs, result checks and the output layout.
 
 use forge_adapters::Registry;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::mp4_layout::layout;
 use forge_adapters::ffmpeg::mp4_reader::VideoPresence;
-use forge_adapters::ffmpeg::parts::{self, EncodedCell, Sample, VideoHeader};
+use forge_adapters::ffmpeg::part_file::{self, EncodedSegment, Sample, VideoHeader};
 use forge_adapters::ffmpeg::source_index::{FORMAT, SourceIndex};
-use forge_adapters::ffmpeg::source_info::SourceInfo;
-use forge_adapters::ffmpeg::stages::{
-    BlobRef, Payload, PlanBody, ProbeOptions, ProbeResult, ProbeResultWithSubtitles, SourceSummary, Stage,
-    SubtitlePlan, Task,
-};
+use forge_adapters::ffmpeg::stages::{BlobRef, Payload, ProbeOptions, ProbeResult, SourceSummary, Stage, Task};
 use forge_adapters::ffmpeg::subtitles::{Cue, SubtitleHeader, SubtitleResult};
 use forge_adapters::ffmpeg::{Ffmpeg, subtitles::SubtitleTrack};
 use forge_conformance::MemoryBlobs;
@@ -33,16 +29,17 @@ fn spec(more: Value) -> Value {
 fn defaults_are_filled_in() {
     let input = Digest::of(b"video");
     let example = json!({"input": input.to_string(), "video": {"codec": "ffv1", "args": {}, "filters": [{"scale": [640, 360]}],
-        "cell_frames": 48}, "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov", "subtitle": "drop"});
-    let checked = Registry.newest("ffmpeg").expect("it is built in").check_spec(&example, None).expect("no fault");
+        "segment_frames": 48}, "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov", "subtitle": "drop"});
+    let checked = Registry.newest("ffmpeg").expect("a built-in kind").check_spec(&example, None).expect("valid spec");
     assert_eq!(checked.inputs, [input]);
-    let text = String::from_utf8(checked.spec).expect("text");
-    let rest = r#""video":{"codec":"ffv1","args":{"lossless":true},"filters":[{"scale":[640,360]}],"cell_frames":48},"#;
-    let audio = r#""audio":[{"track":0,"codec":"pcm_s16le"}],"container":"mov","subtitle":"drop"}"#;
+    let text = String::from_utf8(checked.spec).expect("UTF-8");
+    let rest =
+        r#""video":{"codec":"ffv1","args":{"lossless":true},"filters":[{"scale":[640,360]}],"segment_frames":48},"#;
+    let audio = r#""audio":[{"track":0,"codec":"pcm_s16le"}],"container":"mov","subtitle":"drop","keep_offset":false,"strict":false}"#;
     assert_eq!(text, format!(r#"{{"input":"{input}",{rest}{audio}"#));
     let short = json!({"video": {"codec": "libx264"}, "audio": [{"track": 1, "codec": "aac"}], "container": "mp4"});
-    let text = String::from_utf8(Ffmpeg.check_spec(&spec(short), None).expect("no fault").spec).expect("text");
-    assert!(text.contains(r#""args":{"crf":23,"preset":"medium"},"filters":[],"cell_frames":null"#), "{text}");
+    let text = String::from_utf8(Ffmpeg.check_spec(&spec(short), None).expect("valid spec").spec).expect("UTF-8");
+    assert!(text.contains(r#""args":{"crf":23,"preset":"medium"},"filters":[],"segment_frames":null"#), "{text}");
     assert!(text.contains(r#"{"track":1,"codec":"aac","bitrate":128000}"#), "{text}");
 }
 
@@ -56,8 +53,8 @@ fn a_canonical_spec_is_its_own_canonical_form() {
         json!({"codec": "libvpx-vp9", "args": {"crf": 0, "preset": "8"}}),
         json!({"codec": "libx264", "args": {"qp": 0}}),
     ] {
-        let first = Ffmpeg.check_spec(&spec(json!({"video": video, "container": "mkv"})), None).expect("no fault");
-        let again = Ffmpeg.check_spec(&serde_json::from_slice(&first.spec).expect("JSON"), None).expect("no fault");
+        let first = Ffmpeg.check_spec(&spec(json!({"video": video, "container": "mkv"})), None).expect("valid spec");
+        let again = Ffmpeg.check_spec(&serde_json::from_slice(&first.spec).expect("JSON"), None).expect("valid spec");
         assert_eq!(first, again);
     }
 }
@@ -65,7 +62,7 @@ fn a_canonical_spec_is_its_own_canonical_form() {
 #[test]
 fn the_probe_gets_the_options_of_the_job() {
     let task = |more| {
-        let checked = Ffmpeg.check_spec(&spec(more), None).expect("no fault").spec;
+        let checked = Ffmpeg.check_spec(&spec(more), None).expect("valid spec").spec;
         Payload::decode(&Ffmpeg.payload(&checked, &Stage::Probe.encode(), 0)).expect("a payload").task
     };
     let probe = |options| Task::Probe { input: Digest::of(b"video"), options };
@@ -74,10 +71,10 @@ fn the_probe_gets_the_options_of_the_job() {
         task(json!({"audio": []})),
         probe(ProbeOptions { audio_tracks: Some(vec![]), ..ProbeOptions::default() })
     );
-    // Converting subtitles depends on the ffmpeg build, so all shards need agents of one class.
+    // Subtitle conversion depends on the ffmpeg build, so the job is pinned to one agent class.
     assert_eq!(
         task(json!({"subtitle": "copy"})),
-        probe(ProbeOptions { lists_subtitles: true, names_class: true, ..ProbeOptions::default() })
+        probe(ProbeOptions { lists_subtitles: true, pins_class: true, ..ProbeOptions::default() })
     );
     let asked = json!({"keep_offset": true, "strict": true, "audio": [{"track": 3, "codec": "copy"}, {"track": 0, "codec": "drop"}]});
     let options =
@@ -86,58 +83,12 @@ fn the_probe_gets_the_options_of_the_job() {
 }
 
 #[test]
-fn plans_without_subtitles_keep_their_encoding() {
-    assert_eq!(Stage::Probe.encode(), [1, 0]);
-    for texts in [
-        SubtitlePlan::None,
-        SubtitlePlan::Tracks(vec![]),
-        SubtitlePlan::Tracks(vec![subtitle_track()]),
-        SubtitlePlan::Parts(vec![]),
-    ] {
-        let body = PlanBody { stage: Stage::Probe, subtitles: texts };
-        assert_eq!(PlanBody::of(&body.encode()), body);
-    }
-}
-
-#[test]
-fn new_fields_do_not_change_older_specs() {
-    let canonical =
-        |more| String::from_utf8(Ffmpeg.check_spec(&spec(more), None).expect("no fault").spec).expect("text");
-    let dropped = canonical(json!({"audio": [], "keep_offset": false, "strict": false}));
-    assert!(dropped.ends_with(r#""audio":[],"container":"mov","subtitle":"drop"}"#), "{dropped}");
-    let kept = canonical(json!({"strict": true, "keep_offset": true}));
-    let end = r#""audio":null,"container":"mov","subtitle":"drop","keep_offset":true,"strict":true}"#;
-    assert!(kept.ends_with(end), "{kept}");
-    assert_eq!(canonical(serde_json::from_str(&kept).expect("JSON")), kept);
-}
-
-#[test]
-fn the_index_of_a_plain_source_keeps_its_encoding() {
-    let plain = index(0, &[1, 2], (1, 25));
-    let info = SourceInfo { origin_pts: -7, remuxed_streams: vec![1, 0], ..SourceInfo::default() };
-    let more = SourceIndex { info, ..plain.clone() };
-    assert!(more.encode().starts_with(&plain.encode()) && more.encode().len() > plain.encode().len());
-    for index in [&plain, &more] {
-        assert_eq!(SourceIndex::decode(&index.encode()).as_ref(), Some(index));
-    }
-    assert_eq!(
-        SourceIndex::decode(&[plain.encode(), encoding::encode(&SourceInfo::default())].concat()),
-        None,
-        "only one encoding is accepted"
-    );
-}
-
-#[test]
 fn invalid_subtitle_tracks_are_rejected() {
-    let copied = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("no fault").spec;
-    let probed = ProbeResult { index: BlobRef { digest: Digest::of(b"video"), bytes: 9 }, frame_count: 3 };
-    let bits = |texts: Vec<SubtitleTrack>| {
-        Ffmpeg.check_result(
-            &copied,
-            &Stage::Probe.encode(),
-            0,
-            &encoding::encode(&ProbeResultWithSubtitles { probed, subtitles: texts }),
-        )
+    let copied = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("valid spec").spec;
+    let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
+    let bits = |subtitle_tracks| {
+        let result = encoding::encode(&ProbeResult { index, frame_count: 3, subtitle_tracks });
+        Ffmpeg.check_result(&copied, &Stage::Probe.encode(), 0, &result)
     };
     assert_eq!(bits(vec![]), 0);
     assert_eq!(bits(vec![subtitle_track(); 64]), 0);
@@ -145,7 +96,6 @@ fn invalid_subtitle_tracks_are_rejected() {
     assert_ne!(bits(vec![SubtitleTrack { codec: "sub\"rip".into(), ..subtitle_track() }]), 0);
     assert_ne!(bits(vec![SubtitleTrack { codec: String::new(), ..subtitle_track() }]), 0);
     assert_ne!(bits(vec![SubtitleTrack { language: *b"DE-", ..subtitle_track() }]), 0);
-    assert_ne!(Ffmpeg.check_result(&copied, &Stage::Probe.encode(), 0, &encoding::encode(&probed)), 0);
 }
 
 #[test]
@@ -153,25 +103,26 @@ fn overlapping_cues_are_rejected_in_mp4_and_mov() {
     let blobs = MemoryBlobs::default();
     let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
     let summary = SourceSummary::of(&self::index(0, &[1], (1, 25)));
-    let stage = Stage::Parts {
+    let stage = Stage::Encode {
         index,
         agent_class: "c".into(),
         audio_tracks: vec![],
-        cells: vec![2],
-        cells_per_shard: 1,
+        subtitle_tracks: vec![subtitle_track()],
+        segments: vec![2],
+        segments_per_shard: 1,
         summary,
     };
-    let plan = PlanBody { stage, subtitles: SubtitlePlan::Tracks(vec![subtitle_track()]) }.encode();
+    let plan = stage.encode();
     let bits = |container: &str, head: &SubtitleHeader, media: usize, cues: u32| {
         let spec = spec(json!({"subtitle": "copy", "container": container}));
-        let spec = Ffmpeg.check_spec(&spec, None).expect("no fault").spec;
-        let part = [parts::encode_header(head), vec![7; media]].concat();
+        let spec = Ffmpeg.check_spec(&spec, None).expect("valid spec").spec;
+        let part = [part_file::encode_header(head), vec![7; media]].concat();
         let subtitles =
             SubtitleResult { part: BlobRef { digest: blobs.keep(&part), bytes: part.len() as u64 }, cue_count: cues };
         let result = encoding::encode(&subtitles);
         assert_eq!(Ffmpeg.check_result(&spec, &plan, 0, &result), 0);
         assert_eq!(Ffmpeg.result_blobs(&spec, &plan, &result), [subtitles.part.digest]);
-        Ffmpeg.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob is there")
+        Ffmpeg.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob exists")
     };
     let head = |times: &[(u64, u64)]| {
         let cue = |(start, end): &(u64, u64)| Cue { start: *start, end: *end, bytes: 5, md5: [0; 16] };
@@ -200,38 +151,39 @@ fn subtitle_track() -> SubtitleTrack {
 #[test]
 fn metadata_describes_the_source_after_the_probe() {
     let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
-    let (time_base, sounds) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
+    let (time_base, audio_items) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
     let summary = SourceSummary {
         width: 640,
         height: 360,
         pix_fmt: "yuv420p".into(),
         time_base,
         duration: 90,
-        audio_codecs: sounds,
+        audio_codecs: audio_items,
     };
-    let parts = Stage::Parts {
+    let parts = Stage::Encode {
         index,
         agent_class: String::new(),
         audio_tracks: vec![],
-        cells: vec![48, 42],
-        cells_per_shard: 1,
+        subtitle_tracks: vec![],
+        segments: vec![48, 42],
+        segments_per_shard: 1,
         summary,
     };
-    let checked = Ffmpeg.check_spec(&spec(json!({})), None).expect("no fault").spec;
+    let checked = Ffmpeg.check_spec(&spec(json!({})), None).expect("valid spec").spec;
     let (probe, parts) = (Stage::Probe.encode(), parts.encode());
     assert_eq!(Value::from(Ffmpeg.metadata(&checked, &[&probe])), json!({"codec": "ffv1", "container": "mov"}));
     let known = Value::from(Ffmpeg.metadata(&checked, &[&probe, &parts]));
     let shown = |field: &str| known[field].clone();
-    assert_eq!((shown("frames"), shown("cells"), shown("picture")), (json!(90), json!(2), json!([640, 360])));
+    assert_eq!((shown("frames"), shown("segments"), shown("resolution")), (json!(90), json!(2), json!([640, 360])));
     assert_eq!(shown("audio_streams"), json!(["aac", "pcm_s16le"]));
     assert!((known["fps"].as_f64().expect("a number") - 29.97).abs() < 0.001, "{known}");
 }
 
-/// An index with these distances between frames.
+/// Builds an index with the given frame intervals.
 fn index(first_pts: u64, gaps: &[u64], time_base: (u32, u32)) -> SourceIndex {
     SourceIndex {
         format: FORMAT,
-        agent_class: String::new(),
+
         demuxer: "mov".into(),
         stream: 0,
         time_base,
@@ -242,15 +194,14 @@ fn index(first_pts: u64, gaps: &[u64], time_base: (u32, u32)) -> SourceIndex {
         pts_deltas: gaps.to_vec(),
         last_duration: 7,
         frame_md5s: vec![[0; 16]; gaps.len() + 1],
-        key_frames: vec![0],
-        audio_tracks: vec![],
-        info: SourceInfo::default(),
+        keyframes: vec![0],
+        ..SourceIndex::default()
     }
 }
 
-fn cell(ranks: &[u32]) -> EncodedCell {
+fn segment(ranks: &[u32]) -> EncodedSegment {
     let sample = |(at, rank): (usize, &u32)| Sample { bytes: 10 + *rank, display_index: *rank, sync: at == 0 };
-    EncodedCell { samples: ranks.iter().enumerate().map(sample).collect(), frame_md5s: vec![] }
+    EncodedSegment { samples: ranks.iter().enumerate().map(sample).collect(), frame_md5s: vec![] }
 }
 
 fn entry() -> Vec<u8> {
@@ -260,13 +211,22 @@ fn entry() -> Vec<u8> {
     entry
 }
 
-/// Lays out a file and parses it again. Returns its track, and the presentation time of each frame in decoding order.
-fn laid_out(container: Container, index: &SourceIndex, cells: &[Vec<EncodedCell>]) -> (Mp4Track, Vec<u64>) {
-    let heads: Vec<(VideoHeader, u64)> = cells
+/// Lays out a file and parses it back. Returns the track and each frame's PTS, in decode order.
+fn laid_out(container: Container, index: &SourceIndex, segments: &[Vec<EncodedSegment>]) -> (Mp4Track, Vec<u64>) {
+    let heads: Vec<(VideoHeader, u64)> = segments
         .iter()
-        .map(|cells| {
+        .map(|segments| {
             let side = 64 << 16;
-            (VideoHeader { format: parts::FORMAT, entry: entry(), width: side, height: side, cells: cells.clone() }, 99)
+            (
+                VideoHeader {
+                    format: part_file::FORMAT,
+                    entry: entry(),
+                    width: side,
+                    height: side,
+                    segments: segments.clone(),
+                },
+                99,
+            )
         })
         .collect();
     let layout = layout(container, index, &heads, &[], &[]).expect("times in range");
@@ -287,7 +247,7 @@ fn laid_out(container: Container, index: &SourceIndex, cells: &[Vec<EncodedCell>
 #[test]
 fn the_edit_list_removes_the_reordering_delay_and_adds_the_start() {
     let index = index(3_240_126_000, &[3600, 3600, 7200, 1, 3600], (1, 90_000));
-    let (track, shown) = laid_out(Container::Mov, &index, &[vec![cell(&[0, 3, 1, 2])], vec![cell(&[0, 1])]]);
+    let (track, shown) = laid_out(Container::Mov, &index, &[vec![segment(&[0, 3, 1, 2])], vec![segment(&[0, 1])]]);
     let pts = index.pts();
     assert_eq!(shown, [pts[0], pts[3], pts[1], pts[2], pts[4], pts[5]]);
     assert_eq!(track.edits, [(3_240_126_000, -1), (index.duration(), 7200)]);
@@ -296,21 +256,27 @@ fn the_edit_list_removes_the_reordering_delay_and_adds_the_start() {
 }
 
 #[test]
-fn a_frame_duration_too_long_for_the_format_is_a_fault() {
+fn a_frame_duration_that_overflows_the_container_is_rejected() {
     let index = index(0, &[1 << 33], (1, 1 << 30));
-    let head = VideoHeader { format: parts::FORMAT, entry: entry(), width: 1, height: 1, cells: vec![cell(&[0, 1])] };
+    let head = VideoHeader {
+        format: part_file::FORMAT,
+        entry: entry(),
+        width: 1,
+        height: 1,
+        segments: vec![segment(&[0, 1])],
+    };
     let fault = layout(Container::Mp4, &index, &[(head, 0)], &[], &[]).expect_err("it does not fit");
     assert_eq!(fault.code, "time-out-of-range");
 }
 
 #[test]
-fn a_cell_must_have_all_frames_and_start_with_a_key_frame() {
-    assert!(cell(&[0, 2, 1]).is_valid(3, false));
-    assert!(!cell(&[0, 2, 2]).is_valid(3, false));
-    assert!(!cell(&[0, 1]).is_valid(3, false));
-    assert!(!cell(&[1, 0]).is_valid(2, false));
-    assert!(!cell(&[0, 1]).is_valid(2, true));
-    let mut empty = cell(&[0, 1]);
+fn a_segment_must_have_all_frames_and_start_with_a_keyframe() {
+    assert!(segment(&[0, 2, 1]).is_valid(3, false));
+    assert!(!segment(&[0, 2, 2]).is_valid(3, false));
+    assert!(!segment(&[0, 1]).is_valid(3, false));
+    assert!(!segment(&[1, 0]).is_valid(2, false));
+    assert!(!segment(&[0, 1]).is_valid(2, true));
+    let mut empty = segment(&[0, 1]);
     empty.samples[1].bytes = 0;
     assert!(!empty.is_valid(2, false));
 }
@@ -320,17 +286,17 @@ fn an_output_that_differs_from_its_parts_is_rejected() {
     let blobs = MemoryBlobs::default();
     let kept = |bytes: &[u8]| BlobRef { digest: blobs.keep(bytes), bytes: bytes.len() as u64 };
     let index = index(12, &[3, 4, 5, 6], (1, 25));
-    let head = |cell: EncodedCell| VideoHeader {
-        format: parts::FORMAT,
+    let head = |segment: EncodedSegment| VideoHeader {
+        format: part_file::FORMAT,
         entry: entry(),
         width: 1,
         height: 1,
-        cells: vec![cell],
+        segments: vec![segment],
     };
-    let heads = [head(cell(&[0, 2, 1])), head(cell(&[0, 1]))];
+    let heads = [head(segment(&[0, 2, 1])), head(segment(&[0, 1]))];
     let mut parts = Vec::new();
     for (head, fill) in heads.iter().zip([1, 2]) {
-        let mut part = parts::encode_header(head);
+        let mut part = part_file::encode_header(head);
         part.resize(part.len() + head.media_bytes() as usize, fill);
         parts.push(part);
     }
@@ -338,7 +304,7 @@ fn an_output_that_differs_from_its_parts_is_rejected() {
     let cue = |start, end| Cue { start, end, bytes: 9, md5: [0; 16] };
     let cues = vec![cue(400, 500), cue(500, 700), cue(900, 3000)];
     let subtitles = SubtitleHeader { format: 1, language: *b"ger", is_default: true, entry: entry(), cues };
-    let front = parts::encode_header(&subtitles);
+    let front = part_file::encode_header(&subtitles);
     let subtitle_parts = [(subtitles.clone(), front.len() as u64)];
     parts.push([front, vec![3; subtitles.media_bytes() as usize]].concat());
     let layout = layout(Container::Mov, &index, &placed, &[], &subtitle_parts).expect("times in range");
@@ -350,17 +316,15 @@ fn an_output_that_differs_from_its_parts_is_rejected() {
     }
     let mut video_parts: Vec<BlobRef> = parts.iter().map(|p| kept(p)).collect();
     let result = |part, cues| SubtitleResult { part, cue_count: cues };
-    // Tracks without cues are left out of the output.
-    let texts =
-        SubtitlePlan::Parts(vec![result(video_parts[0], 0), result(video_parts.pop().expect("the subtitles"), 3)]);
-    let stage =
-        Stage::Mux { index: kept(&index.encode()), agent_class: String::new(), video_parts, audio_parts: vec![] };
-    let spec = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("no fault").spec;
-    let plan = PlanBody { stage, subtitles: texts }.encode();
+    let subtitle_parts = vec![result(video_parts[0], 0), result(video_parts.pop().expect("the subtitle part"), 3)];
+    let index = kept(&index.encode());
+    let stage = Stage::Mux { index, agent_class: String::new(), video_parts, audio_parts: vec![], subtitle_parts };
+    let spec = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("valid spec").spec;
+    let plan = stage.encode();
     let bits = |output: &[u8]| {
         let result = encoding::encode(&kept(output));
         assert_eq!(Ffmpeg.check_result(&spec, &plan, 0, &result), 0);
-        Ffmpeg.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blobs are there")
+        Ffmpeg.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blobs exist")
     };
     assert_eq!(bits(&output), 0);
     for at in (0..output.len()).step_by(7).chain([output.len() - 1]) {
@@ -374,7 +338,7 @@ fn an_output_that_differs_from_its_parts_is_rejected() {
 
 proptest! {
     #[test]
-    fn every_frame_has_its_time_stamp_in_any_decoding_order(
+    fn every_frame_has_its_timestamp_in_any_decode_order(
         first in 0u64..1 << 31,
         gaps in prop::collection::vec(1u64..100_000, 1..60),
         cut in 1usize..20,
@@ -384,7 +348,7 @@ proptest! {
         let index = index(first, &gaps, (num, 30_000));
         let count = gaps.len() + 1;
         let mut state = seed;
-        let mut cells = Vec::new();
+        let mut segments = Vec::new();
         let mut coded = Vec::new();
         for from in (0..count).step_by(cut) {
             let frames = cut.min(count - from) as u32;
@@ -394,12 +358,12 @@ proptest! {
                 ranks.swap(at, 1 + (state >> 33) as usize % at);
             }
             coded.extend(ranks.iter().map(|r| index.pts()[from + *r as usize]));
-            cells.push(cell(&ranks));
+            segments.push(segment(&ranks));
         }
         prop_assert!(SourceIndex::decode(&index.encode()) == Some(index.clone()));
-        let (_, one) = laid_out(Container::Mp4, &index, &[cells.clone()]);
+        let (_, one) = laid_out(Container::Mp4, &index, &[segments.clone()]);
         prop_assert_eq!(&one, &coded);
-        let (_, many) = laid_out(Container::Mov, &index, &cells.into_iter().map(|c| vec![c]).collect::<Vec<_>>());
+        let (_, many) = laid_out(Container::Mov, &index, &segments.into_iter().map(|c| vec![c]).collect::<Vec<_>>());
         prop_assert_eq!(&many, &coded);
     }
 
@@ -407,7 +371,7 @@ proptest! {
     fn parsers_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), at in 0usize..900, bit in 0u8..8) {
         let _ = (Mp4Track::read(&bytes), VideoPresence::of(&bytes), SourceIndex::decode(&bytes), encoding::decode::<VideoHeader>(&bytes));
         let index = index(5, &[1, 2, 3], (1, 25));
-        let head = VideoHeader { format: parts::FORMAT, entry: entry(), width: 1, height: 1, cells: vec![cell(&[0, 2, 1, 3])] };
+        let head = VideoHeader { format: part_file::FORMAT, entry: entry(), width: 1, height: 1, segments: vec![segment(&[0, 2, 1, 3])] };
         let layout = layout(Container::Mov, &index, &[(head, 0)], &[], &[]).expect("times in range");
         let mut file = layout.header.clone();
         file.resize(layout.bytes() as usize, 0);
@@ -421,8 +385,8 @@ proptest! {
 }
 
 #[test]
-fn final_failure_codes_have_advice() {
-    let codes = ["encode-failed", "input-truncated", "cells-differ", "no-video", "output-differs", "cues-overlap"];
+fn permanent_failure_codes_have_advice() {
+    let codes = ["encode-failed", "input-truncated", "segment-mismatch", "no-video", "output-mismatch", "cues-overlap"];
     for code in codes {
         let advice = Ffmpeg.advice(code);
         assert!(

@@ -1,29 +1,28 @@
-//! Time stamp discontinuities, as in joined recordings and broadcasts.
+//! Detects and removes timestamp discontinuities, which are common in broadcasts and concatenated recordings.
 //!
-//! ffmpeg removes a discontinuity by shifting all later packets. The shift depends on which streams it reads, so each
-//! shard first remuxes the same streams into a continuous file and reads that.
+//! ffmpeg removes a discontinuity by shifting all later packets, by an amount that depends on which streams it reads.
+//! To get the same shift everywhere, every shard first remuxes the same streams into a continuous file.
 
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchFolder};
+use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir};
 use forge_kernels::host::{Host, Stop};
 
-/// A larger step forward is a discontinuity, as in ffmpeg's `dts_delta_threshold`. Units: seconds.
+/// Forward jump in seconds that counts as a discontinuity. Matches ffmpeg's `dts_delta_threshold`.
 const AHEAD_S: f64 = 10.0;
-/// A larger step back is a discontinuity. Units: seconds.
+/// Backward jump in seconds that counts as a discontinuity.
 const BACK_S: f64 = 0.1;
 
-/// Whether ffmpeg corrects discontinuities in this container. It does so for MPEG streams.
+/// Whether ffmpeg corrects discontinuities in this container, which it does for MPEG-TS and MPEG-PS.
 pub fn can_jump(demuxer: &str) -> bool {
     demuxer.starts_with("mpeg")
 }
 
-/// Counts the discontinuities of a stream, given decoding and presentation time of each packet in seconds. Also
-/// returns the time from the start to the first one.
+/// Takes each packet's `(DTS, PTS)` in seconds and returns the number of discontinuities and the offset of the first.
 pub fn find_jumps(times: impl Iterator<Item = (f64, f64)>) -> (u32, f64) {
     let (mut count, mut first) = (0, 0.0);
     let mut before: Option<(f64, f64)> = None;
     for (time, shown) in times {
         let (start, last) = before.unwrap_or((time, time));
-        // A presentation time far from the decoding time is damaged.
+        // A PTS far from its DTS is corrupt.
         if time - last > AHEAD_S || last - time > BACK_S || (shown - time).abs() > AHEAD_S {
             first = if count == 0 { last - start } else { first };
             count += 1;
@@ -33,11 +32,11 @@ pub fn find_jumps(times: impl Iterator<Item = (f64, f64)>) -> (u32, f64) {
     (count, first)
 }
 
-/// Replaces the source by a copy of these streams with continuous time stamps from 0.
+/// Replaces the source with a copy of `streams` whose timestamps are continuous and start at 0.
 ///
 /// # Errors
-/// [`Stop`]: `input-not-taken` if a stream cannot be copied.
-pub fn remux(streams: &[u32], scratch: &ScratchFolder, host: &mut dyn Host) -> Result<(), Stop> {
+/// Fails with `unsupported-input` if a stream cannot be copied.
+pub fn remux(streams: &[u32], scratch: &ScratchDir, host: &mut dyn Host) -> Result<(), Stop> {
     if streams.is_empty() {
         return Ok(());
     }
@@ -46,7 +45,7 @@ pub fn remux(streams: &[u32], scratch: &ScratchFolder, host: &mut dyn Host) -> R
         "{QUIET_FLAGS} {INPUT_GUARDS} -fflags +genpts -i file:{INPUT} {streams} -c copy \
         -bsf setts=pts=if(gt(abs(PTS-DTS)*TB\\,{AHEAD_S})\\,DTS\\,PTS) -map_metadata -1 -fflags +bitexact -f nut copy"
     );
-    tool::run_copy(&args, scratch, host)?.map_err(|c| c.into_stop("input-not-taken"))?;
+    tool::run_copy(&args, scratch, host)?.map_err(|c| c.into_stop("unsupported-input"))?;
     scratch.rename("copy", INPUT)
 }
 
@@ -54,7 +53,7 @@ pub fn remux(streams: &[u32], scratch: &ScratchFolder, host: &mut dyn Host) -> R
 mod tests {
 
     #[test]
-    fn a_discontinuity_is_a_long_step_forward_or_a_step_back() {
+    fn large_forward_jumps_and_backward_jumps_are_discontinuities() {
         let jumps = |times: &[f64]| super::find_jumps(times.iter().map(|time| (*time, *time)));
         assert_eq!(jumps(&[0.0, 0.04, 9.0, 8.95, 18.9]), (0, 0.0));
         assert_eq!(jumps(&[1.5, 2.5, 1.5, 2.5, 3600.0]), (2, 1.0));

@@ -1,6 +1,6 @@
-//! Runs `ffprobe` and parses its description of the source: streams, tags, packets.
+//! Runs `ffprobe` and parses the source's streams, tags and packets.
 
-use super::tool::{self, INPUT, INPUT_GUARDS, ScratchFolder};
+use super::tool::{self, INPUT, INPUT_GUARDS, ScratchDir};
 use forge_adapters::ffmpeg::subtitles::SubtitleTrack;
 use forge_adapters::ffmpeg::tags::Tags;
 use forge_kernels::host::{Host, Stop};
@@ -46,20 +46,20 @@ pub struct Stream {
     codec_tag_string: String,
     disposition: BTreeMap<String, u8>,
     tags: BTreeMap<String, String>,
-    /// Known only if there are several video streams.
+    /// Only computed when the source has several video streams.
     #[serde(skip)]
-    is_single_picture: bool,
+    is_single_frame: bool,
 }
 
 impl Stream {
-    /// Numerator and denominator.
+    /// Parses the time base as `(numerator, denominator)`.
     ///
     /// # Errors
-    /// `input-unreadable`.
+    /// Fails with `input-unreadable` if it is malformed.
     pub fn time_base(&self) -> Result<(u32, u32), Stop> {
         let numbers =
             self.time_base.split_once('/').and_then(|(num, den)| Some((num.parse().ok()?, den.parse().ok()?)));
-        numbers.ok_or_else(|| Stop::failed("input-unreadable", format!("a time base of {}", self.time_base)))
+        numbers.ok_or_else(|| Stop::failed("input-unreadable", format!("invalid time base `{}`", self.time_base)))
     }
 
     /// ISO 639-2 code, or `und`.
@@ -68,7 +68,7 @@ impl Stream {
         language.filter(|l| l.iter().all(u8::is_ascii_lowercase)).unwrap_or(*b"und")
     }
 
-    /// Whether a decoder may exist for this audio stream.
+    /// Whether ffprobe recognized this audio stream's codec and sample rate.
     pub fn is_decodable_audio(&self) -> bool {
         !["", "none", "unknown"].contains(&self.codec_name.as_str()) && !["", "0"].contains(&self.sample_rate.as_str())
     }
@@ -86,17 +86,16 @@ impl Stream {
     }
 }
 
-/// A packet with a time stamp.
+/// A packet with a timestamp.
 #[derive(Clone, Copy, Debug)]
 pub struct Packet {
     pub stream: u32,
-    /// Units: ticks of its stream.
+    /// In the stream's time base.
     pub pts: i64,
     pub dts: Option<i64>,
     pub duration: u64,
-    /// Whether decoding can start here.
     pub is_key: bool,
-    /// Whether an edit list removes it.
+    /// Whether an edit list trims this packet.
     pub is_discarded: bool,
 }
 
@@ -104,8 +103,8 @@ impl Source {
     /// Probes [`INPUT`].
     ///
     /// # Errors
-    /// [`Stop`]: `input-is-a-playlist`, `format-not-taken`, `input-unreadable`.
-    pub fn probe(scratch: &ScratchFolder, host: &mut dyn Host) -> Result<Source, Stop> {
+    /// Fails with `input-is-a-playlist`, `unsupported-format` or `input-unreadable`.
+    pub fn probe(scratch: &ScratchDir, host: &mut dyn Host) -> Result<Source, Stop> {
         let args = format!(
             "-v error {INPUT_GUARDS} -show_entries format=format_name,start_time:format_tags:\
             stream=index,codec_type,codec_name,codec_tag_string,time_base,width,height,pix_fmt,sample_rate:\
@@ -113,41 +112,43 @@ impl Source {
             chapter=start_time:chapter_tags=title -of json file:{INPUT}"
         );
         if let Err(error) = tool::run("ffprobe", &args, scratch, 0, host)? {
-            let said = &error.0;
+            let output = &error.0;
             let code = match () {
-                () if ["[hls", "[concat", "[dash", "[sdp", "[image"].iter().any(|d| said.contains(d)) => {
+                () if ["[hls", "[concat", "[dash", "[sdp", "[image"].iter().any(|d| output.contains(d)) => {
                     "input-is-a-playlist"
                 }
-                () if said.contains("not on whitelist") => "format-not-taken",
+                () if output.contains("not on whitelist") => "unsupported-format",
                 () => "input-unreadable",
             };
             return Err(error.into_stop(code));
         }
         let text = scratch.text("stdout")?;
-        let unreadable = |e| Stop::failed("input-unreadable", format!("ffprobe's answer: {e}"));
+        let unreadable = |e| Stop::failed("input-unreadable", format!("failed to parse ffprobe output: {e}"));
         let mut source: Source = serde_json::from_str(&text).map_err(unreadable)?;
         if source.videos().count() > 1 {
             let packets = source.packets("v", scratch, host)?;
             for stream in &mut source.streams {
-                stream.is_single_picture = packets.iter().filter(|packet| packet.stream == stream.index).count() == 1;
+                stream.is_single_frame = packets.iter().filter(|packet| packet.stream == stream.index).count() == 1;
             }
         }
         Ok(source)
     }
 
-    /// ffmpeg's name of the container.
+    /// The ffmpeg demuxer name.
     pub fn demuxer(&self) -> &str {
         &self.format.format_name
     }
 
-    /// Start time of the earliest stream. Units: microseconds.
+    /// Start time of the earliest stream.
     pub fn start_us(&self) -> i64 {
         microseconds(&self.format.start_time)
     }
 
-    /// The first video stream that is not cover art. Remuxing loses the mark of cover art, so single pictures come last.
+    /// Returns the first video stream that is not cover art.
+    ///
+    /// Remuxing can lose the `attached_pic` disposition, so single-frame streams are chosen last.
     pub fn video(&self) -> Option<&Stream> {
-        self.videos().min_by_key(|stream| stream.is_single_picture)
+        self.videos().min_by_key(|stream| stream.is_single_frame)
     }
 
     fn videos(&self) -> impl Iterator<Item = &Stream> {
@@ -163,7 +164,7 @@ impl Source {
         self.streams.iter().filter(|s| s.codec_type == "subtitle").map(Stream::subtitle_track).collect()
     }
 
-    /// Tags and chapters of the output, whose time 0 is `origin_us` in the source.
+    /// Returns the tags and chapters, with chapter times relative to `origin_us`.
     pub fn tags(&self, origin_us: i64) -> Tags {
         let mut tags = Tags::default();
         let texts = &self.format.tags;
@@ -177,11 +178,11 @@ impl Source {
         tags
     }
 
-    /// Packets of the selected streams, in file order.
+    /// Lists the packets of the selected streams in file order.
     ///
     /// # Errors
-    /// `input-unreadable`.
-    pub fn packets(&self, selected: &str, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<Vec<Packet>, Stop> {
+    /// Fails with `input-unreadable` if ffprobe fails.
+    pub fn packets(&self, selected: &str, scratch: &ScratchDir, host: &mut dyn Host) -> Result<Vec<Packet>, Stop> {
         let selected = if selected.is_empty() { String::new() } else { format!("-select_streams {selected}") };
         let entries = "packet=stream_index,pts,dts,duration,flags";
         let args = format!("-v error {INPUT_GUARDS} {selected} -show_entries {entries} -of csv=p=0 file:{INPUT}");
@@ -204,7 +205,7 @@ fn packet(line: &str) -> Option<Packet> {
     })
 }
 
-/// Parses `36001.400000`; 0 for `N/A`.
+/// Parses seconds with six decimals, such as `36001.400000`. Returns 0 for `N/A`.
 fn microseconds(text: &str) -> i64 {
     text.trim().replace('.', "").parse().unwrap_or(0)
 }
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_without_time_stamps_are_skipped() {
+    fn packets_without_timestamps_are_skipped() {
         let read = packet("1,-1024,-1024,1024,KD").expect("a packet");
         assert_eq!((read.stream, read.pts, read.dts, read.duration), (1, -1024, Some(-1024), 1024));
         assert!(read.is_key && read.is_discarded);

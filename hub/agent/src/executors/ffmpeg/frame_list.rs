@@ -1,12 +1,12 @@
-//! Parses the output of ffmpeg's `framemd5` and `framecrc`: one line per frame.
+//! Parses the output of ffmpeg's `framemd5` and `framecrc` muxers, which write one line per frame.
 
-use super::time_stamps::seconds;
+use super::timestamps::seconds;
 use forge_event::digest::unhex;
 use std::io::BufRead;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameLine {
-    /// Units: ticks of the stream's time base.
+    /// In the stream's time base.
     pub pts: i64,
     pub duration: u64,
     pub bytes: u64,
@@ -17,22 +17,21 @@ pub struct FrameLine {
 /// The frames of one stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FrameList {
-    /// Numerator, denominator; 0, 0 if there was no stream.
+    /// `(numerator, denominator)`, or `(0, 0)` if there was no stream.
     pub time_base: (u32, u32),
     pub lines: Vec<FrameLine>,
 }
 
-/// Time span of an audio track.
+/// The start and gaps of an audio track, in seconds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct AudioSpan {
-    /// Units of all times: seconds.
     pub start: f64,
-    /// Number of gaps longer than a given duration.
+    /// Number of gaps above the threshold.
     pub gaps: u32,
     pub first_gap: f64,
 }
 
-/// Reads a long audio list line by line; `None` if it has no frames.
+/// Streams through an audio frame list, counting gaps longer than `pause` seconds. Returns `None` if it is empty.
 pub fn span(list: impl BufRead, pause: f64) -> Option<AudioSpan> {
     let mut span: Option<AudioSpan> = None;
     let (mut time_base, mut end) = ((0, 0), 0.0);
@@ -54,7 +53,7 @@ pub fn span(list: impl BufRead, pause: f64) -> Option<AudioSpan> {
     span
 }
 
-/// Parses a list; `None` if it is invalid.
+/// Parses a frame list, or returns `None` if it is malformed.
 pub fn read(text: &str) -> Option<FrameList> {
     let mut listing = FrameList::default();
     for line in text.lines() {

@@ -1,16 +1,16 @@
-//! `ffmpeg`: calls the `ffmpeg` and `ffprobe` found on `PATH`.
+//! Executor for the `ffmpeg` kind. Runs the `ffmpeg` and `ffprobe` binaries found on `PATH`.
 //!
-//! Security: only numbers and names from fixed lists reach a command line. A tool runs in a scratch folder, which is
-//! always removed; it reads no other files and no network, and is killed when the shard is cancelled.
+//! Only numbers and allowlisted names reach a command line. Each subprocess runs in a scratch directory that is always
+//! removed, is given no other files or network protocols, and is killed when the shard is cancelled.
 
 mod discontinuities;
+mod encode;
 mod ffprobe;
 mod frame_list;
 mod output;
-mod parts;
 mod probe;
 mod subtitles;
-mod time_stamps;
+mod timestamps;
 mod tool;
 
 use crate::capabilities::{cpu_class, ffmpeg_version_text};
@@ -22,43 +22,39 @@ use std::sync::OnceLock;
 /// Runs a shard.
 ///
 /// # Errors
-/// [`Stop`]; the codes for faulty inputs are listed in `forge_adapters::ffmpeg`.
+/// Fails if the shard is cancelled or ffmpeg fails. `forge_adapters::ffmpeg` lists the codes for bad inputs.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let Some(own_class) = agent_class() else {
-        return Err(Stop::failed("ffmpeg-missing", "this agent finds no `ffmpeg` and `ffprobe` on its PATH"));
+        return Err(Stop::failed("ffmpeg-missing", "`ffmpeg` or `ffprobe` not found on the agent's PATH"));
     };
     if !payload.agent_class.is_empty() && payload.agent_class != own_class {
         let detail = format!(
-            "begun by agents of class {}, this one is {own_class}: require one `cpu_class`",
+            "the job is pinned to agent class {}, but this agent is {own_class}; require a single `cpu_class`",
             payload.agent_class
         );
         return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
     }
     match payload.task {
         Task::Probe { input, options } => probe::run(&input, &options, own_class, host),
-        Task::Cells(task) => parts::run_cells(&task, host),
-        Task::Audio { input, index, track } => parts::run_audio(&input, &index, &track, host),
+        Task::Segments(task) => encode::run_segments(&task, host),
+        Task::Audio { input, index, track } => encode::run_audio(&input, &index, &track, host),
         Task::Subtitles(task) => subtitles::run(&task, host),
         Task::Mux { index, parts, container } => output::mux(&index, &parts, container, host),
         Task::Check { output, expected } => {
-            output::check(&output, &expected, &[], host)?;
-            Ok(encoding::encode(&expected))
-        }
-        Task::CheckWithSubtitles { output, expected } => {
-            output::check(&output, &expected.output, &expected.subtitles, host)?;
+            output::check(&output, &expected, host)?;
             Ok(encoding::encode(&expected))
         }
     }
 }
 
-/// Whether both tools are installed.
+/// Whether both `ffmpeg` and `ffprobe` are installed.
 pub fn is_available() -> bool {
     agent_class().is_some()
 }
 
-/// The ffmpeg build and the CPU's instruction set, which determine the bytes of lossy encoders; `None` without the
-/// tools.
+/// Identifies the ffmpeg build and CPU instruction set, which together determine the output of lossy encoders.
+/// Returns `None` if ffmpeg is not installed.
 pub fn agent_class() -> Option<&'static str> {
     static CLASS: OnceLock<Option<String>> = OnceLock::new();
     let find = || {

@@ -1,26 +1,26 @@
-//! Last two stages: joins the parts into the output, and checks it by decoding it.
+//! The mux and check stages: assembles the output from part files, then verifies it by decoding it.
 
+use super::encode::decode_audio;
 use super::frame_list;
-use super::parts::decode_audio;
 use super::subtitles::read_cues;
-use super::tool::{self, INPUT, INPUT_GUARDS, OUTPUT_BYTES_MAX, QUIET_FLAGS, ScratchFolder};
+use super::tool::{self, INPUT, INPUT_GUARDS, OUTPUT_BYTES_MAX, QUIET_FLAGS, ScratchDir};
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::mp4_layout::layout_of_parts;
-use forge_adapters::ffmpeg::parts::checked_header;
+use forge_adapters::ffmpeg::part_file::checked_header;
 use forge_adapters::ffmpeg::source_index::SourceIndex;
 use forge_adapters::ffmpeg::stages::{BlobRef, ExpectedOutput};
 use forge_adapters::ffmpeg::subtitles::{ExpectedSubtitles, SubtitleHeader};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 
-/// Bytes copied between two progress reports.
+/// Buffer size for copying from part files.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// Joins the video, audio and subtitle parts.
+/// Muxes the video, audio and subtitle parts.
 ///
 /// # Errors
-/// [`Stop`]: `part-unreadable`, `output-too-large`, `mux-failed`.
+/// Fails with `part-unreadable`, `output-too-large` or `mux-failed`.
 pub fn mux(
     index: &BlobRef,
     [video, audio, subtitles]: &[Vec<BlobRef>; 3],
@@ -28,12 +28,12 @@ pub fn mux(
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(index, host.blobs())?;
-    // For Matroska, subtitle parts are separate files.
-    let in_layout: &[BlobRef] = if container == Container::Mkv { &[] } else { subtitles };
-    let parts = [video, audio, in_layout];
+    // For Matroska, each subtitle part is a separate input to ffmpeg.
+    let muxed_directly: &[BlobRef] = if container == Container::Mkv { &[] } else { subtitles };
+    let parts = [video, audio, muxed_directly];
     let layout = layout_of_parts(container, &index, parts, host.blobs())?;
     if layout.bytes() > OUTPUT_BYTES_MAX {
-        let detail = format!("the output has {} bytes; at most {OUTPUT_BYTES_MAX} are put together", layout.bytes());
+        let detail = format!("output size of {} bytes exceeds the limit of {OUTPUT_BYTES_MAX}", layout.bytes());
         return Err(Stop::failed("output-too-large", detail));
     }
     let parts = parts.concat();
@@ -58,7 +58,7 @@ pub fn mux(
 }
 
 fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let scratch = ScratchFolder::new()?;
+    let scratch = ScratchDir::new()?;
     scratch.write("joined", joined)?;
     let mut inputs = format!("{INPUT_GUARDS} -copyts -i file:joined");
     let (mut maps, mut languages) = (String::from("-map 0"), String::new());
@@ -73,10 +73,10 @@ fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mu
         let disposition = if header.is_default { "default" } else { "0" };
         languages += &format!(" -metadata:s:s:{at} language={language} -disposition:s:{at} {disposition}");
     }
-    let tags = if index.info.has_metadata() {
+    let tags = if index.has_metadata() {
         // ffmpeg does not copy this tag.
-        let created = index.info.tags.created.map_or(String::new(), |at| format!("-metadata creation_time={at}"));
-        // Keep the tags of the joined file, except those that describe the file format.
+        let created = index.tags.created.map_or(String::new(), |at| format!("-metadata creation_time={at}"));
+        // Keep the intermediate file's tags, except those specific to MP4.
         format!(
             "-metadata major_brand= -metadata minor_version= -metadata compatible_brands= \
             -metadata:s handler_name= -metadata:s vendor_id= -metadata:s creation_time= {created}"
@@ -92,65 +92,49 @@ fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mu
     scratch.read("output")
 }
 
-/// Decodes the output and compares it with what is expected.
+/// Decodes the output and compares it with `expected`.
 ///
 /// # Errors
-/// `output-differs`.
-pub fn check(
-    output: &BlobRef,
-    expected: &ExpectedOutput,
-    subtitles: &[ExpectedSubtitles],
-    host: &mut dyn Host,
-) -> Result<(), Stop> {
-    let scratch = ScratchFolder::new()?;
+/// Fails with `output-mismatch` if they differ.
+pub fn check(output: &BlobRef, expected: &ExpectedOutput, host: &mut dyn Host) -> Result<(), Stop> {
+    let scratch = ScratchDir::new()?;
     scratch.copy_input(&output.digest, host)?;
     let args = format!(
         "{QUIET_FLAGS} {INPUT_GUARDS} -copyts -i file:{INPUT} -map 0:v:0 -fps_mode passthrough \
-        -enc_time_base 1:{} -f framemd5 shown",
+        -enc_time_base 1:{} -f framemd5 decoded",
         expected.timescale
     );
-    tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("output-differs"))?;
-    let shown = frame_list::read(&scratch.text("shown")?).unwrap_or_default();
-    let pts: Vec<u8> = shown.lines.iter().flat_map(|l| (l.pts as u64).to_le_bytes()).collect();
-    let pixels: Vec<u8> = shown.lines.iter().flat_map(|l| l.md5).collect();
+    tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("output-mismatch"))?;
+    let decoded = frame_list::read(&scratch.text("decoded")?).unwrap_or_default();
+    let pts: Vec<u8> = decoded.lines.iter().flat_map(|l| (l.pts as u64).to_le_bytes()).collect();
+    let pixels: Vec<u8> = decoded.lines.iter().flat_map(|l| l.md5).collect();
     let mut audio = Vec::new();
     for (at, (samples, md5)) in expected.audio.iter().enumerate() {
         let (found, sum) = decode_audio(INPUT, &format!("0:a:{at}"), &scratch, host)?;
         audio.push((samples.map(|_| found), md5.map(|_| sum)));
     }
     let found = ExpectedOutput {
-        frame_count: shown.lines.len() as u32,
+        frame_count: decoded.lines.len() as u32,
         timescale: expected.timescale,
         pts_digest: Digest::of(&pts),
         frames_digest: expected.frames_digest.map(|_| Digest::of(&pixels)),
         audio,
+        subtitles: (0..expected.subtitles.len())
+            .map(|track| Ok(ExpectedSubtitles::of(&read_cues(INPUT, track, &scratch, host)?)))
+            .collect::<Result<_, Stop>>()?,
     };
-    if found != *expected {
-        let what = match () {
-            () if found.frame_count != expected.frame_count => {
-                format!("{} pictures, not {}", found.frame_count, expected.frame_count)
-            }
-            () if found.pts_digest != expected.pts_digest => "other time stamps than the source".to_string(),
-            () if found.frames_digest != expected.frames_digest => {
-                "other pixels than went into the encoder".to_string()
-            }
-            () => format!("audio {:?}, not {:?}", found.audio, expected.audio),
-        };
-        return Err(Stop::failed("output-differs", format!("decoding the output gives {what}")));
-    }
-    for (track, expected) in subtitles.iter().enumerate() {
-        let found = ExpectedSubtitles::of(&read_cues(INPUT, track, &scratch, host)?);
-        if found.cue_count != expected.cue_count {
-            let detail = format!(
-                "subtitle track {track} of the output has {} cues, not {}",
-                found.cue_count, expected.cue_count
-            );
-            return Err(Stop::failed("output-differs", detail));
-        }
-        if found != *expected {
-            let detail = format!("subtitle track {track} of the output has other times or texts");
-            return Err(Stop::failed("output-differs", detail));
-        }
-    }
-    Ok(())
+    let detail = if found.frame_count != expected.frame_count {
+        format!("the output has {} frames, expected {}", found.frame_count, expected.frame_count)
+    } else if found.pts_digest != expected.pts_digest {
+        "the output timestamps do not match the source".into()
+    } else if found.frames_digest != expected.frames_digest {
+        "the decoded frames do not match the encoder's input".into()
+    } else if found.audio != expected.audio {
+        format!("the audio sample counts and checksums are {:?}, expected {:?}", found.audio, expected.audio)
+    } else if let Some(track) = found.subtitles.iter().zip(&expected.subtitles).position(|(a, b)| a != b) {
+        format!("the cues of subtitle track {track} do not match the source")
+    } else {
+        return Ok(());
+    };
+    Err(Stop::failed("output-mismatch", detail))
 }

@@ -1,122 +1,114 @@
-//! First stage: decodes the source once, and records its frames and its damage.
+//! The probe stage: decodes the source and records its frames and defects.
 //!
-//! The first attempt stops at any error. If it fails, a second one tolerates errors like ffmpeg does by default, and
-//! the errors become warnings.
+//! The first pass aborts on any error. If it fails, a second pass uses ffmpeg's default error tolerance and reports
+//! the errors as warnings.
 
 mod damage;
 
 use super::discontinuities;
 use super::ffprobe::{Packet, Source, Stream};
 use super::frame_list::{self, AudioSpan, FrameList};
-use super::time_stamps::{make_ascending, seconds};
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchFolder, ToolError};
+use super::timestamps::{make_monotonic, seconds};
+use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir, ToolError};
 use forge_adapters::encoding;
-use forge_adapters::ffmpeg::source_index::{AudioStream, FORMAT, FRAMES_MAX, SourceIndex};
-use forge_adapters::ffmpeg::source_info::{Defect, OutputAudio, SourceInfo, Warning};
-use forge_adapters::ffmpeg::stages::{BlobRef, ProbeOptions, ProbeResult, ProbeResultWithSubtitles};
-use forge_adapters::ffmpeg::subtitles::{SUBTITLE_TRACKS_MAX, SubtitleTrack};
+use forge_adapters::ffmpeg::defects::{Defect, Warning};
+use forge_adapters::ffmpeg::source_index::{AudioStream, FORMAT, FRAMES_MAX, OutputAudio, SourceIndex};
+use forge_adapters::ffmpeg::stages::{BlobRef, ProbeOptions, ProbeResult};
+use forge_adapters::ffmpeg::subtitles::SUBTITLE_TRACKS_MAX;
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeMap;
 
-/// Audio that starts at most this long before the first frame is encoder priming, and is cut. Units: seconds.
+/// Audio that starts up to this many seconds before the first frame is treated as encoder priming and trimmed.
 const LEAD_S: f64 = 0.1;
-/// A longer pause in an audio track is a gap. Units: seconds.
+/// Minimum length of a reported audio gap, in seconds.
 const GAP_S: f64 = 0.1;
-/// Time stamps of MPEG streams have 33 bits and wrap around.
+/// MPEG timestamps are 33 bits wide and wrap around.
 const CLOCK_WRAPS: i64 = 1 << 33;
 
-/// Probes the source. The result is described at [`Task::Probe`](forge_adapters::ffmpeg::stages::Task::Probe).
+/// Probes the source and returns an encoded [`ProbeResult`].
 ///
 /// # Errors
-/// [`Stop`]: what is wrong with the input.
+/// Fails if the input cannot be transcoded, or if it has defects and the job is `strict`.
 pub fn run(input: &Digest, options: &ProbeOptions, class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let scratch = ScratchFolder::new()?;
+    let scratch = ScratchDir::new()?;
     scratch.copy_input(input, host)?;
     let source = Source::probe(&scratch, host)?;
     let mut probe = Probe::new(&source, options, &scratch, host)?;
-    let shown = probe.decode(&scratch, host)?;
-    let mut index = probe.build_index(&shown)?;
-    if options.names_class || !index.info.warnings.is_empty() {
+    let decoded = probe.decode(&scratch, host)?;
+    let mut index = probe.build_index(&decoded)?;
+    if options.pins_class || !index.warnings.is_empty() {
         index.agent_class = class.into();
     }
-    if let Some(warning) = index.info.warnings.first().filter(|_| options.strict) {
-        let detail = format!("{}; ffmpeg: {}", warning.sentence(), probe.first_error);
+    if let Some(warning) = index.warnings.first().filter(|_| options.strict) {
+        let detail = format!("{}; ffmpeg: {}", warning.message(), probe.first_error);
         return Err(Stop::failed(strict_code(warning.defect), detail));
     }
     let bytes = index.encode();
     if SourceIndex::decode(&bytes).as_ref() != Some(&index) {
         return Err(Stop::failed(
-            "input-not-taken",
-            "its times, its formats or its streams are beyond what is handled",
+            "unsupported-input",
+            "the input's timestamps, formats or stream count exceed the supported limits",
         ));
     }
     let index = BlobRef { digest: host.put(&bytes)?, bytes: bytes.len() as u64 };
-    let probed = ProbeResult { index, frame_count: shown.lines.len() as u32 };
-    if options.lists_subtitles {
-        add_subtitle_tracks(probed, source.subtitle_tracks())
-    } else {
-        Ok(encoding::encode(&probed))
+    let subtitle_tracks = if options.lists_subtitles { source.subtitle_tracks() } else { Vec::new() };
+    if subtitle_tracks.len() > SUBTITLE_TRACKS_MAX {
+        let detail = format!(
+            "{} subtitle tracks exceed the limit of {SUBTITLE_TRACKS_MAX}; set `subtitle` to `drop`",
+            subtitle_tracks.len()
+        );
+        return Err(Stop::failed("unsupported-input", detail));
     }
+    Ok(encoding::encode(&ProbeResult { index, frame_count: decoded.lines.len() as u32, subtitle_tracks }))
 }
 
-/// Failure code for a defect if the job is `strict`.
+/// Returns the failure code for a defect in a `strict` job.
 fn strict_code(defect: Defect) -> &'static str {
     match defect {
-        Defect::TimestampJumps | Defect::DuplicateTimestamps => "times-not-ascending",
+        Defect::TimestampJumps | Defect::DuplicateTimestamps => "non-monotonic-timestamps",
         Defect::FramesLost | Defect::FramesDamaged => "input-damaged",
         Defect::Truncated => "input-truncated",
-        Defect::AudioDamaged(_) | Defect::AudioGaps(_) | Defect::AudioLeftOut(_) => "audio-unreadable",
+        Defect::AudioDamaged(_) | Defect::AudioGaps(_) | Defect::AudioDropped(_) => "audio-unreadable",
     }
 }
 
-fn add_subtitle_tracks(probed: ProbeResult, tracks: Vec<SubtitleTrack>) -> Result<Vec<u8>, Stop> {
-    if tracks.len() > SUBTITLE_TRACKS_MAX {
-        let detail = format!(
-            "{} subtitle tracks; at most {SUBTITLE_TRACKS_MAX} are copied: set `subtitle` to \"drop\"",
-            tracks.len()
-        );
-        return Err(Stop::failed("input-not-taken", detail));
-    }
-    Ok(encoding::encode(&ProbeResultWithSubtitles { probed, subtitles: tracks }))
-}
-
-/// An audio track that may reach the output.
+/// An audio track that is a candidate for the output.
 struct AudioProbe {
     track: u8,
     language: [u8; 3],
-    /// Index in the file that is read, which may be a remuxed copy.
+    /// Stream index in the working file, which is the source or its remuxed copy.
     stream: u32,
     /// `None` if nothing can be decoded.
     span: Option<AudioSpan>,
 }
 
-/// The probe of one source.
+/// State of a probe in progress.
 struct Probe<'a> {
     source: &'a Source,
     options: &'a ProbeOptions,
     video: &'a Stream,
     time_base: (u32, u32),
-    /// Index of the video stream in the file that is read.
+    /// Index of the video stream in the working file.
     stream: u32,
     remuxed_streams: Vec<u32>,
     audio: Vec<AudioProbe>,
     packets: Vec<Packet>,
-    /// Defect, how often it occurs, and the time of the first one in the file that is read, in seconds.
+    /// Each defect with its count and the time of its first occurrence, in seconds in the working file.
     defects: Vec<(Defect, u32, f64)>,
-    /// ffmpeg's first error messages.
+    /// Log excerpt from the first pass.
     first_error: String,
 }
 
 impl<'a> Probe<'a> {
-    /// Selects streams, and remuxes them if their time stamps jump.
+    /// Selects the streams, and remuxes them if they have timestamp discontinuities.
     fn new(
         source: &'a Source,
         options: &'a ProbeOptions,
-        scratch: &ScratchFolder,
+        scratch: &ScratchDir,
         host: &mut dyn Host,
     ) -> Result<Probe<'a>, Stop> {
-        let video = source.video().ok_or_else(|| Stop::failed("no-video", "no stream of the input is a video"))?;
+        let video = source.video().ok_or_else(|| Stop::failed("no-video", "input has no video stream"))?;
         let mut probe = Probe {
             source,
             options,
@@ -135,11 +127,11 @@ impl<'a> Probe<'a> {
                 let (language, stream) = (audio_stream.language(), audio_stream.index);
                 probe.audio.push(AudioProbe { track, language, stream, span: None });
             } else if wanted {
-                probe.defects.push((Defect::AudioLeftOut(track), 1, 0.0));
+                probe.defects.push((Defect::AudioDropped(track), 1, 0.0));
             }
         }
         if let Some(tracks) = &options.audio_tracks {
-            // Output tracks are in the job's order.
+            // Output tracks follow the order in the spec.
             probe.audio.sort_by_key(|audio| tracks.iter().position(|track| *track == audio.track));
         }
         let may_jump = discontinuities::can_jump(source.demuxer());
@@ -165,28 +157,29 @@ impl<'a> Probe<'a> {
         Ok(probe)
     }
 
-    /// Replaces the source by a remuxed copy of these streams.
-    fn remux(&mut self, streams: Vec<u32>, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<(), Stop> {
+    /// Replaces the source with a remuxed copy of `streams`.
+    fn remux(&mut self, streams: Vec<u32>, scratch: &ScratchDir, host: &mut dyn Host) -> Result<(), Stop> {
         discontinuities::remux(&streams, scratch, host)?;
         self.remuxed_streams = streams;
         let remuxed = Source::probe(scratch, host)?;
         let video = remuxed.streams.first();
-        self.time_base =
-            video.ok_or_else(|| Stop::failed("input-unreadable", "its copy has no stream"))?.time_base()?;
+        self.time_base = video
+            .ok_or_else(|| Stop::failed("input-unreadable", "remuxing the input produced no streams"))?
+            .time_base()?;
         self.stream = 0;
         (1..).zip(&mut self.audio).for_each(|(stream, audio)| audio.stream = stream);
         self.packets = remuxed.packets("0", scratch, host)?;
         Ok(())
     }
 
-    /// Decodes video and audio; returns the list of frames.
-    fn decode(&mut self, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<FrameList, Stop> {
-        let whole = loop {
+    /// Decodes the video and audio streams and returns the video frame list.
+    fn decode(&mut self, scratch: &ScratchDir, host: &mut dyn Host) -> Result<FrameList, Stop> {
+        let is_intact = loop {
             let args = format!("{QUIET_FLAGS} -xerror {}", self.decode_args());
             match tool::run("ffmpeg", &args, scratch, 0, host)? {
                 Ok(()) => {
                     let error = tool::summarize_log(&scratch.path("log")).unwrap_or_default();
-                    // For a broadcast without its first key frame, ffmpeg prints messages but does not fail.
+                    // If a transport stream starts mid-GOP, ffmpeg logs errors but still succeeds.
                     if error.is_empty() || !discontinuities::can_jump(self.source.demuxer()) {
                         break true;
                     }
@@ -208,81 +201,84 @@ impl<'a> Probe<'a> {
                 }
             }
         };
-        let unreadable = || Stop::failed("input-unreadable", "the list of its pictures does not read");
-        let shown = frame_list::read(&scratch.text("shown")?).ok_or_else(unreadable)?;
-        let log =
-            if whole { tool::summarize_log(&scratch.path("log")).unwrap_or_default() } else { scratch.text("log")? };
+        let unreadable = || Stop::failed("input-unreadable", "failed to parse ffmpeg's frame list");
+        let decoded = frame_list::read(&scratch.text("decoded")?).ok_or_else(unreadable)?;
+        let log = if is_intact {
+            tool::summarize_log(&scratch.path("log")).unwrap_or_default()
+        } else {
+            scratch.text("log")?
+        };
         let is_truncated = is_truncated(&log);
-        if shown.lines.is_empty() {
+        if decoded.lines.is_empty() {
             let code = if is_truncated { "input-truncated" } else { "no-frames" };
-            return Err(Stop::failed(code, format!("not one picture of the input can be shown; {}", self.first_error)));
+            return Err(Stop::failed(code, format!("input has no decodable frames; {}", self.first_error)));
         }
-        self.check(&shown)?;
+        self.check(&decoded)?;
         for audio in &mut self.audio {
-            audio.span = frame_list::span(scratch.open(&format!("heard{}", audio.track))?, GAP_S);
+            audio.span = frame_list::span(scratch.open(&format!("audio_frames{}", audio.track))?, GAP_S);
         }
         if is_truncated {
-            let last = shown.lines[shown.lines.len() - 1];
+            let last = decoded.lines[decoded.lines.len() - 1];
             self.defects.push((Defect::Truncated, 1, seconds(last.pts, self.time_base)));
-            self.first_error = if whole { log.clone() } else { self.first_error.clone() };
+            self.first_error = if is_intact { log.clone() } else { self.first_error.clone() };
         }
-        if !whole {
+        if !is_intact {
             let damaged = self.damaged_positions(&log, scratch, host)?;
-            self.record_damage(&shown, &damaged);
+            self.record_damage(&decoded, &damaged);
         }
         if self.options.audio_tracks.is_none() {
             let silent = self.audio.extract_if(.., |audio| audio.span.is_none());
-            self.defects.extend(silent.map(|audio| (Defect::AudioLeftOut(audio.track), 1, 0.0)));
+            self.defects.extend(silent.map(|audio| (Defect::AudioDropped(audio.track), 1, 0.0)));
         }
-        Ok(shown)
+        Ok(decoded)
     }
 
-    /// Drops an audio track that the job does not name and that ffmpeg cannot decode.
+    /// Drops one undecodable audio track unless the spec lists the tracks. Returns whether it dropped one.
     fn drop_undecodable_audio(&mut self) -> bool {
         let is_undecodable =
             |audio: &AudioProbe| self.first_error.contains(&format!("not found for input stream #0:{}", audio.stream));
         let position = self.audio.iter().position(is_undecodable).filter(|_| self.options.audio_tracks.is_none());
-        let left_out = position.map(|position| self.audio.remove(position));
-        self.defects.extend(left_out.as_ref().map(|audio| (Defect::AudioLeftOut(audio.track), 1, 0.0)));
-        left_out.is_some()
+        let dropped = position.map(|position| self.audio.remove(position));
+        self.defects.extend(dropped.as_ref().map(|audio| (Defect::AudioDropped(audio.track), 1, 0.0)));
+        dropped.is_some()
     }
 
     fn decode_args(&self) -> String {
         let (num, den) = self.time_base;
-        // Without `-autoscale 0`, ffmpeg would scale frames of another size to that of the first.
+        // `-autoscale 0` stops ffmpeg from hiding resolution changes by scaling to the first frame's size.
         let mut args = format!(
             "{INPUT_GUARDS} -copyts -i file:{INPUT} -map 0:{} -autoscale 0 -fps_mode passthrough \
-            -enc_time_base {num}:{den} -f framemd5 shown",
+            -enc_time_base {num}:{den} -f framemd5 decoded",
             self.stream
         );
         for AudioProbe { track, stream, .. } in &self.audio {
-            args += &format!(" -map 0:{stream} -c:a pcm_s16le -f framecrc heard{track}");
+            args += &format!(" -map 0:{stream} -c:a pcm_s16le -f framecrc audio_frames{track}");
         }
         args
     }
 
-    fn check(&self, shown: &FrameList) -> Result<(), Stop> {
-        if shown.lines.len() > FRAMES_MAX {
-            return Err(Stop::failed("too-many-frames", format!("at most {FRAMES_MAX} pictures are taken")));
+    fn check(&self, decoded: &FrameList) -> Result<(), Stop> {
+        if decoded.lines.len() > FRAMES_MAX {
+            return Err(Stop::failed("too-many-frames", format!("input exceeds the limit of {FRAMES_MAX} frames")));
         }
-        if shown.time_base != self.time_base {
-            return Err(Stop::failed("input-unreadable", "its time base changes"));
+        if decoded.time_base != self.time_base {
+            return Err(Stop::failed("input-unreadable", "the decoded time base does not match the stream's"));
         }
-        if shown.lines.iter().any(|l| l.bytes != shown.lines[0].bytes) {
-            return Err(Stop::failed("resolution-changes", "pictures of different sizes are in one stream"));
+        if decoded.lines.iter().any(|l| l.bytes != decoded.lines[0].bytes) {
+            return Err(Stop::failed("resolution-changes", "the frame size changes mid-stream"));
         }
         Ok(())
     }
 
-    /// Builds the source index, with time stamps as in the output.
-    fn build_index(&mut self, shown: &FrameList) -> Result<SourceIndex, Stop> {
+    /// Builds the source index, with timestamps on the output timeline.
+    fn build_index(&mut self, decoded: &FrameList) -> Result<SourceIndex, Stop> {
         let packets: BTreeMap<i64, &Packet> =
             self.packets.iter().filter(|p| p.stream == self.stream).map(|p| (p.pts, p)).collect();
-        let mut times: Vec<i64> = shown.lines.iter().map(|line| line.pts).collect();
-        let key_frames =
+        let mut times: Vec<i64> = decoded.lines.iter().map(|line| line.pts).collect();
+        let keyframes =
             (0..).zip(&times).filter(|(_, pts)| packets.get(pts).is_some_and(|p| p.is_key)).map(|(at, _)| at);
-        let key_frames = key_frames.collect();
-        let moved = make_ascending(&mut times);
+        let keyframes = keyframes.collect();
+        let moved = make_monotonic(&mut times);
         if let Some(first) = moved.first() {
             self.defects.push((
                 Defect::DuplicateTimestamps,
@@ -291,17 +287,17 @@ impl<'a> Probe<'a> {
             ));
         }
         let origin = self.output_origin(times[0]);
-        // If audio starts long before the video, the first frame is shown from the beginning, as ffmpeg does it.
+        // If the audio starts well before the video, hold the first frame from time 0, as ffmpeg does.
         let is_held = !self.options.keep_offset && origin != 0 && origin < times[0];
         if is_held {
             times[0] = origin;
         }
         let first_pts = u64::try_from(times[0] - origin).map_err(|_| {
-            let detail = format!("the first picture is shown at {}, before time 0; leave out `keep_offset`", times[0]);
+            let detail = format!("the first frame has negative PTS {}; turn off `keep_offset`", times[0]);
             Stop::failed("negative-pts", detail)
         })?;
         let pts_deltas: Vec<u64> = times.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
-        let last = shown.lines[shown.lines.len() - 1];
+        let last = decoded.lines[decoded.lines.len() - 1];
         let packet_duration = packets.get(&last.pts).map(|p| p.duration).filter(|d| *d > 0);
         let stream = |track: usize, audio_stream: &Stream| {
             let read = self.audio.iter().find(|audio| usize::from(audio.track) == track);
@@ -310,7 +306,7 @@ impl<'a> Probe<'a> {
         let audio_stream =
             |(track, s): (usize, &Stream)| AudioStream { stream: stream(track, s), codec: s.codec_name.clone() };
         let origin_us = (seconds(origin, self.time_base) * 1e6).round() as i64;
-        // A remuxed copy begins at 0.
+        // A remuxed copy starts at 0.
         let source_us = if self.remuxed_streams.is_empty() { 0 } else { self.source.start_us() };
         Ok(SourceIndex {
             format: FORMAT,
@@ -324,21 +320,19 @@ impl<'a> Probe<'a> {
             first_pts,
             last_duration: packet_duration.or(pts_deltas.last().copied()).unwrap_or(last.duration).max(1),
             pts_deltas,
-            frame_md5s: shown.lines.iter().map(|l| l.md5).collect(),
-            key_frames,
+            frame_md5s: decoded.lines.iter().map(|l| l.md5).collect(),
+            keyframes,
             audio_tracks: self.source.audio_streams().enumerate().map(audio_stream).collect(),
-            info: SourceInfo {
-                origin_pts: origin,
-                remuxed_streams: self.remuxed_streams.clone(),
-                is_retimed: is_held || !moved.is_empty(),
-                output_audio: self.audio.iter().map(|a| OutputAudio { track: a.track, language: a.language }).collect(),
-                tags: self.source.tags(source_us + origin_us),
-                warnings: self.warnings(origin),
-            },
+            origin_pts: origin,
+            remuxed_streams: self.remuxed_streams.clone(),
+            is_retimed: is_held || !moved.is_empty(),
+            output_audio: self.audio.iter().map(|a| OutputAudio { track: a.track, language: a.language }).collect(),
+            tags: self.source.tags(source_us + origin_us),
+            warnings: self.warnings(origin),
         })
     }
 
-    /// Time in the file that is read that becomes 0 in the output. Units: ticks.
+    /// Returns the timestamp in the working file that maps to 0 in the output.
     fn output_origin(&self, first: i64) -> i64 {
         let ticks = |seconds: f64| {
             let (num, den) = self.time_base;
@@ -361,7 +355,7 @@ impl<'a> Probe<'a> {
         let origin = seconds(origin, self.time_base);
         let first_ms = |first: f64| ((first - origin).max(0.0) * 1000.0).round() as u64;
         let warning = |(defect, count, first): &(Defect, u32, f64)| {
-            // Jumps are measured from the start of the file.
+            // Discontinuities are already relative to the start of the file.
             let first_ms = if *defect == Defect::TimestampJumps { (first * 1000.0) as u64 } else { first_ms(*first) };
             Warning { defect: *defect, count: *count, first_ms }
         };

@@ -1,9 +1,9 @@
-//! Second stage: encodes text subtitles. Also reads them back from files.
+//! The encode stage for text subtitles, and a cue reader for the check stage.
 
+use super::encode::{origin_args, put_part};
 use super::frame_list::{self, FrameLine, FrameList};
-use super::parts::{origin_args, put_part};
-use super::time_stamps::rescale_signed;
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchFolder};
+use super::timestamps::rescale_signed;
+use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir};
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::source_index::SourceIndex;
@@ -24,30 +24,30 @@ struct EncodedSubtitles {
 /// Encodes a subtitle track.
 ///
 /// # Errors
-/// [`Stop`]: `subtitle-unreadable`, `cues-overlap`, `negative-pts`, …
+/// Fails with `subtitle-unreadable`, `cues-overlap` or `negative-pts`.
 pub fn run(job: &SubtitlesTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(&job.index, host.blobs())?;
-    let scratch = ScratchFolder::new()?;
+    let scratch = ScratchDir::new()?;
     scratch.copy_input(&job.input, host)?;
     let encoder = SubtitleEncoder { job, origin_args: origin_args(&index), scratch: &scratch };
     let EncodedSubtitles { entry, cues, media } = match job.container {
         Container::Mkv => encoder.encode_matroska(host)?,
         Container::Mp4 | Container::Mov => encoder.encode_timed_text(host)?,
     };
-    let SubtitleTrack { language, is_default, .. } = job.track_info;
+    let SubtitleTrack { language, is_default, .. } = job.source_track;
     let cue_count = cues.len() as u32;
     let header = SubtitleHeader { format: FORMAT, language, is_default, entry, cues };
-    if !header.is_valid(&job.track_info, job.container) {
-        return Err(encoder.unreadable("its times are beyond what is handled".into()));
+    if !header.is_valid(&job.source_track, job.container) {
+        return Err(encoder.unreadable("timestamps are outside the supported range".into()));
     }
     Ok(encoding::encode(&SubtitleResult { part: put_part(&header, &media, host)?, cue_count }))
 }
 
 struct SubtitleEncoder<'a> {
     job: &'a SubtitlesTask,
-    /// Arguments that shift the track to the output's time origin.
+    /// Arguments that shift the track onto the output timeline.
     origin_args: String,
-    scratch: &'a ScratchFolder,
+    scratch: &'a ScratchDir,
 }
 
 impl SubtitleEncoder<'_> {
@@ -57,31 +57,30 @@ impl SubtitleEncoder<'_> {
 
     /// Runs ffmpeg on the source. `outputs` is the rest of the command line.
     fn run(&self, outputs: &str, host: &mut dyn Host) -> Result<(), Stop> {
-        // Without `-xerror`, ffmpeg would move cues that are out of order.
+        // Without `-xerror`, ffmpeg would silently retime out-of-order cues.
         let args = format!("{QUIET_FLAGS} -xerror {INPUT_GUARDS} -copyts -i file:{INPUT} {outputs}");
         tool::run("ffmpeg", &args, self.scratch, 0, host)?.map_err(|c| self.unreadable(c.0))
     }
 
     /// Arguments that encode the track.
     fn track_args(&self) -> String {
-        let SubtitlesTask { track_info, container, .. } = self.job;
-        format!("-map 0:{} -c:s {}", track_info.stream, track_info.encoder(*container))
+        let SubtitlesTask { source_track, container, .. } = self.job;
+        format!("-map 0:{} -c:s {}", source_track.stream, source_track.encoder(*container))
     }
 
-    /// Encodes the track into the file that `output` describes. Returns the list of its cues, which has exact times even
-    /// if the file must round them.
+    /// Encodes the track to `output` and returns its cue list, whose times are exact even if the container rounds them.
     fn encode(&self, output: &str, host: &mut dyn Host) -> Result<FrameList, Stop> {
         let track = format!("{} {}", self.track_args(), self.origin_args);
         self.run(&format!("{track} -f framemd5 list {track} {output}"), host)?;
         let cues = frame_list::read(&self.scratch.text("list")?);
-        let cues = cues.ok_or_else(|| self.unreadable("the list of its cues does not read".into()))?;
+        let cues = cues.ok_or_else(|| self.unreadable("failed to parse ffmpeg's cue list".into()))?;
         if cues.lines.len() > CUES_MAX {
-            return Err(self.unreadable(format!("{} cues; at most {CUES_MAX} are taken", cues.lines.len())));
+            return Err(self.unreadable(format!("{} cues exceed the limit of {CUES_MAX}", cues.lines.len())));
         }
         Ok(cues)
     }
 
-    /// Encodes for mkv as a Matroska file; empty if there are no cues.
+    /// Encodes the track as a Matroska file, or as nothing if it has no cues.
     fn encode_matroska(&self, host: &mut dyn Host) -> Result<EncodedSubtitles, Stop> {
         let output = "-map_metadata -1 -avoid_negative_ts disabled -fflags +bitexact -f matroska text";
         let list = self.encode(output, host)?;
@@ -91,8 +90,8 @@ impl SubtitleEncoder<'_> {
         if let Some(line) = list.lines.iter().find(|line| line.pts < 0) {
             let (track, (at, _)) = (self.job.track, span(line, list.time_base));
             let detail = format!(
-                "a cue of subtitle track {track} begins at {at} ms, before time 0, which `mkv` cannot hold: \
-                 use mp4 or mov, or set `subtitle` to \"drop\""
+                "subtitle track {track} has a cue at {at} ms, but `mkv` does not support negative timestamps; \
+                 use `mp4` or `mov`, or set `subtitle` to `drop`"
             );
             return Err(Stop::failed("negative-pts", detail));
         }
@@ -103,17 +102,18 @@ impl SubtitleEncoder<'_> {
         })
     }
 
-    /// Encodes for mp4 and mov as timed text samples.
+    /// Encodes the track as timed text samples for MP4 and MOV.
     fn encode_timed_text(&self, host: &mut dyn Host) -> Result<EncodedSubtitles, Stop> {
         let list = self.encode("-f data raw", host)?;
         let samples = self.scratch.read("raw")?;
         let mut rest = samples.as_slice();
         let mut cues: Vec<(Cue, &[u8])> = Vec::new();
         for line in &list.lines {
-            let (sample, remaining) = usize::try_from(line.bytes)
-                .ok()
-                .and_then(|bytes| rest.split_at_checked(bytes))
-                .ok_or_else(|| self.unreadable("its list and its samples differ".into()))?;
+            let (sample, remaining) =
+                usize::try_from(line.bytes)
+                    .ok()
+                    .and_then(|bytes| rest.split_at_checked(bytes))
+                    .ok_or_else(|| self.unreadable("the cue list does not match the encoded samples".into()))?;
             rest = remaining;
             if sample.len() > EMPTY_SAMPLE.len() {
                 self.push_cue(&mut cues, line, list.time_base, sample)?;
@@ -135,7 +135,7 @@ impl SubtitleEncoder<'_> {
         Ok(EncodedSubtitles { entry: self.sample_entry(host)?, cues, media })
     }
 
-    /// Appends a cue, without what comes before time 0 of the output.
+    /// Appends a cue, clipped to the start of the output.
     fn push_cue<'a>(
         &self,
         cues: &mut Vec<(Cue, &'a [u8])>,
@@ -154,11 +154,11 @@ impl SubtitleEncoder<'_> {
         }
         let count = cues.len();
         if let Some((previous, _)) = cues.last_mut().filter(|(previous, _)| previous.end > start) {
-            // QuickTime cues do not overlap; this one does only because start and duration were rounded separately.
-            if self.job.track_info.codec != "mov_text" || previous.end > start + 1 || previous.start >= start {
+            // Timed text cues cannot overlap, so a 1 ms overlap comes from rounding start and duration separately.
+            if self.job.source_track.codec != "mov_text" || previous.end > start + 1 || previous.start >= start {
                 let detail = format!(
-                    "subtitle track {}: cue {count} begins at {start} ms, before the one ahead ends at {} ms, which `{}` \
-                     cannot hold: use mkv, or set `subtitle` to \"drop\"",
+                    "subtitle track {}: cue {count} starts at {start} ms, before the previous cue ends at {} ms, and `{}` \
+                     does not support overlapping cues; use `mkv`, or set `subtitle` to `drop`",
                     self.job.track,
                     previous.end,
                     self.job.container.word()
@@ -171,37 +171,39 @@ impl SubtitleEncoder<'_> {
         Ok(())
     }
 
-    /// The sample entry, which describes the track in an mp4 or mov file.
+    /// Returns the `tx3g` sample entry for the track.
     fn sample_entry(&self, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         // With an empty `moov`, the sample entry is written before the first cue.
         let output = "-frames:s 1 -movflags +empty_moov -fflags +bitexact -f mp4 coded";
         self.run(&format!("{} {output}", self.track_args()), host)?;
         let track = Mp4Track::read(&self.scratch.read("coded")?);
         let entry = track.map(|track| track.entry).filter(|entry| entry.get(4..8) == Some(b"tx3g"));
-        entry.ok_or_else(|| self.unreadable("it has no sample entry".into()))
+        entry.ok_or_else(|| self.unreadable("ffmpeg produced no `tx3g` sample entry".into()))
     }
 }
 
-/// Start and end of a cue. Units: milliseconds.
+/// Returns a cue's start and end in milliseconds.
 fn span(line: &FrameLine, time_base: (u32, u32)) -> (i64, i64) {
     let milliseconds = |ticks| rescale_signed(ticks, time_base, TIMESCALE);
     (milliseconds(line.pts), milliseconds(line.pts.saturating_add_unsigned(line.duration)))
 }
 
-/// Reads the cues of a subtitle track from a file in the scratch folder. `track` counts the file's subtitle tracks.
+/// Reads cues from a scratch file. `track` is an index among the file's subtitle tracks.
 ///
 /// # Errors
-/// `subtitle-unreadable`.
-pub fn read_cues(file: &str, track: usize, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<Vec<Cue>, Stop> {
+/// Fails with `subtitle-unreadable` if ffmpeg fails or a cue is out of range.
+pub fn read_cues(file: &str, track: usize, scratch: &ScratchDir, host: &mut dyn Host) -> Result<Vec<Cue>, Stop> {
     let args = format!("{QUIET_FLAGS} {INPUT_GUARDS} -copyts -i file:{file} -map 0:s:{track} -c copy -f framemd5 cues");
     tool::run("ffmpeg", &args, scratch, 0, host)?.map_err(|c| c.into_stop("subtitle-unreadable"))?;
     let text = scratch.text("cues")?;
-    let frames = frame_list::read(&text)
-        .ok_or_else(|| Stop::failed("subtitle-unreadable", format!("the cues of track {track} do not read")))?;
+    let frames = frame_list::read(&text).ok_or_else(|| {
+        Stop::failed("subtitle-unreadable", format!("failed to parse the cue list of subtitle track {track}"))
+    })?;
     let is_timed_text = text.lines().any(|line| line == "#codec_id 0: mov_text");
     let cue = |line: &FrameLine| {
         let (start, end) = span(line, frames.time_base);
-        let out_of_range = || Stop::failed("subtitle-unreadable", format!("a cue of track {track} lies out of range"));
+        let out_of_range =
+            || Stop::failed("subtitle-unreadable", format!("subtitle track {track} has an out-of-range cue"));
         Ok(Cue {
             start: u64::try_from(start).map_err(|_| out_of_range())?,
             end: u64::try_from(end).map_err(|_| out_of_range())?,

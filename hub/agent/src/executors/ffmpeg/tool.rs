@@ -1,4 +1,4 @@
-//! Runs `ffmpeg` and `ffprobe` in a scratch folder, with limits on time, memory and file size.
+//! Runs `ffmpeg` and `ffprobe` in a scratch directory, with limits on time, memory and file size.
 
 use crate::disk;
 use forge_event::Digest;
@@ -13,40 +13,39 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const COPY_BYTES: usize = 1 << 20;
-/// Units: bytes.
 const INPUT_BYTES_MAX: u64 = 64 << 30;
-/// Largest file that a tool may write. Units: bytes.
+/// Maximum size of a file written by a subprocess.
 pub const OUTPUT_BYTES_MAX: u64 = 2 << 30;
-/// Address space of a tool. Units: bytes.
+/// Address space limit for a subprocess.
 const MEMORY_BYTES_MAX: u64 = 16 << 30;
 const TIME_MAX: Duration = Duration::from_secs(2 * 3600);
-/// Interval of checks whether the tool has ended or the shard was cancelled.
+/// How often to check whether the subprocess has exited or the shard has been cancelled.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
-/// Longest excerpt of a tool's log in an error message. Units: bytes.
+/// Maximum length of the log excerpt in an error message.
 const EXCERPT_BYTES_MAX: usize = 1200;
 const LINES_MAX: usize = 40;
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Messages of the C library for a full disk and an exceeded quota.
-const NO_ROOM: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
+/// `strerror` messages for `ENOSPC` and `EDQUOT`.
+const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
-/// Arguments before every `-i`: local files only, no playlists, one thread.
+/// Arguments that precede every `-i`: local files only, no playlists, one thread.
 pub const INPUT_GUARDS: &str = "-protocol_whitelist file,pipe \
     -format_whitelist mov,matroska,mpegts,mpeg,avi,flv,ogg,nut,mxf,ivf,yuv4mpegpipe -threads 1";
-/// First arguments of every `ffmpeg` call.
+/// Arguments that start every `ffmpeg` command.
 pub const QUIET_FLAGS: &str = "-nostdin -hide_banner -y -v error";
 
-/// File name of the source in the scratch folder.
+/// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
 
-/// A temporary folder, removed on drop.
-pub struct ScratchFolder(TempDir);
+/// A temporary directory that is removed on drop.
+pub struct ScratchDir(TempDir);
 
-impl ScratchFolder {
+impl ScratchDir {
     /// # Errors
-    /// `agent-disk-full`, `scratch-unwritable`.
-    pub fn new() -> Result<ScratchFolder, Stop> {
-        tempfile::Builder::new().prefix("forge-ffmpeg-").tempdir().map(ScratchFolder).map_err(|e| unwritable(&e))
+    /// Fails with `agent-disk-full` or `scratch-unwritable`.
+    pub fn new() -> Result<ScratchDir, Stop> {
+        tempfile::Builder::new().prefix("forge-ffmpeg-").tempdir().map(ScratchDir).map_err(|e| unwritable(&e))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -56,11 +55,14 @@ impl ScratchFolder {
     /// Copies a blob to [`INPUT`].
     ///
     /// # Errors
-    /// Errors of the host; `input-too-large`, `scratch-unwritable`.
+    /// Fails if the blob cannot be read, or with `input-too-large` or `scratch-unwritable`.
     pub fn copy_input(&self, digest: &Digest, host: &mut dyn Host) -> Result<(), Stop> {
         let bytes = host.blobs().bytes(digest)?;
         if bytes > INPUT_BYTES_MAX {
-            return Err(Stop::failed("input-too-large", format!("{bytes} bytes; at most {INPUT_BYTES_MAX} are taken")));
+            return Err(Stop::failed(
+                "input-too-large",
+                format!("input size of {bytes} bytes exceeds the limit of {INPUT_BYTES_MAX}"),
+            ));
         }
         let mut file = File::create(self.path(INPUT)).map_err(|e| unwritable(&e))?;
         let mut buffer = vec![0; COPY_BYTES];
@@ -78,7 +80,7 @@ impl ScratchFolder {
     /// Reads a file.
     ///
     /// # Errors
-    /// `scratch-unreadable`, `output-too-large`.
+    /// Fails with `scratch-unreadable` or `output-too-large`.
     pub fn read(&self, name: &str) -> Result<Vec<u8>, Stop> {
         let unreadable = |e: io::Error| Stop::failed("scratch-unreadable", format!("{name}: {e}"));
         let path = self.path(name);
@@ -92,7 +94,7 @@ impl ScratchFolder {
     /// Opens a file for buffered reading.
     ///
     /// # Errors
-    /// `scratch-unreadable`.
+    /// Fails with `scratch-unreadable`.
     pub fn open(&self, name: &str) -> Result<BufReader<File>, Stop> {
         let file = File::open(self.path(name));
         file.map(BufReader::new).map_err(|e| Stop::failed("scratch-unreadable", format!("{name}: {e}")))
@@ -101,37 +103,37 @@ impl ScratchFolder {
     /// Reads a small text file.
     ///
     /// # Errors
-    /// See [`ScratchFolder::read`].
+    /// See [`ScratchDir::read`].
     pub fn text(&self, name: &str) -> Result<String, Stop> {
         Ok(String::from_utf8_lossy(&self.read(name)?).into_owned())
     }
 
     /// # Errors
-    /// `scratch-unwritable`.
+    /// Fails with `scratch-unwritable`.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), Stop> {
         fs::rename(self.path(from), self.path(to)).map_err(|e| unwritable(&e))
     }
 
     /// # Errors
-    /// `scratch-unwritable`.
+    /// Fails with `scratch-unwritable`.
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Stop> {
         fs::write(self.path(name), bytes).map_err(|e| unwritable(&e))
     }
 }
 
 fn unwritable(error: &io::Error) -> Stop {
-    disk::fault("scratch-unwritable", "the folder to work in", error).into()
+    disk::fault("scratch-unwritable", "the scratch directory", error).into()
 }
 
 fn too_large() -> Stop {
-    Stop::failed("output-too-large", format!("a file passes {OUTPUT_BYTES_MAX} bytes"))
+    Stop::failed("output-too-large", format!("an output file exceeds {OUTPUT_BYTES_MAX} bytes"))
 }
 
-/// Excerpt of the log of a tool that failed.
+/// A log excerpt from a failed subprocess.
 pub struct ToolError(pub String);
 
 impl ToolError {
-    /// Fails the shard with this code.
+    /// Converts the error into a shard failure with the given code.
     pub fn into_stop(self, code: &'static str) -> Stop {
         Stop::failed(code, self.0)
     }
@@ -149,7 +151,7 @@ impl ChildGuard {
 impl Drop for ChildGuard {
     fn drop(&mut self) {
         if let Ok(None) = self.0.try_wait() {
-            // The child was not waited for, so its process id is still valid. It leads a process group.
+            // The child has not been reaped, so its PID, which is also its process group ID, is still valid.
             if let Some(pid) = self.pid() {
                 let _ = kill_process_group(pid, Signal::KILL);
             }
@@ -158,27 +160,28 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Runs `ffmpeg` or `ffprobe` with arguments that are separated by spaces. Its standard output goes to the file `stdout`, because a pipe would need a reader.
-/// Reports `cells_done` as progress.
+/// Runs `ffmpeg` or `ffprobe` with whitespace-separated arguments, reporting `cells_done` as progress.
+///
+/// Standard output goes to the scratch file `stdout`, which avoids having to drain a pipe.
 ///
 /// # Errors
-/// [`Stop`] if the shard was cancelled, a limit was exceeded or the disk is full; the inner [`ToolError`] if the tool
-/// failed.
+/// Returns [`Stop`] if the shard is cancelled, a limit is exceeded or the disk is full, and the inner [`ToolError`] if
+/// the subprocess fails.
 pub fn run(
     tool: &str,
     args: &str,
-    scratch: &ScratchFolder,
+    scratch: &ScratchDir,
     cells_done: u64,
     host: &mut dyn Host,
 ) -> Result<Result<(), ToolError>, Stop> {
     run_limited(tool, args, OUTPUT_BYTES_MAX, scratch, cells_done, host)
 }
 
-/// Runs `ffmpeg` with a file size limit that allows a copy of the input.
+/// Runs `ffmpeg` with a file size limit large enough for a copy of the input.
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_copy(args: &str, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
+pub fn run_copy(args: &str, scratch: &ScratchDir, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
     run_limited("ffmpeg", args, 2 * INPUT_BYTES_MAX, scratch, 0, host)
 }
 
@@ -186,7 +189,7 @@ fn run_limited(
     tool: &str,
     args: &str,
     file_bytes_max: u64,
-    scratch: &ScratchFolder,
+    scratch: &ScratchDir,
     cells_done: u64,
     host: &mut dyn Host,
 ) -> Result<Result<(), ToolError>, Stop> {
@@ -204,15 +207,16 @@ fn run_limited(
     if let Some(path) = std::env::var_os("PATH") {
         command.env("PATH", path);
     }
-    let child = command.spawn().map_err(|e| Stop::failed("ffmpeg-missing", format!("{tool} does not start: {e}")))?;
+    let child = command.spawn().map_err(|e| Stop::failed("ffmpeg-missing", format!("failed to start {tool}: {e}")))?;
     let mut child = ChildGuard(child);
     limit(&child, file_bytes_max);
     let start = Instant::now();
     loop {
         if let Some(status) = child.0.try_wait().map_err(|e| Stop::failed("tool-lost", e.to_string()))? {
             let result = if status.success() { Ok(()) } else { Err(tool_error(tool, scratch, status)?) };
-            // On a full disk, a tool may succeed with a truncated file, or fail without a message.
-            let reports_full_disk = |ToolError(log): &ToolError| NO_ROOM.iter().any(|message| log.contains(message));
+            // On a full disk, ffmpeg may succeed with a truncated file or fail without a message.
+            let reports_full_disk =
+                |ToolError(log): &ToolError| DISK_FULL_MESSAGES.iter().any(|message| log.contains(message));
             if disk::is_full(scratch.0.path()) || result.as_ref().is_err_and(reports_full_disk) {
                 return Err(disk::no_room(&format!("{tool} could not write its output")).into());
             }
@@ -220,7 +224,7 @@ fn run_limited(
         }
         host.progress(cells_done)?;
         if start.elapsed() > TIME_MAX {
-            return Err(Stop::failed("time-limit", format!("{tool} took longer than {} s", TIME_MAX.as_secs())));
+            return Err(Stop::failed("time-limit", format!("{tool} timed out after {} s", TIME_MAX.as_secs())));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -232,7 +236,7 @@ fn limit(child: &ChildGuard, file_bytes_max: u64) {
     let limits = [(Resource::Fsize, file_bytes_max), (Resource::As, MEMORY_BYTES_MAX), (Resource::Core, 0)];
     let Some(pid) = child.pid() else { return };
     for (resource, bytes) in limits {
-        // Fails only if the child has already ended.
+        // This only fails if the child has already exited.
         let _ = prlimit(Some(pid), resource, Rlimit { current: Some(bytes), maximum: Some(bytes) });
     }
 }
@@ -240,18 +244,18 @@ fn limit(child: &ChildGuard, file_bytes_max: u64) {
 #[cfg(not(target_os = "linux"))]
 fn limit(_: &ChildGuard, _: u64) {}
 
-fn tool_error(tool: &str, scratch: &ScratchFolder, status: std::process::ExitStatus) -> Result<ToolError, Stop> {
+fn tool_error(tool: &str, scratch: &ScratchDir, status: std::process::ExitStatus) -> Result<ToolError, Stop> {
     use std::os::unix::process::ExitStatusExt;
     if status.signal() == Some(Signal::XFSZ.as_raw()) {
         return Err(too_large());
     }
     let excerpt = summarize_log(&scratch.path("log")).unwrap_or_default();
-    // Remove paths of this machine.
+    // Do not leak local paths.
     let excerpt = excerpt.replace(&*scratch.0.path().to_string_lossy(), "");
-    Ok(ToolError(if excerpt.is_empty() { format!("{tool} ended with {status}") } else { excerpt }))
+    Ok(ToolError(if excerpt.is_empty() { format!("{tool} failed with {status}") } else { excerpt }))
 }
 
-/// Excerpt of a log without repeated lines. Keeps the beginning, which has the cause, and the end.
+/// Returns a deduplicated log excerpt that keeps the end and the beginning, where the root cause usually is.
 pub fn summarize_log(path: &Path) -> io::Result<String> {
     let mut text = Vec::new();
     File::open(path)?.take(LOG_BYTES_MAX).read_to_end(&mut text)?;
@@ -270,7 +274,7 @@ pub fn summarize_log(path: &Path) -> io::Result<String> {
     Ok(lines.join("; "))
 }
 
-/// Turns `[h264 @ 0x5581] no frame!` into `[h264] no frame!`, because the address differs from run to run.
+/// Turns `[h264 @ 0x5581] no frame!` into `[h264] no frame!`, because the address varies between runs.
 fn without_address(line: &str) -> String {
     let line: String = line.trim().chars().take(EXCERPT_BYTES_MAX / 4).collect();
     match line.split_once(" @ 0x") {
@@ -295,9 +299,9 @@ mod tests {
     use std::cell::Cell;
 
     /// Cancels at the third progress report.
-    struct Patient(Cell<u32>);
+    struct CancellingHost(Cell<u32>);
 
-    impl Host for Patient {
+    impl Host for CancellingHost {
         fn progress(&mut self, _: u64) -> Result<(), Stop> {
             self.0.set(self.0.get() + 1);
             if self.0.get() < 3 { Ok(()) } else { Err(Stop::Cancelled) }
@@ -309,31 +313,31 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_tool_is_killed_and_its_folder_removed() {
-        let scratch = ScratchFolder::new().expect("a folder");
-        let folder = scratch.path("");
-        let mut host = Patient(Cell::default());
-        // Any tool that runs for a long time.
+    fn a_cancelled_tool_is_killed_and_its_directory_removed() {
+        let scratch = ScratchDir::new().expect("a directory");
+        let dir = scratch.path("");
+        let mut host = CancellingHost(Cell::default());
+        // Any long-running command will do.
         let ended = run("sleep", "1000000", &scratch, 0, &mut host);
         assert!(matches!(ended, Err(Stop::Cancelled)));
-        assert!(folder.is_dir());
+        assert!(dir.is_dir());
         drop(scratch);
-        assert!(!folder.exists());
+        assert!(!dir.exists());
     }
 
     #[test]
     fn log_excerpts_have_no_repeated_lines() {
-        let scratch = ScratchFolder::new().expect("a folder");
+        let scratch = ScratchDir::new().expect("a directory");
         let flood = "[h264 @ 0x55d0c0] no frame!\n    Last message repeated 7 times\n".repeat(2000);
         let log = format!("[libopus @ 0x7f00] Invalid channel layout 5.1(side)\n{flood}Conversion failed!\n");
         scratch.write("log", log.as_bytes()).expect("a file");
-        let told = "[libopus] Invalid channel layout 5.1(side); [h264] no frame!; Conversion failed!";
-        assert_eq!(summarize_log(&scratch.path("log")).expect("it reads"), told);
+        let expected = "[libopus] Invalid channel layout 5.1(side); [h264] no frame!; Conversion failed!";
+        assert_eq!(summarize_log(&scratch.path("log")).expect("a readable log"), expected);
     }
 
     #[test]
     fn a_failed_tool_and_a_missing_tool_have_different_codes() {
-        let scratch = ScratchFolder::new().expect("a folder");
+        let scratch = ScratchDir::new().expect("a directory");
         let mut host = forge_kernels::host::Bare;
         let excerpt = run("ls", "no-such-file", &scratch, 0, &mut host).expect("it starts");
         assert!(excerpt.expect_err("it fails").0.contains("no-such-file"));

@@ -32,7 +32,7 @@ pub fn show(job: &Job, spec: &Value, document: &Value) -> Shown {
     let filters = spec["video"]["filters"].as_array().map(Vec::as_slice).unwrap_or_default();
     let filtered =
         |names: &[&str]| filters.iter().rev().find_map(|filter| names.iter().find_map(|name| filter.get(name)));
-    let size = filtered(&["scale", "crop"]).or(of("picture")).map(|size| format!("{} × {}", size[0], size[1]));
+    let size = filtered(&["scale", "crop"]).or(of("resolution")).map(|size| format!("{} × {}", size[0], size[1]));
     let format = spec["video"]["args"].get("pix_fmt").filter(|format| format.is_string());
     let tracks: Vec<String> =
         document["audio"].as_array().into_iter().flatten().map(|track| value(&track["codec"])).collect();

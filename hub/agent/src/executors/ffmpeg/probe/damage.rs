@@ -1,24 +1,24 @@
-//! Where a source is damaged: frames and packets that ffmpeg cannot decode, and gaps in the audio.
+//! Locates corrupt packets, undecodable frames and audio gaps in a source.
 
 use super::{AudioProbe, Probe};
 use crate::executors::ffmpeg::ffprobe::{Packet, Stream};
 use crate::executors::ffmpeg::frame_list::FrameList;
-use crate::executors::ffmpeg::time_stamps::seconds;
-use crate::executors::ffmpeg::tool::{self, INPUT, INPUT_GUARDS, ScratchFolder};
-use forge_adapters::ffmpeg::source_info::Defect;
+use crate::executors::ffmpeg::timestamps::seconds;
+use crate::executors::ffmpeg::tool::{self, INPUT, INPUT_GUARDS, ScratchDir};
+use forge_adapters::ffmpeg::defects::Defect;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
 use std::io::BufRead;
 
 impl Probe<'_> {
-    /// Positions of damage: stream, and microseconds in the file that is read.
+    /// Returns the stream index and time, in microseconds in the working file, of each error.
     ///
-    /// ffmpeg's messages have no reliable position, because it reads, decodes and writes concurrently. Only messages
-    /// about corrupt packets name a time. For decoder errors this runs ffprobe, which decodes frame by frame.
+    /// ffmpeg demuxes, decodes and muxes concurrently, so only its corrupt-packet messages have a reliable position.
+    /// Decoder errors are located with ffprobe, which decodes one frame at a time.
     pub fn damaged_positions(
         &self,
         log: &str,
-        scratch: &ScratchFolder,
+        scratch: &ScratchDir,
         host: &mut dyn Host,
     ) -> Result<BTreeSet<(u32, i64)>, Stop> {
         let corrupt = |line: &str| {
@@ -32,7 +32,7 @@ impl Probe<'_> {
             "-v quiet {INPUT_GUARDS} -show_frames -show_entries frame=stream_index,pts_time:log=level,message \
             -show_log 16 -of compact=nk=1 file:{INPUT}"
         );
-        // It fails on truncated files, but its output is complete until then.
+        // ffprobe fails on a truncated file, but its output is valid up to that point.
         let _ = tool::run("ffprobe", &args, scratch, 0, host)?;
         for line in scratch.open("stdout")?.lines().map_while(Result::ok) {
             damaged.extend(self.decoder_error(&line));
@@ -47,14 +47,14 @@ impl Probe<'_> {
         let message = fields.nth(2)?;
         let is_of = |stream: &Stream| message.starts_with(&format!("[{} @", stream.codec_name));
         let of_audio = |audio: &&AudioProbe| self.source.audio_streams().nth(audio.track.into()).is_some_and(is_of);
-        // An error message may be printed with the next frame of another stream.
+        // An error may be attached to the next frame of a different stream.
         let audio_stream = self.audio.iter().filter(of_audio).min_by_key(|audio| audio.stream != frame);
         let stream = if is_of(self.video) { self.stream } else { audio_stream?.stream };
         Some((stream, (time * 1e6).round() as i64))
     }
 
-    /// Records damaged positions, frames that cannot be decoded, and audio gaps.
-    pub fn record_damage(&mut self, shown: &FrameList, damaged: &BTreeSet<(u32, i64)>) {
+    /// Records decoding errors, lost frames and audio gaps as defects.
+    pub fn record_damage(&mut self, decoded: &FrameList, damaged: &BTreeSet<(u32, i64)>) {
         let mut found = Vec::new();
         let mut note = |defect: Defect, stream: u32| {
             let mut places = damaged.range((stream, i64::MIN)..=(stream, i64::MAX));
@@ -66,8 +66,8 @@ impl Probe<'_> {
         for audio in &self.audio {
             note(Defect::AudioDamaged(audio.track), audio.stream);
         }
-        let shown_pts: BTreeSet<i64> = shown.lines.iter().map(|line| line.pts).collect();
-        let lost = |p: &&Packet| p.stream == self.stream && !p.is_discarded && !shown_pts.contains(&p.pts);
+        let decoded_pts: BTreeSet<i64> = decoded.lines.iter().map(|line| line.pts).collect();
+        let lost = |p: &&Packet| p.stream == self.stream && !p.is_discarded && !decoded_pts.contains(&p.pts);
         let lost: BTreeSet<i64> = self.packets.iter().filter(lost).map(|p| p.pts).collect();
         if let Some(first) = lost.first() {
             found.push((Defect::FramesLost, lost.len() as u32, seconds(*first, self.time_base)));
@@ -78,7 +78,7 @@ impl Probe<'_> {
         };
         found.extend(self.audio.iter().filter_map(gaps));
         if found.is_empty() {
-            found.push((Defect::FramesDamaged, 1, seconds(shown.lines[0].pts, self.time_base)));
+            found.push((Defect::FramesDamaged, 1, seconds(decoded.lines[0].pts, self.time_base)));
         }
         self.defects.append(&mut found);
     }

@@ -1,53 +1,55 @@
-//! Second stage: encodes cells and audio tracks.
+//! The encode stage for video segments and audio tracks.
 
 use super::discontinuities;
 use super::ffprobe::Source;
 use super::frame_list;
-use super::time_stamps::{rescale, rescale_signed};
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchFolder, ToolError};
+use super::timestamps::{rescale, rescale_signed};
+use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir, ToolError};
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Container, VideoCodec};
-use forge_adapters::ffmpeg::parts::{AudioHeader, EncodedCell, FORMAT, Sample, VideoHeader, encode_header};
+use forge_adapters::ffmpeg::part_file::{AudioHeader, EncodedSegment, FORMAT, Sample, VideoHeader, encode_header};
 use forge_adapters::ffmpeg::source_index::SourceIndex;
-use forge_adapters::ffmpeg::stages::{AudioResult, AudioTrack, BlobRef, CellsTask, VideoResult};
+use forge_adapters::ffmpeg::stages::{AudioResult, AudioTrack, BlobRef, SegmentsTask, VideoResult};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use forge_kernels::mp4_track::Mp4Track;
 use serde::Serialize;
 
-/// A multiple of all usual sample rates, so that times are exact. Units: ticks per second.
+/// A timescale that every common sample rate divides, so audio times are exact.
 const FLICKS: &str = "705600000";
-/// In a container without an index, seek this far before a key frame. Units: microseconds.
+/// How far before a keyframe to seek in containers that have no index.
 const LEAD_US: i64 = 500_000;
 
-/// Encodes the cells of a shard.
+/// Encodes the segments of a shard.
 ///
 /// # Errors
-/// [`Stop`]: also if the decoded frames differ from the source index.
-pub fn run_cells(job: &CellsTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+/// Fails if the encoder fails or the decoded frames do not match the source index.
+pub fn run_segments(job: &SegmentsTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(&job.index, host.blobs())?;
-    let frames: u64 = job.cells.iter().map(|c| u64::from(*c)).sum();
-    if job.cells.is_empty() || job.cells.contains(&0) || u64::from(job.first) + frames > u64::from(index.frame_count())
+    let frames: u64 = job.segments.iter().map(|c| u64::from(*c)).sum();
+    if job.segments.is_empty()
+        || job.segments.contains(&0)
+        || u64::from(job.first) + frames > u64::from(index.frame_count())
     {
         return Err(Stop::BadPayload);
     }
-    let scratch = ScratchFolder::new()?;
+    let scratch = ScratchDir::new()?;
     scratch.copy_input(&job.input, host)?;
-    discontinuities::remux(&index.info.remuxed_streams, &scratch, host)?;
+    discontinuities::remux(&index.remuxed_streams, &scratch, host)?;
     let start_us = Source::probe(&scratch, host)?.start_us();
     let pts = index.pts();
-    let mut header = VideoHeader { format: FORMAT, entry: Vec::new(), width: 0, height: 0, cells: Vec::new() };
+    let mut header = VideoHeader { format: FORMAT, entry: Vec::new(), width: 0, height: 0, segments: Vec::new() };
     let mut media = Vec::new();
     let mut first = job.first as usize;
-    for (done, frames) in (0..).zip(&job.cells) {
-        let encoder = CellEncoder { job, index: &index, pts: &pts, first, count: *frames as usize, start_us, done };
-        let (cell, track) = encoder.encode(&scratch, host)?;
+    for (done, frames) in (0..).zip(&job.segments) {
+        let encoder = SegmentEncoder { job, index: &index, pts: &pts, first, count: *frames as usize, start_us, done };
+        let (segment, track) = encoder.encode(&scratch, host)?;
         if done == 0 {
             (header.entry, header.width, header.height) = (track.entry, track.width, track.height);
         } else if header.entry != track.entry {
-            return Err(Stop::failed("cells-differ", "the encoder gives another stream header in another cell"));
+            return Err(Stop::failed("segment-mismatch", "segments were encoded with different codec parameters"));
         }
-        header.cells.push(cell);
+        header.segments.push(segment);
         media.extend_from_slice(&track.media);
         first += *frames as usize;
         host.progress(done + 1)?;
@@ -56,33 +58,34 @@ pub fn run_cells(job: &CellsTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> 
     Ok(encoding::encode(&VideoResult { part, frame_count: frames as u32 }))
 }
 
-/// Stores a part of the output.
+/// Uploads a part file.
 ///
 /// # Errors
-/// Errors of the host.
+/// Fails if the host cannot store the blob.
 pub fn put_part(header: &impl Serialize, media: &[u8], host: &mut dyn Host) -> Result<BlobRef, Stop> {
     let mut part = encode_header(header);
     part.extend_from_slice(media);
     Ok(BlobRef { digest: host.put(&part)?, bytes: part.len() as u64 })
 }
 
-/// Encodes one cell.
-struct CellEncoder<'a> {
-    job: &'a CellsTask,
+/// Encodes one segment.
+struct SegmentEncoder<'a> {
+    job: &'a SegmentsTask,
     index: &'a SourceIndex,
     pts: &'a [u64],
     first: usize,
     count: usize,
     start_us: i64,
-    /// Number of cells encoded before.
+    /// Number of segments already encoded, for progress reports.
     done: u64,
 }
 
-impl CellEncoder<'_> {
-    /// Seeks to the cell. If the decoded frames differ from the source index, decodes again from the beginning.
+impl SegmentEncoder<'_> {
+    /// Encodes the segment.
     ///
-    /// Seeking is only an optimisation: the frames are always compared with the index.
-    fn encode(&self, scratch: &ScratchFolder, host: &mut dyn Host) -> Result<(EncodedCell, Mp4Track), Stop> {
+    /// Seeking is only an optimization. The decoded frames are always checked against the source index, and on a
+    /// mismatch the source is decoded again from the start.
+    fn encode(&self, scratch: &ScratchDir, host: &mut dyn Host) -> Result<(EncodedSegment, Mp4Track), Stop> {
         let mut failure = None;
         for seek in [self.seek(), None] {
             match self.run_encoder(seek, scratch, host)? {
@@ -97,23 +100,24 @@ impl CellEncoder<'_> {
         Err(match failure {
             Some(error) => error.into_stop("encode-failed"),
             None => {
-                let detail = format!("pictures {} and on decode differently than for the probe", self.first);
-                Stop::failed("pictures-differ", detail)
+                let detail =
+                    format!("the segment starting at frame {} decoded differently than during the probe", self.first);
+                Stop::failed("nondeterministic-decode", detail)
             }
         })
     }
 
-    /// Where to seek to, relative to the start; `None`: do not seek. Units: microseconds.
+    /// Returns the seek position in microseconds from the start, or `None` to decode from the start.
     fn seek(&self) -> Option<i64> {
         let (num, den) = self.index.time_base;
         let ticks = |frame: usize| i128::from(self.index.source_pts(self.pts[frame]));
         let us = |ticks: i128| (ticks * i128::from(num) * 1_000_000 / i128::from(den)) as i64;
         let has_index = !self.index.demuxer.starts_with("mpeg");
         let at = if has_index {
-            // Half way from the previous frame, so that rounding cannot skip the first one.
+            // Aim halfway between the previous frame and the first one, so that rounding cannot skip it.
             us(ticks(self.first.checked_sub(1)?) + ticks(self.first)) / 2
         } else {
-            let key = self.index.key_frames.iter().rfind(|k| **k as usize <= self.first)?;
+            let key = self.index.keyframes.iter().rfind(|k| **k as usize <= self.first)?;
             us(ticks(*key as usize)) - LEAD_US
         };
         Some(at - self.start_us).filter(|at| *at > 0)
@@ -122,28 +126,27 @@ impl CellEncoder<'_> {
     fn run_encoder(
         &self,
         seek: Option<i64>,
-        scratch: &ScratchFolder,
+        scratch: &ScratchDir,
         host: &mut dyn Host,
     ) -> Result<Result<(), ToolError>, Stop> {
         let SourceIndex { stream, time_base: (num, den), pix_fmt, .. } = self.index;
         let video = &self.job.video;
         let seek_args = seek.map_or(String::new(), |us| format!("-ss {}", tool::seconds_arg(us)));
-        // Without seeking, select the first frame by its number, because time stamps may repeat.
+        // When not seeking, select the first frame by number, because timestamps may repeat.
         let from = match seek {
             None if self.first > 0 => format!("start_frame={}", self.first),
             _ => format!("start_pts={}", self.index.source_pts(self.pts[self.first])),
         };
-        let times = if self.index.info.is_retimed {
+        let times = if self.index.is_retimed {
             format!("N*{}", self.index.mean_frame_duration())
         } else {
             "PTS-STARTPTS".into()
         };
         let (pixels, chain) = (video.lossless(), video.filter_chain());
         let split = if pixels { ",split=2[coded][pixels]" } else { "[coded]" };
-        // `format` fixes the pixel format of the compared frames; `scale` without a size converts to the encoder's
-        // format.
+        // `format` pins the pixel format of the checksummed frames; a bare `scale` converts to the encoder's format.
         let filters = format!(
-            "[0:{stream}]trim={from},format={pix_fmt},split=2[shown][raw];[raw]{chain}scale,setpts={times}{split}"
+            "[0:{stream}]trim={from},format={pix_fmt},split=2[decoded][raw];[raw]{chain}scale,setpts={times}{split}"
         );
         let output = format!("-fps_mode passthrough -enc_time_base {num}:{den} -frames:v {}", self.count);
         let quicktime = self.job.container == Container::Mov || video.codec == VideoCodec::Ffv1;
@@ -151,7 +154,7 @@ impl CellEncoder<'_> {
             "{QUIET_FLAGS} {INPUT_GUARDS} -copyts -noaccurate_seek {seek_args} -i file:{INPUT} \
             -filter_complex_threads 1 -filter_complex {filters} \
             -map [coded] {output} {} -fflags +bitexact -map_metadata -1 -video_track_timescale {den} -f {} coded \
-            -map [shown] {output} -f framemd5 shown",
+            -map [decoded] {output} -f framemd5 decoded",
             video.encoder(),
             if quicktime { "mov" } else { "mp4" }
         );
@@ -161,21 +164,21 @@ impl CellEncoder<'_> {
         tool::run("ffmpeg", &args, scratch, self.done, host)
     }
 
-    fn frames_match(&self, scratch: &ScratchFolder) -> Result<bool, Stop> {
-        let Some(shown) = frame_list::read(&scratch.text("shown")?) else { return Ok(false) };
+    fn frames_match(&self, scratch: &ScratchDir) -> Result<bool, Stop> {
+        let Some(decoded) = frame_list::read(&scratch.text("decoded")?) else { return Ok(false) };
         let pixels = &self.index.frame_md5s[self.first..][..self.count];
         let pts = &self.pts[self.first..][..self.count];
         let equal = |(line, (pts, md5)): (&frame_list::FrameLine, (&u64, &[u8; 16]))| {
-            let in_time = self.index.info.is_retimed || line.pts == self.index.source_pts(*pts);
+            let in_time = self.index.is_retimed || line.pts == self.index.source_pts(*pts);
             in_time && line.md5 == *md5
         };
-        let scale = shown.time_base == self.index.time_base;
-        Ok(scale && shown.lines.len() == self.count && shown.lines.iter().zip(pts.iter().zip(pixels)).all(equal))
+        let scale = decoded.time_base == self.index.time_base;
+        Ok(scale && decoded.lines.len() == self.count && decoded.lines.iter().zip(pts.iter().zip(pixels)).all(equal))
     }
 
-    fn read_encoded(&self, scratch: &ScratchFolder) -> Result<(EncodedCell, Mp4Track), Stop> {
-        let broken = |what: &str| Stop::failed("encode-failed", format!("the encoder's file {what}"));
-        let track = Mp4Track::read(&scratch.read("coded")?).ok_or_else(|| broken("does not read"))?;
+    fn read_encoded(&self, scratch: &ScratchDir) -> Result<(EncodedSegment, Mp4Track), Stop> {
+        let broken = |what: &str| Stop::failed("encode-failed", format!("the encoded segment {what}"));
+        let track = Mp4Track::read(&scratch.read("coded")?).ok_or_else(|| broken("is not a valid MP4 file"))?;
         let times = track.times();
         let mut order: Vec<usize> = (0..times.len()).collect();
         order.sort_by_key(|at| times[*at]);
@@ -183,47 +186,47 @@ impl CellEncoder<'_> {
         let pts = &self.pts[self.first..][..self.count];
         let elapsed = |at: usize| (times[order[at]] - times[order[0]]) as u64;
         let expected = |at: usize| {
-            if self.index.info.is_retimed { at as u64 * self.index.mean_frame_duration() } else { pts[at] - pts[0] }
+            if self.index.is_retimed { at as u64 * self.index.mean_frame_duration() } else { pts[at] - pts[0] }
         };
         if times.len() != self.count || (0..self.count).any(|at| elapsed(at) != expected(at) * num) {
-            return Err(broken("has other pictures than went in"));
+            return Err(broken("does not match the input's frame count or timestamps"));
         }
         let mut samples: Vec<Sample> = (0..self.count as u32)
             .map(|at| Sample { bytes: track.sizes.get(at.into()), display_index: 0, sync: track.is_sync(at) })
             .collect();
         (0..).zip(&order).for_each(|(display_index, at)| samples[*at].display_index = display_index);
         let pixels = if self.job.video.lossless() {
-            let pixels = frame_list::read(&scratch.text("pixels")?).ok_or_else(|| broken("has no list of pictures"))?;
+            let pixels = frame_list::read(&scratch.text("pixels")?).ok_or_else(|| broken("has no frame checksums"))?;
             pixels.lines.iter().map(|l| l.md5).collect()
         } else {
             Vec::new()
         };
-        let cell = EncodedCell { samples, frame_md5s: pixels };
-        if !cell.is_valid(self.count as u32, self.job.video.lossless()) {
-            return Err(broken("does not begin with a picture that stands for itself"));
+        let segment = EncodedSegment { samples, frame_md5s: pixels };
+        if !segment.is_valid(self.count as u32, self.job.video.lossless()) {
+            return Err(broken("does not start with a keyframe"));
         }
-        Ok((cell, track))
+        Ok((segment, track))
     }
 }
 
 /// Encodes or copies an audio track.
 ///
 /// # Errors
-/// [`Stop`]: `audio-unreadable`, `no-samples`, …
+/// Fails with `audio-unreadable` or `no-samples`.
 pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(index, host.blobs())?;
-    let scratch = ScratchFolder::new()?;
+    let scratch = ScratchDir::new()?;
     scratch.copy_input(input, host)?;
-    discontinuities::remux(&index.info.remuxed_streams, &scratch, host)?;
+    discontinuities::remux(&index.remuxed_streams, &scratch, host)?;
     let copied = track.audio.codec == AudioCodec::Copy;
-    let is_whole = index.info.warnings.is_empty();
+    let is_intact = index.warnings.is_empty();
     let cut = format!("atrim=start={}", tool::seconds_arg(origin_us(&index)));
     let edit = if copied {
         origin_args(&index)
     } else {
-        // Cut at time 0 and encode as if the track began there, so that the edit list removes exactly the priming
-        // samples. Fill gaps with silence, to keep audio and video in sync.
-        let gaps = if is_whole { "" } else { ",aresample=async=1" };
+        // Trim at time 0 and encode as if the track started there, so that the edit list removes exactly the priming
+        // samples. Fill gaps with silence to keep audio and video in sync.
+        let gaps = if is_intact { "" } else { ",aresample=async=1" };
         let layouts = track.audio.codec.channel_layouts();
         let layouts = layouts.map_or(String::new(), |layouts| format!(",aformat=channel_layouts={layouts}"));
         format!("-af {cut},asetpts=PTS-STARTPTS{gaps}{layouts}")
@@ -231,13 +234,13 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
     let mut args = format!(
         "{QUIET_FLAGS} {} {INPUT_GUARDS} -copyts -i file:{INPUT} -map 0:{} {edit} {} -fflags +bitexact \
         -map_metadata -1 -strict -2 -movie_timescale {FLICKS} -f {} coded",
-        if is_whole { "-xerror" } else { "" },
+        if is_intact { "-xerror" } else { "" },
         track.stream,
         track.audio.encoder(),
         if track.as_mov { "mov" } else { "mp4" }
     );
     if !copied {
-        args += &format!(" -map 0:{} -af {cut} -c:a pcm_s16le -f framecrc heard", track.stream);
+        args += &format!(" -map 0:{} -af {cut} -c:a pcm_s16le -f framecrc audio_frames", track.stream);
     }
     tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("audio-unreadable"))?;
     let mp4 = Mp4Track::read(&scratch.read("coded")?).filter(|b| b.sizes.count() > 0);
@@ -252,14 +255,16 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
     let (duration, priming) = match edits.as_slice() {
         [] => (media_ticks, 0),
         [(duration, time)] => (scaled(*duration, mp4.movie_scale), *time as u64),
-        _ => return Err(Stop::failed("audio-unreadable", "the track is cut into pieces by an edit list")),
+        _ => return Err(Stop::failed("audio-unreadable", "edit lists with multiple edits are not supported")),
     };
     let start = if copied {
         scaled(empty_edits.iter().map(|(duration, _)| duration).sum(), mp4.movie_scale)
     } else {
-        let frame_list = frame_list::read(&scratch.text("heard")?).unwrap_or_default();
-        let first = frame_list.lines.first().ok_or_else(|| Stop::failed("no-samples", "nothing is heard"))?;
-        let zero = rescale_signed(index.info.origin_pts, index.time_base, mp4.timescale);
+        let frame_list = frame_list::read(&scratch.text("audio_frames")?).unwrap_or_default();
+        let first = frame_list.lines.first().ok_or_else(|| {
+            Stop::failed("no-samples", "the audio track has no samples after the start of the output")
+        })?;
+        let zero = rescale_signed(index.origin_pts, index.time_base, mp4.timescale);
         (rescale_signed(first.pts, frame_list.time_base, mp4.timescale) - zero).max(0) as u64
     };
     let header = AudioHeader {
@@ -273,19 +278,19 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
         sizes: mp4.sizes.clone(),
     };
     if !header.is_valid() {
-        return Err(Stop::failed("audio-unreadable", "its times are beyond what is handled"));
+        return Err(Stop::failed("audio-unreadable", "audio timestamps are outside the supported range"));
     }
     let part = put_part(&header, &mp4.media, host)?;
     let md5 = (track.audio.codec.lossless() && !copied).then_some(md5);
     Ok(encoding::encode(&AudioResult { part, sample_count: samples, md5 }))
 }
 
-/// Source time that becomes 0 in the output. Units: microseconds.
+/// Returns the source time that maps to 0 in the output.
 fn origin_us(index: &SourceIndex) -> i64 {
-    rescale_signed(index.info.origin_pts, index.time_base, 1_000_000)
+    rescale_signed(index.origin_pts, index.time_base, 1_000_000)
 }
 
-/// Arguments that shift copied packets to the output's time origin.
+/// Returns the arguments that shift copied packets onto the output timeline.
 pub fn origin_args(index: &SourceIndex) -> String {
     match origin_us(index) {
         0 => String::new(),
@@ -293,15 +298,14 @@ pub fn origin_args(index: &SourceIndex) -> String {
     }
 }
 
-/// Decodes an audio stream of a file in the scratch folder. Returns samples per channel, and their MD5 as
-/// `pcm_s32le`.
+/// Decodes an audio stream from a scratch file. Returns the samples per channel and their MD5 as `pcm_s32le`.
 ///
 /// # Errors
-/// `audio-unreadable`.
+/// Fails with `audio-unreadable` if decoding fails.
 pub fn decode_audio(
     file: &str,
     stream: &str,
-    scratch: &ScratchFolder,
+    scratch: &ScratchDir,
     host: &mut dyn Host,
 ) -> Result<(u64, [u8; 16]), Stop> {
     let decoded = format!("-map {stream} -c:a pcm_s32le");
@@ -310,5 +314,5 @@ pub fn decode_audio(
     let samples = frame_list::read(&scratch.text("crc")?).unwrap_or_default().lines.iter().map(|l| l.duration).sum();
     let text = scratch.text("md5")?;
     let md5 = text.trim().strip_prefix("MD5=").and_then(forge_event::digest::unhex);
-    Ok((samples, md5.ok_or_else(|| Stop::failed("audio-unreadable", "no sum of its samples"))?))
+    Ok((samples, md5.ok_or_else(|| Stop::failed("audio-unreadable", "ffmpeg produced no audio checksum"))?))
 }

@@ -1,26 +1,27 @@
-//! Arithmetic with time stamps.
+//! Timestamp arithmetic.
 
 /// Converts ticks to seconds.
 pub fn seconds(ticks: i64, (num, den): (u32, u32)) -> f64 {
     ticks as f64 * f64::from(num) / f64::from(den.max(1))
 }
 
-/// Converts ticks of a time base to ticks of `1 / timescale` seconds, rounded to the nearest.
+/// Converts ticks in a time base to ticks of `1 / timescale` seconds, rounding to nearest.
 pub fn rescale(ticks: u64, (num, den): (u32, u32), timescale: u32) -> u64 {
     let den = u128::from(den.max(1));
     let rescaled = (u128::from(ticks) * u128::from(num) * u128::from(timescale) + den / 2) / den;
     u64::try_from(rescaled).unwrap_or(u64::MAX)
 }
 
-/// As [`rescale`]. Halves are rounded away from 0.
+/// Signed version of [`rescale`]. Ties round away from zero.
 pub fn rescale_signed(ticks: i64, time_base: (u32, u32), timescale: u32) -> i64 {
     let rescaled = i64::try_from(rescale(ticks.unsigned_abs(), time_base, timescale)).unwrap_or(i64::MAX);
     if ticks < 0 { -rescaled } else { rescaled }
 }
 
-/// Makes time stamps strictly ascending by spreading repeated or earlier ones evenly up to the next later one.
-/// Returns the indices of changed time stamps.
-pub fn make_ascending(times: &mut [i64]) -> Vec<usize> {
+/// Makes timestamps strictly increasing and returns the indices of those it changed.
+///
+/// Duplicate and out-of-order timestamps are spread evenly up to the next valid one.
+pub fn make_monotonic(times: &mut [i64]) -> Vec<usize> {
     let mut moved = Vec::new();
     let mut from = 0;
     while from < times.len() {
@@ -46,8 +47,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_and_earlier_time_stamps_are_spread() {
-        for (given, due, moved) in [
+    fn duplicate_and_out_of_order_timestamps_are_spread() {
+        for (given, expected, moved) in [
             (vec![0, 33, 67], vec![0, 33, 67], vec![]),
             (vec![0, 33, 33, 100], vec![0, 33, 66, 100], vec![2]),
             (vec![0, 90, 30, 60, 120], vec![0, 90, 100, 110, 120], vec![2, 3]),
@@ -55,17 +56,17 @@ mod tests {
             (vec![5, 5, 5, 6, 7], vec![5, 6, 7, 8, 9], vec![1, 2, 3, 4]),
         ] {
             let mut times = given;
-            assert_eq!(make_ascending(&mut times), moved);
-            assert_eq!(times, due);
+            assert_eq!(make_monotonic(&mut times), moved);
+            assert_eq!(times, expected);
         }
     }
 
     #[test]
     fn times_are_rounded_to_the_nearest_tick() {
-        for (ticks, base, due) in
+        for (ticks, base, expected) in
             [(45, (1, 90_000), 1), (44, (1, 90_000), 0), (-45, (1, 90_000), -1), (30_000, (1001, 30_000), 1_001_000)]
         {
-            assert_eq!(rescale_signed(ticks, base, 1000), due);
+            assert_eq!(rescale_signed(ticks, base, 1000), expected);
         }
         assert_eq!(rescale_signed(i64::MIN, (u32::MAX, 1), 1000), -i64::MAX);
     }

@@ -1,7 +1,7 @@
-//! Parts of the output: the encoded cells of a shard, or an audio track, each stored as a blob.
+//! Part files: the blobs that encode shards produce, each holding video segments, an audio track or a subtitle track.
 //!
-//! Format: length of the header (u32, little-endian), header, then the samples in decoding order. Samples have no
-//! time stamps: a video sample has the display index of its frame in the cell, and the source index has the time.
+//! A part file consists of the header length (little-endian u32), the header, and the samples in decode order. Video
+//! samples carry a display index instead of a timestamp; the timestamps are in the source index.
 
 use super::stages::BlobRef;
 use crate::encoding;
@@ -11,35 +11,34 @@ use forge_projections::adapter::{Blobs, Fault};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Version of the encoding.
+/// Format version of the header.
 pub const FORMAT: u8 = 1;
-/// Units: bytes.
 const HEADER_BYTES_MAX: u32 = 64 << 20;
-/// Longest time that is accepted, about three years. Units: seconds.
+/// Maximum timestamp, about three years.
 pub const SECONDS_MAX: u64 = 100_000_000;
-/// Length of the field before the header. Units: bytes.
+/// Size of the header length field.
 const PREFIX_BYTES: usize = 4;
 
 /// An encoded frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Sample {
     pub bytes: u32,
-    /// Position of the frame in its cell in display order, from 0.
+    /// Zero-based position in display order within the segment.
     pub display_index: u32,
-    /// Whether decoding can start here.
+    /// Whether this is a sync sample (keyframe).
     pub sync: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct EncodedCell {
-    /// In decoding order.
+pub struct EncodedSegment {
+    /// In decode order.
     pub samples: Vec<Sample>,
     /// MD5 of each frame before encoding, in display order. Empty unless the codec is lossless.
     pub frame_md5s: Vec<[u8; 16]>,
 }
 
-impl EncodedCell {
-    /// Whether this can be the encoding of `frames` frames.
+impl EncodedSegment {
+    /// Whether this is a plausible encoding of `frames` frames.
     pub fn is_valid(&self, frames: u32, lossless: bool) -> bool {
         let mut seen = alloc::vec![false; frames as usize];
         let ranks = self
@@ -53,26 +52,26 @@ impl EncodedCell {
     }
 }
 
-/// Header of a part that holds encoded cells.
+/// Header of a video part.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VideoHeader {
     pub format: u8,
-    /// Sample entry of an ISO file, including its box header.
+    /// ISO sample entry, including its box header.
     pub entry: Vec<u8>,
-    /// Display size. Units: 1/65536 pixel.
+    /// Display size, in 16.16 fixed point.
     pub width: u32,
     pub height: u32,
-    pub cells: Vec<EncodedCell>,
+    pub segments: Vec<EncodedSegment>,
 }
 
 impl VideoHeader {
-    /// Length of all samples. Units: bytes.
+    /// Total size of the samples.
     pub fn media_bytes(&self) -> u64 {
-        self.cells.iter().flat_map(|c| &c.samples).map(|s| u64::from(s.bytes)).sum()
+        self.segments.iter().flat_map(|c| &c.samples).map(|s| u64::from(s.bytes)).sum()
     }
 }
 
-/// Sizes of the samples of a track.
+/// A track's sample sizes, as in an `stsz` box.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Sizes {
     Equal { bytes: u32, count: u32 },
@@ -102,13 +101,13 @@ impl Sizes {
     }
 }
 
-/// Header of a part that holds an audio track.
+/// Header of an audio part.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AudioHeader {
     pub format: u8,
-    /// Sample entry of an ISO file, including its box header.
+    /// ISO sample entry, including its box header.
     pub entry: Vec<u8>,
-    /// Units of all times here: ticks per second.
+    /// Ticks per second for all times in this header.
     pub timescale: u32,
     /// Time of the first audible sample.
     pub start: u64,
@@ -116,7 +115,7 @@ pub struct AudioHeader {
     pub priming: u64,
     /// Duration of the audible samples.
     pub duration: u64,
-    /// Runs of equal sample durations: count, duration.
+    /// Run-length encoded sample durations as `(count, duration)`.
     pub durations: Vec<(u32, u32)>,
     pub sizes: Sizes,
 }
@@ -138,7 +137,7 @@ impl AudioHeader {
     }
 }
 
-/// Encodes everything before the samples.
+/// Encodes a header with its length prefix.
 pub fn encode_header<T: Serialize>(header: &T) -> Vec<u8> {
     let header = encoding::encode(header);
     let mut front = (header.len() as u32).to_le_bytes().to_vec();
@@ -146,10 +145,10 @@ pub fn encode_header<T: Serialize>(header: &T) -> Vec<u8> {
     front
 }
 
-/// Reads the header of a part and the offset of its first sample; `None` if the part is invalid.
+/// Reads a part's header and the offset of its first sample, or returns `None` if the part is malformed.
 ///
 /// # Errors
-/// Errors of [`Blobs`].
+/// Fails if the blob cannot be read.
 pub fn read_header<T: Serialize + DeserializeOwned>(
     part: &BlobRef,
     blobs: &dyn Blobs,
@@ -169,11 +168,11 @@ pub fn read_header<T: Serialize + DeserializeOwned>(
     Ok(encoding::decode(&header).map(|header| (header, media)))
 }
 
-/// As [`read_header`], for a part that passed its checks.
+/// Like [`read_header`], for a part that has already been verified.
 ///
 /// # Errors
-/// Errors of [`Blobs`]; `part-unreadable`.
+/// Fails if the blob cannot be read, or with `part-unreadable` if it is malformed.
 pub fn checked_header<T: Serialize + DeserializeOwned>(part: &BlobRef, blobs: &dyn Blobs) -> Result<(T, u64), Fault> {
     let read = read_header(part, blobs)?;
-    read.ok_or_else(|| Fault::new("part-unreadable", format!("{} is no part of an output", part.digest)))
+    read.ok_or_else(|| Fault::new("part-unreadable", format!("{} is not a valid part file", part.digest)))
 }

@@ -1,4 +1,4 @@
-//! A folder in which ffmpeg makes test files, and the properties of such files according to ffmpeg and ffprobe.
+//! A temporary directory for generating media files and inspecting them with ffmpeg and ffprobe.
 
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_agent::executors::ffmpeg;
@@ -8,23 +8,23 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::Command;
 
-pub struct MediaFolder(tempfile::TempDir);
+pub struct MediaDir(tempfile::TempDir);
 
-impl MediaFolder {
-    /// `None`, with a message, if ffmpeg is not installed.
-    pub fn open() -> Option<MediaFolder> {
+impl MediaDir {
+    /// Returns `None` and prints a notice if ffmpeg is not installed.
+    pub fn open() -> Option<MediaDir> {
         if !ffmpeg::is_available() {
             eprintln!("SKIPPED {}: no ffmpeg on PATH", std::thread::current().name().unwrap_or_default());
             return None;
         }
-        Some(MediaFolder(tempfile::tempdir().expect("a folder")))
+        Some(MediaDir(tempfile::tempdir().expect("a directory")))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// Runs ffmpeg in the folder. Arguments are separated by spaces.
+    /// Runs ffmpeg in the directory with whitespace-separated arguments.
     pub fn ffmpeg(&self, line: &str) {
         let args = ["-nostdin", "-hide_banner", "-y", "-v", "error"].into_iter().chain(line.split_whitespace());
         let status = Command::new("ffmpeg").args(args).current_dir(self.0.path()).status().expect("ffmpeg starts");
@@ -32,13 +32,13 @@ impl MediaFolder {
     }
 
     pub fn read(&self, name: &str) -> Vec<u8> {
-        std::fs::read(self.path(name)).expect("a file of the lab")
+        std::fs::read(self.path(name)).expect("read test file")
     }
 
-    /// Time stamp (in units of 1/720720000 s, whatever the time base) and MD5 of each frame.
-    pub fn pictures(&self, name: &str) -> Vec<(i128, String)> {
+    /// Returns each frame's timestamp, normalized to 1/720720000 s, and its MD5.
+    pub fn frames(&self, name: &str) -> Vec<(i128, String)> {
         self.ffmpeg(&format!("-copyts -i {name} -map 0:v:0 -fps_mode passthrough -enc_time_base -1 -f framemd5 list"));
-        let list = String::from_utf8(self.read("list")).expect("text");
+        let list = String::from_utf8(self.read("list")).expect("UTF-8");
         let base = list.lines().find_map(|l| l.strip_prefix("#tb 0: ")).expect("a time base");
         let (num, den) = base.split_once('/').expect("a ratio");
         let (num, den): (i128, i128) = (num.parse().expect("a number"), den.parse().expect("a number"));
@@ -53,7 +53,7 @@ impl MediaFolder {
     /// MD5 of an audio track's samples.
     pub fn samples(&self, name: &str, track: usize) -> String {
         self.ffmpeg(&format!("-i {name} -map 0:a:{track} -c:a pcm_s32le -f md5 sum"));
-        String::from_utf8(self.read("sum")).expect("text")
+        String::from_utf8(self.read("sum")).expect("UTF-8")
     }
 
     /// Samples per channel of an audio track.
@@ -65,36 +65,36 @@ impl MediaFolder {
     /// A subtitle track as SubRip text, without shifting times.
     pub fn cues(&self, name: &str, track: usize) -> String {
         self.ffmpeg(&format!("-copyts -i {name} -map 0:s:{track} -f srt cues"));
-        String::from_utf8(self.read("cues")).expect("text").replace('\r', "")
+        String::from_utf8(self.read("cues")).expect("UTF-8").replace('\r', "")
     }
 
-    /// Start and end of each cue of the first subtitle track in an mp4 or mov file. Units: milliseconds.
+    /// Returns the start and end in milliseconds of each cue in the first subtitle track of an MP4 or MOV file.
     pub fn spans(&self, name: &str) -> Vec<(i64, i64)> {
         let args = ["-v", "error", "-select_streams", "s:0", "-show_entries", "packet=pts_time,duration_time,size"];
-        let said = Command::new("ffprobe").args(args).args(["-of", "csv=p=0"]).arg(self.path(name)).output();
-        let said = String::from_utf8(said.expect("ffprobe starts").stdout).expect("text");
+        let output = Command::new("ffprobe").args(args).args(["-of", "csv=p=0"]).arg(self.path(name)).output();
+        let output = String::from_utf8(output.expect("ffprobe starts").stdout).expect("UTF-8");
         let read = |line: &str| {
             let ms = |text: &str| (text.parse::<f64>().expect("a time") * 1000.0).round() as i64;
             let fields: Vec<&str> = line.split(',').collect();
             (fields[2] != "2").then(|| (ms(fields[0]), ms(fields[0]) + ms(fields[1])))
         };
-        said.lines().filter_map(read).collect()
+        output.lines().filter_map(read).collect()
     }
 
     /// Codec, default flag and language of each subtitle track.
     pub fn subtitles(&self, name: &str) -> Vec<String> {
         let entries = "stream=codec_name:stream_disposition=default:stream_tags=language";
         let args = ["-v", "error", "-select_streams", "s", "-show_entries", entries, "-of", "csv=p=0"];
-        let said = Command::new("ffprobe").args(args).arg(self.path(name)).output().expect("ffprobe starts");
-        String::from_utf8(said.stdout).expect("text").lines().map(String::from).collect()
+        let output = Command::new("ffprobe").args(args).arg(self.path(name)).output().expect("ffprobe starts");
+        String::from_utf8(output.stdout).expect("UTF-8").lines().map(String::from).collect()
     }
 
     pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) {
-        std::fs::write(self.path(name), bytes).expect("a file of the lab");
+        std::fs::write(self.path(name), bytes).expect("write test file");
     }
 
-    /// Start time of an audio track. Units: microseconds.
-    pub fn heard_from(&self, name: &str, track: usize) -> i64 {
+    /// Returns an audio track's start time in microseconds.
+    pub fn audio_start_us(&self, name: &str, track: usize) -> i64 {
         let args = [
             "-v",
             "error",
@@ -105,28 +105,28 @@ impl MediaFolder {
             "-of",
             "csv=p=0",
         ];
-        let said = Command::new("ffprobe").args(args).arg(self.path(name)).output().expect("ffprobe starts");
-        let said = String::from_utf8(said.stdout).expect("text");
-        let first = said.lines().next().expect("a frame").trim_end_matches(',');
+        let output = Command::new("ffprobe").args(args).arg(self.path(name)).output().expect("ffprobe starts");
+        let output = String::from_utf8(output.stdout).expect("UTF-8");
+        let first = output.lines().next().expect("a frame").trim_end_matches(',');
         first.replace('.', "").parse().expect("a time")
     }
 }
 
-/// ffmpeg calls are slow, so some cases run only with `FORGE_FULL=1`.
+/// Whether `FORGE_FULL=1` enables the slow cases.
 pub fn is_full() -> bool {
     std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1")
 }
 
-/// Runs a job with each shard size and all conformance checks. Writes the output to `out` and returns the document.
-pub fn transcode(folder: &MediaFolder, source: &str, spec: Value, groupings: &[Option<u64>]) -> Value {
+/// Runs a job through the conformance checks at each shard size, writes the output to `out` and returns the result.
+pub fn transcode(dir: &MediaDir, source: &str, spec: Value, groupings: &[Option<u64>]) -> Value {
     let blobs = MemoryBlobs::default();
-    let input = blobs.keep(&folder.read(source));
+    let input = blobs.keep(&dir.read(source));
     let bench = bench(&blobs, input, spec, groupings);
     let document: Value = serde_json::from_slice(&bench.check()).expect("a document is JSON");
     let digest: Digest = document["output"]["digest"].as_str().expect("a digest").parse().expect("a digest");
     let output = blobs.get(&digest).expect("the output is kept");
     assert_eq!(document["output"]["bytes"], output.len());
-    std::fs::write(folder.path("out"), output).expect("a file");
+    std::fs::write(dir.path("out"), output).expect("a file");
     document
 }
 
