@@ -1,6 +1,6 @@
 //! Bodies about jobs.
 
-use crate::{submit, summary, text};
+use crate::{submit, text};
 use forge_event::*;
 use forge_projections::accounting::Account;
 use forge_projections::jobs::{Job as Known, JobState};
@@ -243,12 +243,13 @@ fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
         recomputed: 0,
     };
     let (assurance, error_bound) = world.assurance_of(id);
-    let summary = result.document.as_deref().map(summary::of_document).unwrap_or_default();
+    let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
+    let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
     Some(JobResult {
         digest: result.digest.to_string(),
-        summary: summary.text,
-        value: summary.value,
-        standard_error: summary.standard_error,
+        summary: summary.as_ref().map(ToString::to_string),
+        value: summary.as_ref().and_then(|summary| summary.value),
+        standard_error: summary.and_then(|summary| summary.standard_error),
         version: result.version,
         bytes: result.bytes,
         providers: world.added.provider_counts.get(&id).copied(),

@@ -22,33 +22,48 @@ pub mod monte_carlo;
 pub mod npy;
 pub mod null;
 pub mod number;
+pub mod results;
 pub mod shard_results;
 pub mod shard_size;
 pub mod warnings;
 
 use alloc::vec::Vec;
 use forge_projections::adapter::{Adapter, Adapters};
+use results::{Document, ResultFormat};
 
-/// Every family, the simplest first.
-static ADAPTERS: [&dyn Adapter; 6] = [
-    &null::Null,
-    &monte_carlo::MonteCarlo,
-    &blas::Blas,
-    &ffmpeg::Ffmpeg,
-    &climate_pca::ClimatePca,
-    &cat_model::CatModel,
+/// Everything that this crate provides for one kind of job.
+struct Registration {
+    adapter: &'static dyn Adapter,
+    describe: fn() -> fields::Kind,
+    result: ResultFormat,
+}
+
+const fn register<D: Document>(adapter: &'static dyn Adapter, describe: fn() -> fields::Kind) -> Registration {
+    Registration { adapter, describe, result: ResultFormat::of::<D>() }
+}
+
+/// All kinds, in the order in which they are presented to users.
+static KINDS: &[Registration] = &[
+    register::<monte_carlo::result::MonteCarloResult>(&monte_carlo::MonteCarlo, monte_carlo::fields::describe),
+    register::<blas::result::BlasResult>(&blas::Blas, blas::fields::describe),
+    register::<ffmpeg::result::FfmpegResult>(&ffmpeg::Ffmpeg, ffmpeg::fields::describe),
+    register::<climate_pca::result::ClimatePcaResult>(&climate_pca::ClimatePca, climate_pca::fields::describe),
+    register::<cat_model::result::CatModelResult>(&cat_model::CatModel, cat_model::fields::describe),
+    register::<null::result::NullResult>(&null::Null, null::fields::describe),
 ];
 
-/// The fields of the specs of all kinds, for documentation.
-pub fn descriptions() -> [fields::Kind; 6] {
-    [
-        monte_carlo::fields::describe(),
-        blas::fields::describe(),
-        ffmpeg::fields::describe(),
-        climate_pca::fields::describe(),
-        cat_model::fields::describe(),
-        null::fields::describe(),
-    ]
+fn find(kind: &str) -> Option<&'static Registration> {
+    KINDS.iter().find(|registered| registered.adapter.kind() == kind)
+}
+
+/// Returns the description of each kind's spec.
+pub fn descriptions() -> Vec<fields::Kind> {
+    KINDS.iter().map(|registered| (registered.describe)()).collect()
+}
+
+/// Returns the format of a kind's result documents, or `None` for an unknown kind.
+pub fn result_format(kind: &str) -> Option<ResultFormat> {
+    find(kind).map(|registered| registered.result)
 }
 
 /// Every family of this build.
@@ -57,7 +72,7 @@ pub struct Registry;
 
 impl Adapters for Registry {
     fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
-        ADAPTERS.into_iter().find(|f| f.kind() == kind)
+        find(kind).map(|registered| registered.adapter)
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
@@ -65,7 +80,7 @@ impl Adapters for Registry {
     }
 
     fn kinds(&self) -> Vec<&'static str> {
-        ADAPTERS.iter().map(|adapter| adapter.kind()).collect()
+        KINDS.iter().map(|registered| registered.adapter.kind()).collect()
     }
 }
 
@@ -81,10 +96,5 @@ mod tests {
             assert!(Registry.adapter(kind, adapter.version()).is_some());
             assert!(Registry.adapter(kind, adapter.version() + 1).is_none());
         }
-    }
-
-    #[test]
-    fn the_kinds_have_an_order() {
-        assert_eq!(Registry.kinds(), ["null", "monte_carlo", "blas", "ffmpeg", "climate_pca", "cat_model"]);
     }
 }

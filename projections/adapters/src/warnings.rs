@@ -3,7 +3,6 @@
 //! A result lists them in `warnings`, with their number and the place of the first one. A spec with `"strict": true` turns them into
 //! errors. Specs and results without either have no such field; only results of `cat_model` always have `warnings`.
 
-use crate::json::write;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -56,20 +55,6 @@ impl Warnings {
     }
 }
 
-/// Appends `,"warnings":[…]` to a result if there are any.
-pub fn write_warnings(out: &mut String, texts: &[String]) {
-    if !texts.is_empty() {
-        write(out, format_args!(",\"warnings\":{}", serde_json::json!(texts)));
-    }
-}
-
-/// Appends `,"strict":true` to a canonical spec if it is strict.
-pub fn write_strict(out: &mut String, strict: bool) {
-    if strict {
-        out.push_str(",\"strict\":true");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,11 +69,5 @@ mod tests {
         let texts = warnings.texts();
         assert_eq!(texts, ["3 nodes without a wind: left out (the first in line 7)", "the file is \"odd\""]);
         assert_eq!(warnings.faults().map(|fault| fault.code).collect::<Vec<_>>(), ["no-wind", "odd"]);
-        let mut out = String::new();
-        write_warnings(&mut out, &texts[1..]);
-        assert_eq!(out, r#","warnings":["the file is \"odd\""]"#);
-        write_warnings(&mut out, &[]);
-        write_strict(&mut out, false);
-        assert!(out.ends_with(']'));
     }
 }

@@ -24,6 +24,9 @@ pub fn description(derived: &OpenApi) -> Value {
     description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
     values::describe_bodies(&mut description["components"]["schemas"]);
     schemas::add_specs(&mut description["components"]["schemas"]);
+    schemas::add_results(&mut description["components"]["schemas"]);
+    description["paths"]["/v1/jobs/{id}/result"]["get"]["responses"]["200"]["content"]["application/json"]["schema"] =
+        json!({"$ref": "#/components/schemas/ResultDocument"});
     let schemas = description["components"]["schemas"].take();
     for (path, item) in description["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {

@@ -1,13 +1,14 @@
 //! OpenAPI schemas of the job specs, made from the descriptions of their fields.
 
 use forge_adapters::fields::{Field, Kind, Presence, Type};
+use forge_adapters::results::{File, Float};
 use serde_json::{Map, Value, json};
 
 /// Adds a schema for each kind to the components, and refers to them from `JobRequest`.
 pub fn add_specs(schemas: &mut Value) {
     let (mut references, mut kinds) = (Vec::new(), Vec::new());
     for kind in forge_adapters::descriptions() {
-        let name = schema_name(kind.name);
+        let name = schema_name(kind.name) + "Spec";
         references.push(json!({"$ref": format!("#/components/schemas/{name}")}));
         kinds.push(kind.name);
         let mut schema = object(&kind.fields, &kind);
@@ -20,10 +21,52 @@ pub fn add_specs(schemas: &mut Value) {
     fields["spec"] = json!({"description": "Depends on `kind`.", "anyOf": references});
 }
 
-/// `MonteCarloSpec` for `monte_carlo`.
+/// Adds a schema for each kind's result document, and their union as `ResultDocument`.
+pub fn add_results(schemas: &mut Value) {
+    let mut mapping = Map::new();
+    for kind in forge_adapters::descriptions() {
+        let format = forge_adapters::result_format(kind.name).expect("every kind has a result format");
+        let name = schema_name(kind.name) + "Result";
+        mapping.insert(kind.name.into(), format!("#/components/schemas/{name}").into());
+        schemas[&name] = result_schema(&Type::Object((format.fields)()), &kind, schemas);
+        schemas[&name]["description"] = format!("The result of a `{}` job.", kind.name).into();
+    }
+    let references: Vec<Value> = mapping.values().map(|path| json!({"$ref": path})).collect();
+    schemas["ResultDocument"] =
+        json!({"oneOf": references, "discriminator": {"propertyName": "kind", "mapping": mapping}});
+}
+
+/// Like [`schema`], but optional fields are nullable, and types that all kinds share are added to `schemas` and referenced.
+fn result_schema(value: &Type, kind: &Kind, schemas: &mut Value) -> Value {
+    let inline = schema(value, kind);
+    let mut result = inline.clone();
+    match value {
+        Type::List(items, _) => result["items"] = result_schema(items, kind, schemas),
+        Type::Object(fields) => {
+            for field in fields {
+                let mut property = result_schema(&field.value, kind, schemas);
+                if !matches!(field.presence, Presence::Required) {
+                    property = json!({"oneOf": [property, {"type": "null"}]});
+                }
+                property["description"] = inline["properties"][field.name]["description"].clone();
+                result["properties"][field.name] = property;
+            }
+        }
+        _ => {}
+    }
+    for (name, shared) in [("ExactFloat", Float::describe()), ("ResultFile", File::describe())] {
+        if inline == schema(&shared, kind) {
+            schemas[name] = result;
+            return json!({"$ref": format!("#/components/schemas/{name}")});
+        }
+    }
+    result
+}
+
+/// `MonteCarlo` for `monte_carlo`.
 fn schema_name(kind: &str) -> String {
     let capitalised = |word: &str| word[..1].to_uppercase() + &word[1..];
-    kind.split('_').map(capitalised).collect::<String>() + "Spec"
+    kind.split('_').map(capitalised).collect()
 }
 
 fn object(fields: &[Field], kind: &Kind) -> Value {

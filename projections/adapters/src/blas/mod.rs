@@ -13,6 +13,7 @@ pub mod grid;
 pub mod payload;
 pub mod real;
 mod recompute;
+pub mod result;
 pub mod shape;
 pub mod spec;
 pub mod verify;
@@ -23,10 +24,10 @@ use crate::encoding::{decode, encode};
 use crate::faults::Faults;
 use crate::json;
 use crate::npy::{self, Dtype};
+use crate::results::Document;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use forge_event::{Digest, ShardIndex};
@@ -36,6 +37,7 @@ use forge_projections::adapter::{
 use forge_projections::price::ShardCosts;
 use grid::Grid;
 use payload::{Payload, TileResult};
+use result::BlasResult;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shape::Operands;
@@ -248,7 +250,7 @@ impl Adapter for Blas {
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let spec: Spec = parse_checked(past.spec);
         let last = past.stages.last().expect("a job that is reduced has a stage");
-        let (shape, (digest, bytes)) = match Stage::decode(last.plan) {
+        let (shape, output) = match Stage::decode(last.plan) {
             Stage::Product(grid) => {
                 let parts: Option<Vec<TileResult>> = ShardResults::of(last).parts().map(decode).collect();
                 let parts = parts.expect("stored results passed their checks");
@@ -261,13 +263,7 @@ impl Adapter for Blas {
                 (shape, cholesky::factor(&level, past.stages, blobs)?)
             }
         };
-        let (op, dtype) = (spec.op.word(), spec::dtype_word(spec.dtype));
-        let mut out = String::new();
-        json::write(&mut out, format_args!("{{\"kind\":\"blas\",\"format\":1,\"op\":\"{op}\",\"dtype\":\"{dtype}\""));
-        out.push_str(",\"shape\":");
-        json::list(&mut out, &shape, |out, axis| json::write(out, format_args!("{axis}")));
-        json::write(&mut out, format_args!(",\"C\":{{\"digest\":\"{digest}\",\"bytes\":{bytes}}}}}"));
-        Ok(out.into_bytes())
+        Ok(BlasResult { op: spec.op, dtype: spec.dtype, shape, output: output.into() }.encode())
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {

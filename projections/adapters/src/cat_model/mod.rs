@@ -17,6 +17,7 @@ mod hurdat2;
 mod ibtracs;
 mod plan;
 mod rates;
+pub mod result;
 pub mod spec;
 mod table;
 pub(crate) mod time;

@@ -9,12 +9,13 @@ use super::inputs::Inputs;
 use super::mean::first_gap;
 use super::plan::{pairs, results};
 use super::project::series;
+use super::result::ClimatePcaResult;
 use super::spec::{MODES_MAX, Output, Spec};
 use super::stage::{PlanBody, ShardResult, Stage};
 use crate::canonical::parse_checked;
-use crate::json::{FLOAT_OBJECT_BYTES_MAX, float_object, list, write};
 use crate::npy::{Dtype, Header};
-use crate::warnings::write_warnings;
+use crate::results::format::counted;
+use crate::results::{Document, File, Float};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec;
@@ -22,33 +23,33 @@ use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, JobProgress};
 
-/// Magnitudes are rounded to this many bits before the largest is chosen, so that a near tie does not change a sign.
+/// Magnitudes are rounded to this many bits before the largest is chosen, so a near tie cannot flip a sign.
 const SIGN_BITS: u32 = 40;
-/// Rows of a series written at once.
+/// Rows of the principal components written at a time.
 const ROWS: u64 = 4096;
 
-/// Longest result document. Units: bytes.
+/// Upper bound on the size of the result document.
 pub fn bytes_max(spec: &Spec) -> u64 {
     const REFERENCE_BYTES_MAX: u64 = 120;
     const PAIR_BYTES_MAX: u64 = 10;
-    assert!(spec.modes <= MODES_MAX, "a spec without faults has few modes");
+    assert!(spec.modes <= MODES_MAX, "a valid spec has at most MODES_MAX modes");
     let members = if spec.wants(Output::Reconstruction) { spec.members.len() as u64 } else { 0 };
     const WARNINGS_BYTES_MAX: u64 = 1536;
     512 + WARNINGS_BYTES_MAX
-        + spec.modes * (3 * (FLOAT_OBJECT_BYTES_MAX + 1) + PAIR_BYTES_MAX)
+        + spec.modes * (3 * (Float::BYTES_MAX + 1) + PAIR_BYTES_MAX)
         + (2 + members) * REFERENCE_BYTES_MAX
 }
 
-/// Writes the result document. It depends only on spec and inputs, not on the run.
+/// Returns the serialized result document, which depends only on the spec and the inputs.
 ///
 /// # Errors
 /// A blob cannot be read or stored, or the members have too few modes.
-pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<String, Fault> {
+pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec: Spec = parse_checked(past.spec);
     let (_, stages) = convert::split_conversion(past);
     let (body, pairs, _) = pairs(&stages[2], blobs)?;
     let Stage::Eigen { centering, basis, trace, .. } = body.stage else {
-        unreachable!("the third stage is the eigenvectors");
+        unreachable!("the third stage computes the eigenvectors");
     };
     let ensemble = &body.ensemble;
     let (n, p, valid) =
@@ -58,20 +59,9 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<String, Fau
     let total = trace / divisor;
     let spread = libm::sqrt(2.0 / n as f64);
     let north: Vec<f64> = values.iter().map(|value| value * spread).collect();
-    let mut out = String::with_capacity(1024);
-    write(&mut out, format_args!(r#"{{"kind":"climate_pca","format":1,"n":{n},"p":{p},"p_valid":{}"#, valid.len()));
-    out.push_str(",\"eigenvalues\":");
-    list(&mut out, &values, float_object);
-    out.push_str(",\"variance_fraction\":");
-    list(&mut out, &values, |out, value| float_object(out, value / total));
-    out.push_str(",\"north_error\":");
-    list(&mut out, &north, float_object);
-    out.push_str(",\"total_variance\":");
-    float_object(&mut out, total);
-    // By North's rule, neighbouring eigenvalues closer than their sampling error cannot be separated.
-    let close: Vec<usize> = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).collect();
-    out.push_str(",\"degenerate\":");
-    list(&mut out, &close, |out, k| write(out, format_args!("[{},{}]", k, k + 1)));
+    // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
+    let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).map(|k| [k, k + 1]);
+    let p_valid = valid.len() as u64;
     let arrays = match stages.get(3) {
         None => None,
         Some(done) => {
@@ -83,43 +73,40 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<String, Fau
             Some(arrays)
         }
     };
-    let wanted = |on: bool| arrays.as_ref().filter(|_| on);
-    out.push_str(",\"eofs\":");
-    write_reference(&mut out, wanted(spec.wants(Output::Eofs)).map(OutputArrays::eofs).transpose()?);
-    out.push_str(",\"pcs\":");
-    write_reference(&mut out, wanted(spec.wants(Output::Pcs)).map(OutputArrays::pcs).transpose()?);
-    out.push_str(",\"reconstruction\":");
-    match wanted(spec.wants(Output::Reconstruction)) {
-        None => out.push_str("null"),
-        Some(arrays) => {
-            let members =
-                (0..ensemble.members.len()).map(|i| arrays.reconstruction(i)).collect::<Result<Vec<_>, _>>()?;
-            list(&mut out, &members, |out, reference| write_reference(out, Some(reference)));
-        }
-    }
-    write_warnings(&mut out, &warnings(&spec, ensemble, &centering, blobs)?);
-    out.push('}');
-    Ok(out)
+    let wanted = |output| arrays.as_ref().filter(|_| spec.wants(output));
+    let reconstruct = |arrays: &OutputArrays<'_>| {
+        (0..ensemble.members.len())
+            .map(|member| arrays.reconstruction(member).map(File::from))
+            .collect::<Result<_, _>>()
+    };
+    let result = ClimatePcaResult {
+        n,
+        p,
+        p_valid,
+        eigenvalues: values.iter().copied().map(Float).collect(),
+        variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
+        north_error: north.iter().copied().map(Float).collect(),
+        total_variance: Float(total),
+        degenerate: degenerate.collect(),
+        eofs: wanted(Output::Eofs).map(OutputArrays::eofs).transpose()?.map(File::from),
+        pcs: wanted(Output::Pcs).map(OutputArrays::pcs).transpose()?.map(File::from),
+        reconstruction: wanted(Output::Reconstruction).map(reconstruct).transpose()?,
+        warnings: warnings(&spec, ensemble, &centering, blobs)?,
+    };
+    Ok(result.encode())
 }
 
-/// Points that were left out, and attributes that were ignored.
+/// Reports excluded grid points and ignored attributes.
 fn warnings(spec: &Spec, ensemble: &Ensemble, centering: &Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
     let read = Inputs::read(spec, &ensemble.blobs_in_order(), blobs);
     let mut warnings = read.map(|inputs| inputs.warnings).unwrap_or_default();
     let gaps = gap_points(&mut HubBlobs(blobs), centering, ensemble)?;
     if let Some(first) = gaps.first() {
         let place = first_gap(&mut HubBlobs(blobs), ensemble, *first)?.position(ensemble);
-        let count = gaps.len();
-        warnings.push(format!("{count} points missing in some samples: left out (the first in {place})"));
+        let points = counted(gaps.len() as u64, "grid point");
+        warnings.push(format!("{points} with missing values in some samples: excluded (first in {place})"));
     }
     Ok(warnings)
-}
-
-fn write_reference(out: &mut String, reference: Option<(Digest, u64)>) {
-    match reference {
-        None => out.push_str("null"),
-        Some((digest, bytes)) => write(out, format_args!(r#"{{"digest":"{digest}","bytes":{bytes}}}"#)),
-    }
 }
 
 /// Magnitude for comparison, rounded to [`SIGN_BITS`].
@@ -136,7 +123,7 @@ struct OutputArrays<'a> {
     pairs: EigenPairs,
     valid: Vec<u64>,
     blobs: &'a dyn Blobs,
-    /// ±1 for each mode: makes the largest entry of its pattern positive.
+    /// ±1 for each mode, chosen so that the largest entry of its EOF is positive.
     signs: Vec<f64>,
 }
 
@@ -154,7 +141,7 @@ impl OutputArrays<'_> {
     fn find_signs(&mut self) -> Result<(), Fault> {
         for mode in 0..self.signs.len() {
             let mut largest = (0, 1.0);
-            let mut look = |values: &[f64]| {
+            let mut scan = |values: &[f64]| {
                 for value in values.iter().filter(|v| !v.is_nan()) {
                     // On a tie the first entry wins.
                     if magnitude(*value) > largest.0 {
@@ -163,10 +150,10 @@ impl OutputArrays<'_> {
                 }
             };
             match self.basis {
-                Basis::Points => look(&self.pairs.vectors[mode]),
+                Basis::Points => scan(&self.pairs.vectors[mode]),
                 Basis::Samples => {
                     for shard in 0..self.results.len() {
-                        look(&self.pattern(mode, shard)?);
+                        scan(&self.eof(mode, shard)?);
                     }
                 }
             }
@@ -175,8 +162,8 @@ impl OutputArrays<'_> {
         Ok(())
     }
 
-    /// A pattern at the points of a shard, without its sign. Only for [`Basis::Samples`].
-    fn pattern(&self, mode: usize, shard: usize) -> Result<Vec<f64>, Fault> {
+    /// An EOF at a shard's points, before its sign is applied. Only for [`Basis::Samples`].
+    fn eof(&self, mode: usize, shard: usize) -> Result<Vec<f64>, Fault> {
         let count = self.run_len(shard);
         doubles(&mut HubBlobs(self.blobs), &self.results[shard].blob, mode as u64 * count, count)
     }
@@ -192,7 +179,7 @@ impl OutputArrays<'_> {
         match self.basis {
             Basis::Samples => {
                 let parts = (0..modes).flat_map(|mode| (0..self.results.len()).map(move |shard| (mode, shard)));
-                let parts = parts.map(|(mode, shard)| Ok(signed(mode, self.pattern(mode, shard)?)));
+                let parts = parts.map(|(mode, shard)| Ok(signed(mode, self.eof(mode, shard)?)));
                 header.store(parts, self.blobs)
             }
             Basis::Points => {

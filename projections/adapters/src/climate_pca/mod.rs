@@ -12,10 +12,12 @@ pub(crate) mod fields;
 pub mod gram;
 pub mod grid;
 pub mod inputs;
+mod map;
 pub mod mean;
 pub mod netcdf;
 pub mod plan;
 pub mod project;
+pub mod result;
 pub mod spec;
 pub mod stage;
 pub mod verify;
@@ -167,7 +169,7 @@ impl Adapter for ClimatePca {
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
-        Ok(document::document(past, blobs)?.into_bytes())
+        document::document(past, blobs)
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {

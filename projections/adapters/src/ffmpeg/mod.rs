@@ -20,6 +20,7 @@ pub mod mp4_reader;
 mod mp4_writer;
 pub mod part_file;
 mod plan;
+pub mod result;
 mod segments;
 pub mod source_index;
 pub mod spec;

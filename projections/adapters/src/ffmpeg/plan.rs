@@ -4,6 +4,7 @@ use super::codec::{AudioCodec, Container, copy_fits};
 use super::defects::Warning;
 use super::dimensions::{self, SourceFormat};
 use super::part_file::{VideoHeader, checked_header};
+use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::segments;
 use super::source_index::SourceIndex;
 use super::spec::Spec;
@@ -11,12 +12,11 @@ use super::stages::{
     AudioResult, AudioTrack, BlobRef, ExpectedOutput, FORMAT, Payload, ProbeOptions, ProbeResult, SegmentsTask,
     SourceSummary, Stage, SubtitlesTask, Task, VideoResult, with_cues,
 };
-use super::subtitles::{ExpectedSubtitles, SubtitleHeader, SubtitleResult, SubtitleTrack};
+use super::subtitles::{ExpectedSubtitles, SubtitleHeader, SubtitleTrack};
 use crate::canonical::parse_checked;
 use crate::encoding;
-use crate::json;
+use crate::results::Document;
 use crate::shard_results::ShardResults;
-use crate::warnings::write_warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -300,44 +300,29 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     };
     let Stage::Check { output, .. } = Stage::of(check.plan) else { panic!("the fourth stage checks") };
     let index = SourceIndex::read(&index_blob, blobs)?;
-    let mut out = String::from(r#"{"kind":"ffmpeg","format":1,"output":"#);
-    json::write(&mut out, format_args!(r#"{{"digest":"{}","bytes":{}}}"#, output.digest, output.bytes));
-    let (num, den) = index.time_base;
-    let last = index.first_pts + index.pts_deltas.iter().sum::<u64>();
-    json::write(&mut out, format_args!(r#","container":"{}","frames":{}"#, spec.container.word(), index.frame_count()));
-    json::write(
-        &mut out,
-        format_args!(r#","time_base":[{num},{den}],"first_pts":{},"last_pts":{last}"#, index.first_pts),
-    );
-    out.push_str(",\"audio\":");
-    let audio_tracks: Vec<_> = spec.output_tracks(&index).into_iter().zip(&audio_parts).collect();
-    json::list(&mut out, &audio_tracks, |out, (audio, result)| {
-        let (track, codec, samples) = (audio.track, audio.codec.word(), result.sample_count);
-        json::write(out, format_args!(r#"{{"track":{track},"codec":"{codec}","samples":{samples}}}"#));
+    let audio = spec.output_tracks(&index).into_iter().zip(&audio_parts).map(|(audio, result)| AudioSummary {
+        track: audio.track,
+        codec: audio.codec.word().into(),
+        samples: result.sample_count,
     });
-    if spec.copies_subtitles() {
-        let Stage::Encode { subtitle_tracks, .. } = Stage::of(parts.plan) else {
-            panic!("the second stage is the encode stage")
-        };
-        out.push_str(",\"subtitles\":");
-        let subtitles: Vec<_> = (0..).zip(&subtitle_tracks).zip(&subtitle_parts).collect();
-        json::list(
-            &mut out,
-            &subtitles,
-            |out, ((track, source), encoded): ((u32, &SubtitleTrack), &SubtitleResult)| {
-                let codec = source.output_codec(spec.container).expect("the plan refused other codecs");
-                let cues = encoded.cue_count;
-                json::write(out, format_args!(r#"{{"track":{track},"codec":"{codec}","cues":{cues}}}"#));
-            },
-        );
-    }
-    if spec.lossless() {
-        out.push_str(",\"agent_class\":null");
-    } else {
-        json::write(&mut out, format_args!(",\"agent_class\":\"{}\"", index.agent_class));
-    }
-    let warnings: Vec<String> = index.warnings.iter().map(Warning::message).collect();
-    write_warnings(&mut out, &warnings);
-    out.push('}');
-    Ok(out.into_bytes())
+    let Stage::Encode { subtitle_tracks, .. } = Stage::of(parts.plan) else {
+        panic!("the second stage is the encode stage")
+    };
+    let subtitles = (0..).zip(&subtitle_tracks).zip(&subtitle_parts).map(|((track, source), encoded)| {
+        let codec = source.output_codec(spec.container).expect("planning rejects other codecs");
+        SubtitleSummary { track, codec: codec.into(), cues: encoded.cue_count }
+    });
+    let result = FfmpegResult {
+        output: (output.digest, output.bytes).into(),
+        container: spec.container.word().into(),
+        frames: index.frame_count(),
+        time_base: index.time_base,
+        first_pts: index.first_pts,
+        last_pts: index.first_pts + index.pts_deltas.iter().sum::<u64>(),
+        audio: audio.collect(),
+        subtitles: spec.copies_subtitles().then(|| subtitles.collect()),
+        agent_class: (!spec.lossless()).then(|| index.agent_class.clone()),
+        warnings: index.warnings.iter().map(Warning::message).collect(),
+    };
+    Ok(result.encode())
 }

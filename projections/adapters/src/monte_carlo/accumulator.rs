@@ -9,6 +9,7 @@ use super::summary::{FORMAT, Summary};
 use super::tail::{self, TailValue};
 use super::verify;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, SquareSum, Sum};
+use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -119,7 +120,7 @@ impl Accumulator for SampleAccumulator {
 
     fn finish(&self) -> Option<Vec<u8>> {
         assert_eq!(self.merged.count, self.spec.samples, "a document is of all samples");
-        Some(document::document(&self.spec, &self.summary()).into_bytes())
+        Some(document::document(&self.spec, &self.summary()).encode())
     }
 
     fn estimate(&self) -> Option<Estimate> {

@@ -1,81 +1,54 @@
-//! The result document of a job.
+//! Computes the result document from the summary of all samples.
 
-use super::hist::Histogram;
 use super::plan;
+use super::result::{Histogram, MonteCarloResult, Quantile};
 use super::sketch::RELATIVE_ERROR;
 use super::spec::{Output, Spec};
 use super::summary::Summary;
 use crate::exact_sum::{SQUARE_UNIT, rounded_quotient};
-use crate::json::{float_object, float_object_or_null, list, write};
-use crate::warnings::write_warnings;
-use alloc::string::String;
+use crate::results::Float;
+use alloc::vec::Vec;
 use dashu_int::UBig;
 
-/// Writes the document: canonical JSON that depends on the samples alone.
-pub fn document(spec: &Spec, summary: &Summary) -> String {
-    let mut out = String::with_capacity(1024);
-    let infinite = summary.positive_infinite + summary.negative_infinite;
-    let (samples, nan) = (summary.count, summary.nan);
-    write(
-        &mut out,
-        format_args!(r#"{{"kind":"monte_carlo","format":1,"samples":{samples},"nan":{nan},"inf":{infinite}"#),
-    );
+/// Builds the document, which depends only on the spec and the samples.
+pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
     let variance = variance(summary);
-    out.push_str(",\"mean\":");
-    float_object(&mut out, mean(summary));
-    out.push_str(",\"variance\":");
-    float_object_or_null(&mut out, variance.filter(|_| spec.wants(Output::Variance)));
-    out.push_str(",\"stderr\":");
-    float_object_or_null(&mut out, variance.filter(|_| spec.wants(Output::Stderr)).map(|v| standard_error(v, samples)));
-    out.push_str(",\"min\":");
-    float_object(&mut out, summary.min.value());
-    out.push_str(",\"max\":");
-    float_object(&mut out, summary.max.value());
-    out.push_str(",\"hist\":");
-    match (spec.edges(), &summary.hist) {
-        (Some(edges), Some(hist)) => write_hist(&mut out, edges, hist, nan),
-        _ => out.push_str("null"),
+    MonteCarloResult {
+        samples: summary.count,
+        nan: summary.nan,
+        inf: summary.positive_infinite + summary.negative_infinite,
+        mean: Float(mean(summary)),
+        variance: variance.filter(|_| spec.wants(Output::Variance)).map(Float),
+        stderr: variance.filter(|_| spec.wants(Output::Stderr)).map(|v| Float(standard_error(v, summary.count))),
+        min: Float(summary.min.value()),
+        max: Float(summary.max.value()),
+        hist: spec.edges().zip(summary.hist.as_ref()).map(|(edges, hist)| Histogram {
+            edges: edges.iter().copied().map(Float).collect(),
+            counts: hist.counts.clone(),
+            under: hist.under,
+            over: hist.over,
+            nan: summary.nan,
+        }),
+        quantiles: spec.wants(Output::Quantiles).then(|| quantiles(spec, summary)),
+        warnings: spec.warnings().texts(),
     }
-    out.push_str(",\"quantiles\":");
-    if spec.wants(Output::Quantiles) {
-        // The sketch must not give more than the lowest exact quantile, which belongs to a higher rank.
-        let exact = spec.quantiles().iter().filter_map(|q| in_tail(spec, summary, *q)).fold(f64::INFINITY, f64::min);
-        list(&mut out, spec.quantiles(), |out, q| write_quantile(out, spec, summary, q, exact));
-    } else {
-        out.push_str("null");
-    }
-    write_warnings(&mut out, &spec.warnings().texts());
-    out.push('}');
-    out
 }
 
-fn write_hist(out: &mut String, edges: &[f64], hist: &Histogram, nan: u64) {
-    out.push_str("{\"edges\":");
-    list(out, edges, float_object);
-    out.push_str(",\"counts\":");
-    list(out, &hist.counts, |out, count| write(out, format_args!("{count}")));
-    write(out, format_args!(",\"under\":{},\"over\":{},\"nan\":{nan}}}", hist.under, hist.over));
-}
-
-fn write_quantile(out: &mut String, spec: &Spec, summary: &Summary, q: f64, most: f64) {
-    let (value, error) = match in_tail(spec, summary, q) {
-        Some(value) => (value, 0.0),
-        None => {
+fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
+    // A sketched quantile must not exceed the lowest exact one, which has a higher rank.
+    let ceiling = spec.quantiles().iter().filter_map(|q| in_tail(spec, summary, *q)).fold(f64::INFINITY, f64::min);
+    let quantile = |&q: &f64| {
+        let (value, error) = in_tail(spec, summary, q).map(|value| (value, 0.0)).unwrap_or_else(|| {
             let (value, error) = sketched(summary, q);
-            (if value > most { most } else { value }, error)
-        }
+            (if value > ceiling { ceiling } else { value }, error)
+        });
+        let (rule, exact) = ("lower".into(), error == 0.0);
+        Quantile { q: Float(q), value: Float(value), rule, exact, relative_error: Float(error) }
     };
-    let exact = error == 0.0;
-    out.push_str("{\"q\":");
-    float_object(out, q);
-    out.push_str(",\"value\":");
-    float_object(out, value);
-    write(out, format_args!(",\"rule\":\"lower\",\"exact\":{exact},\"relative_error\":"));
-    float_object(out, error);
-    out.push('}');
+    spec.quantiles().iter().map(quantile).collect()
 }
 
-/// The mean of all samples, rounded once. NaN or infinite if the samples are.
+/// The mean of all samples, rounded once. NaN and infinite samples propagate.
 pub fn mean(summary: &Summary) -> f64 {
     let (up, down) = (summary.positive_infinite > 0, summary.negative_infinite > 0);
     if summary.nan > 0 || (up && down) {
@@ -100,12 +73,12 @@ pub fn variance(summary: &Summary) -> Option<f64> {
     Some(rounded_quotient(spread, &(UBig::from(count) * (count - 1)), SQUARE_UNIT))
 }
 
-/// The standard error `sqrt(variance / n)`. It follows from the rounded variance, so that readers of the document can check it.
+/// The standard error `sqrt(variance / n)`. It uses the rounded variance so that readers can reproduce it.
 pub fn standard_error(variance: f64, count: u64) -> f64 {
     libm::sqrt(variance / count as f64)
 }
 
-/// The rank at `q`, from 0, and the number of values; `None` if there is none. NaN does not count.
+/// The zero-based rank of quantile `q` and the number of non-NaN samples; `None` if there are none.
 fn rank(summary: &Summary, q: f64) -> Option<(u64, u64)> {
     let count = summary.count - summary.nan;
     (count > 0).then(|| (plan::rank(q, count), count))
@@ -119,7 +92,7 @@ fn in_tail(spec: &Spec, summary: &Summary, q: f64) -> Option<f64> {
     tail.get(from_top).map(|kept| kept.value())
 }
 
-/// The approximate order statistic at `q`, and a bound of its relative error.
+/// The approximate order statistic at `q`, and a bound on its relative error.
 fn sketched(summary: &Summary, q: f64) -> (f64, f64) {
     let Some((rank, _)) = rank(summary, q) else { return (f64::NAN, RELATIVE_ERROR) };
     if rank < summary.negative_infinite {
@@ -127,13 +100,13 @@ fn sketched(summary: &Summary, q: f64) -> (f64, f64) {
     }
     let rank = rank - summary.negative_infinite;
     let (min, max) = (summary.min.value(), summary.max.value());
-    let sketch = summary.sketch.as_ref().expect("quantiles were asked for, so there is a sketch");
+    let sketch = summary.sketch.as_ref().expect("a job with quantiles has a sketch");
     let (found, error) = match &summary.fine_sketch {
         Some(fine) => (fine.at_rank(rank), fine.relative_error()),
         None => (sketch.at_rank(rank), RELATIVE_ERROR),
     };
     match found {
-        // The middle of a bucket may lie outside of the range of the values.
+        // A bucket's midpoint can lie outside the range of the samples.
         Some(value) => (value.max(min).min(max), error),
         None => (f64::INFINITY, RELATIVE_ERROR),
     }

@@ -13,6 +13,7 @@ mod order;
 mod params;
 pub mod payload;
 pub mod plan;
+pub mod result;
 pub mod sketch;
 pub mod spec;
 pub mod summary;

@@ -9,7 +9,7 @@ use super::spec::{Output, Spec};
 use super::tail::TAIL_LENGTH_MAX;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS};
 use crate::faults::Faults;
-use crate::json::FLOAT_OBJECT_BYTES_MAX;
+use crate::results::Float;
 use crate::shard_size::{EqualShards, cells_per_shard, largest_fit};
 use alloc::format;
 use alloc::vec::Vec;
@@ -255,11 +255,11 @@ fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
 fn document_bytes_max(spec: &Spec) -> u64 {
     const COUNT_DIGITS_MAX: u64 = 13;
     let edges = spec.edges().map_or(0, |e| e.len() as u64);
-    let quantile = 3 * FLOAT_OBJECT_BYTES_MAX + 80;
+    let quantile = 3 * Float::BYTES_MAX + 80;
     let warnings = spec.warnings().texts().iter().map(|text| text.len() as u64 + 16).sum::<u64>();
     512 + warnings
-        + 5 * FLOAT_OBJECT_BYTES_MAX
-        + edges * (FLOAT_OBJECT_BYTES_MAX + COUNT_DIGITS_MAX + 2)
+        + 5 * Float::BYTES_MAX
+        + edges * (Float::BYTES_MAX + COUNT_DIGITS_MAX + 2)
         + spec.quantiles().len() as u64 * quantile
 }
 

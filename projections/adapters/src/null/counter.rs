@@ -1,7 +1,8 @@
 //! The accumulator of a null job: the number of results.
 
+use super::result::NullResult;
+use crate::results::Document;
 use alloc::boxed::Box;
-use alloc::format;
 use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_projections::adapter::Accumulator;
@@ -49,7 +50,7 @@ impl Accumulator for Counter {
     }
 
     fn finish(&self) -> Option<Vec<u8>> {
-        Some(format!(r#"{{"kind":"null","format":1,"shards":{}}}"#, self.shards).into_bytes())
+        Some(NullResult { shards: self.shards }.encode())
     }
 
     fn clone_box(&self) -> Box<dyn Accumulator> {

@@ -5,6 +5,7 @@
 
 mod counter;
 pub(crate) mod fields;
+pub mod result;
 
 use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;

@@ -58,7 +58,7 @@ fn the_south_mirrors_the_north() {
 fn unequal_steps_are_accepted_and_gaps_cause_warnings() {
     let uneven = tracks(same, same).replace("a,2,6,", "a,2,2.5,").replace("a,3,6,", "a,3,18,");
     let (_, document) = run(&uneven, &points(same, same), |_| ());
-    assert_eq!(document["warnings"][0], "1 steps between nodes are longer than 12.0 hours");
+    assert_eq!(document["warnings"][0], "1 track segment longer than 12 hours");
     assert!(document["aal"]["value"].as_f64() > Some(0.0));
 }
 
@@ -67,7 +67,7 @@ fn one_node_has_no_wind() {
     let one = format!("{HEADER}a,0,0,15.2,179,90,950,1010,\n");
     let (job, document) = run(&one, &points(same, same), |spec| spec["wind_threshold"] = json!(0));
     assert!(job.rows(&document).iter().all(|row| (row.loss, row.max_wind, row.points_hit) == (0.0, 0.0, 0)));
-    assert_eq!(document["warnings"][0], "1 tracks have one node, and so no wind");
+    assert_eq!(document["warnings"][0], "1 track with a single point: no wind computed");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn points_out_of_reach_have_no_loss() {
             }
         }
         assert_eq!(document["aal"]["bits"], "0x0000000000000000");
-        assert!(document["warnings"][0].as_str().expect("text").starts_with("no point has a loss"));
+        assert!(document["warnings"][0].as_str().expect("text").starts_with("all losses are zero"));
     }
 }
 
@@ -102,7 +102,7 @@ fn a_central_pressure_above_the_environment_causes_a_warning() {
     let text = tracks(same, same).replace(",1010,", ",940,");
     let (job, document) = run(&text, &points(same, same), |spec| spec["members"] = json!(0));
     assert_eq!(job.rows(&document)[0].points_hit, 0);
-    assert!(document["warnings"][0].as_str().expect("text").starts_with("4 nodes have a higher pressure"));
+    assert!(document["warnings"][0].as_str().expect("text").starts_with("4 track points with central pressure"));
 }
 
 #[test]

@@ -189,7 +189,7 @@ fn incomplete_points_are_left_out_with_a_warning() {
         spec
     };
     let told = bench(&blobs, job(&values, json!({})), &[None, Some(1), Some(7)]).check();
-    let warning = r#","warnings":["2 points missing in some samples: left out (the first in member 0, sample 7, point [0, 2])"]}"#;
+    let warning = r#","warnings":["2 grid points with missing values in some samples: excluded (first in member 0, sample 7, point [0, 2])"]}"#;
     let told = String::from_utf8(told).expect("a document is text");
     values.chunks_exact_mut(30).for_each(|sample| (sample[21], sample[2]) = (f64::NAN, f64::NAN));
     let silent = bench(&blobs, job(&values, json!({})), &[None]).check();

@@ -1,0 +1,77 @@
+//! The result document of a `blas` job.
+
+use super::spec::{DTYPES, OPS, Op};
+use crate::fields::{Field, Type, required};
+use crate::npy::Dtype;
+use crate::results::format::grouped;
+use crate::results::report::{Content, Heatmaps, Raster, Report, Summary};
+use crate::results::{Document, File, list_of, unsigned};
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct BlasResult {
+    pub op: Op,
+    pub dtype: Dtype,
+    pub shape: Vec<u64>,
+    #[serde(rename = "C")]
+    pub output: File,
+}
+
+impl Document for BlasResult {
+    const KIND: &'static str = "blas";
+
+    fn fields() -> Vec<Field> {
+        vec![
+            required("op", Type::Enum(&OPS), "The operation."),
+            required("dtype", Type::Enum(&DTYPES), "Element type of the output."),
+            required("shape", list_of(unsigned()), "Shape of the output."),
+            required("C", File::describe(), "The output as a `.npy` file; for `cholesky`, the factor L."),
+        ]
+    }
+
+    fn summary(&self) -> Summary {
+        let lengths: Vec<String> = self.shape.iter().copied().map(grouped).collect();
+        Summary::text(lengths.join(" × "), String::new())
+    }
+
+    fn report(&self, _spec: &Value, _metadata: &Metadata) -> Report {
+        let caption = match self.op {
+            Op::Gemm => "Shape of the matrix product A·B",
+            Op::Syrk => "Shape of the symmetric product A·Aᵀ",
+            Op::Gemv => "Length of the matrix-vector product A·b",
+            Op::GemmBatched => "Shape of the batched matrix product A·B",
+            Op::Cholesky => "Shape of the Cholesky factor L, where A = L·Lᵀ",
+        };
+        let mut report = Report { caption: caption.into(), ..Report::default() };
+        report.statistic("Operation", OPS[self.op as usize]);
+        report.statistic("Shape", self.summary().number);
+        report.statistic("Data type", DTYPES[self.dtype as usize]);
+
+        // A vector is drawn as a single row.
+        let mut lengths = self.shape.iter().rev().map(|length| *length as usize);
+        let [columns, rows, count] = core::array::from_fn(|_| lengths.next().unwrap_or(1));
+        let (down, across) = (Raster::axis(rows, columns), Raster::axis(columns, 1));
+        let mut notes = Vec::new();
+        if (down.len(), across.len()) != (rows, columns) {
+            notes.push(format!("Subsampled from {rows} × {columns} to {} × {}", down.len(), across.len()));
+        }
+        if count > Heatmaps::SLICES_MAX {
+            notes.push(format!("First {} of {count} matrices", Heatmaps::SLICES_MAX));
+        }
+        let label = |index| if self.op == Op::GemmBatched { format!("C[{index}]") } else { String::new() };
+        let heatmaps = Heatmaps {
+            array: report.file("C", "Output array", "npy", self.output),
+            raster: Raster { slice_len: rows * columns, rows: down, columns: across, bounds: None },
+            labels: (0..count.min(Heatmaps::SLICES_MAX)).map(label).collect(),
+            is_masked: false,
+            notes,
+        };
+        report.section("Output heatmap", Content::Heatmaps(heatmaps));
+        report
+    }
+}

@@ -1,0 +1,164 @@
+//! The result document of a `cat_model` job.
+
+use crate::fields::{Field, Type, number, required};
+use crate::results::format::{counted, grouped, large, rounded};
+use crate::results::report::{Chart, Content, Report, Series, Summary, Table};
+use crate::results::{Document, File, Float, list_of, unsigned, warnings_field};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct CatModelResult {
+    pub cells: u64,
+    pub total_value: Float,
+    pub aal: Float,
+    pub aal_stderr: Float,
+    pub elt: File,
+    pub oep: Vec<Loss>,
+    pub frequency: Vec<Loss>,
+    pub aep: Vec<AggregateLoss>,
+    pub tvar: Vec<TailLoss>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Loss {
+    #[serde(serialize_with = "integer_if_whole")]
+    pub return_period: f64,
+    pub loss: Float,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct AggregateLoss {
+    #[serde(serialize_with = "integer_if_whole")]
+    pub return_period: f64,
+    pub loss: Float,
+    pub low: Float,
+    pub high: Float,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct TailLoss {
+    #[serde(serialize_with = "integer_if_whole")]
+    pub return_period: f64,
+    pub loss: Float,
+    pub stderr: Float,
+}
+
+fn integer_if_whole<S: Serializer>(years: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+    let whole = *years as u64;
+    if whole as f64 == *years { serializer.serialize_u64(whole) } else { serializer.serialize_f64(*years) }
+}
+
+impl Document for CatModelResult {
+    const KIND: &'static str = "cat_model";
+
+    fn fields() -> Vec<Field> {
+        let float = |name, description| required(name, Float::describe(), description);
+        let curve = |name, description, more: &[Field]| {
+            let point =
+                [required("return_period", number(), "Return period.").unit("years"), float("loss", "The loss.")];
+            required(name, list_of(Type::Object([&point, more].concat())), description)
+        };
+        let interval = [
+            float("low", "Lower bound of the 95% confidence interval."),
+            float("high", "Upper bound; infinite if too few years were simulated."),
+        ];
+        vec![
+            required("cells", unsigned(), "Number of events: all tracks and their perturbed copies."),
+            float("total_value", "Total value of the exposure."),
+            float("aal", "Average annual loss (AAL)."),
+            float(
+                "aal_stderr",
+                "Standard error of the AAL. It reflects the perturbations only, not the length of the historical record, \
+                 and is NaN without perturbed copies.",
+            ),
+            required("elt", File::describe(), "Event loss table (ELT) as CSV."),
+            curve("oep", "Occurrence exceedance probability (OEP) curve: the largest event loss in a year.", &[]),
+            curve("frequency", "Exceedance frequency curve: the event loss exceeded once per return period.", &[]),
+            curve(
+                "aep",
+                "Aggregate exceedance probability (AEP) curve: the total loss in a year. Empty without `years_simulated`.",
+                &interval,
+            ),
+            curve(
+                "tvar",
+                "Tail value at risk (TVaR): the mean annual loss beyond the AEP loss. Empty without `years_simulated`.",
+                &[float("stderr", "Standard error; NaN if too few years were simulated.")],
+            ),
+            warnings_field(),
+        ]
+    }
+
+    fn summary(&self) -> Summary {
+        let aal = self.aal();
+        Summary { unit: aal.unit + " per year", ..aal }
+    }
+
+    fn report(&self, _spec: &Value, _metadata: &Metadata) -> Report {
+        let error = if self.aal_stderr.finite().is_some() { " ± one standard error" } else { "" };
+        let caption = format!("Average annual loss (AAL){error}");
+        let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
+        report.statistic("AAL", self.aal().to_string());
+        report.statistic("Total exposure", large(self.total_value.0));
+        report.statistic("Events", grouped(self.cells));
+        report.file("elt", "Event loss table", "csv", self.elt);
+        if !self.oep.is_empty() {
+            report.section("Exceedance probability curves", Content::Chart(self.chart(), self.table()));
+        }
+        report
+    }
+}
+
+impl CatModelResult {
+    fn aal(&self) -> Summary {
+        Summary::estimate(self.aal.0, self.aal_stderr.finite())
+    }
+
+    fn chart(&self) -> Chart {
+        let aep = Series {
+            name: "AEP (annual total), with 95% CI".into(),
+            points: self.aep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
+            band: self.aep.iter().map(|row| [row.return_period, row.low.0, row.high.0]).collect(),
+        };
+        let oep = Series {
+            name: "OEP (largest event)".into(),
+            points: self.oep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
+            band: Vec::new(),
+        };
+        let unbounded = self.aep.iter().find(|row| row.high.finite().is_none()).map(|row| rounded(row.return_period));
+        let unbounded = unbounded.map(|years| format!("Too few simulated years for a CI at {years} years and beyond"));
+        let totals = [counted(self.cells, "event"), format!("AAL {}", self.aal())];
+        Chart {
+            x_label: "Return period (years)".into(),
+            y_label: "Loss".into(),
+            is_x_log: true,
+            series: [aep, oep].into_iter().filter(|series| !series.points.is_empty()).collect(),
+            notes: totals.into_iter().chain(unbounded).collect(),
+            ..Chart::default()
+        }
+    }
+
+    fn table(&self) -> Table {
+        let row = |(index, oep): (usize, &Loss)| {
+            let mut row = vec![format!("{} years", rounded(oep.return_period)), large(oep.loss.0)];
+            if let Some((aep, tvar)) = self.aep.get(index).zip(self.tvar.get(index)) {
+                let interval = match aep.high.finite() {
+                    Some(high) => format!("{} to {}", large(aep.low.0), large(high)),
+                    None => format!("at least {}", large(aep.low.0)),
+                };
+                row.extend([large(aep.loss.0), interval, large(tvar.loss.0)]);
+            }
+            row
+        };
+        let mut columns = vec!["Return period", "OEP"];
+        if !self.aep.is_empty() {
+            columns.extend(["AEP", "AEP 95% CI", "TVaR"]);
+        }
+        Table { columns, rows: self.oep.iter().enumerate().map(row).collect(), bars: Vec::new() }
+    }
+}

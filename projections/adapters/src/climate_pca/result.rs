@@ -1,0 +1,122 @@
+//! The result document of a `climate_pca` job.
+
+use super::grid::Grid;
+use super::map;
+use crate::fields::{Field, list, optional, required};
+use crate::results::format::{counted, estimate, grouped, percent};
+use crate::results::report::{Content, Heatmaps, Report, Summary, Table};
+use crate::results::{Document, File, Float, list_of, unsigned, warnings_field};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct ClimatePcaResult {
+    pub n: u64,
+    pub p: u64,
+    pub p_valid: u64,
+    pub eigenvalues: Vec<Float>,
+    pub variance_fraction: Vec<Float>,
+    pub north_error: Vec<Float>,
+    pub total_variance: Float,
+    pub degenerate: Vec<[usize; 2]>,
+    pub eofs: Option<File>,
+    pub pcs: Option<File>,
+    pub reconstruction: Option<Vec<File>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl Document for ClimatePcaResult {
+    const KIND: &'static str = "climate_pca";
+
+    fn fields() -> Vec<Field> {
+        let floats = || list_of(Float::describe());
+        vec![
+            required("n", unsigned(), "Number of time steps."),
+            required("p", unsigned(), "Number of grid points."),
+            required("p_valid", unsigned(), "Number of grid points without missing values."),
+            required("eigenvalues", floats(), "Variance of each mode, descending."),
+            required("variance_fraction", floats(), "Fraction of `total_variance` explained by each mode."),
+            required("north_error", floats(), "Sampling error of each eigenvalue (North et al. 1982)."),
+            required("total_variance", Float::describe(), "Total variance of the weighted data."),
+            required(
+                "degenerate",
+                list_of(list(unsigned(), 2..=2)),
+                "Pairs of adjacent modes, numbered from 1, whose eigenvalues differ by less than the sampling error.",
+            ),
+            optional(
+                "eofs",
+                File::describe(),
+                "EOFs as a `.npy` file of shape (modes, grid…), with NaN at masked points. Each is a unit vector in the \
+                 weighted space; `eof · √eigenvalue / weight` converts it to the units of the data.",
+            ),
+            optional(
+                "pcs",
+                File::describe(),
+                "Principal components as a `.npy` file of shape (n, modes). The variance of each is its eigenvalue.",
+            ),
+            optional(
+                "reconstruction",
+                list_of(File::describe()),
+                "One `.npy` file per ensemble member, reconstructed from the retained modes.",
+            ),
+            warnings_field(),
+        ]
+    }
+
+    fn summary(&self) -> Summary {
+        let explained = self.variance_fraction.iter().map(|fraction| fraction.0).sum();
+        let modes = counted(self.variance_fraction.len() as u64, "mode");
+        Summary::text(percent(explained), format!(" of variance in {modes}"))
+    }
+
+    fn report(&self, _spec: &Value, metadata: &Metadata) -> Report {
+        let caption =
+            format!("EOF analysis of {} at {}", counted(self.n, "time step"), counted(self.p_valid, "grid point"));
+        let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
+        report.statistic("Explained variance", self.summary().number);
+        report.statistic("Time steps", grouped(self.n));
+        report.statistic("Valid grid points", format!("{} of {}", grouped(self.p_valid), grouped(self.p)));
+        if !self.degenerate.is_empty() {
+            let pairs: Vec<String> =
+                self.degenerate.iter().map(|[first, second]| format!("{first}–{second}")).collect();
+            report.statistic("Degenerate modes", format!("{} (North's rule)", pairs.join(", ")));
+        }
+        let eofs = self.eofs.map(|file| report.file("eofs", "EOFs", "npy", file));
+        if let Some(file) = self.pcs {
+            report.file("pcs", "Principal components", "npy", file);
+        }
+        for (member, file) in self.reconstruction.iter().flatten().enumerate() {
+            report.file(format!("reconstruction.{member}"), format!("Reconstruction, member {member}"), "npy", *file);
+        }
+        if let Some((array, grid)) = eofs.zip(metadata.get("grid").and_then(|grid| Grid::deserialize(grid).ok())) {
+            let (raster, mut notes) = map::raster(&grid);
+            let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
+            let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
+            if self.eigenvalues.len() > Heatmaps::SLICES_MAX {
+                notes.push(format!("First {} of {} modes", Heatmaps::SLICES_MAX, self.eigenvalues.len()));
+            }
+            report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
+        }
+        report.section("Modes", Content::Table(self.modes()));
+        report
+    }
+}
+
+impl ClimatePcaResult {
+    fn modes(&self) -> Table {
+        let modes = self.variance_fraction.iter().zip(&self.eigenvalues).zip(&self.north_error).zip(1..);
+        let rows = modes.map(|(((fraction, value), error), mode)| {
+            vec![grouped(mode), estimate(value.0, error.0).to_string(), percent(fraction.0)]
+        });
+        Table {
+            columns: vec!["Mode", "Eigenvalue", "Explained variance"],
+            rows: rows.collect(),
+            bars: self.variance_fraction.iter().map(|fraction| fraction.0).collect(),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The result document of an `ffmpeg` job.
+
+use super::codec::Filter;
+use super::spec::Spec;
+use crate::fields::{Field, Type, list, optional, required};
+use crate::results::format::{counted, grouped, rounded_to};
+use crate::results::report::{Content, FollowUp, Report, Summary};
+use crate::results::{Document, File, list_of, unsigned, warnings_field};
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct FfmpegResult {
+    pub output: File,
+    pub container: String,
+    pub frames: u32,
+    pub time_base: (u32, u32),
+    pub first_pts: u64,
+    pub last_pts: u64,
+    pub audio: Vec<AudioSummary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subtitles: Option<Vec<SubtitleSummary>>,
+    pub agent_class: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct AudioSummary {
+    pub track: u8,
+    pub codec: String,
+    pub samples: u64,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct SubtitleSummary {
+    pub track: u32,
+    pub codec: String,
+    pub cues: u32,
+}
+
+impl Document for FfmpegResult {
+    const KIND: &'static str = "ffmpeg";
+
+    fn fields() -> Vec<Field> {
+        let tracks = |count, description| {
+            list_of(Type::Object(vec![
+                required("track", unsigned(), "Index among the source's tracks of this type."),
+                required("codec", Type::String, "Output codec."),
+                required(count, unsigned(), description),
+            ]))
+        };
+        vec![
+            required("output", File::describe(), "The transcoded video."),
+            required("container", Type::String, "Container format of the output."),
+            required("frames", unsigned(), "Number of video frames."),
+            required("time_base", list(unsigned(), 2..=2), "Timestamp unit in seconds, as numerator and denominator."),
+            required("first_pts", unsigned(), "Presentation timestamp of the first frame."),
+            required("last_pts", unsigned(), "Presentation timestamp of the last frame."),
+            required("audio", tracks("samples", "Number of samples per channel."), "Audio tracks."),
+            optional(
+                "subtitles",
+                tracks("cues", "Number of cues."),
+                "Subtitle tracks; only with `\"subtitle\": \"copy\"`.",
+            ),
+            optional("agent_class", Type::String, "The ffmpeg build and CPU class used; `null` for lossless output."),
+            warnings_field(),
+        ]
+    }
+
+    fn summary(&self) -> Summary {
+        Summary::count(self.frames.into(), "frame")
+    }
+
+    fn report(&self, spec: &Value, metadata: &Metadata) -> Report {
+        let mut report = Report { warnings: self.warnings.clone(), ..Report::default() };
+        let known = |name: &str| metadata.get(name).unwrap_or(&Value::Null);
+        let codec = known("codec").as_str().unwrap_or("unknown codec");
+        report.caption = format!("Transcoded with {codec} to {}", self.container);
+        report.statistic("Video", format!("{codec}, {}", self.summary()));
+        report.statistic("Container", &self.container);
+        for (label, name, unit) in [("Duration", "seconds", "s"), ("Frame rate", "fps", "fps")] {
+            let value = known(name).as_f64().map(|value| format!("{} {unit}", rounded_to(value, 4)));
+            report.statistics.extend(value.map(|value| (label.into(), value)));
+        }
+
+        // The metadata describes the source; filters and encoder options override it.
+        let mut size = <(u32, u32)>::deserialize(known("resolution")).ok();
+        let mut pixel_format = known("pix_fmt").as_str();
+        if let Ok(video) = Spec::deserialize(spec).map(|spec| spec.video()) {
+            for filter in &video.filters {
+                match *filter {
+                    Filter::Scale(width, height) | Filter::Crop(width, height, ..) => size = Some((width, height)),
+                    Filter::Format(format) => pixel_format = Some(format.word()),
+                    Filter::Eq { .. } => {}
+                }
+            }
+            pixel_format = video.pix_fmt.map(|index| video.codec.pixel_formats()[usize::from(index)]).or(pixel_format);
+        }
+        report.statistics.extend(size.map(|(width, height)| ("Resolution".into(), format!("{width} × {height}"))));
+        report.statistics.extend(pixel_format.map(|format| ("Pixel format".into(), format.into())));
+        for AudioSummary { track, codec, samples } in &self.audio {
+            report.statistic(format!("Audio {track}"), format!("{codec}, {} samples", grouped(*samples)));
+        }
+        for SubtitleSummary { track, codec, cues } in self.subtitles.iter().flatten() {
+            report.statistic(format!("Subtitles {track}"), format!("{codec}, {}", counted((*cues).into(), "cue")));
+        }
+
+        let output = report.file("output", "Video", &self.container, self.output);
+        let is_playable = self.container != "mkv" && codec != "ffv1";
+        if is_playable {
+            report.section("Preview", Content::Video(output));
+        }
+        let reason = match is_playable {
+            true => (codec == "libx265").then_some("Some browsers cannot play H.265."),
+            false => Some("Browsers cannot play this format."),
+        };
+        report.follow_up = reason.map(|reason| {
+            let video = json!({"codec": "libx264", "args": {"pix_fmt": "yuv420p"}});
+            let spec = json!({"input": self.output.digest, "video": video, "container": "mp4"});
+            FollowUp { reason, action: "Transcode to H.264 for preview", spec }
+        });
+        report
+    }
+}

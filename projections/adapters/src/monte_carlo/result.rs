@@ -1,0 +1,194 @@
+//! The result document of a `monte_carlo` job.
+
+use super::model::{Gbm, Right};
+use super::params::Params;
+use crate::fields::{Field, Type, optional, required};
+use crate::results::format::{counted, estimate, grouped, percent, round_step, rounded, rounded_to};
+use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95, non_finite_warnings};
+use crate::results::{Document, Float, list_of, unsigned, warnings_field};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// Approximate number of bins in a suggested histogram.
+const SUGGESTED_BINS: u32 = 20;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct MonteCarloResult {
+    pub samples: u64,
+    pub nan: u64,
+    pub inf: u64,
+    pub mean: Float,
+    pub variance: Option<Float>,
+    pub stderr: Option<Float>,
+    pub min: Float,
+    pub max: Float,
+    pub hist: Option<Histogram>,
+    pub quantiles: Option<Vec<Quantile>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Histogram {
+    pub edges: Vec<Float>,
+    pub counts: Vec<u64>,
+    pub under: u64,
+    pub over: u64,
+    pub nan: u64,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Quantile {
+    pub q: Float,
+    pub value: Float,
+    pub rule: String,
+    pub exact: bool,
+    pub relative_error: Float,
+}
+
+impl Document for MonteCarloResult {
+    const KIND: &'static str = "monte_carlo";
+    const HAS_RUNNING_ESTIMATE: bool = true;
+
+    fn fields() -> Vec<Field> {
+        let float = Float::describe;
+        let histogram = vec![
+            required("edges", list_of(float()), "Bin edges, ascending."),
+            required("counts", list_of(unsigned()), "Number of samples in each bin."),
+            required("under", unsigned(), "Number of samples below the first bin."),
+            required("over", unsigned(), "Number of samples above the last bin."),
+            required("nan", unsigned(), "Number of NaN samples."),
+        ];
+        let quantile = vec![
+            required("q", float(), "The probability."),
+            required("value", float(), "The quantile."),
+            required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
+            required("exact", Type::Boolean, "Whether `value` is an exact order statistic or comes from a sketch."),
+            required("relative_error", float(), "Bound on the relative error of `value`."),
+        ];
+        vec![
+            required("samples", unsigned(), "Number of samples."),
+            required("nan", unsigned(), "Number of NaN samples."),
+            required("inf", unsigned(), "Number of infinite samples."),
+            required("mean", float(), "Sample mean."),
+            optional("variance", float(), "Unbiased sample variance; `null` if not requested or for a single sample."),
+            optional("stderr", float(), "Standard error of the mean; `null` if not requested or for a single sample."),
+            required("min", float(), "Smallest sample."),
+            required("max", float(), "Largest sample."),
+            optional("hist", Type::Object(histogram), "Histogram; `null` if not requested."),
+            optional("quantiles", list_of(Type::Object(quantile)), "Quantiles; `null` if not requested."),
+            warnings_field(),
+        ]
+    }
+
+    fn summary(&self) -> Summary {
+        Summary::estimate(self.mean.0, self.stderr.and_then(Float::finite))
+    }
+
+    fn report(&self, spec: &Value, _metadata: &Metadata) -> Report {
+        let (params, summary) = (Params::deserialize(spec).ok(), self.summary());
+        let quantity = params.as_ref().map_or_else(|| "Mean".into(), quantity);
+        let caption = format!("{quantity}, from {}", counted(self.samples, "sample"));
+        let mut report = Report { caption, ..Report::default() };
+        report.statistic("Mean", summary.to_string());
+        if let Some(error) = summary.standard_error {
+            report.caption += " (± one standard error)";
+            let [low, high] = [-Z_95, Z_95].map(|z| estimate(self.mean.0 + z * error, error));
+            report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit));
+        }
+        for (label, value) in [("Variance", self.variance), ("Min", Some(self.min)), ("Max", Some(self.max))] {
+            report.statistics.extend(value.map(|value| (label.into(), rounded(value.0))));
+        }
+        for Quantile { q, value, exact, .. } in self.quantiles.iter().flatten() {
+            // A sketched quantile is accurate to 0.4%.
+            let digits = if *exact { 6 } else { 3 };
+            let label = if q.0 == 0.5 { "Median".into() } else { format!("p{}", rounded(q.0 * 100.0)) };
+            report.statistic(label, rounded_to(value.0, digits));
+            if matches!(params, Some(Params::PortfolioVar { .. })) && q.0 <= 0.1 {
+                report.statistic(format!("{}% VaR", rounded(100.0 - q.0 * 100.0)), rounded_to(-value.0, digits));
+            }
+        }
+        report.statistic("Samples", grouped(self.samples));
+        report.warnings.extend(non_finite_warnings("samples", self.nan, self.inf).chain(self.warnings.clone()));
+        match &self.hist {
+            Some(hist) => report.section("Histogram", self.histogram(hist)),
+            None => report.follow_up = self.with_histogram(spec),
+        }
+        report
+    }
+}
+
+impl MonteCarloResult {
+    fn histogram(&self, hist: &Histogram) -> Content {
+        let share = |count: u64| count as f64 / self.samples as f64;
+        let bins = || hist.edges.windows(2).map(|bin| (bin[0].0, bin[1].0)).zip(hist.counts.iter().copied());
+        let outside = hist.under + hist.over;
+        let chart = Chart {
+            x_label: "Sample value".into(),
+            y_label: "Density".into(),
+            // Density rather than count, so that wide bins do not look more likely than narrow ones.
+            bars: bins().map(|((from, to), count)| [from, to, share(count) / (to - from)]).collect(),
+            marker: self.mean.finite().map(|mean| (mean, format!("Mean {}", self.summary()))),
+            notes: Vec::from_iter((outside > 0).then(|| format!("{} out of range", counted(outside, "sample")))),
+            ..Chart::default()
+        };
+        let tail = |name: &str, edge: Option<&Float>, count: u64| {
+            edge.filter(|_| count > 0).map(|edge| (format!("{name} {}", rounded(edge.0)), count))
+        };
+        let inside = bins().map(|((from, to), count)| (format!("{} to {}", rounded(from), rounded(to)), count));
+        let (below, above) =
+            (tail("below", hist.edges.first(), hist.under), tail("above", hist.edges.last(), hist.over));
+        let rows = below.into_iter().chain(inside).chain(above);
+        let (rows, bars) =
+            rows.map(|(bin, count)| (vec![bin, grouped(count), percent(share(count))], count as f64)).unzip();
+        Content::Chart(chart, Table { columns: vec!["Bin", "Samples", "Share"], rows, bars })
+    }
+
+    /// Suggests the same job with round bins that cover four standard deviations on either side of the mean.
+    fn with_histogram(&self, spec: &Value) -> Option<FollowUp> {
+        let (mean, min, max) = (self.mean.finite()?, self.min.finite()?, self.max.finite()?);
+        let deviation = self.stderr.map_or(f64::INFINITY, |error| error.0 * libm::sqrt(self.samples as f64));
+        let (first, last) = (min.max(mean - 4.0 * deviation), max.min(mean + 4.0 * deviation));
+        if last <= first {
+            return None;
+        }
+        let width = round_step((last - first) / f64::from(SUGGESTED_BINS));
+        let start = libm::floor(first / width);
+        // Rounded in decimal, so that 0.3 does not become 0.30000000000000004.
+        let edge = |bin: u32| format!("{:.9e}", (start + f64::from(bin)) * width).parse::<f64>().ok();
+        let edges: Vec<f64> = (0..=SUGGESTED_BINS + 1).filter_map(edge).collect();
+        let mut spec = spec.as_object()?.clone();
+        spec.insert("hist".into(), json!({"edges": edges}));
+        if let Some(Value::Array(outputs)) = spec.get_mut("outputs") {
+            outputs.push("hist".into());
+        }
+        let (reason, action) = ("This job did not compute a histogram.", "Rerun with a histogram");
+        Some(FollowUp { reason, action, spec: spec.into() })
+    }
+}
+
+/// Names the quantity that the mean estimates.
+fn quantity(params: &Params) -> String {
+    let option = |style: &str, Gbm { option, strike, spot, .. }: Gbm| {
+        let right = if option == Right::Call { "call" } else { "put" };
+        format!("Price of {style} {right} with strike {} and spot {}", rounded(strike), rounded(spot))
+    };
+    match params {
+        Params::Pi {} => "Estimate of π".into(),
+        Params::European(gbm) => option("a European", *gbm),
+        Params::Heston(heston) => option("a European", heston.option()) + " under the Heston model",
+        Params::Asian { gbm, .. } => option("an Asian", *gbm),
+        Params::Barrier { gbm, barrier, direction, knock, .. } => {
+            let article = if direction == "up" { "an" } else { "a" };
+            option(&format!("{article} {direction}-and-{knock}"), *gbm) + ", barrier at " + &rounded(*barrier)
+        }
+        Params::Integral { expression, .. } => format!("Integral of {expression}"),
+        Params::Expr { expression, .. } => format!("Expected value of {expression}"),
+        Params::PortfolioVar { .. } => "Mean portfolio return".into(),
+        Params::Bootstrap { statistic, .. } => format!("Bootstrap estimate of the {statistic}"),
+    }
+}

@@ -1,0 +1,34 @@
+//! The result document of a `null` job.
+
+use crate::fields::{Field, required};
+use crate::results::format::grouped;
+use crate::results::report::{Report, Summary};
+use crate::results::{Document, unsigned};
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_projections::adapter::Metadata;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct NullResult {
+    pub shards: u64,
+}
+
+impl Document for NullResult {
+    const KIND: &'static str = "null";
+
+    fn fields() -> Vec<Field> {
+        vec![required("shards", unsigned(), "Number of completed shards.")]
+    }
+
+    fn summary(&self) -> Summary {
+        Summary::count(self.shards, "shard")
+    }
+
+    fn report(&self, _spec: &Value, _metadata: &Metadata) -> Report {
+        let mut report = Report::default();
+        report.statistic("Shards", grouped(self.shards));
+        report
+    }
+}
