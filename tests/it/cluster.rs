@@ -131,7 +131,7 @@ async fn every_node_shows_who_is_lost_and_whether_it_is_ready() {
     cluster.start_node(&lost).await;
     for node in cluster.running_nodes() {
         until(&format!("{node} sees {lost} again"), async || {
-            (member(&cluster, &node, &lost).await["state"] == "ok").then_some(())
+            (member(&cluster, &node, &lost).await["state"] == "healthy").then_some(())
         })
         .await;
     }

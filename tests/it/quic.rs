@@ -128,7 +128,7 @@ async fn a_draining_agent_finishes_what_it_holds_and_gets_no_more() {
     assert_eq!(log.lost, 0, "nothing that the leaver held was computed again");
     let shown = client.get(&format!("/v1/agents/{leaver}")).await.json();
     assert_eq!((shown["state"].as_str(), shown["leases"].as_u64()), (Some("offline"), Some(0)));
-    assert_eq!(shown["position"], shown["sealed"], "it sealed everything before it left");
+    assert_eq!(shown["position"], shown["signed"], "it sealed everything before it left");
 }
 
 /// Runs `null` shards and counts them.

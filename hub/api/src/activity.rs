@@ -1,24 +1,24 @@
-//! What happened lately.
+//! Recent throughput, per minute.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// One minute.
+/// Activity during one minute.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Minute {
-    /// When it began.
+    /// Start of the minute.
     #[schema(example = "2026-11-23T10:14:00Z")]
     pub at: String,
-    /// Shards with an accepted result.
+    /// Number of shards whose result was accepted.
     pub shards: u64,
     pub jobs_succeeded: u64,
     pub jobs_failed: u64,
 }
 
-/// `GET /v1/activity`.
+/// Activity during the last hour.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Activity {
-    /// The last hour, oldest first. The last minute is not over yet. There are fewer if the node that answers started later.
+    /// Oldest first; the last minute is still in progress. Covers less than an hour if the node started recently.
     pub data: Vec<Minute>,
     pub as_of_index: u64,
 }

@@ -1,17 +1,21 @@
-//! Bodies about agents, their providers, and one-time tokens.
+//! Agents, their providers and one-time tokens.
 
-use crate::text;
+use crate::explain::Explanation;
+use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::accounting::Account;
-use forge_projections::agents::{Agent as Known, TimingProfile, TimingProfileKey};
+use forge_projections::agents::{Agent as AgentRecord, TimingProfile, TimingProfileKey};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// The measured speed of a class of agents for one kind of job.
+pub use forge_event::{TrustLevel, TrustReason};
+pub use forge_projections::agents::AgentState;
+
+/// The measured speed of one CPU class on one job kind.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct LearntRate {
+pub struct MeasuredRate {
     #[schema(example = "monte_carlo")]
     pub kind: String,
     /// Version of the job kind.
@@ -19,111 +23,112 @@ pub struct LearntRate {
     /// CPU class.
     #[schema(example = "avx2")]
     pub class: String,
-    /// Speed of one slot, including waiting and transfer. A unit is a nanosecond of estimated work.
+    /// Throughput of one slot, including queueing and transfer. One unit is a nanosecond of estimated work.
     #[schema(example = 930000000)]
     pub units_per_second: u64,
-    /// Number of measured assignments.
-    pub grants: u64,
-    /// Log index of the last measurement.
+    /// Number of assignments measured.
+    pub measurements: u64,
+    /// Log index of the latest measurement.
     pub updated_index: u64,
 }
 
-impl LearntRate {
-    pub fn of(key: &TimingProfileKey, profile: &TimingProfile) -> LearntRate {
-        LearntRate {
+impl MeasuredRate {
+    pub fn of(key: &TimingProfileKey, profile: &TimingProfile) -> MeasuredRate {
+        MeasuredRate {
             kind: key.kind.clone(),
             version: key.adapter_version,
             class: key.cpu_class.clone(),
             units_per_second: profile.units_per_second(),
-            grants: profile.grants,
+            measurements: profile.grants,
             updated_index: profile.updated.0,
         }
     }
 }
 
-/// Why and when an agent's standing changed last.
+/// The most recent change of an agent's trust level.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TrustLevelChange {
-    /// `requested` (by an operator), `contradicted`, `outvoted`, `refuted`, `convicted`, `provider`, `suspended`, `failing` or `verified`; later versions may add others.
-    #[schema(example = "convicted")]
-    pub code: String,
-    #[schema(example = "its result for j1842.17 was wrong: others computed the shard again (event 2051)")]
+    #[schema(value_type = schema::TrustReason)]
+    pub code: TrustReason,
+    /// Human-readable form of the reason.
+    #[schema(example = "its result for j1842.17 was proven wrong (event 2051)")]
     pub text: String,
     pub since: String,
     /// Log index of the change.
     pub index: u64,
-    /// Log index of the `agent.proven_wrong` that led to it.
-    pub conviction_index: Option<u64>,
+    /// Log index of the `agent.proven_wrong` event that caused the change.
+    pub proven_wrong_index: Option<u64>,
 }
 
-/// An agent.
+/// A machine that computes shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Agent {
     #[schema(example = "a37")]
     pub id: String,
     pub provider: String,
     pub anchor: bool,
-    /// `ready`, `busy`, `draining` or `offline`; later versions may add others.
-    pub state: String,
-    /// `probation` (new), `trusted`, `quarantined` or `removed`; later versions may add others.
-    pub trust_level: String,
-    /// Null if it has the standing that it began with.
+    #[schema(value_type = schema::AgentState)]
+    pub state: AgentState,
+    #[schema(value_type = schema::TrustLevel)]
+    pub trust_level: TrustLevel,
+    /// Null if the trust level has never changed.
     pub trust_level_change: Option<TrustLevelChange>,
-    /// Results that other agents confirmed.
+    /// Number of results that passed a spot check.
     pub confirmed: u64,
-    /// Leases that an agent with its standing may hold at once.
+    /// Maximum number of concurrent leases at the agent's trust level.
     pub lease_limit: u32,
     /// CPU class.
     pub class: String,
-    /// Model, count and memory of each one; the last two only if they are known.
+    /// `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
     #[schema(example = "a100:4:80GiB")]
     pub gpu: Option<String>,
     pub mem_bytes: u64,
     pub region: String,
     pub software: Vec<String>,
-    /// The node that holds its session.
+    /// The node that the agent is connected to.
     pub node: Option<String>,
     pub epoch: u64,
     pub slots: u32,
     pub leases: u32,
-    /// Leases it may hold now, by its speed and `lease_limit`.
+    /// Current maximum number of concurrent leases, based on the agent's speed and `lease_limit`.
     pub window: u32,
-    /// Time that it takes for a shard, as a percentage of the usual time of its class. Absent until it is measured, on shards of 20 ms or more.
+    /// Time per shard as a percentage of the typical time for its CPU class. Absent until the agent has completed
+    /// shards that take at least 20 ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 110)]
     pub slowdown_percent: Option<u32>,
-    /// Whether it is connected and takes at least twice the usual time of its class. Its last shards of a job are then given to a second agent.
-    #[serde(default)]
+    /// Whether the agent is connected and at least twice as slow as its class. At the end of a job, its shards get
+    /// speculative attempts on other agents.
     pub slow: bool,
     pub rtt_ms: f64,
     pub load_permille: u16,
     pub reliability_permille: u16,
     pub accepted: u64,
     pub failed: u64,
-    /// Results in its chain, and how many of them it has sealed.
+    /// Length of the agent's result chain.
     pub position: u64,
-    pub sealed: u64,
-    /// Timing profiles of its class, one a family.
-    pub rates: Vec<LearntRate>,
+    pub signed: u64,
+    /// Measured speeds of the agent's CPU class, one per job kind.
+    pub rates: Vec<MeasuredRate>,
 }
 
 impl Agent {
-    pub fn of(id: AgentId, agent: &Known, world: &World) -> Agent {
+    pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
         let reputation = world.reputation_of(id);
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
-            code: change.reason.name().into(),
+            code: change.reason,
             text: world.explain_trust_level(id).unwrap_or_default(),
             since: change.at.to_string(),
             index: change.index.0,
-            conviction_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
+            proven_wrong_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
         });
         Agent {
             id: id.to_string(),
             provider: agent.provider.to_string(),
             anchor: agent.anchor,
-            state: agent.state().name().into(),
-            trust_level: reputation.trust_level.name().into(),
+            state: agent.state(),
+            trust_level: reputation.trust_level,
             trust_level_change,
             confirmed: reputation.confirmed_count,
             lease_limit: reputation.lease_limit(),
@@ -145,19 +150,29 @@ impl Agent {
             accepted: agent.accepted_count,
             failed: agent.failed_count,
             position: agent.position,
-            sealed: agent.sealed,
+            signed: agent.sealed,
             rates: world
                 .agents
                 .timing_profiles
                 .iter()
                 .filter(|(key, _)| key.cpu_class == capabilities.cpu_class)
-                .map(|(key, profile)| LearntRate::of(key, profile))
+                .map(|(key, profile)| MeasuredRate::of(key, profile))
                 .collect(),
         }
     }
 }
 
-/// The agents of one region and CPU class.
+/// The status report that an agent can request about itself, using its own key instead of an API key.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct AgentStatus {
+    #[serde(flatten)]
+    pub agent: Agent,
+    /// Earnings of the agent's provider, across all of its agents.
+    pub earnings: Option<Provider>,
+    pub explanation: Option<Explanation>,
+}
+
+/// The connected agents of one region and CPU class.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AgentGroup {
     #[schema(example = "eu-west")]
@@ -165,38 +180,35 @@ pub struct AgentGroup {
     /// CPU class.
     #[schema(example = "avx2")]
     pub class: String,
-    /// Agents with a session.
     pub connected: u64,
-    /// Agents that compute shards.
+    /// Number of agents that hold at least one lease.
     pub busy: u64,
 }
 
-/// Numbers of agents.
+/// Agent counts.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AgentSummary {
     pub total: u64,
-    #[schema(value_type = Object)]
-    pub by_state: Map<String, Value>,
-    #[schema(value_type = Object)]
-    pub by_trust_level: Map<String, Value>,
-    /// Connected agents that take at least twice the usual time of their class.
-    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub by_state: BTreeMap<AgentState, u64>,
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub by_trust_level: BTreeMap<TrustLevel, u64>,
+    /// Number of connected agents that are at least twice as slow as their class.
     pub slow: u64,
     pub groups: Vec<AgentGroup>,
     pub as_of_index: u64,
 }
 
-/// The owner of agents, who is paid for what they compute.
+/// The owner of a group of agents, who is paid for their work.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Provider {
     #[schema(example = "v12")]
     pub id: String,
     pub name: String,
     pub earned: String,
-    /// Earnings that the provider can still lose: some of the agents' results are checked later.
-    pub pending: String,
-    /// What the provider can ask for now.
-    #[serde(default)]
+    /// Earnings in holdback, which are forfeited if the results are proven wrong.
+    pub held: String,
+    /// Earnings that can be paid out now.
     pub payable: String,
     pub paid: String,
     pub clawed_back: String,
@@ -209,7 +221,7 @@ impl Provider {
             id: id.to_string(),
             name: name.into(),
             earned: Credits(earnings.earned).to_string(),
-            pending: text::signed_credits(world.accounting.balance(Account::ProviderHeld(id))),
+            held: text::signed_credits(world.accounting.balance(Account::ProviderHeld(id))),
             payable: world.payable(id).to_string(),
             paid: Credits(earnings.paid).to_string(),
             clawed_back: Credits(earnings.clawed_back).to_string(),
@@ -217,12 +229,12 @@ impl Provider {
     }
 }
 
-/// A one-time token for an agent.
+/// A one-time token that enrols an agent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Enrolment {
-    /// Log index of the event that created it.
+    /// Log index of the event that created the token.
     pub id: String,
-    /// Returned once. A repeated request gets a response without it.
+    /// Returned only once: a replayed request omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub provider: String,
@@ -230,10 +242,10 @@ pub struct Enrolment {
     pub expires_at: String,
 }
 
-/// A one-time token for a node.
+/// A one-time token that lets a node join the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeInvite {
-    /// Returned once. A repeated request gets a response without it.
+    /// Returned only once: a replayed request omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub expires_at: String,

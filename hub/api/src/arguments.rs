@@ -1,8 +1,9 @@
-//! Values that people type, in a terminal or a form.
+//! Parses values typed on the command line or into a form.
 
 use serde_json::{Number, Value};
 
-/// Converts a value: numbers such as `1e8`, then JSON, then lists with commas or brackets; anything else is a string.
+/// Parses `text` as a number such as `1e8`, then as JSON, then as a comma-separated list with optional brackets.
+/// Anything else is a string.
 pub fn value(text: &str) -> Value {
     if let Some(number) = number(text) {
         return number;
@@ -21,7 +22,7 @@ fn number(text: &str) -> Option<Value> {
     let exponent = text.contains(['e', 'E']);
     let number: f64 =
         text.parse().ok().filter(|_| exponent && text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)))?;
-    // Whole numbers below 2^53 are exact as floats.
+    // Integers below 2^53 are exactly representable as floats.
     if number.fract() == 0.0 && (0.0..9_007_199_254_740_992.0).contains(&number) {
         return Some(Value::from(number as u64));
     }
@@ -44,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn words_lists_and_json_are_distinguished() {
+    fn strings_lists_and_json_are_distinguished() {
         assert_eq!(value("call"), json!("call"));
         assert_eq!(value("true"), json!(true));
         assert_eq!(value("mean,stderr"), json!(["mean", "stderr"]));

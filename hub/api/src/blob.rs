@@ -1,74 +1,75 @@
-//! Bodies of the blob endpoints.
+//! Request and response bodies for blobs.
 
 use crate::fields::{self, integer, items, parsed, text as string};
 use crate::text;
 use forge_event::{Digest, DurationMs};
 use forge_projections::FieldFault;
 use forge_projections::adapter::whole_number;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Most digests of one request.
+/// Maximum number of digests per request.
 pub const DIGESTS_MAX: usize = 1000;
-/// Largest size that a signed URL may name. Up to here, a JSON number is exact however it is written.
+/// Maximum size in a signed URL: the largest integer that every JSON parser represents exactly.
 pub const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
-/// Lifetime of a signed URL. It ends earlier if the API key that signed it is revoked.
+/// Default lifetime of a signed URL. Revoking the API key that signed it also invalidates it.
 pub const URL_TTL_DEFAULT: DurationMs = DurationMs(15 * 60_000);
 pub const URL_TTL_MAX: DurationMs = DurationMs(3_600_000);
 
-/// `POST /v1/blobs/exists`.
-#[derive(Serialize, ToSchema)]
+/// Blobs to look up.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExistsRequest {
     /// At most 1000.
     pub digests: Vec<String>,
 }
 
-/// The given digests that the project does not have.
-#[derive(Serialize, ToSchema)]
-pub struct Missing {
+/// The requested digests that the project does not have.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct MissingBlobs {
     pub missing: Vec<String>,
 }
 
-/// `POST /v1/blobs/sign`.
-#[derive(Serialize, ToSchema)]
+/// The operation to sign a URL for.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub enum SignRequest {
     Put {
         #[schema(example = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85")]
         digest: String,
-        /// Length of the blob.
+        /// Size of the blob.
         bytes: u64,
-        /// Lifetime of the URL: at most an hour. Default: 15 minutes.
+        /// Lifetime of the URL, at most 1 hour. Default: 15 minutes.
         #[schema(example = "15m")]
         ttl: Option<String>,
     },
     Get {
         #[schema(example = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85")]
         digest: String,
-        /// First and last byte that may be read.
+        /// Inclusive byte range that the URL allows reading.
         range: Option<[u64; 2]>,
-        /// Lifetime of the URL: at most an hour. Default: 15 minutes.
+        /// Lifetime of the URL, at most 1 hour. Default: 15 minutes.
         #[schema(example = "15m")]
         ttl: Option<String>,
     },
 }
 
-/// A URL that allows one operation on one blob, without an API key.
-#[derive(Serialize, ToSchema)]
-pub struct Signed {
+/// A URL that allows one operation on one blob without an API key.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct SignedUrl {
     pub url: String,
     pub method: String,
-    /// Headers that the request needs.
-    pub headers: serde_json::Map<String, Value>,
+    /// Headers to send with the request.
+    pub headers: BTreeMap<String, String>,
     pub expires_at: String,
-    /// The project has the blob already.
+    /// Whether the project already has the blob.
     pub exists: bool,
 }
 
 /// A stored blob.
-#[derive(Serialize, ToSchema)]
-pub struct Kept {
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct StoredBlob {
     pub digest: String,
     pub bytes: u64,
 }

@@ -2,12 +2,13 @@
 
 use crate::fields::{self, Fields, integer, label, object, parsed};
 use crate::requests::AMOUNT;
-use crate::submit::{ATTEMPTS_MAX, LimitsRequest, PRIORITY_DEFAULT, label_changes, request_of};
+use crate::submit::{ATTEMPTS_MAX, PRIORITY_DEFAULT, label_changes, request_of};
 use crate::text;
 use forge_event::*;
 use forge_projections::FieldFault;
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// The label of a retried job. Its value is the id of the job that failed or was cancelled.
@@ -27,18 +28,38 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     (fits && is_id(trace) && is_id(span) && is_hex(flags)).then_some((trace, span))
 }
 
-/// `PATCH /v1/jobs/{id}`, and what `POST /v1/jobs/{id}/retry` changes. A JSON merge patch: absent fields stay as they are, null
-/// sets the default.
-#[derive(Serialize, ToSchema)]
+/// Changes to a job, as a JSON merge patch: an absent field is left unchanged, and null resets it to its default.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ChangeRequest {
-    pub name: Option<String>,
-    /// Only the named labels change. Null removes a label.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub name: Option<Option<String>>,
+    /// Only the listed labels change. A null value removes the label.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"team": "ocean", "draft": null}))]
-    pub labels: Option<Value>,
-    /// 0 to 9; each step doubles the job's share of its project's agents. Takes effect at once.
-    #[schema(minimum = 0, maximum = 9)]
-    pub priority: Option<u8>,
-    pub limits: Option<LimitsRequest>,
+    pub labels: Option<Option<BTreeMap<String, Option<String>>>>,
+    /// 0 to 9. Each step doubles the job's share within its project. Takes effect immediately.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub priority: Option<Option<u8>>,
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<LimitsChangeRequest>)]
+    pub limits: Option<Option<LimitsChangeRequest>>,
+}
+
+/// Changes to a job's limits. An absent field is left unchanged, and null resets it to its default.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LimitsChangeRequest {
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub max_credits: Option<Option<String>>,
+    /// Time limit, measured from submission.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub deadline: Option<Option<String>>,
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub max_attempts: Option<Option<u16>>,
+}
+
+/// Distinguishes an explicit null, `Some(None)`, from an absent field, `None`.
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 /// What differs from `job`, in the order of [`JobChange::order`].

@@ -1,94 +1,142 @@
-//! Bodies about the cluster and its nodes.
+//! The cluster, its nodes and their health.
 
+use forge_event::named;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// A node. Positions in Raft's log are Raft indices.
+named! {
+    /// A node's role in Raft.
+    #[derive(ToSchema)]
+    pub enum MemberRole {
+        /// Still catching up, or never started.
+        Learner = "learner",
+        Follower = "follower",
+        Leader = "leader",
+        /// Removed, but the cluster still needs its vote.
+        Leaving = "leaving",
+    }
+}
+
+named! {
+    /// A node's health, as seen by the node that served the request.
+    #[derive(ToSchema)]
+    pub enum MemberState {
+        Healthy = "healthy",
+        Lagging = "lagging",
+        Lost = "lost",
+        Unknown = "unknown",
+    }
+}
+
+/// A node of the cluster. `last_log` and `lag` count Raft entries, not events.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Member {
     #[schema(example = "n1")]
     pub id: String,
-    /// REST's `HOST:PORT`.
+    /// `HOST:PORT` of the REST API.
     pub addr: String,
-    /// `learner` (still catching up, or never started), `follower`, `leader`, or `leaving`: removed, but the cluster still needs
-    /// its vote for a moment.
-    pub role: String,
-    /// The number of voters is odd. A follower that does not vote replaces a voter that is lost.
+    pub role: MemberRole,
+    /// The number of voters is kept odd. A non-voting follower is promoted when a voter is lost.
     pub voter: bool,
-    /// `ok`, `lagging`, `lost` or `unknown`.
-    pub state: String,
+    pub state: MemberState,
     pub last_log: Option<u64>,
     pub lag: Option<u64>,
-    /// Milliseconds since its last heartbeat response.
-    pub heard_ms: Option<u64>,
-    /// Round trip time to the node that answered the request; null for that node itself.
+    /// Milliseconds since the node last responded to a heartbeat.
+    pub last_contact_ms: Option<u64>,
+    /// Round-trip time from the node that served the request; null for that node itself.
     pub rtt_ms: Option<f64>,
-    /// Free bytes on the disk of its log.
+    /// Free bytes on the disk that holds the node's log.
     pub disk_free: Option<u64>,
-    /// Version of its program; null while it does not respond.
+    /// Software version; null while the node is unreachable.
     pub version: Option<String>,
+    /// `HOST:PORT` that agents connect to.
     pub agents: String,
+    /// `HOST:PORT` that other nodes connect to.
     pub peers: String,
     /// The node has archived and verified the log up to this index.
     pub archived_index: u64,
 }
 
+/// Health of the Raft quorum.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Quorum {
-    /// Voters needed.
+    /// Number of voters required for a majority.
     pub size: u64,
     pub healthy: u64,
-    /// How many more voters may fail.
-    pub tolerates: u64,
+    /// Number of additional voters that can fail without losing the quorum.
+    pub failure_tolerance: u64,
 }
 
-/// `GET /v1/cluster`.
+/// Status of the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Cluster {
     pub id: String,
-    /// The node that answered the request.
+    /// The node that served the request.
     pub node: String,
     pub leader: Option<String>,
     pub term: u64,
-    /// Last committed event that this node knows.
+    /// Index of the last event that this node knows to be committed.
     pub committed: u64,
-    /// Last event in this node's state.
+    /// Index of the last event applied to this node's state.
     pub applied: u64,
-    pub feature_level: u32,
     pub members: Vec<Member>,
     pub quorum: Quorum,
+    /// Whether a membership change is in progress.
     pub changing: bool,
+    /// Whether this node is missing part of the log's history.
     pub incomplete: bool,
     pub storage_degraded: bool,
-    /// Damaged or missing files of the node that answered; absent if there are none.
+    /// Damage on the node that served the request; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<Damage>,
 }
 
-/// Damaged or missing files. The node fetches copies from other nodes.
+/// Damaged or missing files, which the node tries to restore from its peers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Damage {
-    /// First and last event of each range that cannot be read.
+    /// Inclusive ranges of unreadable events.
     pub events: Vec<[u64; 2]>,
-    /// Number of blobs of which no reachable node has an intact copy. They can be uploaded again.
+    /// Number of blobs without an intact copy on any reachable node. Upload them again to restore them.
     pub blobs: u64,
 }
 
-/// `GET /v1/state/digest`.
+/// Digest of a node's state at a log index.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct StateDigest {
     pub index: u64,
     pub digest: String,
-    #[schema(value_type = Object)]
-    pub parts: Map<String, Value>,
+    pub parts: BTreeMap<String, String>,
 }
 
-/// `GET /version`.
+/// Software version and identity of a node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Version {
     pub version: String,
     pub rules_version: u32,
     pub node: String,
     pub cluster: String,
+}
+
+/// Confirms that a node was removed.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NodeRemoval {
+    pub id: String,
+    pub removed: bool,
+}
+
+/// The leader after a leadership transfer.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Leadership {
+    pub leader: String,
+    pub term: u64,
+}
+
+/// Result of a liveness or readiness probe.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Health {
+    pub ok: bool,
+    /// Outcome of each readiness check; absent for the liveness probe.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checks: BTreeMap<String, bool>,
 }

@@ -1,12 +1,12 @@
-//! How an estimate became more exact.
+//! How a job's estimate converges as results arrive.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What the first results of a job give.
+/// The estimate from the first `shards` results of a job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Estimate {
-    /// Number of results, in the order in which they were accepted.
+    /// Number of results included, in order of acceptance.
     pub shards: u64,
     pub samples: u64,
     pub value: f64,
@@ -14,10 +14,10 @@ pub struct Estimate {
     pub error: f64,
 }
 
-/// `GET /v1/jobs/{id}/convergence`.
+/// Successive estimates of a job's result.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Convergence {
-    /// From the first 1, 2, 4, … results, and from all. Empty if the job estimates no number.
+    /// Estimates after 1, 2, 4, … results and after all of them. Empty if the job kind has no running estimate.
     pub data: Vec<Estimate>,
     pub as_of_index: u64,
 }

@@ -1,20 +1,20 @@
-//! Tables for spreadsheets and other programs.
+//! CSV output.
 
 use crate::job::Job;
 
 pub const JOB_HEADING: &str =
     "id,name,kind,state,result,value,standard_error,credits,created_at,updated_at,ended_at,labels\n";
 
-/// A job as a line under [`JOB_HEADING`].
+/// Formats a job as a row with the columns of [`JOB_HEADING`].
 pub fn job_row(job: &Job) -> String {
-    let labels = job.labels.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()));
+    let labels = job.labels.iter().map(|(name, value)| format!("{name}={value}"));
     let result = job.result.as_ref();
     let number = |number: Option<f64>| number.map(|number| number.to_string()).unwrap_or_default();
     let cells = [
         cell(&job.id),
         cell(job.name.as_deref().unwrap_or_default()),
         cell(&job.kind),
-        cell(&job.state),
+        cell(job.state.name()),
         cell(result.and_then(|result| result.summary.as_deref()).unwrap_or_default()),
         number(result.and_then(|result| result.value)),
         number(result.and_then(|result| result.standard_error)),
@@ -27,7 +27,7 @@ pub fn job_row(job: &Job) -> String {
     cells.join(",") + "\n"
 }
 
-/// Quotes a text. Spreadsheets would compute one that starts like a formula.
+/// Quotes a cell where necessary, and escapes values that a spreadsheet would evaluate as a formula.
 pub fn cell(text: &str) -> String {
     let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
     let guard = if is_formula { "'" } else { "" };

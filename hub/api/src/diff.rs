@@ -1,4 +1,4 @@
-//! What changed between two moments of the log.
+//! Differences between the states at two points in the log.
 
 use crate::agent::Agent;
 use crate::job::Job;
@@ -9,53 +9,75 @@ use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// One value of one subject that is not as it was.
+named! {
+    /// A field that a diff compares.
+    #[derive(ToSchema)]
+    pub enum DiffField {
+        State = "state",
+        TrustLevel = "trust_level",
+        ShardsDone = "shards_done",
+        FailedAttempts = "failed_attempts",
+        Result = "result",
+        Error = "error",
+        CreditsAvailable = "credits_available",
+        CreditsSpent = "credits_spent",
+        CreditsEarned = "credits_earned",
+    }
+}
+
+impl DiffField {
+    /// Whether the field's values are credit amounts.
+    pub fn is_credits(self) -> bool {
+        matches!(self, DiffField::CreditsAvailable | DiffField::CreditsSpent | DiffField::CreditsEarned)
+    }
+}
+
+/// A changed field of one subject.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Change {
-    /// Id of a project, job, provider or agent.
+    /// ID of a project, job, provider or agent.
     #[schema(example = "j1842")]
     pub subject: String,
-    /// Its name, if it has one.
+    /// The subject's name, if it has one.
     #[schema(example = "heston-k110")]
     pub name: Option<String>,
-    #[schema(example = "shards_done")]
-    pub field: String,
-    /// Null if the subject did not exist, or had no such value.
+    pub field: DiffField,
+    /// Null if the subject did not exist or the field was not set.
     #[schema(example = "1034")]
     pub before: Option<String>,
     #[schema(example = "1562")]
     pub after: Option<String>,
-    /// After minus before, for numbers.
+    /// `after` minus `before`, for numeric fields.
     #[schema(example = "528")]
     pub difference: Option<String>,
 }
 
-/// A moment of the log.
+/// A point in the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct Moment {
-    /// Index of the last event until then.
+pub struct LogPosition {
+    /// Index of the last event at that point.
     pub index: u64,
     #[schema(example = "2026-11-23T10:14:03.221Z")]
     pub at: String,
 }
 
-/// `GET /v1/diff`.
+/// A page of the changes between two points in the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Diff {
-    pub from: Moment,
-    pub to: Moment,
+    pub from: LogPosition,
+    pub to: LogPosition,
     pub data: Vec<Change>,
     /// Null on the last page.
     pub next_page_token: Option<String>,
 }
 
-impl Moment {
-    pub fn of(world: &World) -> Moment {
-        Moment { index: world.head.events, at: world.at.to_string() }
+impl LogPosition {
+    pub fn of(world: &World) -> LogPosition {
+        LogPosition { index: world.head.events, at: world.at.to_string() }
     }
 }
 
-/// What can change.
+/// An object that a diff can cover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subject {
     Project(ProjectId),
@@ -89,8 +111,8 @@ impl Value {
     }
 }
 
-/// The name of a subject, and the values that people compare.
-type Shown = (Option<String>, Vec<(&'static str, Value)>);
+/// A subject's name and its compared fields.
+type Snapshot = (Option<String>, Vec<(DiffField, Value)>);
 
 impl Subject {
     pub fn id(self) -> String {
@@ -102,57 +124,57 @@ impl Subject {
         }
     }
 
-    fn shown(self, world: &World, adapters: &dyn Adapters) -> Option<Shown> {
+    fn snapshot(self, world: &World, adapters: &dyn Adapters) -> Option<Snapshot> {
         match self {
             Subject::Project(id) => {
                 let project = world.projects.projects.get(&id)?;
                 let available = world.accounting.balance(Account::ProjectAvailable(id));
-                Some((Some(project.name.clone()), vec![("credits_available", Value::Credits(available))]))
+                Some((Some(project.name.clone()), vec![(DiffField::CreditsAvailable, Value::Credits(available))]))
             }
             Subject::Job(id) => {
                 let known = world.jobs.jobs.get(&id)?;
                 let job = Job::of(id, known, world, adapters);
                 let mut values = vec![
-                    ("state", Value::Text(job.state)),
-                    ("shards_done", Value::Count(job.progress.verified)),
-                    ("failed_attempts", Value::Count(job.progress.failed_attempts)),
-                    ("credits_spent", Value::Credits(i128::try_from(known.charged).unwrap_or(i128::MAX))),
+                    (DiffField::State, Value::Text(job.state.to_string())),
+                    (DiffField::ShardsDone, Value::Count(job.progress.verified)),
+                    (DiffField::FailedAttempts, Value::Count(job.progress.failed_attempts)),
+                    (DiffField::CreditsSpent, Value::Credits(i128::try_from(known.charged).unwrap_or(i128::MAX))),
                 ];
                 let result = job.result.and_then(|result| result.summary);
-                values.extend(result.map(|summary| ("result", Value::Text(summary))));
-                values.extend(job.error.map(|error| ("error", Value::Text(error.detail))));
+                values.extend(result.map(|summary| (DiffField::Result, Value::Text(summary))));
+                values.extend(job.error.map(|error| (DiffField::Error, Value::Text(error.detail))));
                 Some((job.name, values))
             }
             Subject::Provider(id) => {
                 let provider = world.projects.providers.get(&id)?;
                 let earned = world.accounting.earnings.get(&id).map_or(0, |earnings| earnings.earned);
                 let earned = Value::Credits(i128::try_from(earned).unwrap_or(i128::MAX));
-                Some((Some(provider.name.clone()), vec![("credits_earned", earned)]))
+                Some((Some(provider.name.clone()), vec![(DiffField::CreditsEarned, earned)]))
             }
             Subject::Agent(id) => {
                 let agent = Agent::of(id, world.agents.agents.get(&id)?, world);
                 let values = vec![
-                    ("state", Value::Text(agent.state)),
-                    ("trust_level", Value::Text(agent.trust_level)),
-                    ("shards_done", Value::Count(agent.accepted)),
-                    ("failed_attempts", Value::Count(agent.failed)),
+                    (DiffField::State, Value::Text(agent.state.to_string())),
+                    (DiffField::TrustLevel, Value::Text(agent.trust_level.to_string())),
+                    (DiffField::ShardsDone, Value::Count(agent.accepted)),
+                    (DiffField::FailedAttempts, Value::Count(agent.failed)),
                 ];
                 Some((None, values))
             }
         }
     }
 
-    /// What is not as it was.
+    /// Returns the subject's fields that differ between the two states.
     pub fn changes(self, before: &World, after: &World, adapters: &dyn Adapters) -> Vec<Change> {
-        let Some((name, values)) = self.shown(after, adapters) else { return Vec::new() };
-        let (_, old) = self.shown(before, adapters).unwrap_or_default();
+        let Some((name, values)) = self.snapshot(after, adapters) else { return Vec::new() };
+        let (_, old) = self.snapshot(before, adapters).unwrap_or_default();
         let changed = values.into_iter().filter_map(|(field, value)| {
             let then = old.iter().find(|(known, _)| *known == field).map(|(_, value)| value);
-            let is_nothing = then.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));
-            (then != Some(&value) && !is_nothing).then(|| Change {
+            let is_new_zero = then.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));
+            (then != Some(&value) && !is_new_zero).then(|| Change {
                 subject: self.id(),
                 name: name.clone(),
-                field: field.into(),
+                field,
                 before: then.map(Value::show),
                 after: Some(value.show()),
                 difference: value.minus(then),

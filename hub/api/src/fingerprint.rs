@@ -1,19 +1,19 @@
-//! Fingerprints of requests: they tell a repeated request from another one with the same Idempotency-Key.
+//! Request fingerprints, which distinguish a retry from a different request with the same `Idempotency-Key`.
 
 use forge_event::Digest;
 use serde_json::Value;
 
-/// Longest Idempotency-Key. Units: bytes.
+/// Maximum length of an `Idempotency-Key`.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
-/// JSON with sorted names and no white space. Defaults are not filled in: they may change, and a client repeats what it sent.
+/// Serializes with sorted keys and no whitespace. Defaults are not filled in, because a retry repeats what was sent.
 fn canonical(body: &Value) -> String {
     let mut body = body.clone();
     body.sort_all_objects();
     body.to_string()
 }
 
-/// BLAKE3 of method, path, project and canonical body, each ended by a zero byte.
+/// Returns the BLAKE3 digest of the method, path, project and canonical body, each terminated by a zero byte.
 pub fn request(method: &str, path: &str, project: &str, body: &Value) -> Digest {
     let mut hasher = blake3::Hasher::new();
     for part in [method, path, project, &canonical(body)] {
@@ -22,13 +22,13 @@ pub fn request(method: &str, path: &str, project: &str, body: &Value) -> Digest 
     Digest(*hasher.finalize().as_bytes())
 }
 
-/// The digest under which the log remembers an Idempotency-Key.
+/// Returns the digest under which the log stores an `Idempotency-Key`.
 ///
 /// # Errors
-/// If it is empty, longer than [`IDEMPOTENCY_KEY_BYTES_MAX`], or not visible ASCII.
+/// If the key is empty, longer than [`IDEMPOTENCY_KEY_BYTES_MAX`] or not visible ASCII.
 pub fn idempotency(key: &[u8]) -> Result<Digest, &'static str> {
-    let fine = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
-    if fine { Ok(Digest::of(key)) } else { Err("an Idempotency-Key is 1 to 255 visible ASCII characters") }
+    let is_valid = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
+    if is_valid { Ok(Digest::of(key)) } else { Err("must be 1 to 255 visible ASCII characters") }
 }
 
 #[cfg(test)]
@@ -37,7 +37,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_order_of_fields_does_not_matter_and_everything_else_does() {
+    fn fingerprint_ignores_only_field_order() {
         let one: Value = serde_json::from_str(r#"{"a":1,"b":{"c":[1,2],"d":null}}"#).expect("json");
         let two: Value = serde_json::from_str(r#"{ "b": {"d":null,"c":[1,2]}, "a":1 }"#).expect("json");
         assert_eq!(request("POST", "/v1/jobs", "p3", &one), request("POST", "/v1/jobs", "p3", &two));
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_visible_ascii() {
+    fn key_must_be_visible_ascii() {
         assert!(idempotency(b"01JD-x").is_ok());
         for key in [&b""[..], b"a b", b"\xff", &[b'a'; 256]] {
             assert!(idempotency(key).is_err());

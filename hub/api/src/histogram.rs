@@ -1,11 +1,11 @@
-//! Reads histograms from the text of `/metrics`.
+//! Parses histograms from the output of `/metrics`.
 
-/// Upper bounds with the number of values up to each, ascending. Units: those of the metric.
+/// Cumulative buckets as `(upper bound, count)`, in ascending order.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Histogram(Vec<(f64, f64)>);
 
 impl Histogram {
-    /// The sum of all lines of a metric: over its labels and, if there are several, over the nodes' texts.
+    /// Sums all series of a metric. `text` may be the concatenated output of several nodes.
     pub fn read(text: &str, metric: &str) -> Histogram {
         let start = format!("{metric}_bucket{{");
         let mut buckets: Vec<(f64, f64)> = Vec::new();
@@ -22,7 +22,7 @@ impl Histogram {
         Histogram(buckets)
     }
 
-    /// As Prometheus estimates it: values are spread evenly within a bucket. `None` without values.
+    /// Estimates a quantile by linear interpolation within a bucket, like Prometheus. Returns `None` if empty.
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
         let rank = self.0.last().map(|(_, count)| count * quantile).filter(|rank| *rank > 0.0)?;
         let at = self.0.iter().position(|(_, count)| *count >= rank)?;
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_come_from_the_buckets_of_all_labels() {
+    fn quantiles_aggregate_all_series() {
         let text = "# TYPE a histogram\n\
             a_sum{route=\"x\"} 2.5\na_count{route=\"x\"} 2\n\
             a_bucket{le=\"1.0\",route=\"x\"} 1\na_bucket{le=\"2.0\",route=\"x\"} 2\na_bucket{le=\"+Inf\",route=\"x\"} 2\n\

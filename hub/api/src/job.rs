@@ -1,42 +1,48 @@
-//! Bodies about jobs.
+//! Jobs, their progress and their results.
 
-use crate::{submit, text};
+use crate::explain::Reason;
+use crate::{schema, submit, text};
 use forge_event::*;
 use forge_projections::accounting::Account;
-use forge_projections::jobs::{Job as Known, JobState};
+use forge_projections::jobs::Job as JobRecord;
 use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Why a job waits.
+pub use forge_projections::jobs::JobState;
+
+/// Why a job is waiting.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WaitingReason {
-    #[schema(example = "no-free-slot")]
-    pub code: String,
+    #[schema(value_type = schema::Reason)]
+    pub code: Reason,
+    /// Human-readable form of the reason.
     pub text: String,
     pub since: String,
 }
 
-/// Numbers of shards, over all stages planned so far.
+/// Shard counts across all stages planned so far.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
     pub planned: u64,
     pub queued: u64,
     pub running: u64,
     pub verified: u64,
-    /// Shards that failed in all their attempts.
+    /// Shards that exhausted their attempts.
     pub failed: u64,
-    /// Failed attempts, which are repeated.
+    /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
-    /// Each stage counts equally, also those not planned yet. Decreases only if results are taken back, and reaches 100 only when the job succeeds.
+    /// All stages weigh equally, including those not planned yet. Decreases only if results are recalled, and reaches
+    /// 100 only when the job succeeds.
     pub percent: u64,
-    /// Estimated milliseconds until all shards have results, at the present speed. Absent while the speed or the number of shards
-    /// is unknown.
+    /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_ms: Option<u64>,
 }
 
+/// Credits that a job has reserved and spent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobCredits {
     #[schema(example = "20.000000")]
@@ -45,28 +51,24 @@ pub struct JobCredits {
     pub spent: String,
 }
 
-/// How the results of a job's shards were checked. The numbers of shards add up to all.
+/// How a job's shards were verified. The counts add up to the total number of shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Verification {
-    /// Other agents computed these again, with the same result.
+    /// Shards that another agent recomputed with the same result.
     pub spot_checked: u64,
-    /// Always 0 in this version.
-    pub credible: u64,
-    /// Only checked for plausibility.
+    /// Shards that passed only the structural (plausibility) checks.
     pub structural: u64,
-    /// Always 0 in this version.
-    pub recomputed: u64,
 }
 
-/// The result of a succeeded job. `GET /v1/jobs/{id}/result` returns the document itself.
+/// Summary of a successful job's result. `GET /v1/jobs/{id}/result` returns the full document.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobResult {
     pub digest: String,
-    /// The result in a few words, for people. Absent if no number stands for all.
+    /// Short human-readable summary. Absent if the result has no headline figure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "10.4506 ± 0.0013")]
     pub summary: Option<String>,
-    /// The number that stands for the result: its mean, or the annual loss. Absent if there is none.
+    /// The headline figure, such as the mean or the average annual loss. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 10.450583572185565)]
     pub value: Option<f64>,
@@ -76,18 +78,19 @@ pub struct JobResult {
     pub standard_error: Option<f64>,
     pub version: u32,
     pub bytes: u64,
-    /// How carefully results were checked: `standard`, `high`, `critical`, or `none`.
+    /// Assurance level of the verification: `standard`, `high`, `critical` or `none`.
     pub assurance: String,
-    /// At most this share of the shards has a wrong result, at 95 % confidence: what random checks of all recent jobs found.
+    /// Upper bound on the fraction of wrong shard results at 95% confidence, based on recent spot checks of all jobs.
     #[schema(example = "0.000183")]
     pub error_bound: String,
     pub verification: Verification,
-    /// Providers whose agents computed the shards, without those that only checked. Absent for jobs of older versions.
+    /// Number of providers whose agents computed the shards, not counting spot checks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub providers: Option<u32>,
-    /// Checks that were due and that no other agent could do, or did.
-    pub missed_checks: u64,
-    /// Position of the last `job.recalled`: an agent that computed part of this result gave wrong results elsewhere. Run the job again.
+    /// Spot checks that were skipped because no eligible agent completed them.
+    pub skipped_checks: u64,
+    /// Index of the latest `job.recalled` event: an agent that contributed to this result was later proven wrong, so
+    /// the job should be rerun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recalled_index: Option<u64>,
 }
@@ -99,7 +102,7 @@ pub struct JobError {
     pub detail: String,
 }
 
-/// A job.
+/// A job and its current status.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Job {
     #[schema(example = "j1842")]
@@ -107,13 +110,12 @@ pub struct Job {
     pub project: String,
     pub kind: String,
     pub name: Option<String>,
-    /// `planning`, `queued`, `running`, `verifying` (all results are there, and some are being computed again), `reducing`,
-    /// `paused`, `succeeded`, `failed` or `cancelled`; later versions may add others.
-    pub state: String,
+    #[schema(value_type = schema::JobState)]
+    pub state: JobState,
     pub waiting_reason: Option<WaitingReason>,
     pub progress: Progress,
     pub credits: JobCredits,
-    /// Digest of the first stage's plan, as `POST /v1/plans` returns it and `expect_plan` takes it.
+    /// Digest of the first stage's plan, as returned by `POST /v1/plans` and accepted by `expect_plan`.
     pub plan_digest: Option<String>,
     pub result: Option<JobResult>,
     pub error: Option<JobError>,
@@ -121,31 +123,40 @@ pub struct Job {
     pub updated_index: u64,
     pub created_at: String,
     pub updated_at: String,
-    /// Absent while the job is open. `updated_at` may be later, for example if the result was recalled.
+    /// Absent until the job finishes. `updated_at` can be later, for example after a recall.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<String>,
     pub priority: u8,
-    #[schema(value_type = Object)]
-    pub labels: Map<String, Value>,
-    /// Details from the spec and the plans so far. The fields depend on the kind, and may change. Absent in lists.
+    pub labels: BTreeMap<String, String>,
+    /// Kind-specific details from the spec and the plans so far. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"model": "european", "samples": 1000000, "shard_cells": 250000}))]
     pub metadata: Option<Map<String, Value>>,
-    /// What was submitted, with all defaults filled in. `POST /v1/jobs` takes it again. Absent in lists.
+    /// The submitted request with all defaults filled in, which can be resubmitted as is. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"kind": "null", "spec": {"shards": 3}, "priority": 5}))]
     pub request: Option<Map<String, Value>>,
+    /// Present only if the request used `wait`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meta: Option<WaitOutcome>,
+}
+
+/// How a long poll ended.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct WaitOutcome {
+    /// True if `wait` elapsed before the job changed or finished.
+    pub timed_out: bool,
 }
 
 impl Job {
-    /// The response to `POST /v1/jobs`. It depends on the submission alone, so a repeated request gets the same bytes.
+    /// Builds the response to `POST /v1/jobs`. It depends only on the submission, so a retry gets identical bytes.
     pub fn at_submission(id: JobId, submitted: &JobSubmitted, at: Timestamp) -> Job {
         Job {
             id: id.to_string(),
             project: submitted.project.to_string(),
             kind: submitted.kind.clone(),
             name: submitted.name.clone(),
-            state: JobState::Planning.name().into(),
+            state: JobState::Planning,
             waiting_reason: None,
             progress: Progress::default(),
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string() },
@@ -158,18 +169,19 @@ impl Job {
             updated_at: at.to_string(),
             ended_at: None,
             priority: submitted.priority,
-            labels: submitted.labels.iter().map(|(k, v)| (k.clone(), Value::from(v.as_str()))).collect(),
+            labels: submitted.labels.iter().cloned().collect(),
             metadata: None,
             request: None,
+            meta: None,
         }
     }
 
-    /// The job's present state.
-    pub fn of(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+    /// Builds the job's current status.
+    pub fn of(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
         let submitted = Job::at_submission(id, &job.submitted, job.created_at);
         let escrow = world.accounting.balance(Account::JobEscrow(id));
         Job {
-            state: world.state_of(id, job).name().into(),
+            state: world.state_of(id, job),
             waiting_reason: waiting_reason(id, job, world),
             progress: progress(id, job, world, adapters),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
@@ -184,7 +196,7 @@ impl Job {
     }
 
     /// Adds `metadata` and `request`.
-    pub fn with_details(mut self, id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+    pub fn with_details(mut self, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
         let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
         let plans: Vec<&[u8]> = world.valid_stages(id).map(|(_, stage)| &*stage.plan_body).collect();
         self.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
@@ -192,13 +204,13 @@ impl Job {
         self
     }
 
-    /// Changes whenever the job does.
-    pub fn etag(id: JobId, job: &Known) -> String {
+    /// Returns an ETag that changes whenever the job does.
+    pub fn etag(id: JobId, job: &JobRecord) -> String {
         format!("\"{id}@{}\"", job.updated)
     }
 }
 
-fn progress(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> Progress {
+fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Progress {
     let verified = job.accepted_count.min(job.shard_count);
     let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
     Progress {
@@ -213,7 +225,7 @@ fn progress(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> P
     }
 }
 
-fn percent(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> u64 {
+fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> u64 {
     if job.state == JobState::Succeeded {
         return 100;
     }
@@ -223,7 +235,7 @@ fn percent(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> u6
         .filter(|_| !last.last)
         .map_or(1, |adapter| adapter.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
     let planned = done + 1;
-    // After a stage that is not the last there is at least one more, whatever the family expected.
+    // A stage that is not the last is followed by at least one more, whatever the adapter predicted.
     let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
     let before: u64 = job.shard_count - last.shards.count();
     let now = job.accepted_count.saturating_sub(before).min(last.shards.count());
@@ -232,16 +244,11 @@ fn percent(id: JobId, job: &Known, world: &World, adapters: &dyn Adapters) -> u6
     u64::try_from(percent).unwrap_or(99).min(99)
 }
 
-fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
+fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
     let spot_checks = world.added.verification.of_succeeded.get(&id).cloned().unwrap_or_default();
     let spot_checked = spot_checks.confirmed_count;
-    let verification = Verification {
-        spot_checked,
-        credible: 0,
-        structural: job.shard_count.saturating_sub(spot_checked),
-        recomputed: 0,
-    };
+    let verification = Verification { spot_checked, structural: job.shard_count.saturating_sub(spot_checked) };
     let (assurance, error_bound) = world.assurance_of(id);
     let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
     let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
@@ -253,7 +260,7 @@ fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
         version: result.version,
         bytes: result.bytes,
         providers: world.added.provider_counts.get(&id).copied(),
-        missed_checks: spot_checks.missed_count,
+        skipped_checks: spot_checks.missed_count,
         recalled_index: spot_checks.recalled.map(|index| index.0),
         assurance: assurance.into(),
         error_bound,
@@ -261,46 +268,58 @@ fn result(id: JobId, job: &Known, world: &World) -> Option<JobResult> {
     })
 }
 
-/// A quick estimate of the reason, with the codes of the scheduler's explanation.
-fn waiting_reason(id: JobId, job: &Known, world: &World) -> Option<WaitingReason> {
+/// Approximates the scheduler's explanation cheaply enough for lists.
+fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingReason> {
     let since = job.updated_at.to_string();
-    let reason = |code: &str, text: &str| WaitingReason { code: code.into(), text: text.into(), since };
+    let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
     if world.state_of(id, job) == JobState::Paused {
-        return Some(reason("paused", "the job is paused; no shard is started until it is resumed"));
+        return Some(reason(Reason::Paused, "The job is paused"));
     }
     if world.jobs.is_unpaid(id, job) {
-        let text =
-            "waiting for credits, or for room for what the job keeps between its results; explain says for which";
-        return Some(reason("waiting-for-credits", text));
+        return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
     }
     if job.state != JobState::Queued {
         return None;
     }
     let required = &job.submitted.requirements;
     Some(if world.agents.sessions.is_empty() {
-        reason("no-agents", "no agent is connected")
+        reason(Reason::NoAgents, "No agents are connected")
     } else if !world.scheduler.classes.iter().any(|class| class.meets(required)) {
-        reason("no-matching-agent", "no agent meets the requirements; explain says which one excludes them")
+        reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
-        reason("no-free-slot", "waiting for a matching agent with room; explain says for which")
+        reason(Reason::NoFreeSlot, ALL_BUSY)
     })
 }
 
-/// Numbers of jobs.
+pub(crate) const ALL_BUSY: &str = "All matching agents are busy";
+
+/// The jobs that are waiting for one reason.
+#[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct WaitingCounts {
+    pub jobs: u64,
+    /// Queued shards of these jobs.
+    pub shards: u64,
+}
+
+/// Job counts and total cost.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobSummary {
     pub total: u64,
-    #[schema(value_type = Object)]
-    pub by_state: Map<String, Value>,
-    #[schema(value_type = Object)]
-    pub by_kind: Map<String, Value>,
-    /// What these jobs have cost so far, together.
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub by_state: BTreeMap<JobState, u64>,
+    pub by_kind: BTreeMap<String, u64>,
+    /// Total cost of these jobs so far.
     #[schema(example = "1.400000")]
-    #[serde(default)]
     pub credits_spent: String,
-    /// Jobs that wait, by reason, and those of their shards without an agent: `{"no-free-slot": {"jobs": 2, "shards": 310}}`.
-    #[schema(value_type = Object)]
-    #[serde(default)]
-    pub waiting: Map<String, Value>,
+    /// Waiting jobs, keyed by reason.
+    #[schema(value_type = BTreeMap<String, WaitingCounts>)]
+    pub waiting: BTreeMap<Reason, WaitingCounts>,
     pub as_of_index: u64,
+}
+
+impl JobSummary {
+    /// Returns the number of jobs in any of `states`.
+    pub fn count(&self, states: &[JobState]) -> u64 {
+        states.iter().filter_map(|state| self.by_state.get(state)).sum()
+    }
 }

@@ -1,12 +1,12 @@
-//! API keys as text: `fk_<label>_k<index>_<43 base62><6 base62 CRC-32>`.
+//! The API key format: `fk_<label>_k<index>_<43 base62 digits><6 base62 digits of CRC-32>`.
 
 use core::fmt;
 use forge_event::{Digest, KeyId};
 use subtle::ConstantTimeEq;
 
-/// Random bytes of a key.
+/// Length of a key's random secret.
 pub const SECRET_BYTES: usize = 32;
-/// Separates this use of BLAKE3 from every other one.
+/// BLAKE3 domain separation string.
 const CONTEXT: &str = "forge-hub 2026-11-23 API key digest v1";
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 const SECRET_DIGITS: usize = 43;
@@ -26,21 +26,20 @@ impl fmt::Debug for ApiKey {
     }
 }
 
-/// Why a text is not an API key.
-const FORM: &str = "an API key looks like fk_<label>_k<number>_<49 characters>";
-const CHECKSUM: &str = "the API key is misspelt or cut: its checksum does not fit";
+const FORM: &str = "malformed API key; expected fk_<label>_k<number>_<49 characters>";
+const CHECKSUM: &str = "API key checksum mismatch; the key is mistyped or truncated";
 
-/// The digest of a secret, which the log stores.
+/// Returns the digest of a secret, which is all that the log stores.
 pub fn digest(secret: &[u8; SECRET_BYTES]) -> Digest {
     Digest(blake3::derive_key(CONTEXT, secret))
 }
 
-/// Compares in constant time.
+/// Compares two digests in constant time.
 pub fn digests_equal(one: &Digest, two: &Digest) -> bool {
     one.0.ct_eq(&two.0).into()
 }
 
-/// The key's text. Characters of `label` that an HTTP header cannot carry become `-`.
+/// Formats a key. Characters of `label` that are unsafe in an HTTP header are replaced with `-`.
 pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
     let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
     let mut label: String = label.chars().take(LABEL_BYTES_MAX).map(|c| if fits(c) { c } else { '-' }).collect();
@@ -52,10 +51,10 @@ pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
     text + &sum
 }
 
-/// Reads a key's text.
+/// Parses a key.
 ///
 /// # Errors
-/// If the text is malformed. Whether the key exists is not checked here.
+/// If the key is malformed. Does not check that the key exists.
 pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
     let rest = text.strip_prefix("fk_").filter(|_| text.is_ascii()).ok_or(FORM)?;
     let mut parts = rest.rsplitn(3, '_');
@@ -75,14 +74,14 @@ pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
     Ok(ApiKey { id, secret })
 }
 
-/// CRC-32 in base 62. It finds typing errors without a look into the log.
+/// CRC-32 in base 62, which catches typos without a lookup.
 fn check(text: &str) -> String {
     let mut number = [0; SECRET_BYTES];
     number[SECRET_BYTES - 4..].copy_from_slice(&crc32fast::hash(text.as_bytes()).to_be_bytes());
     base62::<CHECK_DIGITS>(number)
 }
 
-/// The last digits of a big-endian number.
+/// Returns the last `COUNT` base-62 digits of a big-endian number.
 fn base62<const COUNT: usize>(mut number: [u8; SECRET_BYTES]) -> String {
     let mut digits = [0; COUNT];
     for digit in digits.iter_mut().rev() {
@@ -97,7 +96,7 @@ fn base62<const COUNT: usize>(mut number: [u8; SECRET_BYTES]) -> String {
     digits.map(char::from).iter().collect()
 }
 
-/// `number · 62 + digit`; `None` if it passes 2²⁵⁶.
+/// Computes `number · 62 + digit` in place. Returns `None` on overflow.
 fn multiply_add(number: &mut [u8; SECRET_BYTES], digit: u8) -> Option<()> {
     let mut carry = u32::from(digit);
     for byte in number.iter_mut().rev() {
@@ -117,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_reads_back_as_written() {
+    fn key_round_trips() {
         for seed in 0..50 {
             let text = compose("dev", KeyId(9), &secret(seed));
             assert_eq!(text.len(), "fk_dev_k9_".len() + 49);
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn every_single_misspelling_is_seen() {
+    fn any_single_typo_is_detected() {
         let text = compose("dev", KeyId(9), &secret(1));
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_is_not_shown_by_debug() {
+    fn debug_output_hides_the_secret() {
         let key = ApiKey { id: KeyId(9), secret: secret(1) };
         assert_eq!(format!("{key:?}"), "ApiKey(k9)");
     }

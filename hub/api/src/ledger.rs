@@ -1,9 +1,13 @@
-//! Bodies of the ledger endpoints.
+//! Account balances, statements and payouts.
 
 use crate::csv;
+use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use forge_projections::accounting::Account;
+
+/// The balance of one account.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AccountBalance {
     #[schema(example = "project:p3:available")]
@@ -12,10 +16,10 @@ pub struct AccountBalance {
     pub balance: String,
 }
 
-/// What one event changed about an account.
+/// The effect of one event on an account.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LedgerEntry {
-    /// Position in the log.
+    /// Log index of the event.
     pub index: u64,
     pub at: String,
     #[schema(example = "credit.held")]
@@ -23,15 +27,15 @@ pub struct LedgerEntry {
     /// Negative if credits left the account.
     #[schema(example = "-12.500000")]
     pub amount: String,
-    /// After the change. Only in statements.
+    /// Balance after the entry. Present only in statements.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<String>,
     pub job: Option<String>,
-    /// What the operator wrote when he issued credits.
+    /// The reference that the operator supplied when issuing or paying out credits.
     pub reference: Option<String>,
 }
 
-/// `GET /v1/ledger/statements`. Opening balance and amounts add up to the closing balance.
+/// An account statement. The opening balance plus all entries equals the closing balance.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Statement {
     #[schema(example = "project:p3:available")]
@@ -44,7 +48,7 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// One line for each entry, under a line with the names of the columns.
+    /// Formats the entries as CSV with a header row.
     pub fn csv(&self) -> String {
         let mut lines = String::from("time,index,type,job,reference,amount,balance\n");
         for entry in &self.entries {
@@ -66,7 +70,7 @@ impl Statement {
     }
 }
 
-/// `GET /v1/ledger/trial-balance`: the sum over all accounts is zero.
+/// The sum of all accounts, which is always zero.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TrialBalance {
     #[schema(example = "0.000000")]
@@ -75,7 +79,7 @@ pub struct TrialBalance {
     pub as_of_index: u64,
 }
 
-/// The answer to `POST /v1/projects/{id}/credits`.
+/// Credits issued to a project.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Transfer {
     #[schema(example = "t9")]
@@ -85,7 +89,7 @@ pub struct Transfer {
     pub reference: String,
 }
 
-/// Credits that a provider asked for.
+/// A payout requested by a provider.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Payout {
     #[schema(example = "t1900")]
@@ -95,12 +99,19 @@ pub struct Payout {
     pub requested_at: String,
 }
 
-/// What became of a payout.
+named! {
+    /// How a payout was settled.
+    #[derive(ToSchema)]
+    pub enum PayoutState {
+        Paid = "paid",
+        Returned = "returned",
+    }
+}
+
+/// A settled payout.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct PayoutEnd {
+pub struct SettledPayout {
     #[schema(example = "t1900")]
     pub id: String,
-    /// `paid` or `returned`.
-    #[schema(example = "paid")]
-    pub state: String,
+    pub state: PayoutState,
 }

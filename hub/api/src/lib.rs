@@ -1,6 +1,7 @@
-//! The REST API's request and response bodies, and its problem codes.
+//! Request and response bodies of the REST API, and its problem codes.
 //!
-//! Shared by the hub, the CLI and the tests. Has no access to sockets, clocks or randomness.
+//! Shared by the hub, the CLI, the dashboard and the tests. This crate performs no I/O and uses neither clocks nor
+//! randomness.
 
 pub mod activity;
 pub mod agent;
@@ -14,6 +15,7 @@ pub mod convergence;
 pub mod csv;
 pub mod diff;
 pub mod event;
+pub mod explain;
 pub mod fields;
 pub mod fingerprint;
 pub mod histogram;
@@ -28,6 +30,7 @@ pub mod problem;
 pub mod project;
 pub mod readable;
 pub mod requests;
+mod schema;
 pub mod shard;
 pub mod strict;
 pub mod submit;

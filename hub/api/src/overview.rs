@@ -1,22 +1,22 @@
-//! What an operator looks at first: why shards wait, and how long things take. For the dashboard and `forge top`.
+//! Figures shared by the dashboard's overview and `forge top`: why shards are waiting, and latencies.
 
 use crate::histogram::Histogram;
-use crate::job::Job;
+use crate::job::{ALL_BUSY, Job};
 use serde::Serialize;
 
-/// The states of jobs that people call waiting, as the parameter `state` takes them.
+/// The value of the `state` query parameter that selects waiting jobs.
 pub const WAITING: &str = "planning,queued,paused";
 
-/// Names of the histograms in `/metrics`, and what they measure.
+/// Histograms in `/metrics`, with their labels.
 const STEPS: [(&str, &str); 4] = [
-    ("http_server_request_duration_seconds", "Answer a request"),
-    ("forge_raft_commit_seconds", "Commit to a majority of the nodes"),
-    ("forge_log_fsync_seconds", "Write to this node’s disk"),
-    ("forge_shard_run_seconds", "Compute a shard, with its transfer"),
+    ("http_server_request_duration_seconds", "API request"),
+    ("forge_raft_commit_seconds", "Raft commit"),
+    ("forge_log_fsync_seconds", "Log fsync"),
+    ("forge_shard_run_seconds", "Shard turnaround"),
 ];
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
-/// Shards that wait for the same reason.
+/// Shards that are waiting for the same reason.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Waiting {
     pub reason: String,
@@ -24,13 +24,11 @@ pub struct Waiting {
     pub jobs: u64,
 }
 
-/// What waits in these jobs, most shards first.
+/// Groups the queued shards of `jobs` by reason, largest group first.
 pub fn waiting<'j>(jobs: impl IntoIterator<Item = &'j Job>) -> Vec<Waiting> {
     let mut reasons: Vec<Waiting> = Vec::new();
     for job in jobs.into_iter().filter(|job| job.progress.queued > 0 || job.waiting_reason.is_some()) {
-        // What comes after a semicolon is advice.
-        let given = job.waiting_reason.as_ref().and_then(|reason| reason.text.split(';').next());
-        let reason = given.unwrap_or("all matching agents are busy");
+        let reason = job.waiting_reason.as_ref().map_or(ALL_BUSY, |reason| &reason.text);
         let at = reasons.iter().position(|known| known.reason == reason).unwrap_or_else(|| {
             reasons.push(Waiting { reason: reason.into(), shards: 0, jobs: 0 });
             reasons.len() - 1
@@ -42,14 +40,13 @@ pub fn waiting<'j>(jobs: impl IntoIterator<Item = &'j Job>) -> Vec<Waiting> {
     reasons
 }
 
-/// How long the steps of the work take on one node, from its `/metrics`: the median, and the slowest 1 % and 0.1 %. Steps that
-/// were not measured yet are left out. Units: seconds.
+/// Returns the p50, p99 and p99.9 latencies in seconds from a node's `/metrics`, omitting histograms without samples.
 pub fn latencies(metrics: &str) -> Vec<(&'static str, [f64; 3])> {
     STEPS.iter().filter_map(|(metric, name)| Some((*name, quantiles(metrics, metric)?))).collect()
 }
 
 fn quantiles(metrics: &str, metric: &str) -> Option<[f64; 3]> {
     let measured = Histogram::read(metrics, metric);
-    let [median, late, latest] = QUANTILES.map(|quantile| measured.quantile(quantile));
-    Some([median?, late?, latest?])
+    let [p50, p99, p999] = QUANTILES.map(|quantile| measured.quantile(quantile));
+    Some([p50?, p99?, p999?])
 }

@@ -1,75 +1,100 @@
 //! The response to `POST /v1/plans`.
 
+use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// An estimate, in seconds.
+/// Quantiles of an estimated time, in seconds.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct Seconds {
+pub struct SecondsEstimate {
     pub p50: f64,
     pub p95: f64,
 }
 
-/// An estimate, as durations.
+/// Quantiles of an estimated time, as duration strings.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct Spans {
+pub struct DurationEstimate {
     #[schema(example = "17s")]
     pub p50: String,
     #[schema(example = "34s")]
     pub p95: String,
 }
 
+named! {
+    /// The source of a time estimate.
+    #[derive(ToSchema)]
+    pub enum EstimateBasis {
+        /// The measured speed of matching agents.
+        Measured = "measured",
+        /// The job kind's cost model alone.
+        Model = "model",
+    }
+}
+
+/// The shards of a job's first stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedShards {
     pub count: u64,
-    /// Time for one shard on one slot.
-    pub est_seconds: Seconds,
-    /// `learnt`: from the measured speed of matching agents; `model`: from the family's cost model alone.
-    #[schema(example = "learnt")]
-    pub est_basis: String,
+    /// Time to compute one shard on one slot.
+    pub est_seconds: SecondsEstimate,
+    pub est_basis: EstimateBasis,
 }
 
-/// Work that is repeated to verify results, as a share of the job's work.
+/// Redundant work for verification, as a fraction of the job's own work.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Replication {
     pub floor: f64,
     pub expected_overhead: f64,
 }
 
+/// Range of the estimated cost.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedCredits {
     pub low: String,
     pub high: String,
 }
 
+/// Connected agents that meet the requirements.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Capacity {
     pub matching_agents: u64,
     pub idle: u64,
 }
 
-/// An agent that cannot run shards of this job.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct RejectedAgent {
-    /// Null for callers who may not see agents.
-    #[schema(example = "a37")]
-    pub agent: Option<String>,
-    /// The reason: `offline`, `draining`, `cpu-class`, `gpu`, `memory`, `region` or `software`; later versions may add others.
-    #[schema(example = "cpu-class")]
-    pub code: String,
+named! {
+    /// Why an agent cannot run a job: its state, or the first requirement that it does not meet.
+    #[derive(ToSchema)]
+    pub enum Mismatch {
+        Offline = "offline",
+        Draining = "draining",
+        CpuClass = "cpu-class",
+        Gpu = "gpu",
+        Memory = "memory",
+        Region = "region",
+        Software = "software",
+    }
 }
 
-/// What a job would need.
+/// An agent that cannot run the job.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RejectedAgent {
+    /// Null if the caller is not allowed to see agents.
+    #[schema(example = "a37")]
+    pub agent: Option<String>,
+    pub code: Mismatch,
+}
+
+/// Estimated size, cost and duration of a job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Plan {
-    /// Digest of the first stage's plan. `expect_plan` takes it, or its first digits.
+    /// Digest of the first stage's plan. Pass it, or a prefix of it, as `expect_plan`.
     pub digest: String,
     pub kind: String,
     pub shards: PlannedShards,
     pub replication: Replication,
     pub credits: PlannedCredits,
-    /// Time from submission to result if no other job is ahead; null while no agent matches.
-    pub eta: Option<Spans>,
+    /// Time from submission to result on an otherwise idle cluster; null if no agent matches.
+    pub eta: Option<DurationEstimate>,
     pub capacity: Capacity,
     /// At most 100.
     pub rejected_agents: Vec<RejectedAgent>,

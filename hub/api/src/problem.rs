@@ -1,4 +1,4 @@
-//! Error bodies: `application/problem+json` (RFC 9457).
+//! Error responses: `application/problem+json` (RFC 9457).
 
 use crate::code::Code;
 use forge_projections::{CommandError, FieldFault, Refusing, Rejection};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-/// A fault of one field.
+/// An error in one field of a request body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FieldError {
     /// JSON pointer into the body, as a URI fragment: `#/limits/max_credits`.
@@ -18,6 +18,16 @@ pub struct FieldError {
 }
 
 /// An error response. The code determines `type`, `retryable` and `outcome`; code and status determine `title`.
+///
+/// # Examples
+/// ```
+/// use forge_api::{Code, Problem};
+///
+/// let problem = Problem::not_found("job j1842").with_fix("run `forge job list`");
+/// let body = problem.to_value();
+/// assert_eq!(body["status"], 404);
+/// assert_eq!(Problem::from_value(&body).map(|problem| problem.code), Some(Code::NotFound));
+/// ```
 #[derive(Clone, PartialEq, Debug)]
 pub struct Problem {
     pub code: Code,
@@ -25,20 +35,20 @@ pub struct Problem {
     pub detail: String,
     pub errors: Vec<FieldError>,
     pub fix: Vec<String>,
-    /// Further fields: what the REST middleware knows about the request (`instance`, `request_id`, `log_index`), and others
-    /// such as `first_index`.
+    /// Extension members: request context added by the middleware (`instance`, `request_id`, `log_index`) and
+    /// code-specific ones such as `first_index`.
     pub more: Box<Map<String, Value>>,
 }
 
-/// The error body of every failed request.
-#[derive(Serialize, ToSchema)]
+/// The body of every error response (RFC 9457).
+#[derive(Serialize, Deserialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct ProblemBody {
     #[schema(example = "/docs/errors/quota-exceeded")]
     pub r#type: String,
     pub title: String,
     pub status: u16,
-    /// See `GET /docs/errors`. Later versions may add codes.
+    /// See `GET /docs/errors`.
     #[schema(example = "quota-exceeded")]
     pub code: String,
     pub detail: String,
@@ -46,11 +56,27 @@ pub struct ProblemBody {
     pub request_id: Option<String>,
     pub log_index: Option<u64>,
     pub retryable: bool,
-    /// `not_applied`, or `unknown`: the request may have been applied.
+    /// `not_applied`, or `unknown` if the request may have been applied.
     pub outcome: String,
     pub errors: Vec<FieldError>,
-    /// Suggestions for people.
+    /// Human-readable suggestions.
     pub fix: Vec<String>,
+}
+
+/// An entry in the index of problem codes.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ErrorPage {
+    pub code: String,
+    pub status: u16,
+    pub title: String,
+    /// Path of the code's documentation.
+    pub page: String,
+}
+
+/// The index of problem codes.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ErrorIndex {
+    pub data: Vec<ErrorPage>,
 }
 
 impl Problem {
@@ -65,24 +91,24 @@ impl Problem {
         }
     }
 
-    /// 404. Also for objects that the caller may not see.
+    /// Returns a 404. Also used for objects that the caller is not allowed to see.
     pub fn not_found(what: impl core::fmt::Display) -> Problem {
-        Problem::new(Code::NotFound, format!("there is no {what}"))
+        Problem::new(Code::NotFound, format!("{what} not found"))
     }
 
-    /// A malformed query parameter or header (400).
+    /// Returns a 400 for a malformed query parameter or header.
     pub fn bad_parameter(name: &str, detail: impl core::fmt::Display) -> Problem {
         Problem::new(Code::InvalidRequest, format!("{name}: {detail}"))
     }
 
-    /// Faults of fields (422). The problem takes the code of the first fault, if that is a problem code.
+    /// Returns a 422 for invalid fields, using the first error's code if it is a problem code.
     pub fn fields(faults: Vec<FieldFault>) -> Problem {
         let first = faults.first();
         let code =
             first.and_then(|f| Code::named(&f.code)).filter(|c| c.status() == 422).unwrap_or(Code::InvalidRequest);
         let detail = match first {
             Some(f) => format!("{}: {}", fragment(&f.pointer), f.detail),
-            None => "the request is not valid".into(),
+            None => "invalid request".into(),
         };
         let mut problem = Problem::new(code, detail);
         problem.status = 422;
@@ -102,7 +128,7 @@ impl Problem {
         self
     }
 
-    /// Adds a further field.
+    /// Adds an extension member.
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Problem {
         self.more.insert(name.into(), value.into());
         self
@@ -110,12 +136,12 @@ impl Problem {
 
     fn title(&self) -> &'static str {
         match (self.code, self.status) {
-            (Code::InvalidRequest, 422) => "A field of the request has a wrong value",
+            (Code::InvalidRequest, 422) => "Invalid field value",
             (code, _) => code.title(),
         }
     }
 
-    /// The body.
+    /// Returns the response body.
     pub fn to_value(&self) -> Value {
         let mut body = json!({
             "type": self.code.path(),
@@ -139,11 +165,10 @@ impl Problem {
         body
     }
 
-    /// Parses an error body. A code that this version does not know is replaced by one with the same status.
+    /// Parses a response body. Returns `None` if it is not a problem with a known code.
     pub fn from_value(body: &Value) -> Option<Problem> {
         let status = u16::try_from(body.get("status")?.as_u64()?).ok()?;
-        let name = body.get("code")?.as_str()?;
-        let code = Code::named(name).unwrap_or_else(|| nearest(status));
+        let code = Code::named(body.get("code")?.as_str()?)?;
         let text = |field: &str| body.get(field).and_then(Value::as_str).map(String::from);
         let mut problem = Problem::new(code, text("detail").unwrap_or_default());
         problem.status = status;
@@ -156,11 +181,6 @@ impl Problem {
         }
         Some(problem)
     }
-}
-
-fn nearest(status: u16) -> Code {
-    let same = Code::ALL.iter().copied().find(|c| c.status() == status);
-    same.unwrap_or(if status < 500 { Code::InvalidRequest } else { Code::Internal })
 }
 
 fn fragment(pointer: &str) -> String {
@@ -197,7 +217,7 @@ impl From<Rejection> for Problem {
             Rejection::EnrolmentSpent => Problem::new(Code::EnrolmentSpent, detail),
             Rejection::TokenUnknown => Problem::new(Code::TokenUnknown, detail),
             Rejection::QuorumAtRisk { .. } => Problem::new(Code::QuorumAtRisk, detail),
-            // Only commands of agents and nodes are rejected with these. A REST caller that gets one has found a bug.
+            // Only commands from agents and nodes are rejected this way, so reaching this from REST is a bug.
             Rejection::StaleEpoch { .. }
             | Rejection::AgentUnknown
             | Rejection::TooManyUnsealed { .. }
@@ -213,13 +233,13 @@ impl From<CommandError> for Problem {
     fn from(error: CommandError) -> Problem {
         match error {
             CommandError::Rejected(rejection) => rejection.into(),
-            CommandError::NoLeader => Problem::new(Code::NoLeader, "no leader is known; try again"),
+            CommandError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
             CommandError::Overloaded => Problem::new(Code::Overloaded, "the leader's queue is full; try again"),
             CommandError::Refusing(Refusing::Draining) => {
-                Problem::new(Code::Draining, "the node is shutting down; ask another")
+                Problem::new(Code::Draining, "the node is shutting down; try another node")
             }
             CommandError::Refusing(Refusing::StorageDegraded) => {
-                Problem::new(Code::StorageDegraded, "the node is short of disk space; reads go on")
+                Problem::new(Code::StorageDegraded, "the node is low on disk space and only serves reads")
             }
             CommandError::Unknown => Problem::new(Code::OutcomeUnknown, Code::OutcomeUnknown.example()),
             CommandError::Internal => Problem::new(Code::Internal, Code::Internal.example()),
@@ -232,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sole_unknown_field_names_the_problem() {
+    fn first_field_error_determines_the_code() {
         let fault = FieldFault {
             pointer: "/spec/sample".into(),
             code: "unknown-field".into(),
@@ -246,25 +266,19 @@ mod tests {
     }
 
     #[test]
-    fn a_field_code_that_is_no_problem_code_is_an_invalid_request() {
+    fn other_field_errors_are_invalid_requests() {
         let fault =
             FieldFault { pointer: "/priority".into(), code: "out-of-range".into(), detail: "0 to 9".into(), fix: None };
         let problem = Problem::fields(vec![fault]);
         assert_eq!((problem.code, problem.status), (Code::InvalidRequest, 422));
-        assert_eq!(problem.to_value()["title"], "A field of the request has a wrong value");
+        assert_eq!(problem.to_value()["title"], "Invalid field value");
     }
 
     #[test]
-    fn a_body_reads_back_as_written() {
+    fn body_round_trips() {
         let mut problem =
             Problem::new(Code::IdempotencyKeyReuse, "used").with("first_index", 7).with_fix("choose another");
         problem = problem.with("log_index", 9);
         assert_eq!(Problem::from_value(&problem.to_value()), Some(problem));
-    }
-
-    #[test]
-    fn a_code_of_a_later_hub_is_read_by_its_status() {
-        let body = serde_json::json!({"status": 404, "code": "gone-fishing", "detail": "x"});
-        assert_eq!(Problem::from_value(&body).map(|p| p.code), Some(Code::NotFound));
     }
 }

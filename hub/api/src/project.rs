@@ -1,44 +1,47 @@
-//! Bodies about projects, quotas and API keys.
+//! Projects, quotas and API keys.
 
 use crate::requests::QuotaRequest;
-use crate::text;
+use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::accounting::Account;
 use forge_projections::budgets::Budget;
-use forge_projections::projects::{Key as KnownKey, Project as Known};
+use forge_projections::projects::{Key as KeyRecord, Project as ProjectRecord};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Memory for the accumulators of a project's open jobs: the partial results, which every node and every snapshot holds.
+pub use forge_event::Scope;
+
+/// Memory used by the accumulators (partial results) of a project's active jobs, on every node and in every snapshot.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct VMem {
-    /// Measured on the node that answered.
+    /// Measured on the node that served the request.
     pub used_bytes: u64,
-    /// Upper bound of what the open jobs can need. A job that would exceed the budget gets 429, or waits with `allow_wait`.
+    /// Worst-case usage of the active jobs. A job that would exceed the budget is rejected with 429, or waits if it sets
+    /// `allow_wait`.
     pub charged_bytes: u64,
     pub budget_bytes: u64,
 }
 
-/// Limits of a project. Null means no limit.
+/// The effective limits of a project. Null means unlimited.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Limits {
     /// Credits in escrow.
     pub credits: Option<String>,
-    /// Shards being computed.
+    /// Running shards.
     pub shards: Option<u64>,
     pub blob_bytes: u64,
     pub blob_count: u64,
-    /// Memory for the accumulators of open jobs.
+    /// Memory for the accumulators of active jobs.
     pub vmem_bytes: u64,
-    /// Concurrent blob uploads on each node.
+    /// Concurrent blob uploads per node.
     pub uploads: u32,
-    /// Credits that jobs may reserve a day (UTC). What they did not use comes back.
+    /// Credits that jobs can reserve per day (UTC). Unused reservations are returned.
     pub credits_per_day: Option<String>,
     pub submissions_per_minute: Option<u32>,
 }
 
-/// What a project uses now.
+/// A project's current usage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Used {
     pub credits: String,
@@ -46,26 +49,26 @@ pub struct Used {
     pub blob_bytes: u64,
     pub blob_count: u64,
     pub vmem_bytes: u64,
-    /// Since midnight (UTC), or since the limit was first set. Null without a limit.
+    /// Since midnight UTC, or since the limit was first set. Null if there is no limit.
     pub credits_per_day: Option<String>,
-    /// Since the minute began. Null if there is no limit a minute.
+    /// During the current minute. Null if there is no limit.
     pub submissions_per_minute: Option<u32>,
 }
 
-/// A project's quota, the resulting limits, and what is used of them.
+/// A project's quota, effective limits and usage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Quota {
     #[schema(example = "p7")]
     pub project: String,
-    /// What was set, in the form that PUT takes.
+    /// The configured quota, in the format accepted by PUT.
     pub quota: QuotaRequest,
-    /// The limits in force: what was set, or else the defaults.
+    /// The configured quota with defaults filled in.
     pub limits: Limits,
     pub used: Used,
 }
 
 impl Quota {
-    pub fn of(id: ProjectId, project: &Known, world: &World) -> Quota {
+    pub fn of(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
         let set = &project.quota;
         let budget = world.added.budgets.get(id).copied().unwrap_or_default();
         let quota = quota_body(set, &budget);
@@ -95,7 +98,7 @@ impl Quota {
         }
     }
 
-    /// Changes with the limits (`set` is the event that set them) but not with what is used.
+    /// Returns an ETag that changes with the limits but not with usage. `set` is the event that set the limits.
     pub fn etag(id: ProjectId, set: EventIndex) -> String {
         format!("\"{id}@{set}\"")
     }
@@ -114,16 +117,16 @@ fn quota_body(set: &forge_event::Quota, budget: &Budget) -> QuotaRequest {
     }
 }
 
-/// A project. Jobs, blobs and credits belong to one project and are invisible to others.
+/// A tenant. Jobs, blobs and credits belong to one project and are invisible to all others.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Project {
     #[schema(example = "p7")]
     pub id: String,
     pub name: String,
-    /// Limit of credits in escrow.
+    /// Maximum credits in escrow.
     pub quota: Option<String>,
-    /// All limits that were set, including the one in `quota`; null means the default.
-    pub own_limits: QuotaRequest,
+    /// All configured limits, including `quota`. Null means that the default applies.
+    pub quota_overrides: QuotaRequest,
     pub weight: u16,
     pub available: String,
     pub escrow: String,
@@ -132,12 +135,12 @@ pub struct Project {
 
 impl Project {
     /// `used_bytes` comes from [`World::accumulator_bytes_by_project`].
-    pub fn of(id: ProjectId, project: &Known, world: &World, used_bytes: u64) -> Project {
+    pub fn of(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
         Project {
             id: id.to_string(),
             name: project.name.clone(),
             quota: project.quota.credits.map(|q| q.to_string()),
-            own_limits: quota_body(&project.quota, &world.added.budgets.get(id).copied().unwrap_or_default()),
+            quota_overrides: quota_body(&project.quota, &world.added.budgets.get(id).copied().unwrap_or_default()),
             weight: project.weight,
             available: text::signed_credits(world.accounting.balance(Account::ProjectAvailable(id))),
             escrow: Credits(project.escrow).to_string(),
@@ -150,48 +153,59 @@ impl Project {
     }
 }
 
+named! {
+    /// Whether an API key can be used.
+    #[derive(ToSchema)]
+    pub enum KeyState {
+        Active = "active",
+        Expired = "expired",
+        Revoked = "revoked",
+    }
+}
+
 /// An API key, without its secret.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Key {
     #[schema(example = "k12")]
     pub id: String,
     pub label: String,
-    pub scopes: Vec<String>,
+    #[schema(value_type = Vec<schema::Scope>)]
+    pub scopes: Vec<Scope>,
     /// Null for a cluster key.
     pub project: Option<String>,
     pub expires_at: Option<String>,
-    /// `live`, `revoked` or `expired`.
-    pub state: String,
+    pub state: KeyState,
 }
 
 impl Key {
-    pub fn of(id: KeyId, key: &KnownKey, at: Timestamp) -> Key {
+    pub fn of(id: KeyId, key: &KeyRecord, at: Timestamp) -> Key {
         let state = match () {
-            () if key.revoked.is_some() => "revoked",
-            () if !key.is_live(at) => "expired",
-            () => "live",
+            () if key.revoked.is_some() => KeyState::Revoked,
+            () if !key.is_live(at) => KeyState::Expired,
+            () => KeyState::Active,
         };
         Key {
             id: id.to_string(),
             label: key.label.clone(),
-            scopes: key.scopes.iter().map(|s| s.name().into()).collect(),
+            scopes: key.scopes.clone(),
             project: key.project.map(|p| p.to_string()),
             expires_at: key.expires_at.map(|t| t.to_string()),
-            state: state.into(),
+            state,
         }
     }
 }
 
-/// The answer to `POST /v1/keys`.
+/// A newly created API key, including its secret.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewKey {
     #[schema(example = "k12")]
     pub id: String,
-    /// Returned once. A repeated request gets a response without it.
+    /// Returned only once: a replayed request omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     pub label: String,
-    pub scopes: Vec<String>,
+    #[schema(value_type = Vec<schema::Scope>)]
+    pub scopes: Vec<Scope>,
     pub project: Option<String>,
     pub expires_at: Option<String>,
 }

@@ -1,10 +1,10 @@
-//! Durations, amounts and values as people read them, in the dashboard and on the command line.
+//! Human-readable formatting of durations, amounts and values for the CLI and the dashboard.
 
 use crate::summary::{grouped, rounded};
 use forge_event::Credits;
 use serde_json::Value;
 
-/// A duration with its two largest units: `0.6 s`, `44 s`, `3 min 30 s`, `2 h 50 min`.
+/// Formats a duration using its two largest units: `600 ms`, `44 s`, `3 min 30 s`, `2 h 50 min`.
 pub fn span(ms: u64) -> String {
     let pair = |large: u64, unit: &str, small: u64, rest: &str| match small {
         0 => format!("{large} {unit}"),
@@ -21,7 +21,7 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// A duration in seconds, as [`span`], but with a place after the point if it is short: `0.4 ms`.
+/// Formats a latency given in seconds like [`span`], but with one decimal place below 10 ms: `0.4 ms`.
 pub fn latency(seconds: f64) -> String {
     match seconds * 1000.0 {
         ms if ms < 10.0 => format!("{ms:.1} ms"),
@@ -29,7 +29,7 @@ pub fn latency(seconds: f64) -> String {
     }
 }
 
-/// An estimated duration, rounded so that it does not change all the time.
+/// Formats an estimated duration, rounded coarsely enough that it does not flicker between updates.
 pub fn about(ms: u64) -> String {
     let step = match ms {
         0..10_000 => 1_000,
@@ -41,14 +41,14 @@ pub fn about(ms: u64) -> String {
     span(ms.div_ceil(step).max(1) * step).replace(".0 s", " s")
 }
 
-/// A time since then, with its largest unit: `2 min`.
+/// Formats an age using its largest unit: `2 min`.
 pub fn ago(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
     let largest = units.into_iter().find(|(length, _)| ms >= *length);
     largest.map_or_else(|| format!("{} s", ms / 1_000), |(length, unit)| format!("{} {unit}", ms / length))
 }
 
-/// An amount of credits: two places, or two digits if it is smaller.
+/// Formats a credit amount with two decimal places, or with two significant digits below 0.1.
 pub fn credits(amount: &str) -> String {
     let (sign, size) = match amount.strip_prefix('-') {
         Some(size) => ("−", size),
@@ -66,7 +66,7 @@ pub fn credits(amount: &str) -> String {
     }
 }
 
-/// Less than a tenth of a credit, with two digits.
+/// Formats an amount below 0.1 credits with two significant digits.
 fn small_credits(micro: u128) -> String {
     let digits = micro.to_string().len();
     let step = 10u128.pow(digits.saturating_sub(2) as u32);
@@ -74,7 +74,7 @@ fn small_credits(micro: u128) -> String {
     format!("0.{}", text.trim_end_matches('0'))
 }
 
-/// A number of bytes: `8.6 GB`.
+/// Formats a size with a decimal prefix: `8.6 GB`.
 pub fn bytes(count: u64) -> String {
     let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")];
     let size = count as f64;
@@ -85,12 +85,12 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
-/// `1 shard`, `2,560 shards`.
+/// Formats a count with its noun: `1 shard`, `2,560 shards`.
 pub fn counted(count: u64, what: &str) -> String {
     format!("{} {what}{}", grouped(count), if count == 1 { "" } else { "s" })
 }
 
-/// A value of a spec or an event on one line.
+/// Formats a JSON value from a spec or an event on one line.
 pub fn value(value: &Value) -> String {
     match value {
         Value::Null => "–".into(),
@@ -112,14 +112,14 @@ pub fn value(value: &Value) -> String {
     }
 }
 
-/// The beginning of a digest.
+/// Abbreviates a digest. Returns `None` if `text` is not one.
 pub fn digest(text: &str) -> Option<String> {
     let hex = text.strip_prefix("blake3:").filter(|hex| hex.len() == 64 && hex.is_ascii())?;
     Some(format!("blake3:{}…", &hex[..8]))
 }
 
-/// An agent's `slowdown_percent`, as its time compared with the usual time of its class: `1.1 ×`.
-pub fn pace(percent: u64) -> String {
+/// Formats an agent's `slowdown_percent` as a factor: `1.1 ×`.
+pub fn slowdown(percent: u64) -> String {
     format!("{:.1}\u{a0}×", percent as f64 / 100.0)
 }
 
@@ -129,7 +129,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_duration_has_two_units_at_most() {
+    fn durations_use_at_most_two_units() {
         let cases = [
             (600, "600 ms"),
             (2_240, "2.2 s"),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn short_latencies_have_a_place_after_the_point() {
+    fn short_latencies_have_one_decimal_place() {
         assert_eq!([0.0004, 0.02, 3.0].map(latency), ["0.4 ms", "20 ms", "3.0 s"]);
     }
 
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_and_digests_are_cut() {
+    fn long_lists_and_digests_are_abbreviated() {
         let edges: Vec<u32> = (0..21).collect();
         assert_eq!(value(&json!(edges)), "0 … 20 (21)");
         assert_eq!(value(&json!([0.5, 0.99])), "0.5, 0.99");

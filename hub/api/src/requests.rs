@@ -19,7 +19,7 @@ pub(crate) const AMOUNT: &str = "a decimal in quotes, such as \"25.000000\"";
 type Read<T> = Result<T, Vec<FieldFault>>;
 
 /// `POST /v1/projects`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProjectRequest {
     pub name: String,
     /// Limit of credits in escrow.
@@ -40,7 +40,7 @@ pub fn project(body: &Value) -> Read<ProjectCreated> {
 }
 
 /// `PUT /v1/projects/{id}/quota`. Null or absent: the default limit, or none.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct QuotaRequest {
     /// Credits in escrow.
     #[schema(example = "500.000000")]
@@ -84,7 +84,7 @@ pub fn quota(body: &Value, project: ProjectId) -> Read<QuotaSet> {
 }
 
 /// `POST /v1/projects/{id}/credits`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CreditsRequest {
     #[schema(example = "1000.000000")]
     pub amount: String,
@@ -106,7 +106,7 @@ pub fn credits(body: &Value, project: ProjectId) -> Read<CreditsIssued> {
 }
 
 /// `POST /v1/providers/{id}/payouts`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PayoutRequest {
     #[schema(example = "25.000000")]
     pub amount: String,
@@ -122,7 +122,7 @@ pub fn payout(body: &Value, provider: ProviderId) -> Read<PayoutRequested> {
 }
 
 /// `POST /v1/payouts/{id}/confirm`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ConfirmRequest {
     /// Your own name for the payment.
     #[schema(example = "bank transfer 4711")]
@@ -136,7 +136,7 @@ pub fn confirm(body: &Value) -> Read<String> {
 }
 
 /// `POST /v1/keys`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct KeyRequest {
     /// Null or absent: a cluster key, which belongs to no project.
     pub project: Option<String>,
@@ -177,7 +177,7 @@ pub fn key(body: &Value) -> Read<KeyCreated> {
 }
 
 /// `POST /v1/providers`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProviderRequest {
     pub name: String,
 }
@@ -189,7 +189,7 @@ pub fn provider(body: &Value) -> Read<ProviderCreated> {
 }
 
 /// `POST /v1/agents/enrolments`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EnrolmentRequest {
     #[schema(example = "v12")]
     pub provider: String,
@@ -214,7 +214,7 @@ pub fn enrolment(body: &Value) -> Read<(ProviderId, bool, DurationMs)> {
 }
 
 /// `POST /v1/cluster/members`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct InviteRequest {
     /// Lifetime of the token. Default: 15 minutes.
     pub ttl: Option<String>,
@@ -239,7 +239,7 @@ fn ttl(fields: &mut Fields<'_, '_>) -> DurationMs {
 }
 
 /// `POST /v1/jobs/{id}/cancel`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ReasonRequest {
     pub reason: Option<String>,
 }
@@ -251,7 +251,7 @@ pub fn reason(body: &Value) -> Read<Option<String>> {
 }
 
 /// `POST /v1/agents/{id}/quarantine`, `release` and `remove`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TrustLevelRequest {
     /// The agent's provider sees it.
     #[schema(example = "its results differ from day to day")]
@@ -265,7 +265,7 @@ pub fn trust_level(body: &Value) -> Read<String> {
 }
 
 /// `POST /v1/cluster/leader/transfer`.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TransferRequest {
     #[schema(example = "n2")]
     pub node: String,

@@ -1,46 +1,74 @@
-//! Bodies about shards and the attempts at them.
+//! Shards and their attempts.
 
+use crate::schema;
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::jobs::{Job, JobState};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How long each phase of an attempt took. Null: unknown, or not finished.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct AttemptSeconds {
-    /// Waiting for an agent.
-    pub queue: Option<f64>,
-    /// Transfer of inputs; always null in this version.
-    pub r#in: Option<f64>,
-    /// From assignment to the end, including transfers.
-    pub run: Option<f64>,
-    /// Transfer of the result; always null in this version.
-    pub out: Option<f64>,
-    /// Checking the result.
-    pub verify: Option<f64>,
+pub use forge_event::Role;
+
+named! {
+    /// The state of a shard.
+    #[derive(ToSchema)]
+    pub enum ShardState {
+        Queued = "queued",
+        /// Waiting before the next attempt.
+        Backoff = "backoff",
+        Running = "running",
+        /// A spot check is in progress. Visible to operators only.
+        Verifying = "verifying",
+        Verified = "verified",
+        /// The job finished, or the stage was discarded, before the shard did.
+        Closed = "closed",
+    }
 }
 
-/// One attempt at a shard.
+named! {
+    /// How an attempt finished.
+    #[derive(ToSchema)]
+    pub enum AttemptOutcome {
+        Accepted = "accepted",
+        /// Accepted, but not signed by the agent in time.
+        Voided = "voided",
+        /// Accepted, but withdrawn after an agent was proven wrong.
+        Recalled = "recalled",
+        /// The result failed the structural checks.
+        Rejected = "rejected",
+        Failed = "failed",
+        Expired = "expired",
+        Revoked = "revoked",
+    }
+}
+
+/// Duration of each phase of an attempt. Null if unknown or still in progress.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AttemptSeconds {
+    /// Time spent waiting for an agent.
+    pub queue: Option<f64>,
+    /// Time from assignment to completion, including transfers.
+    pub run: Option<f64>,
+}
+
+/// One attempt to compute a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Attempt {
     #[schema(example = "j1842.17.1")]
     pub id: String,
     pub n: u16,
-    pub role: String,
+    #[schema(value_type = schema::Role)]
+    pub role: Role,
     pub agent: String,
-    /// When the shard became pending; null for a second attempt that runs at the same time.
+    /// When the shard was queued; null for speculative attempts, copies and spot checks.
     pub queued: Option<String>,
-    /// When its inputs were transferred; always null in this version.
-    pub staged: Option<String>,
-    /// When it was assigned.
+    /// When the attempt was assigned.
     pub started: String,
-    /// Null while it runs.
+    /// Null while the attempt is running.
     pub finished: Option<String>,
-    /// `accepted`, `voided`, `recalled` (accepted, but taken back because an agent gave wrong results), `refused`, `failed`,
-    /// `expired` or `revoked`; null while it runs. Later versions may add others.
-    pub outcome: Option<String>,
-    /// Why it was refused, failed or revoked.
+    /// Null while the attempt is running.
+    pub outcome: Option<AttemptOutcome>,
+    /// Why the attempt was rejected, failed or was revoked.
     pub reason: Option<String>,
     /// Error output of a failed attempt.
     #[schema(example = "in.mp4: moov atom not found")]
@@ -50,38 +78,33 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Whether it checked the result of another attempt.
+    /// Whether the attempt verifies the result of another attempt.
     pub fn is_spot_check(&self) -> bool {
-        [Role::SpotCheck, Role::Anchor].iter().any(|role| self.role == role.name())
+        matches!(self.role, Role::SpotCheck | Role::Anchor)
     }
 }
 
-/// The values of [`Shard::state`].
-pub const STATES: [&str; 6] = ["queued", "backoff", "running", "verifying", "verified", "closed"];
-
-/// A shard.
+/// A unit of work that is assigned to one agent at a time.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Shard {
     #[schema(example = "j1842.17")]
     pub id: String,
     pub stage: u16,
-    /// `queued`, `backoff` (waits before the next attempt), `running`, `verifying` (the result is there, and another agent computes
-    /// it again), `verified` or `closed` (its job ended first); later versions may add others. Only operators see `verifying`.
-    pub state: String,
-    /// The agent that computes the shard, or whose result was accepted.
+    pub state: ShardState,
+    /// The agent that is computing the shard or whose result was accepted.
     pub agent: Option<String>,
     /// Every attempt, oldest first.
     pub attempts: Vec<Attempt>,
-    /// False if old attempts are missing, because the job's history is too long to search.
+    /// False if the oldest attempts are omitted because the job's history is too long to scan.
     pub attempts_complete: bool,
-    /// Number of `attempts` that failed, expired, or whose result was refused or voided.
+    /// Number of `attempts` that failed, expired, or were rejected or voided.
     pub failed_attempts: u16,
 }
 
 impl Shard {
-    /// The shard's present state; `None` if the job has no such shard (yet).
+    /// Builds the shard's current status. Returns `None` if the shard has not been planned.
     ///
-    /// `sees_spot_checks`: whether the caller may know which results of an open job are computed again.
+    /// Spot checks of an active job are hidden unless `sees_spot_checks` is set.
     pub fn of(
         id: ShardId,
         job: &Job,
@@ -95,25 +118,38 @@ impl Shard {
         let work = world.scheduler.work.get(&id.job);
         let retry = work.and_then(|w| w.retries.get(&id.shard));
         let done = work.is_some_and(|w| w.accepted.contains(id.shard));
-        let outcome_is = |a: &&Attempt, outcome: Option<&str>| a.outcome.as_deref() == outcome;
         let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
-        let accepted = own().find(|a| outcome_is(a, Some("accepted")));
-        let live = own().find(|a| outcome_is(a, None));
+        let accepted = own().find(|a| a.outcome == Some(AttemptOutcome::Accepted));
+        let live = own().find(|a| a.outcome.is_none());
         let is_verifying = sees_spot_checks && world.added.verification.spot_checks.contains(&(id.job, id.shard));
         let state = match () {
-            () if world.is_discarded(id.job, stage as u16) => "closed",
-            () if done && is_verifying => "verifying",
-            () if done || job.state == JobState::Succeeded => "verified",
-            () if job.state.is_final() => "closed",
-            // An accepted result counts after the agent has sealed it.
-            () if live.is_some() || accepted.is_some() => "running",
-            () if retry.is_some_and(|r| r.pending && r.ready_at > world.at) => "backoff",
-            () => "queued",
+            () if world.is_discarded(id.job, stage as u16) => ShardState::Closed,
+            () if done && is_verifying => ShardState::Verifying,
+            () if done || job.state == JobState::Succeeded => ShardState::Verified,
+            () if job.state.is_final() => ShardState::Closed,
+            // An accepted result counts only once the agent has signed it.
+            () if live.is_some() || accepted.is_some() => ShardState::Running,
+            () if retry.is_some_and(|r| r.pending && r.ready_at > world.at) => ShardState::Backoff,
+            () => ShardState::Queued,
         };
         let agent = accepted.or(live).map(|a| a.agent.clone());
-        let is_bad = |a: &&Attempt| matches!(a.outcome.as_deref(), Some("failed" | "refused" | "expired" | "voided"));
-        let failed_attempts = attempts.iter().filter(is_bad).count() as u16;
-        let (id, stage, state) = (id.to_string(), stage as u16, state.into());
-        Some(Shard { id, stage, state, agent, attempts, attempts_complete, failed_attempts })
+        let failed_attempts =
+            attempts.iter().filter(|a| a.outcome.is_some_and(AttemptOutcome::is_failure)).count() as u16;
+        Some(Shard {
+            id: id.to_string(),
+            stage: stage as u16,
+            state,
+            agent,
+            attempts,
+            attempts_complete,
+            failed_attempts,
+        })
+    }
+}
+
+impl AttemptOutcome {
+    /// Whether the attempt counts towards [`Shard::failed_attempts`].
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::Failed | Self::Rejected | Self::Expired | Self::Voided)
     }
 }

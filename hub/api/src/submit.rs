@@ -9,8 +9,9 @@ use forge_event::*;
 use forge_projections::admit::QUORUM_COPIES_MAX;
 use forge_projections::export::{canonical_request, verify_mode};
 use forge_projections::{Adapters, FieldFault};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// CPU classes, weakest first within an architecture.
@@ -20,7 +21,7 @@ pub const PRIORITY_DEFAULT: u8 = 5;
 pub const ATTEMPTS_MAX: u64 = 100;
 
 /// `POST /v1/jobs` and `POST /v1/plans`. Only `kind` and `spec` are required.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobRequest {
     #[schema(example = "monte_carlo")]
     pub kind: String,
@@ -37,7 +38,7 @@ pub struct JobRequest {
     pub priority: Option<u8>,
     /// Names and values, both strings. Lists of jobs can be filtered by them.
     #[schema(value_type = Option<Object>)]
-    pub labels: Option<Value>,
+    pub labels: Option<BTreeMap<String, String>>,
     /// Digest of the expected plan, or at least its first 4 hex digits. If the plan is another one, nothing is submitted.
     pub expect_plan: Option<String>,
     /// Wait for credits and matching agents instead of failing.
@@ -45,7 +46,7 @@ pub struct JobRequest {
 }
 
 /// How many results other agents compute again.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "mode", rename_all = "lowercase")]
 pub enum VerifyRequest {
     None,
@@ -64,7 +65,7 @@ pub enum VerifyRequest {
     },
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RequirementsRequest {
     pub cpu_class: Option<String>,
     /// GPUs that a shard needs: a model, or `MODEL:COUNT:MEMORY` with the memory of each one. The model `any` takes all.
@@ -75,7 +76,7 @@ pub struct RequirementsRequest {
     pub software: Option<Vec<String>>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LimitsRequest {
     #[schema(example = "25.000000")]
     pub max_credits: Option<String>,

@@ -1,32 +1,32 @@
-//! Times, durations and amounts as the API writes them; sanitising of untrusted text.
+//! The API's string formats for times, durations and amounts, and sanitising of untrusted strings.
 
 use forge_event::{Credits, DurationMs, Timestamp};
 
-/// Parses RFC 3339, with any offset. Nothing in a log is older than 1970, so earlier times count as its start.
+/// Parses an RFC 3339 timestamp with any offset. Times before 1970 are clamped to the epoch.
 ///
 /// # Errors
-/// The expected form.
+/// A message describing the expected format.
 pub fn time(text: &str) -> Result<Timestamp, &'static str> {
-    let expected = "a time is RFC 3339, such as \"2026-11-23T10:14:03.221Z\"";
+    let expected = "expected an RFC 3339 timestamp such as \"2026-11-23T10:14:03.221Z\"";
     let time: jiff::Timestamp = text.parse().map_err(|_| expected)?;
     Ok(Timestamp(u64::try_from(time.as_millisecond()).unwrap_or(0)))
 }
 
-/// As [`time`]; a day alone means its start in UTC.
+/// Like [`time`], but also accepts a date, which means midnight UTC.
 ///
 /// # Errors
-/// The expected form.
+/// A message describing the expected format.
 pub fn day_or_time(text: &str) -> Result<Timestamp, &'static str> {
     let day = || time(&format!("{text}T00:00:00Z"));
-    time(text).or_else(|_| day()).map_err(|_| "write a day or a time, such as 2026-11-23 or 2026-11-23T10:14:03Z")
+    time(text).or_else(|_| day()).map_err(|_| "expected a date or timestamp such as 2026-11-23 or 2026-11-23T10:14:03Z")
 }
 
 /// Parses `"90s"`, `"15m"`, `"500ms"`, `"2h"`, `"7d"`.
 ///
 /// # Errors
-/// The expected form.
+/// A message describing the expected format.
 pub fn duration(text: &str) -> Result<DurationMs, &'static str> {
-    let expected = "a duration is an integer with ms, s, m, h or d, such as \"90s\"";
+    let expected = "expected an integer with a unit (ms, s, m, h or d), such as \"90s\"";
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
     let scale = match unit {
@@ -41,28 +41,28 @@ pub fn duration(text: &str) -> Result<DurationMs, &'static str> {
     number.checked_mul(scale).map(DurationMs).ok_or(expected)
 }
 
-/// In seconds, or in milliseconds where these are needed: `90s`, `1500ms`.
+/// Formats a duration in whole seconds if possible, otherwise in milliseconds: `90s`, `1500ms`.
 pub fn show_duration(span: DurationMs) -> String {
     if span.0.is_multiple_of(1000) { format!("{}s", span.0 / 1000) } else { format!("{}ms", span.0) }
 }
 
 pub use forge_event::unit::signed as signed_credits;
 
-/// Parses what [`signed_credits`] writes. Units: micro-credits.
+/// Parses the output of [`signed_credits`] into micro-credits.
 pub fn read_signed_credits(text: &str) -> Option<i128> {
     let (sign, amount) = text.strip_prefix('-').map_or((1, text), |amount| (-1, amount));
     let amount = amount.parse::<Credits>().ok()?;
     Some(sign * i128::try_from(amount.0).ok()?)
 }
 
-/// True for characters that could manipulate a terminal or browser: control characters except line feed and tab, marks that change
-/// the writing direction, and invisible line breaks.
+/// Whether a character could be used to spoof terminal or browser output: control characters other than line feed and
+/// tab, bidirectional formatting marks, and Unicode line separators.
 pub fn is_control(c: char) -> bool {
     let unseen = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     unseen || (c.is_control() && c != '\n' && c != '\t')
 }
 
-/// Removes control characters and truncates to `bytes_max`, so that text from an agent can be stored and shown.
+/// Strips control characters and truncates to `bytes_max`, so that an agent's output is safe to store and display.
 pub fn clean(text: &str, bytes_max: usize) -> String {
     let mut clean: String = text.replace("\r\n", "\n").replace('\r', "\n");
     clean.retain(|c| !is_control(c));
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_reads_back_as_written() {
+    fn timestamp_round_trips() {
         let text = "2026-11-23T10:14:03.221Z";
         assert_eq!(time(text).map(|t| t.to_string()), Ok(text.into()));
         assert_eq!(time("2026-11-23T11:14:03.221+01:00"), time(text));
@@ -83,27 +83,27 @@ mod tests {
     }
 
     #[test]
-    fn a_day_is_its_start() {
+    fn date_means_midnight_utc() {
         assert_eq!(day_or_time("2026-11-23"), time("2026-11-23T00:00:00Z"));
         assert!(day_or_time("2026-11-23T10:14:03Z").is_ok() && day_or_time("monday").is_err());
     }
 
     #[test]
-    fn signed_credits_read_back_as_written() {
+    fn signed_credits_round_trip() {
         for amount in [0, 1, -12_500_000, i128::from(u64::MAX)] {
             assert_eq!(read_signed_credits(&signed_credits(amount)), Some(amount));
         }
     }
 
     #[test]
-    fn cleaned_text_has_no_control_characters_and_keeps_its_limit() {
+    fn clean_strips_control_characters_and_truncates() {
         assert_eq!(clean("\u{1b}[2Ja\0\u{9b}\u{202e}b\u{7f}\r\nc\td", 99), "[2Jab\nc\td");
         assert_eq!(clean("10 %\r20 %", 99), "10 %\n20 %");
         assert_eq!((clean("häh", 2), clean("häh", 3)), ("h".into(), "hä".into()));
     }
 
     #[test]
-    fn a_duration_needs_its_unit() {
+    fn duration_requires_a_unit() {
         assert_eq!(duration("90s"), Ok(DurationMs(90_000)));
         assert_eq!(duration("15m").map(show_duration), Ok("900s".into()));
         for text in ["90", "s", "-1s", "1.5s", "1 s", "", "99999999999999999999s", "1w"] {

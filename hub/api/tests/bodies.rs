@@ -166,7 +166,7 @@ fn the_small_bodies_are_frozen() {
         id: "k12".into(),
         key: Some(key::compose("ci", KeyId(12), &[7; 32])),
         label: "ci".into(),
-        scopes: vec!["jobs:read".into()],
+        scopes: vec![Scope::JobsRead],
         project: Some("p3".into()),
         expires_at: None,
     };

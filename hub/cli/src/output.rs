@@ -307,7 +307,7 @@ pub fn state(value: &Value) -> String {
     let word = value.as_str().unwrap_or("—");
     let ascii = std::env::var("TERM").is_ok_and(|t| t == "dumb");
     let glyph = match word {
-        "succeeded" | "ready" | "ok" | "live" | "verified" => "✓",
+        "succeeded" | "ready" | "healthy" | "active" | "verified" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
         "failed" | "lost" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" => "–",

@@ -108,7 +108,9 @@ impl Api {
     pub async fn get_if_allowed<T: DeserializeOwned>(&self, path: impl Display) -> Result<Option<T>, Problem> {
         match self.get(path).await {
             Ok(found) => Ok(Some(found)),
-            Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::NoPast => Ok(None),
+            Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::PointInTimeUnsupported => {
+                Ok(None)
+            }
             Err(problem) => Err(problem),
         }
     }

@@ -43,7 +43,7 @@ pub fn state(name: &str) -> Markup {
 }
 
 pub fn is_final(job: &Job) -> bool {
-    matches!(job.state.as_str(), "succeeded" | "failed" | "cancelled")
+    matches!(job.state.name(), "succeeded" | "failed" | "cancelled")
 }
 
 /// The job's name, or else its id.
@@ -55,8 +55,8 @@ pub fn name_of(job: &Job) -> &str {
 pub fn progress_text(job: &Job) -> String {
     let percent = job.progress.percent;
     match job.progress.remaining_ms {
-        _ if job.state == "verifying" => format!("{percent} %, results are being checked"),
-        _ if job.state == "reducing" => format!("{percent} %, adding up"),
+        _ if job.state.name() == "verifying" => format!("{percent} %, results are being checked"),
+        _ if job.state.name() == "reducing" => format!("{percent} %, adding up"),
         Some(left) => format!("{percent} %, {} left", about(left)),
         None => format!("{percent} %"),
     }

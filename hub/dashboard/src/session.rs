@@ -46,7 +46,7 @@ impl Session {
 
     /// Whether the key has one of these scopes.
     pub fn may(&self, scopes: &[&str]) -> bool {
-        self.key.scopes.iter().any(|scope| scopes.contains(&scope.as_str()))
+        self.key.scopes.iter().any(|scope| scopes.contains(&scope.name()))
     }
 }
 

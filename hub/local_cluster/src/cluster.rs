@@ -193,7 +193,7 @@ impl LocalCluster {
             let cluster: Value = serde_json::from_slice(&Client::send(request).await.ok()?.bytes).ok()?;
             let member = cluster["members"].as_array()?.iter().find(|m| m["id"] == node)?;
             let is_near = member["lag"].as_u64().unwrap_or(0) < LAG_MAX;
-            let votes = member["role"] != "learner" && member["state"] == "ok" && cluster["changing"] != true;
+            let votes = member["role"] != "learner" && member["state"] == "healthy" && cluster["changing"] != true;
             (votes && is_near).then_some(())
         })
         .await

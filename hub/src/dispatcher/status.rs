@@ -4,7 +4,7 @@
 use super::join::agent_of_key;
 use super::listener::close;
 use crate::handle::Hub;
-use forge_api::agent::{Agent, Provider};
+use forge_api::agent::{Agent, AgentStatus, Provider};
 use forge_protocol::CloseCode;
 use quinn::Connection;
 use serde_json::json;
@@ -24,11 +24,12 @@ async fn answer(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<()
     let agent = agent_of_key(hub, key).await?;
     let body = hub.read(|world| {
         let known = world.agents.agents.get(&agent)?;
-        let mut body = json!(Agent::of(agent, known, world));
         let owner = world.projects.providers.get(&known.provider);
-        body["earnings"] = json!(owner.map(|owner| Provider::of(known.provider, &owner.name, world)));
-        body["explanation"] = json!(world.explain_agent(agent, false));
-        Some(body)
+        Some(json!(AgentStatus {
+            agent: Agent::of(agent, known, world),
+            earnings: owner.map(|owner| Provider::of(known.provider, &owner.name, world)),
+            explanation: world.explain_agent(agent, false).map(Into::into),
+        }))
     });
     let body = body.ok_or(CloseCode::Unknown)?;
     let (mut send, _recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;

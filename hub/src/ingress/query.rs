@@ -90,7 +90,9 @@ pub fn read(uri: &Uri, operation: Option<&Operation>) -> Result<Vec<(String, Str
     let known: Vec<&str> = operation.parameters.iter().map(|parameter| &*parameter.name).chain(COMMON).collect();
     if let Some((name, _)) = pairs.iter().find(|(name, _)| !known.iter().any(|own| fits(own, name))) {
         if name == "at" {
-            return Err(Problem::new(Code::NoPast, Code::NoPast.example()).with_fix("leave out `at`").into());
+            return Err(Problem::new(Code::PointInTimeUnsupported, Code::PointInTimeUnsupported.example())
+                .with_fix("leave out `at`")
+                .into());
         }
         let problem = Problem::bad_parameter(name, "there is no such parameter here");
         return Err(problem.with_fix(fields::suggestion(name, &known)).into());

@@ -92,8 +92,7 @@ impl View {
         let found = self.read(&query);
         match found {
             Err(problem) if self.is_past() && problem.code == Code::NotFound && self.hub.read(&query).is_ok() => {
-                let what = problem.detail.trim_start_matches("there is no ").to_string();
-                let detail = format!("{what} did not exist yet at event {}", self.index());
+                let detail = format!("{} as of event {}; it was created later", problem.detail, self.index());
                 Err(Problem::new(Code::NotYetCreated, detail))
             }
             other => other,

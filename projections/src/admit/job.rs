@@ -27,7 +27,7 @@ impl World {
         if self.batch.rules_version < RulesVersion(3)
             && matches!(verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. }))
         {
-            return Err(invalid("/verify/mode", "not-yet", "this version verifies by mode none or care"));
+            return Err(invalid("/verify/mode", "not-supported", "this version verifies by mode none or care"));
         }
         match verify {
             Some(Verify::Redundant { percent }) => {

@@ -1,6 +1,6 @@
-//! Why an agent has work or none.
+//! Explains why an agent is or is not receiving work.
 
-use super::{Explanation, Reason, Step, Why, span};
+use super::{Explanation, Reason, Step, Why, time_left};
 use crate::agents::Agent;
 use crate::scheduler::JobWork;
 use crate::state::World;
@@ -10,13 +10,13 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 impl World {
-    /// `None` if there is no such agent. `sees_agents`: whether the caller may see jobs of other projects.
+    /// Returns `None` if the agent does not exist. `sees_agents` allows naming jobs of other projects.
     pub fn explain_agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
         let agent = self.agents.agents.get(&id)?;
         Some(self.explanation(id, agent.state().name(), self.why_agent(id, agent, sees_agents)))
     }
 
-    /// Why an agent has its standing; `None` if that never changed.
+    /// Describes the agent's last change of trust level, or returns `None` if it has never changed.
     pub fn explain_trust_level(&self, id: AgentId) -> Option<String> {
         let reputation = self.reputation_of(id);
         let change = reputation.changed?;
@@ -30,31 +30,34 @@ impl World {
                 format!("an operator {what}: {}", change.note.as_deref().unwrap_or_default())
             }
             (TrustReason::Contradicted, _) => {
-                "another agent got a different result for the same shard, and too few others could say who is right"
+                "another agent returned a different result for the same shard, and too few agents were available to \
+                 settle the dispute"
                     .into()
             }
             (TrustReason::Outvoted | TrustReason::Refuted, Some((event, shard))) => {
-                format!("others computed {shard} again and got another result (event {event})")
+                format!("other agents recomputed {shard} and returned a different result (event {event})")
             }
             (TrustReason::Outvoted | TrustReason::Refuted, None) => {
-                "others computed one of its shards again and got another result".into()
+                "other agents recomputed one of its shards and returned a different result".into()
             }
             (TrustReason::ProvenWrong, Some((event, shard))) => {
-                format!("its result for {shard} was wrong: others computed the shard again (event {event})")
+                format!("its result for {shard} was proven wrong (event {event})")
             }
             (TrustReason::Provider | TrustReason::Suspended, Some((event, _))) => {
-                format!("other agents of its provider gave wrong results, the last in event {event}")
+                format!("other agents of its provider were proven wrong, most recently in event {event}")
             }
-            (TrustReason::ProvenWrong, None) => "it gave a wrong result".into(),
+            (TrustReason::ProvenWrong, None) => "one of its results was proven wrong".into(),
             (TrustReason::Provider | TrustReason::Suspended, None) => {
-                "other agents of its provider gave wrong results".into()
+                "other agents of its provider were proven wrong".into()
             }
-            (TrustReason::Failing, _) => "it failed again and again, also at a shard that other agents could do".into(),
-            (TrustReason::Verified, _) => "other agents confirmed enough of its results".into(),
+            (TrustReason::Failing, _) => {
+                "it failed repeatedly, including on a shard that other agents completed".into()
+            }
+            (TrustReason::Verified, _) => "enough of its results passed spot checks".into(),
         })
     }
 
-    /// Why an agent that holds as many leases as it may may not hold more; `None` if its standing does not limit it.
+    /// Explains a lease limit that comes from the agent's trust level, if one applies.
     fn why_limited_agent(&self, id: AgentId, agent: &Agent) -> Option<Why> {
         let reputation = self.reputation_of(id);
         let since = reputation.changed.as_ref().map(|change| change.index);
@@ -62,8 +65,8 @@ impl World {
             TrustLevel::Quarantined => {
                 let why = self.explain_trust_level(id).unwrap_or_default();
                 let effect = match reputation.is_suspended {
-                    true => "gets no work until an operator releases it",
-                    false => "gets one shard at a time",
+                    true => "receives no work until an operator releases it",
+                    false => "is limited to one shard at a time",
                 };
                 let headline = format!("The agent is quarantined and {effect}, because {why}");
                 Some(Why::new(Reason::Quarantined, since, headline))
@@ -75,8 +78,8 @@ impl World {
                 };
                 let confirmed = reputation.confirmed_count;
                 let headline = format!(
-                    "The agent is new, so it gets {shards} at a time. It gets more with each result that others confirm \
-                     ({confirmed} so far)"
+                    "The agent is on probation and limited to {shards} at a time. The limit grows with each result that \
+                     passes a spot check ({confirmed} so far)"
                 );
                 Some(Why::new(Reason::Probation, since, headline))
             }
@@ -89,27 +92,23 @@ impl World {
         if reputation.trust_level == TrustLevel::Removed {
             let why = self.explain_trust_level(id).unwrap_or_default();
             let since = reputation.changed.map(|change| change.index);
-            return Why::new(
-                Reason::Removed,
-                since,
-                format!("The agent was removed and gets no more work, because {why}"),
-            );
+            return Why::new(Reason::Removed, since, format!("The agent was removed because {why}"));
         }
         let Some(session) = agent.session else {
             let Some(lost) = agent.lost else {
-                return Why::new(Reason::NeverJoined, None, "The agent is enrolled and has not connected yet");
+                return Why::new(Reason::NeverJoined, None, "The agent is enrolled but has not connected yet");
             };
             let grace = self.cluster.deadline_of(lost.grace_base);
             let headline = match agent.leases {
-                0 => "The agent's session is over; it holds no leases".into(),
-                n => format!("The agent's session is over; its {n} leases go back in {}", span(self.at, grace)),
+                0 => "The agent is offline and holds no leases".into(),
+                n => format!("The agent is offline; its {n} leases will be revoked in {}", time_left(self.at, grace)),
             };
             return Why::new(Reason::Offline, lost.index, headline);
         };
         if session.draining {
             let headline = match agent.leases {
-                0 => "The agent takes no more work until it is restarted; it can be stopped now".into(),
-                count => format!("The agent takes no more work until it is restarted; it still holds {count} leases"),
+                0 => "The agent is drained and can be stopped; restart it to receive work again".into(),
+                count => format!("The agent is draining and still holds {count} leases"),
             };
             return Why::new(Reason::Draining, None, headline);
         }
@@ -118,7 +117,7 @@ impl World {
                 return why;
             }
             let headline = format!(
-                "The agent is busy: it holds {} leases, and gets the next one when it finishes a shard",
+                "The agent is busy: it holds {} leases and will receive another when it finishes a shard",
                 agent.leases
             );
             return Why::new(Reason::WindowFull, agent.freed_by, headline);
@@ -135,33 +134,37 @@ impl World {
             .collect();
         let has_room = |job: &&JobId| self.room_for_job(**job, id) > 0;
         let now = fits.iter().filter(has_room).count();
-        let step = |step: &str, n: usize| Step { step: step.into(), n: n as u64 };
+        let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
         let (leases, window) = (agent.leases, agent.window);
         let (code, headline) = match (pending.len(), fits.len()) {
             (0, _) => {
-                (Reason::NothingPending, format!("Nothing is pending; the agent holds {leases} of {window} leases"))
+                (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
             (n, 0) => {
                 let lacks = self.first_unmet(agent, &self.scheduler.shapes[pending[0].1.shape as usize]);
-                let lacks =
-                    lacks.map_or_else(String::new, |lacks| format!(": for the first, it lacks the required {lacks}"));
-                (Reason::NoMatchingWork, format!("{} pending shards, none that this agent can do{lacks}", jobs_have(n)))
+                let lacks = lacks.map_or_else(String::new, |lacks| {
+                    format!("; it does not meet the first job's {lacks} requirement")
+                });
+                (
+                    Reason::NoMatchingWork,
+                    format!("{} pending shards, but none that this agent can run{lacks}", jobs_have(n)),
+                )
             }
             (_, n) if now == 0 => (
-                Reason::GpusTaken,
-                format!("{} pending shards for GPUs, and all of the agent's are taken", jobs_have(n)),
+                Reason::GpusBusy,
+                format!("{} pending GPU shards, but all of the agent's GPUs are in use", jobs_have(n)),
             ),
-            (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can do", jobs_have(n))),
+            (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(n))),
         };
         let mut why = Why::new(code, agent.freed_by, headline);
         why.funnel = alloc::vec![step("jobs with pending shards", pending.len()), step("requirements met", fits.len())];
         if sees_agents && let Some(first) = fits.first() {
-            why.headline = format!("{}, first {first}", why.headline);
+            why.headline = format!("{}, starting with {first}", why.headline);
         }
         why
     }
 
-    /// Open jobs with pending shards.
+    /// Active, unpaused jobs that have pending shards.
     fn pending_work(&self) -> impl Iterator<Item = (JobId, &JobWork)> {
         let waits = |work: &JobWork| !work.unassigned.is_empty() || work.retries.iter().any(|(_, r)| r.pending);
         let all = self.scheduler.work.iter().filter(|(job, _)| !self.added.paused.contains(job));

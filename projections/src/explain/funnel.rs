@@ -1,6 +1,6 @@
-//! Counts how many agents are left after each condition, from "registered" to "free slot".
+//! The placement funnel: how many agents remain after each filter, from "enrolled" to "free slot".
 
-use super::{AGENTS_MAX, AgentVerdict, Reason, Step};
+use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
 use crate::agents::Agent;
 use crate::state::World;
 use alloc::format;
@@ -10,11 +10,11 @@ use forge_event::*;
 
 struct Condition {
     name: String,
-    /// This requirement alone.
+    /// A requirement set that contains only this condition.
     required: Requirements,
 }
 
-/// One condition for each requirement.
+/// Splits a requirement set into one condition per requirement.
 fn conditions_of(all: &Requirements) -> Vec<Condition> {
     let mut conditions = Vec::new();
     let mut add = |name, required| conditions.push(Condition { name, required });
@@ -41,22 +41,22 @@ fn conditions_of(all: &Requirements) -> Vec<Condition> {
 
 pub(super) struct Funnel {
     pub steps: Vec<Step>,
-    /// Why no agent is left; `None` if one could have the shard now.
+    /// Why no agent remains; `None` if an agent could run the shard now.
     pub stop: Option<Reason>,
-    /// The step that leaves no agent.
+    /// The filter that eliminates the last agent.
     pub by: Option<String>,
     pub agents: Vec<AgentVerdict>,
-    /// Agents that meet all requirements and take work.
+    /// Number of agents that meet all requirements and accept work.
     pub matching: u64,
-    /// Agents that meet all requirements and are draining.
+    /// Number of agents that meet all requirements but are draining.
     pub draining: u64,
 }
 
 impl World {
-    /// `avoid`: agents that failed at the shard before.
+    /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Requirements, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = conditions_of(required);
-        let after = ["taking work", "did not fail at it", "free slot"];
+        let after = ["not draining", "no earlier failure", "free slot"];
         let (first, last) = (2, 2 + conditions.len());
         let mut counts = alloc::vec![0u64; last + after.len()];
         let mut listed = Vec::new();
@@ -76,9 +76,9 @@ impl World {
             }
         }
         shorten(&mut listed);
-        let names_of = ["registered", "alive"].into_iter().map(String::from);
+        let names_of = ["enrolled", "connected"].into_iter().map(String::from);
         let names_of = names_of.chain(conditions.iter().map(|g| g.name.clone())).chain(after.map(String::from));
-        let steps: Vec<Step> = names_of.zip(&counts).map(|(step, n)| Step { step, n: *n }).collect();
+        let steps: Vec<Step> = names_of.zip(&counts).map(|(filter, n)| Step { filter, remaining: *n }).collect();
         let empty = counts.iter().position(|n| *n == 0);
         let stop = empty.map(|at| match at {
             0 => Reason::NoAgents,
@@ -90,7 +90,7 @@ impl World {
             _ => Reason::NoFreeSlot,
         });
         Funnel {
-            by: empty.map(|at| steps[at].step.clone()),
+            by: empty.map(|at| steps[at].filter.clone()),
             matching: counts[last],
             draining: counts[last - 1] - counts[last],
             stop,
@@ -99,14 +99,14 @@ impl World {
         }
     }
 
-    /// The kind of the first requirement that an agent does not meet, such as `gpu`. Without its value, which is private.
+    /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.
     pub(super) fn first_unmet(&self, agent: &Agent, required: &Requirements) -> Option<String> {
         let unmet =
             conditions_of(required).into_iter().find(|condition| !self.agent_meets(agent, &condition.required))?;
         Some(unmet.name.chars().take_while(char::is_ascii_alphabetic).collect())
     }
 
-    /// Number of the last step that an agent passes. `failed`: whether it failed at the shard before.
+    /// Returns the index of the last filter that the agent passes. `failed` is true if it has already failed the shard.
     fn passes(&self, agent: &Agent, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
         let Some(session) = &agent.session else { return 0 };
         let met = conditions.iter().take_while(|condition| self.agent_meets(agent, &condition.required)).count();
@@ -119,32 +119,32 @@ impl World {
 
     fn agent_verdict(&self, id: AgentId, agent: &Agent, passed: usize, last: usize, by: Option<&str>) -> AgentVerdict {
         let verdict = match passed {
-            0 if self.is_removed(id) => "removed",
-            0 => "offline",
-            _ if passed + 1 < last => "excluded",
-            _ if passed + 1 == last => "draining",
-            _ if passed == last => "avoided",
-            _ if passed == last + 1 => "busy",
-            _ => "free",
+            0 if self.is_removed(id) => Verdict::Removed,
+            0 => Verdict::Offline,
+            _ if passed + 1 < last => Verdict::Excluded,
+            _ if passed + 1 == last => Verdict::Draining,
+            _ if passed == last => Verdict::Avoided,
+            _ if passed == last + 1 => Verdict::Busy,
+            _ => Verdict::Free,
         };
         let oldest = self.scheduler.leases.of(id).first();
-        let runs = oldest.and_then(|grant| grant.leases().next());
+        let lease = oldest.and_then(|grant| grant.leases().next());
         let until = match &agent.lost {
             Some(lost) => Some(self.cluster.deadline_of(lost.grace_base)),
             None => oldest.map(|grant| self.lease_deadline(grant)),
         };
         AgentVerdict {
-            id: id.to_string(),
-            owner: agent.provider.to_string(),
+            id,
+            provider: agent.provider,
             verdict,
-            by: (verdict == "excluded").then(|| by.unwrap_or_default().to_string()),
-            until: until.map(|t| t.to_string()),
-            runs: runs.map(|lease| lease.to_string()),
+            excluded_by: (verdict == Verdict::Excluded).then(|| by.unwrap_or_default().to_string()),
+            until,
+            lease,
         }
     }
 }
 
-/// Keeps the agents that passed most steps; older ones first.
+/// Keeps the agents that passed the most filters, breaking ties by age.
 fn shorten(listed: &mut Vec<(usize, AgentId, AgentVerdict)>) {
     listed.sort_by_key(|(passed, id, _)| (usize::MAX - passed, *id));
     listed.truncate(AGENTS_MAX);

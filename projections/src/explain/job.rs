@@ -1,14 +1,14 @@
-//! Why a job waits, runs or is over.
+//! Explains the state of a job.
 
 use super::{Cost, Explanation, Reason, Suggestion, Why};
 use crate::jobs::{Job, JobState};
 use crate::state::World;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use forge_event::*;
 
 impl World {
-    /// `None` if there is no such job. `sees_agents`: whether the caller may see agents.
+    /// Returns `None` if the job does not exist. `sees_agents` allows naming agents.
     pub fn explain_job(&self, id: JobId, sees_agents: bool) -> Option<Explanation> {
         let job = self.jobs.jobs.get(&id)?;
         let explanation = self.explanation(id, self.state_of(id, job).name(), self.why_job(id, job, sees_agents));
@@ -16,12 +16,12 @@ impl World {
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
-        let at_most = match job.hold {
+        let max = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unpaid(id, job) => hold.amount,
             hold => Credits(hold.map_or(0, |hold| hold.amount.0) + self.planned_cost(id, job)?.0),
         };
-        Some(Cost { charged: Some(Credits(job.charged).to_string()), at_most: at_most.to_string() })
+        Some(Cost { charged: Some(Credits(job.charged)), max })
     }
 
     /// Cost of the last planned stage.
@@ -34,7 +34,7 @@ impl World {
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if let Some(ended) = job.ended {
-            return Why::new(Reason::JobOver, ended, outcome(job));
+            return Why::new(Reason::JobFinished, ended, outcome(job));
         }
         if job.state == JobState::Verifying {
             return self.why_verifying(id, sees_agents);
@@ -46,38 +46,38 @@ impl World {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |r| r.started);
             let what = match self.valid_stages(id).count() {
-                0 => String::new(),
-                done => format!("Stage {done} is done; the next is "),
+                0 => "The job".into(),
+                done => format!("Stage {done} is complete; the next stage"),
             };
             let headline = match job.running {
                 Some(running) => {
-                    format!("{what}being cut into shards on {}, start {}", running.node, running.try_number)
+                    format!("{what} is being planned on {} (attempt {})", running.node, running.try_number)
                 }
-                None => format!("{what}waiting to be cut into shards"),
+                None => format!("{what} is waiting to be planned"),
             };
-            return Why::new(Reason::Planning, since, capitalised(headline));
+            return Why::new(Reason::Planning, since, headline);
         }
         if self.jobs.is_unpaid(id, job) {
             return self.why_unpaid(id, job);
         }
         if job.is_complete() {
             let since = job.running.map(|r| r.started);
-            return Why::new(Reason::Reducing, since, "All results are in; the result document is being made");
+            return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
         self.why_open(id, job, sees_agents)
     }
 
-    /// `None` unless the job is paused.
+    /// Returns `None` unless the job is paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
         let since = *self.added.paused.get(&id).filter(|_| self.state_of(id, job) == JobState::Paused)?;
         let running = match job.running_count() {
             0 => String::new(),
-            1 => ", and the last running one is being finished".into(),
-            n => format!(", and {n} running ones are being finished"),
+            1 => ", and 1 running shard is finishing".into(),
+            n => format!(", and {n} running shards are finishing"),
         };
-        let mut why = Why::new(Reason::Paused, since, format!("Paused: no shard is started{running}"));
+        let mut why = Why::new(Reason::Paused, since, format!("The job is paused: no new shards will start{running}"));
         let (change, command) = ("resume the job".into(), Some(format!("forge job resume {id}")));
-        why.would_help.push(Suggestion { change, command, ..Suggestion::default() });
+        why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
         Some(why)
     }
 
@@ -87,8 +87,8 @@ impl World {
             (count + 1, Some(first.map_or(spot_check.origin, |first: EventIndex| first.min(spot_check.origin))))
         });
         let headline = match count {
-            1 => "All results are in; another agent computes one of them again, to check it".into(),
-            _ => format!("All results are in; other agents compute {count} of them again, to check them"),
+            1 => "All results are in; waiting for 1 spot check".into(),
+            _ => format!("All results are in; waiting for {count} spot checks"),
         };
         Why::new(Reason::Verifying, since.filter(|_| sees_agents), headline)
     }
@@ -98,23 +98,29 @@ impl World {
         let first = self.first_waiting(job.project());
         match self.cost(id) {
             Err(failure) => {
-                let mut why = Why::new(Reason::WaitingForCredits, since, format!("Waiting: {}", failure.detail));
-                why.would_help.extend(self.missing_credits(id, job).map(|missing| Suggestion {
-                    change: format!("give the project {missing} credits"),
+                let mut why = Why::new(
+                    Reason::WaitingForCredits,
+                    since,
+                    format!("The job cannot be admitted yet: {}", failure.detail),
+                );
+                why.suggestions.extend(self.missing_credits(id, job).map(|missing| Suggestion {
+                    change: format!("add {missing} credits to the project"),
                     command: Some(format!("forge project credits {} {missing}", job.project())),
                     ..Suggestion::default()
                 }));
                 why
             }
             Ok(_) if first != Some(id) => {
-                let first = first.map_or(String::new(), |job| format!(" {job}"));
+                let first = first.map_or("another job".into(), |job| format!("job {job}"));
                 Why::new(
                     Reason::WaitingForCredits,
                     since,
-                    format!("Waiting: job{first} of the project is paid for first"),
+                    format!("Waiting for credits behind {first} of the same project"),
                 )
             }
-            Ok(cost) => Why::new(Reason::NextInLine, since, format!("{cost} credits are held for it in the next turn")),
+            Ok(cost) => {
+                Why::new(Reason::NextInLine, since, format!("{cost} credits are about to be reserved for the job"))
+            }
         }
     }
 
@@ -125,7 +131,7 @@ impl World {
         (missing > 0).then_some(Credits(missing))
     }
 
-    /// An admitted job waits for the same reason as its first pending shard.
+    /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         let work = self.scheduler.work.get(&id).expect("an admitted, open job has work");
         let pending = work.retries.iter().find(|(_, r)| r.pending).map(|(shard, _)| *shard);
@@ -134,22 +140,22 @@ impl World {
         if let Some(shard) = pending {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
             if leased > 0 {
-                let given = if leased == 1 { "1 shard is".into() } else { format!("{leased} shards are") };
-                why.headline = format!("{given} with agents; {id}.{shard} is next. {}", why.headline);
+                let count = if leased == 1 { "1 shard is".into() } else { format!("{leased} shards are") };
+                why.headline = format!("{count} running; {id}.{shard} is next. {}", why.headline);
             }
             return why;
         }
         if leased > 0 {
             let since = self.scheduler.leases.of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);
-            let given = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
-            return Why::new(Reason::Leased, since, format!("No shard waits; {given} with agents"));
+            let count = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
+            return Why::new(Reason::Leased, since, format!("No shards are queued; {count} running"));
         }
         let left = job.shard_count - job.folded_count;
         Why::new(
-            Reason::WaitsForSeal,
+            Reason::AwaitingSignature,
             None,
-            format!("All results are accepted; agents have to sign for {left} of them"),
+            format!("All results are accepted; waiting for agents to sign {left} of them"),
         )
     }
 }
@@ -159,12 +165,7 @@ fn outcome(job: &Job) -> String {
     match job.state {
         JobState::Cancelled if detail.is_empty() => "The job was cancelled".into(),
         JobState::Cancelled => format!("The job was cancelled: {detail}"),
-        JobState::Failed => format!("The job failed, {code}: {detail}"),
+        JobState::Failed => format!("The job failed ({code}): {detail}"),
         _ => "The job succeeded".into(),
     }
-}
-
-fn capitalised(text: String) -> String {
-    let mut letters = text.chars();
-    letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }

@@ -1,6 +1,7 @@
-//! Answers why a job, shard or agent waits, from the state alone.
+//! Explains why a job, shard or agent is waiting, using nothing but the current state.
 //!
-//! Explanations use the functions that decide: the same test of requirements, the same order of projects and jobs.
+//! Explanations call the same functions as the scheduler, so they see the same requirement checks and the same
+//! order of projects and jobs. `forge-api` defines their JSON form.
 
 mod agent;
 mod funnel;
@@ -9,170 +10,166 @@ mod shard;
 mod suggestions;
 mod waiting;
 
-pub use waiting::{OF_WAITING_JOBS, WaitingReasons};
+pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
-use crate::decide::RULES_VERSION;
-use crate::digest::digest_of;
 use crate::state::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
 use forge_event::*;
-use serde::Serialize;
 
-/// Agents that an explanation lists.
+/// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
-/// Changes of requirements that are tried.
+/// Maximum number of relaxed requirements that are evaluated for suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
 named! {
-    /// The reason for a state. Its name is part of the API.
+    /// Why a job, shard or agent is in its current state. The names are part of the REST API.
     pub enum Reason {
-        /// The job's next stage is not cut into shards yet.
+        /// The job's next stage has not been split into shards yet.
         Planning = "planning",
-        /// The project cannot pay for the job now.
+        /// The project cannot currently pay for the job.
         WaitingForCredits = "waiting-for-credits",
-        /// The shard waits after a failed attempt.
+        /// The shard is backing off after a failed attempt.
         BackingOff = "backing-off",
-        /// Only agents that failed at the shard are free; it waits a few seconds for others.
+        /// The only eligible agents have already failed this shard, so it briefly waits for another one.
         AvoidingAgents = "avoiding-agents",
-        /// No agent ever enrolled.
+        /// No agent has enrolled yet.
         NoAgents = "no-agents",
-        /// No agent meets a requirement.
+        /// No connected agent meets the requirements.
         NoMatchingAgent = "no-matching-agent",
-        /// No agent that meets the requirements has a session.
+        /// Every agent that meets the requirements is offline.
         AllAgentsLost = "all-agents-lost",
         /// All agents that meet the requirements are draining.
         AllAgentsDraining = "all-agents-draining",
         /// All agents that meet the requirements are busy.
         NoFreeSlot = "no-free-slot",
-        /// The project has started as many shards as its quota allows.
+        /// The project has reached its quota of running shards.
         ProjectLimit = "project-limit",
-        /// Other projects are served first.
+        /// Other projects are ahead in the queue.
         BehindOtherProjects = "behind-other-projects",
-        /// Other jobs of the project are served first.
+        /// Other jobs of the same project are ahead in the queue.
         BehindOtherJobs = "behind-other-jobs",
-        /// The job's client paused it.
+        /// The job is paused.
         Paused = "paused",
-        /// The next turn assigns the shard.
-        NextInLine = "next-turn",
+        /// The next event batch will assign the shard.
+        NextInLine = "next-in-line",
         /// An agent holds the shard's lease.
         Leased = "leased",
-        /// The result is accepted, and its agent has to sign it.
-        WaitsForSeal = "waits-for-seal",
-        /// The shard's result is signed and folded.
+        /// The result has been accepted, but its agent has not signed it yet.
+        AwaitingSignature = "awaiting-signature",
+        /// The shard's result is signed and aggregated.
         Done = "done",
-        /// All results are there, and other agents compute some of them again.
+        /// All results are in, and spot checks are still running.
         Verifying = "verifying",
-        /// All results are folded; the result document is being made.
+        /// All results are aggregated, and the result document is being built.
         Reducing = "reducing",
-        /// The job is over.
-        JobOver = "job-over",
+        /// The job has succeeded, failed or been cancelled.
+        JobFinished = "job-finished",
         /// The agent was removed from the cluster.
         Removed = "removed",
-        /// The agent is quarantined, and holds the one lease that it may.
+        /// The agent is quarantined and has reached its lease limit.
         Quarantined = "quarantined",
-        /// The agent is new, and holds as many leases as it may before others have confirmed more of its results.
+        /// The agent is on probation and has reached its lease limit.
         Probation = "probation",
-        /// The agent has never had a session.
+        /// The agent has never connected.
         NeverJoined = "never-joined",
-        /// The agent's session is over.
+        /// The agent is disconnected.
         Offline = "offline",
-        /// The agent asked for no more work.
+        /// The agent is draining.
         Draining = "draining",
-        /// The agent holds as many leases as its window allows.
+        /// The agent's lease window is full.
         WindowFull = "window-full",
-        /// Pending shards need GPUs, and all of the agent's are taken.
-        GpusTaken = "gpus-taken",
+        /// The pending shards need GPUs, and all of the agent's GPUs are in use.
+        GpusBusy = "gpus-busy",
         /// No job has pending shards.
         NothingPending = "nothing-pending",
-        /// The agent meets the requirements of no pending shard.
+        /// The agent does not meet the requirements of any pending shard.
         NoMatchingWork = "no-matching-work",
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Decisive {
-    pub code: Reason,
-    pub since_index: Option<EventIndex>,
+named! {
+    /// Whether an agent could run a shard.
+    pub enum Verdict {
+        /// Eligible, with a free slot.
+        Free = "free",
+        /// Eligible, but without a free slot.
+        Busy = "busy",
+        /// Does not meet a requirement.
+        Excluded = "excluded",
+        Draining = "draining",
+        Offline = "offline",
+        Removed = "removed",
+        /// Has already failed this shard.
+        Avoided = "avoided",
+        /// Holds the shard's lease.
+        Assigned = "assigned",
+    }
 }
 
-/// How many agents or jobs are left after one more condition.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+/// The number of agents (or jobs) that remain after applying one more filter.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
-    pub step: String,
-    pub n: u64,
+    pub filter: String,
+    pub remaining: u64,
 }
 
-/// Whether an agent could have the shard.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+/// One agent's eligibility for a shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AgentVerdict {
-    pub id: String,
-    pub owner: String,
-    /// `free`, `busy`, `excluded`, `draining`, `offline`, `removed`, `avoided`, `holds`.
-    pub verdict: &'static str,
-    /// The first condition that the agent does not meet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub by: Option<String>,
-    /// Deadline of the agent's oldest lease; for a lost agent, when it loses its leases. Log time.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub until: Option<String>,
+    pub id: AgentId,
+    pub provider: ProviderId,
+    pub verdict: Verdict,
+    /// The first requirement that the agent does not meet.
+    pub excluded_by: Option<String>,
+    /// Deadline of the agent's oldest lease or, for an offline agent, the end of its grace period.
+    pub until: Option<Timestamp>,
     /// One of the agent's leases.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub runs: Option<String>,
+    pub lease: Option<LeaseId>,
 }
 
-/// A change that would help.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+/// A change that would get the work scheduled sooner.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Suggestion {
     pub change: String,
-    /// The command that makes the change, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The CLI command that makes the change, if there is one.
     pub command: Option<String>,
-    /// Further agents that would meet the requirements.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub adds: Option<u64>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moves_ahead_of: Vec<String>,
+    /// How many more agents would meet the requirements.
+    pub additional_agents: Option<u64>,
 }
 
 /// What a job or a shard costs its project.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cost {
-    /// Charged so far; absent for a shard.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub charged: Option<String>,
-    /// What it can cost as far as it is planned, with the checks that the client ordered.
-    pub at_most: String,
+    /// Amount charged so far; `None` for a shard.
+    pub charged: Option<Credits>,
+    /// Upper bound for the stages planned so far, including the verification that the client requested.
+    pub max: Credits,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct PricesUsed {
-    pub id: String,
-    /// Identifies the state and the question: BLAKE3 of the head's digest and the subject.
-    pub inputs_digest: String,
-}
-
-/// An explanation, as the API shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+/// Why a job, shard or agent is in its current state, and what would change that.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Explanation {
+    /// ID of the job, shard or agent.
     pub subject: String,
-    pub at: u64,
+    pub as_of_index: u64,
     pub state: &'static str,
+    /// One sentence, capitalised and without a final full stop.
     pub headline: String,
-    pub decisive: Decisive,
+    pub reason: Reason,
+    /// The event since which `reason` has applied.
+    pub since_index: Option<EventIndex>,
     pub funnel: Vec<Step>,
-    /// Empty if the caller may not see other agents.
+    /// Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
-    pub would_help: Vec<Suggestion>,
-    /// Absent for agents, and before a job is cut into shards.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suggestions: Vec<Suggestion>,
+    /// `None` for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
-    pub rules_version: PricesUsed,
 }
 
-/// Time until `then`, for people.
-fn span(now: Timestamp, then: Timestamp) -> String {
+/// Formats the time remaining until `then`.
+fn time_left(now: Timestamp, then: Timestamp) -> String {
     match then.since(now).0 {
         ms @ 0..=9_999 => alloc::format!("{}.{} s", ms / 1000, ms % 1000 / 100),
         ms => alloc::format!("{} s", ms / 1000),
@@ -181,39 +178,35 @@ fn span(now: Timestamp, then: Timestamp) -> String {
 
 impl World {
     fn explanation(&self, subject: impl Display, state: &'static str, why: Why) -> Explanation {
-        let Why { code, since, headline, funnel, agents, would_help } = why;
-        let subject = subject.to_string();
+        let Why { code, since, headline, funnel, agents, suggestions } = why;
         Explanation {
-            at: self.head.events,
+            subject: subject.to_string(),
+            as_of_index: self.head.events,
             state,
             headline,
-            decisive: Decisive { code, since_index: since },
+            reason: code,
+            since_index: since,
             funnel,
             agents,
-            would_help,
+            suggestions,
             cost: None,
-            rules_version: PricesUsed {
-                id: alloc::format!("sched@{}", RULES_VERSION.0),
-                inputs_digest: digest_of(&(self.head.digest, subject.as_str())).to_string(),
-            },
-            subject,
         }
     }
 }
 
-/// An explanation without its envelope.
+/// The parts of an [`Explanation`] that depend on the reason.
 struct Why {
     code: Reason,
     since: Option<EventIndex>,
     headline: String,
     funnel: Vec<Step>,
     agents: Vec<AgentVerdict>,
-    would_help: Vec<Suggestion>,
+    suggestions: Vec<Suggestion>,
 }
 
 impl Why {
     fn new(code: Reason, since: impl Into<Option<EventIndex>>, headline: impl Into<String>) -> Why {
-        let (funnel, agents, would_help) = Default::default();
-        Why { code, since: since.into(), headline: headline.into(), funnel, agents, would_help }
+        let (funnel, agents, suggestions) = Default::default();
+        Why { code, since: since.into(), headline: headline.into(), funnel, agents, suggestions }
     }
 }

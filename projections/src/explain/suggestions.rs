@@ -1,4 +1,4 @@
-//! Suggestions: which single relaxed requirement would bring in more agents.
+//! Finds single requirements that would make more agents eligible if they were relaxed.
 
 use super::funnel::Funnel;
 use super::{Reason, SUGGESTIONS_MAX, Suggestion};
@@ -19,10 +19,10 @@ impl World {
             tries.push((change, relaxed));
         };
         if required.cpu_class.is_some() {
-            relax("leave out requirements.cpu_class".to_string(), &|r| r.cpu_class = None);
+            relax("remove requirements.cpu_class".to_string(), &|r| r.cpu_class = None);
         }
         if required.gpu.is_some() {
-            relax("leave out requirements.gpu".to_string(), &|r| r.gpu = None);
+            relax("remove requirements.gpu".to_string(), &|r| r.gpu = None);
         }
         if required.mem_bytes_min > 0 {
             let half = required.mem_bytes_min / 2;
@@ -31,7 +31,7 @@ impl World {
         if !required.regions.is_empty() {
             let others = self.other_regions(&required.regions);
             if others.is_empty() {
-                relax("leave out requirements.regions".to_string(), &|r| r.regions.clear());
+                relax("remove requirements.regions".to_string(), &|r| r.regions.clear());
             }
             for region in others {
                 relax(format!("add {region} to requirements.regions"), &|r| r.regions.push(region.clone()));
@@ -42,11 +42,11 @@ impl World {
         }
         let tried = tries.into_iter().take(SUGGESTIONS_MAX).filter_map(|(change, relaxed)| {
             let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
-            (adds > 0).then(|| Suggestion { change, adds: Some(adds), ..Suggestion::default() })
+            (adds > 0).then(|| Suggestion { change, additional_agents: Some(adds), ..Suggestion::default() })
         });
         let missing = funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent));
-        let connect =
-            missing.map(|by| Suggestion { change: format!("connect an agent with {by}"), ..Suggestion::default() });
+        let connect = missing
+            .map(|by| Suggestion { change: format!("connect an agent that matches {by}"), ..Suggestion::default() });
         tried.chain(connect).collect()
     }
 
@@ -56,7 +56,7 @@ impl World {
         alive.filter(|agent| self.agent_meets(agent, required)).count() as u64
     }
 
-    /// The two regions with the most agents, except those in `named`. Agents may have none.
+    /// Returns the two regions outside `named` that have the most connected agents.
     fn other_regions(&self, named: &[String]) -> Vec<String> {
         let mut regions: BTreeMap<&String, u64> = BTreeMap::new();
         for (_, agent) in self.agents.agents.iter().filter(|(_, a)| a.session.is_some()) {

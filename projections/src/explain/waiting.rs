@@ -1,4 +1,4 @@
-//! Why each of many jobs waits, at the cost of a few look-ups a job.
+//! Waiting reasons for many jobs at once, at the cost of a few lookups per job.
 
 use super::Reason;
 use super::funnel::Funnel;
@@ -8,16 +8,16 @@ use crate::state::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use forge_event::*;
 
-/// Gives the same reasons as [`World::explain_job`], without the text.
+/// Computes the same reasons as [`World::explain_job`], without the headlines.
 ///
-/// It looks at the agents once for each distinct set of requirements, not once for each job.
+/// The agents are scanned once per distinct set of requirements rather than once per job.
 #[derive(Debug)]
 pub struct WaitingReasons<'w> {
     world: &'w World,
     supplies: BTreeMap<u32, Supply>,
 }
 
-/// The agents for a set of requirements.
+/// The agents available for one set of requirements.
 #[derive(Clone, Copy, Debug)]
 struct Supply {
     stop: Option<Reason>,
@@ -25,8 +25,8 @@ struct Supply {
     free: u64,
 }
 
-/// All reasons that [`WaitingReasons::of`] gives.
-pub const OF_WAITING_JOBS: [Reason; 14] = [
+/// Every reason that [`WaitingReasons::of`] can return.
+pub const JOB_WAITING_REASONS: [Reason; 14] = [
     Reason::Planning,
     Reason::WaitingForCredits,
     Reason::BackingOff,
@@ -44,14 +44,14 @@ pub const OF_WAITING_JOBS: [Reason; 14] = [
 ];
 
 impl World {
-    /// For metrics and summaries. The first job of each set of requirements costs a pass over all agents.
+    /// Starts a bulk query for metrics and summaries.
     pub fn waiting_reasons(&self) -> WaitingReasons<'_> {
         WaitingReasons { world: self, supplies: BTreeMap::new() }
     }
 }
 
 impl WaitingReasons<'_> {
-    /// `None` if the job is over, or does not wait for anything but agents that are at work for it.
+    /// Returns `None` if the job has finished or has no pending shards.
     pub fn of(&mut self, id: JobId, job: &Job) -> Option<Reason> {
         let world = self.world;
         if job.ended.is_some() || job.state == JobState::Verifying {
@@ -95,11 +95,11 @@ impl WaitingReasons<'_> {
 
 impl Supply {
     fn of(funnel: &Funnel) -> Supply {
-        let free = funnel.steps.last().map_or(0, |step| step.n);
+        let free = funnel.steps.last().map_or(0, |step| step.remaining);
         Supply { stop: funnel.stop, matching: funnel.matching, free }
     }
 
-    /// Why no agent is left without those that failed at the shard; `None` if one could have it now.
+    /// Why no agent remains once those in `avoid` are excluded; `None` if an agent could run the shard now.
     fn without(self, avoid: &[AgentId], required: &Requirements, world: &World) -> Option<Reason> {
         if avoid.is_empty() || self.stop.is_some_and(|stop| stop != Reason::NoFreeSlot) {
             return self.stop;

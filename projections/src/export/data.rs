@@ -1,211 +1,365 @@
-//! The `data` field of each event.
+//! The `data` field of each event type: one table that defines the type, its construction and its JSON form.
 
-use super::json::{Object, fields};
+use super::json::Object;
 use super::request::{canonical_request, changes, verify_mode};
-use crate::accounting::Entry;
 use crate::digest::digest_of;
 use crate::price::PriceUnit;
 use crate::state::{EventMetadata, World};
-use alloc::string::ToString;
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
 use forge_event::unit::signed;
 use forge_event::*;
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-pub(super) fn data(
-    index: EventIndex,
-    event: &Event,
-    meta: Option<&EventMetadata>,
-    by: Option<&RequestOrigin>,
-    world: &World,
-) -> Object {
-    let o = Object::new();
-    let transfer = TransferId::from_event(index);
-    let entries = |o: Object| match meta.map(|m| m.entries.clone()).or_else(|| world.entries_of(event)) {
-        Some(entries) => o.field("entries", entries),
-        None => o,
-    };
-    match event {
-        Event::LeaderStarted(e) => fields!(o, e, node term wall extend_ms),
-        Event::NodeInvited(e) => fields!(o, e, token_digest expires_at),
-        Event::NodeAdmitted(e) => {
-            let o = fields!(o, e, node invite addresses).field("public_key", hex(&e.public_key));
-            fields!(o, e, tip voter)
-        }
-        Event::NodeMoved(e) => fields!(o, e, node addresses),
-        Event::NodeRemoved(e) => fields!(o, e, node),
-        Event::NodeLost(e) => fields!(o, e, node term),
-        Event::SegmentArchived(e) => fields!(o, e, node first last digest),
-        Event::ProjectCreated(e) => fields!(o, e, name quota weight),
-        Event::QuotaChanged(e) => {
-            let o = fields!(o, e.quota, credits shards blob_bytes blob_count vmem_bytes uploads);
-            fields!(o, e, replaces)
-        }
-        Event::QuotaSet(e) => {
-            let o = fields!(o, e.quota, credits shards blob_bytes blob_count vmem_bytes uploads);
-            fields!(o, e, credits_per_day submissions_per_minute replaces)
-        }
-        Event::KeyCreated(e) => fields!(o, e, label scopes project expires_at digest),
-        Event::KeyRevoked(_) => o,
-        Event::ProviderCreated(e) => fields!(o, e, name),
-        Event::PricesChanged(e) => {
-            let prices = e.prices.iter().map(|(entry, price)| (PriceUnit::of_entry(entry).0, price));
-            let unit = PriceUnit::of_all(&e.prices).expect("admission takes tables of one unit");
-            let o = fields!(o, e, version).field("digest", digest_of(e)).object("prices", prices);
-            fields!(o, e, payout fee verification).field("unit", unit)
-        }
-        Event::EnrolmentCreated(e) => fields!(o, e, provider anchor expires_at token_digest),
-        Event::AgentEnrolled(e) => {
-            fields!(fields!(o, e, provider anchor).field("public_key", hex(&e.public_key)), e, enrolment)
-        }
-        Event::AgentKeyReplaced(e) => {
-            let o = o.field("replaces", hex(&e.replaces)).field("public_key", hex(&e.public_key));
-            o.field("signature", hex(e.signature.as_flattened()))
-        }
-        Event::AgentJoined(e) => fields!(o, e, node epoch slots capabilities),
-        Event::AgentDraining(e) => fields!(o, e, epoch),
-        Event::AgentLost(e) => fields!(o, e, epoch reason),
-        Event::AgentsObserved(e) => {
-            let seen = e.agents.iter().map(|s| (s.agent, s.latency_us, s.load_permille, s.speed));
-            fields!(o, e, node).field("agents", seen.collect::<Vec<_>>())
-        }
-        Event::JobSubmitted(e) => {
-            let body = canonical_request(e);
-            fields!(o, e, kind name)
-                .object("labels", e.labels.iter().map(|(key, value)| (key, value)))
-                .field("spec", Digest::of(&e.spec))
-                .field("request", Digest::of(body.as_bytes()))
-                .field("max_credits", e.limits.max_credits)
-                .field("inputs", &e.inputs)
-                .json("verify", &verify_mode(e.verify))
-                .field("idempotency", by.and_then(|b| b.idempotency))
-                .field("body", hex(body.as_bytes()))
-                .field("adapter_version", e.adapter_version)
-        }
-        Event::JobCancelRequested(e) => fields!(o, e, reason),
-        Event::JobChanged(e) => fields!(o.json("changes", &changes(&e.changes)), e, reason),
-        Event::StagePlanned(e) => {
-            let effect = EffectId::Plan { job: e.job, stage: e.stage };
-            let o = fields!(o, e, stage).field("effect", effect.to_string()).field("try", e.try_number);
-            let o = fields!(o, e, shards segments last);
-            o.field("plan", Digest::of(&e.plan_body)).field("plan_body", hex(&e.plan_body))
-        }
-        Event::EffectStarted(e) => {
-            o.field("effect", e.effect.to_string()).field("try", e.try_number).field("node", e.node)
-        }
-        Event::EffectFailed(e) => {
-            fields!(o.field("effect", e.effect.to_string()).field("try", e.try_number), e, code detail)
-        }
-        Event::ResultReceived(e) => received(o, e),
-        Event::ResultsSigned(e) => {
-            let o = fields!(o, e, upto).field("head", hex(&e.head));
-            o.field("signature", hex(e.signature.as_flattened()))
-        }
-        Event::ShardReportedFailed(e) => fields!(o, e, agent epoch attempt shards code),
-        Event::AttemptLogged(e) => fields!(o, e, agent epoch attempt shard text),
-        Event::JobReduced(e) => {
-            let effect = EffectId::Reduce { job: e.job, version: e.version };
-            let o = o.field("effect", effect.to_string()).field("try", e.try_number);
-            let o = fields!(o, e, version digest bytes).field("document", e.document.as_deref().map(hex));
-            fields!(o, e, outputs)
-        }
-        Event::CreditsIssued(e) => entries(fields!(o, e, amount reference)),
-        Event::CheckpointReceived(e) => fields!(o, e, agent epoch attempt shard cells digest checks)
-            .field("inline", hex(&e.inline))
-            .field("signature", hex(e.signature.as_flattened())),
-        Event::BlobRecorded(e) => fields!(o, e, digest bytes job),
+/// One side of a double-entry transfer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LedgerPosting {
+    pub account: String,
+    /// Negative if credits left the account.
+    pub amount: String,
+}
 
-        Event::JobAdmitted(e) => {
-            let hold = world.jobs.jobs.get(&e.job).and_then(|job| job.hold).map(|hold| hold.transfer);
-            fields!(o.field("hold", hold), e, max_cost)
-        }
-        Event::JobSucceeded(e) => {
-            let count = world.jobs.jobs.get(&e.job).map_or(e.structural, |job| job.shard_count);
-            let tally = [
-                ("spot_checked", count - e.structural),
-                ("credible", 0),
-                ("structural", e.structural),
-                ("recomputed", 0),
-            ];
-            let (assurance, error_bound) = world.assurance_of(e.job);
-            fields!(o, e, version digest bytes)
-                .field("assurance", assurance)
-                .field("error_bound", error_bound)
-                .object("verification", tally)
-                .field("evidence", e.evidence)
-        }
-        Event::JobFailed(e) => fields!(o, e, code detail),
-        Event::JobCancelled(e) => fields!(o, e, reason),
-        Event::JobRecalled(e) => fields!(o, e, agent version),
-        Event::ShardSkipped(e) => fields!(o, e, shards),
-        Event::StagesCompared(e) => fields!(o, e, changed),
-        Event::VerificationChanged(e) => {
-            o.object("settings", e.settings.iter().map(|(setting, value)| (setting.name(), value)))
-        }
-        Event::ShardAssigned(e) => fields!(o, e, agent epoch shards attempt role)
-            .field("probation", false)
-            .field("segment", ())
-            .field("deadline", e.deadline),
-        Event::ShardRequeued(e) => fields!(o, e, shards reason attempt),
-        Event::LeaseExpired(e) => fields!(o, e, agent shards attempt),
-        Event::LeaseRevoked(e) => fields!(o, e, agent shards attempt reason),
-        Event::ResultAccepted(e) => fields!(o, e, agent attempt shards class),
-        Event::ResultRejected(e) => fields!(o, e, agent attempt shards code),
-        Event::CreditHeld(e) => entries(fields!(o.field("transfer", transfer), e, job amount)),
-        Event::CreditAccrued(e) => {
-            let (charge, payout) = world.charge_of(e).unwrap_or_default();
-            let o = fields!(o.field("transfer", transfer), e, job provider).field("for", e.purpose);
-            let o = fields!(o, e, results count rate).field("charge", charge).field("payout", payout);
-            entries(fields!(o, e, prices).field("warranty_block", ()))
-        }
-        Event::CreditVoided(e) => {
-            entries(fields!(o.field("transfer", transfer), e, of job results)).field("reason", e.reason)
-        }
-        Event::CreditReleased(e) => entries(fields!(o.field("transfer", transfer), e, of job amount)),
-        Event::CreditRefunded(e) => entries(fields!(o.field("transfer", transfer), e, job amount)),
-        Event::CreditPosted(e) => {
-            entries(fields!(o.field("transfer", transfer), e, agent amount)).field("because", e.because)
-        }
-        Event::CreditForfeited(e) => entries(fields!(o.field("transfer", transfer), e, agent amount)),
-        Event::PayoutRequested(e) => fields!(o, e, amount),
-        Event::PayoutConfirmed(e) => entries(fields!(o, e, payout amount reference)),
-        Event::PayoutReturned(e) => fields!(o, e, payout reason),
-        Event::StateRooted(e) => {
-            let roots = Part::ALL.iter().zip(&e.roots).map(|(part, root)| (part.name(), root));
-            fields!(o, e, upto).object("roots", roots)
-        }
-        Event::ShardResumed(e) => fields!(o, e, agent attempt shard from),
-        Event::SpotCheckChosen(e) => fields!(o, e, agent attempt shards),
-        Event::SpotCheckAbandoned(e) => fields!(o, e, shards reason),
-        Event::ShardVerified(e) => fields!(o, e, shards attempt class evidence),
-        Event::TrustLevelRequested(e) => fields!(o, e, to reason),
-        Event::AgentProvenWrong(e) => fields!(o, e, job shard result against strike),
-        Event::AgentQuarantined(e) => fields!(o, e, reason),
-        Event::AgentReleased(e) => fields!(o, e, to reason),
-        Event::AgentRemoved(e) => fields!(o, e, reason),
+/// The shards of one attempt that a payment covers.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PaidShards {
+    pub agent: String,
+    pub attempt: AttemptNumber,
+    pub shards: Runs,
+}
+
+/// How many of a job's shards were verified in each way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VerificationCounts {
+    pub spot_checked: u64,
+    pub structural: u64,
+}
+
+/// Everything besides the event's own fields that its data is derived from.
+pub(super) struct Context<'a> {
+    pub index: EventIndex,
+    pub event: &'a Event,
+    pub meta: Option<&'a EventMetadata>,
+    pub by: Option<&'a RequestOrigin>,
+    pub world: &'a World,
+}
+
+impl Context<'_> {
+    fn transfer(&self) -> String {
+        TransferId::from_event(self.index).to_string()
+    }
+
+    fn entries(&self) -> Vec<LedgerPosting> {
+        let entries = self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.entries_of(self.event));
+        let entries = entries.into_iter().flatten();
+        entries
+            .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
+            .collect()
     }
 }
 
-fn received(o: Object, e: &ResultReceived) -> Object {
-    // The log stores equal results once; an export shows each.
-    let runs = || e.results.iter().map(|run| (run, run.count as usize));
-    let digests = runs().flat_map(|(run, count)| repeat_n(run.digest, count));
-    let root = |run: &ResultRun| run.root.unwrap_or_else(|| seal::single_root(&run.digest));
-    let roots = runs().flat_map(|(run, count)| repeat_n(root(run), count));
-    let inline = runs().flat_map(|(run, count)| repeat_n(run.inline.as_deref().map(hex), count));
-    let bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum();
-    fields!(o, e, agent epoch attempt shards position)
-        .field("digests", digests.collect::<Vec<_>>())
-        .field("roots", roots.collect::<Vec<_>>())
-        .field("checks", e.checks)
-        .field("bytes", bytes)
-        .field("inline", inline.collect::<Vec<_>>())
+/// Each row is `Variant "type" { field: Type, derived_field: Type = expression }`. A field without an expression is
+/// converted from the event's field of the same name.
+macro_rules! event_data {
+    (@value $e:ident $field:ident) => { $e.$field.export() };
+    (@value $e:ident $field:ident $value:expr) => { $value };
+    (|$e:ident, $cx:ident| $($variant:ident $name:literal { $($field:ident: $type:ty $(= $value:expr)?),* $(,)? })*) => {
+        /// The payload of an exported event. IDs, timestamps and credit amounts are strings, as in the REST API, and
+        /// binary values are hex-encoded.
+        #[derive(Clone, PartialEq, Eq, Debug)]
+        pub enum EventData {
+            $(#[doc = concat!("`", $name, "`")] $variant { $($field: $type),* },)*
+        }
+
+        impl EventData {
+            pub(super) fn of(event: &Event, $cx: &Context<'_>) -> EventData {
+                match event {
+                    $(Event::$variant($e) => EventData::$variant { $($field: event_data!(@value $e $field $($value)?)),* },)*
+                }
+            }
+
+            /// Parses the `data` of an event of type `name`. Returns `None` if the type is unknown or `data` is malformed.
+            pub fn from_json(name: &str, data: &Value) -> Option<EventData> {
+                match name {
+                    $($name => Some(EventData::$variant { $($field: <$type>::deserialize(&data[stringify!($field)]).ok()?),* }),)*
+                    _ => None,
+                }
+            }
+
+            /// Serializes the fields as a JSON object.
+            pub fn to_json(&self) -> String {
+                match self {
+                    $(EventData::$variant { $($field),* } => Object::new()$(.field(stringify!($field), $field))*.end(),)*
+                }
+            }
+        }
+    };
 }
 
-impl Serialize for Entry {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map([("account", self.account.to_string()), ("amount", signed(self.amount))])
+event_data! { |e, cx|
+    LeaderStarted "leader.started" { node: String, term: Term, wall: String, extend_ms: u64 }
+    NodeInvited "node.invited" { token_digest: Digest, expires_at: String }
+    NodeAdmitted "node.admitted" {
+        node: String, invite: Option<EventIndex>, addresses: Addresses, public_key: String, voter: bool,
+    }
+    NodeMoved "node.moved" { node: String, addresses: Addresses }
+    NodeRemoved "node.removed" { node: String }
+    NodeLost "node.lost" { node: String, term: Term }
+    SegmentArchived "segment.archived" { node: String, first: EventIndex, last: EventIndex, digest: Digest }
+    StateRooted "state.rooted" {
+        upto: EventIndex,
+        roots: BTreeMap<Part, Digest> = Part::ALL.into_iter().zip(e.roots.iter().copied()).collect(),
+    }
+
+    ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
+    QuotaChanged "quota.changed" {
+        credits: Option<String> = e.quota.credits.export(),
+        shards: Option<u64> = e.quota.shards,
+        blob_bytes: Option<u64> = e.quota.blob_bytes,
+        blob_count: Option<u64> = e.quota.blob_count,
+        vmem_bytes: Option<u64> = e.quota.vmem_bytes,
+        uploads: Option<u32> = e.quota.uploads,
+        replaces: Option<EventIndex>,
+    }
+    QuotaSet "quota.set" {
+        credits: Option<String> = e.quota.credits.export(),
+        shards: Option<u64> = e.quota.shards,
+        blob_bytes: Option<u64> = e.quota.blob_bytes,
+        blob_count: Option<u64> = e.quota.blob_count,
+        vmem_bytes: Option<u64> = e.quota.vmem_bytes,
+        uploads: Option<u32> = e.quota.uploads,
+        credits_per_day: Option<String>, submissions_per_minute: Option<u32>, replaces: Option<EventIndex>,
+    }
+    KeyCreated "key.created" {
+        label: String, scopes: Vec<Scope>, project: Option<String>, expires_at: Option<String>, digest: Digest,
+    }
+    KeyRevoked "key.revoked" { key: String }
+    BlobRecorded "blob.recorded" { digest: Digest, bytes: u64, job: Option<String> }
+
+    ProviderCreated "provider.created" { name: String }
+    EnrolmentCreated "enrolment.created" { provider: String, anchor: bool, expires_at: String, token_digest: Digest }
+    AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
+    AgentKeyReplaced "agent.key_replaced" { replaces: String, public_key: String, signature: String }
+    AgentJoined "agent.joined" { node: String, epoch: Epoch, slots: u32, capabilities: Capabilities }
+    AgentDraining "agent.draining" { epoch: Epoch }
+    AgentLost "agent.lost" { epoch: Epoch, reason: LostReason }
+    AgentsObserved "agents.observed" {
+        node: String,
+        agents: Vec<(String, u32, u16)> =
+            e.agents.iter().map(|seen| (seen.agent.to_string(), seen.latency_us, seen.load_permille)).collect(),
+    }
+
+    JobSubmitted "job.submitted" {
+        kind: String, name: Option<String>,
+        labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
+        spec: Digest = Digest::of(&e.spec),
+        request: Digest = Digest::of(canonical_request(e).as_bytes()),
+        max_credits: Option<String> = e.limits.max_credits.export(),
+        inputs: Vec<Digest>,
+        verify: BTreeMap<String, Value> = serde_json::from_str(&verify_mode(e.verify)).expect("a mode is an object"),
+        idempotency: Option<Digest> = cx.by.and_then(|by| by.idempotency),
+        body: String = hex(canonical_request(e).as_bytes()),
+        adapter_version: u16,
+    }
+    JobCancelRequested "job.cancel_requested" { reason: Option<String> }
+    JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
+    JobAdmitted "job.admitted" {
+        hold: Option<String> = cx.world.jobs.jobs.get(&e.job).and_then(|job| job.hold).map(|hold| hold.transfer).export(),
+        max_cost: String,
+    }
+    StagePlanned "stage.planned" {
+        stage: u16,
+        effect: String = EffectId::Plan { job: e.job, stage: e.stage }.to_string(),
+        try_number: u8, shards: Run, last: bool,
+        plan: Digest = Digest::of(&e.plan_body),
+        plan_body: String = hex(&e.plan_body),
+    }
+    EffectStarted "effect.started" { effect: String, try_number: u8, node: String }
+    EffectFailed "effect.failed" { effect: String, try_number: u8, code: String, detail: String }
+    JobReduced "job.reduced" {
+        effect: String = EffectId::Reduce { job: e.job, version: e.version }.to_string(),
+        try_number: u8, version: u32, digest: Digest, bytes: u64,
+        document: Option<String> = e.document.as_deref().map(hex),
+        outputs: Vec<Digest>,
+    }
+    JobSucceeded "job.succeeded" {
+        version: u32, digest: Digest, bytes: u64,
+        assurance: String = cx.world.assurance_of(e.job).0.into(),
+        error_bound: String = cx.world.assurance_of(e.job).1,
+        verification: VerificationCounts = VerificationCounts {
+            spot_checked: cx.world.jobs.jobs.get(&e.job).map_or(0, |job| job.shard_count - e.structural),
+            structural: e.structural,
+        },
+        evidence: Digest,
+    }
+    JobFailed "job.failed" { code: String, detail: String }
+    JobCancelled "job.cancelled" { reason: Option<String> }
+    JobRecalled "job.recalled" { agent: String, version: u32 }
+    StagesCompared "stages.compared" { changed: Option<u16> }
+
+    ShardAssigned "shard.assigned" {
+        agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String,
+    }
+    ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
+    ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
+    ShardSkipped "shard.skipped" { shards: Runs }
+    ShardReportedFailed "shard.reported_failed" {
+        agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String,
+    }
+    AttemptLogged "attempt.logged" {
+        agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
+    }
+    LeaseExpired "lease.expired" { agent: String, shards: Runs, attempt: AttemptNumber }
+    LeaseRevoked "lease.revoked" { agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason }
+    CheckpointReceived "checkpoint.received" {
+        agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, cells: u64, digest: Digest,
+        checks: Checks, inline: String = hex(&e.inline), signature: String,
+    }
+    ResultReceived "result.received" {
+        agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
+        digests: Vec<Digest> = per_result(e, |run| run.digest),
+        roots: Vec<Digest> = per_result(e, |run| run.root.unwrap_or_else(|| seal::single_root(&run.digest))),
+        checks: Checks,
+        bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
+        inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),
+    }
+    ResultAccepted "result.accepted" { agent: String, attempt: AttemptNumber, shards: Runs, class: Class }
+    ResultRejected "result.rejected" { agent: String, attempt: AttemptNumber, shards: Runs, code: ResultRejection }
+    ResultsSigned "results.signed" { upto: u64, head: String, signature: String }
+
+    VerificationChanged "verification.changed" {
+        settings: BTreeMap<VerificationSetting, u32> = e.settings.iter().copied().collect(),
+    }
+    SpotCheckChosen "spot_check.chosen" { agent: String, attempt: AttemptNumber, shards: Runs }
+    SpotCheckAbandoned "spot_check.abandoned" { shards: Runs, reason: AbandonReason }
+    ShardVerified "shard.verified" { shards: Runs, attempt: AttemptNumber, class: Class, evidence: Vec<EventIndex> }
+    TrustLevelRequested "agent.trust_level_requested" { to: TrustLevel, reason: String }
+    AgentProvenWrong "agent.proven_wrong" {
+        job: String, shard: ShardIndex, result: EventIndex, against: Vec<EventIndex>, strike: u32,
+    }
+    AgentQuarantined "agent.quarantined" { reason: TrustReason }
+    AgentReleased "agent.released" { to: TrustLevel, reason: TrustReason }
+    AgentRemoved "agent.removed" { reason: TrustReason }
+
+    PricesChanged "prices.changed" {
+        version: u32,
+        digest: Digest = digest_of(e),
+        prices: BTreeMap<String, Rate> =
+            e.prices.iter().map(|(entry, price)| (PriceUnit::of_entry(entry).0.into(), *price)).collect(),
+        payout: Rate, fee: Rate, verification: Rate,
+        unit: PriceUnit = PriceUnit::of_all(&e.prices).expect("an admitted price table has a single unit"),
+    }
+    CreditsIssued "credits.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
+    CreditHeld "credit.held" {
+        transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditAccrued "credit.accrued" {
+        transfer: String = cx.transfer(), job: String, provider: String, purpose: Purpose, results: Vec<PaidShards>,
+        count: u64, rate: Rate,
+        charge: String = cx.world.charge_of(e).unwrap_or_default().0.to_string(),
+        payout: String = cx.world.charge_of(e).unwrap_or_default().1.to_string(),
+        prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditVoided "credit.voided" {
+        transfer: String = cx.transfer(), of: String, job: String, results: Vec<PaidShards>,
+        entries: Vec<LedgerPosting> = cx.entries(), reason: VoidReason,
+    }
+    CreditReleased "credit.released" {
+        transfer: String = cx.transfer(), of: String, job: String, amount: String,
+        entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditRefunded "credit.refunded" {
+        transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditPosted "credit.posted" {
+        transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
+        because: PostedBecause,
+    }
+    CreditForfeited "credit.forfeited" {
+        transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    PayoutRequested "payout.requested" { amount: String }
+    PayoutConfirmed "payout.confirmed" {
+        payout: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    PayoutReturned "payout.returned" { payout: String, reason: String }
+}
+
+impl EventData {
+    /// The event's ledger entries; empty if it moves no credits.
+    pub fn entries(&self) -> &[LedgerPosting] {
+        match self {
+            EventData::CreditsIssued { entries, .. }
+            | EventData::CreditHeld { entries, .. }
+            | EventData::CreditAccrued { entries, .. }
+            | EventData::CreditVoided { entries, .. }
+            | EventData::CreditReleased { entries, .. }
+            | EventData::CreditRefunded { entries, .. }
+            | EventData::CreditPosted { entries, .. }
+            | EventData::CreditForfeited { entries, .. }
+            | EventData::PayoutConfirmed { entries, .. } => entries,
+            _ => &[],
+        }
+    }
+}
+
+/// The log run-length encodes identical results; an export lists each one.
+fn per_result<T: Clone>(event: &ResultReceived, value: impl Fn(&ResultRun) -> T) -> Vec<T> {
+    event.results.iter().flat_map(|run| repeat_n(value(run), run.count as usize)).collect()
+}
+
+/// Converts a field of an event to its exported type.
+trait Export<T> {
+    fn export(&self) -> T;
+}
+
+macro_rules! export {
+    ($method:ident: $($source:ty => $target:ty),*) => {
+        $(impl Export<$target> for $source {
+            fn export(&self) -> $target {
+                self.$method()
+            }
+        })*
+    };
+    (unchanged $($type:ty)*) => { export!(to_owned: $($type => $type),*); };
+    (string $($type:ty)*) => { export!(to_string: $($type => String),*); };
+}
+
+export!(string AgentId JobId KeyId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
+export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
+export!(unchanged Scope Role Class Purpose TrustLevel TrustReason ResultRejection PostedBecause);
+export!(unchanged LostReason RequeueReason RevokeReason AbandonReason VoidReason);
+
+impl Export<String> for [u8; 32] {
+    fn export(&self) -> String {
+        hex(self)
+    }
+}
+
+impl Export<String> for [[u8; 32]; 2] {
+    fn export(&self) -> String {
+        hex(self.as_flattened())
+    }
+}
+
+impl Export<PaidShards> for PaidResults {
+    fn export(&self) -> PaidShards {
+        PaidShards { agent: self.agent.to_string(), attempt: self.attempt, shards: self.shards.clone() }
+    }
+}
+
+impl<T, S: Export<T>> Export<Option<T>> for Option<S> {
+    fn export(&self) -> Option<T> {
+        self.as_ref().map(S::export)
+    }
+}
+
+impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
+    fn export(&self) -> Vec<T> {
+        self.iter().map(S::export).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Collects the lines of an export while a [`World`] folds.
+//! Collects the lines of an export while a [`World`] folds the log.
 
 use super::json::Object;
 use super::{EventPlace, Exported, render};
@@ -9,25 +9,25 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 
-/// Collects the events of a range.
+/// Collects the exported form of a range of events.
 #[derive(Debug)]
 pub struct Exporter {
     first: EventIndex,
     last: EventIndex,
     ready: Vec<Exported>,
-    /// First and last event of the export so far.
+    /// First and last event exported so far.
     seen: Option<(EventIndex, EventIndex)>,
     batches: u64,
     head: Digest,
 }
 
 impl Exporter {
-    /// Exports the events `first..=last`.
+    /// Creates an exporter for the events `first..=last`.
     pub fn new(first: EventIndex, last: EventIndex) -> Self {
         Exporter { first, last, ready: Vec::new(), seen: None, batches: 0, head: Digest::default() }
     }
 
-    /// Folds a turn, and collects its events.
+    /// Folds a batch into `world` and collects those of its events that are in range.
     pub fn fold(&mut self, world: &mut World, recorded: RecordedBatch<'_>, adapters: &dyn Adapters) {
         let (range, batch) = (self.first..=self.last, recorded.batch);
         let mut events = Vec::new();
@@ -47,12 +47,12 @@ impl Exporter {
         self.ready.append(&mut events);
     }
 
-    /// Events of the turns that were folded since the last call.
+    /// Returns the events collected since the last call.
     pub fn take(&mut self) -> Vec<Exported> {
         core::mem::take(&mut self.ready)
     }
 
-    /// [`Exporter::take`] as ndjson lines.
+    /// Like [`Exporter::take`], but formatted as NDJSON.
     pub fn lines(&mut self) -> String {
         let mut text = String::new();
         for event in self.take() {
@@ -62,9 +62,9 @@ impl Exporter {
         text
     }
 
-    /// The last line of the export, with a newline.
+    /// Returns the final line of the export, including the newline.
     ///
-    /// Shape: `turns` counts the turns with exported events; an empty export has `last` = `first` − 1.
+    /// `batches` counts the batches with at least one exported event. An empty export has `last` = `first` − 1.
     pub fn trailer(&self) -> String {
         let (first, last) = self.seen.unwrap_or((self.first, EventIndex(self.first.0.saturating_sub(1))));
         let mut line = Object::new()

@@ -1,10 +1,10 @@
-//! Writes JSON objects directly, with fields in the given order.
+//! A minimal JSON object writer that preserves field order.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::Serialize;
 
-/// A JSON object that is being written.
+/// A JSON object under construction.
 pub(crate) struct Object(Vec<u8>);
 
 impl Object {
@@ -13,7 +13,7 @@ impl Object {
     }
 
     fn write(&mut self, value: &(impl Serialize + ?Sized)) {
-        self.0.extend(serde_json::to_vec(value).expect("what exports show has a JSON form"));
+        self.0.extend(serde_json::to_vec(value).expect("exported values serialize to JSON"));
     }
 
     fn name(&mut self, name: &str) {
@@ -30,14 +30,14 @@ impl Object {
         self
     }
 
-    /// Adds a value that is JSON already.
+    /// Adds a field whose value is already serialized.
     pub fn json(mut self, name: &str, value: &str) -> Self {
         self.name(name);
         self.0.extend_from_slice(value.as_bytes());
         self
     }
 
-    /// Adds an object of the given fields.
+    /// Adds a nested object.
     pub fn object(self, name: &str, fields: impl IntoIterator<Item = (impl AsRef<str>, impl Serialize)>) -> Self {
         let add = |object: Object, (name, value)| object.field(AsRef::as_ref(&name), value);
         let object = fields.into_iter().fold(Object::new(), add);
@@ -46,11 +46,11 @@ impl Object {
 
     pub fn end(mut self) -> String {
         self.0.push(b'}');
-        String::from_utf8(self.0).expect("JSON is text")
+        String::from_utf8(self.0).expect("JSON is valid UTF-8")
     }
 }
 
-/// Adds fields of a value to an [`Object`], under their own names.
+/// Adds the named fields of a struct to an [`Object`].
 macro_rules! fields {
     ($object:expr, $value:expr, $($name:ident)*) => { $object$(.field(stringify!($name), &$value.$name))* };
 }

@@ -1,13 +1,14 @@
-//! Events as JSON: lines of an export, and CloudEvents. The fields of each event are listed in `log/event/README.md`.
+//! Renders events as JSON, for NDJSON exports and CloudEvents. [`EventData`] lists the fields of each event.
 //!
-//! An exported event has more fields than the log stores: causes, numbers within the project, entries in the ledger. Folding the
-//! event computes them, so a line is made while a [`World`] folds.
+//! An exported event includes derived fields that the log does not store: causes, per-project sequence numbers and
+//! ledger entries. They are computed when the event is applied, so events are rendered while a [`World`] folds.
 
 mod data;
 mod exporter;
 pub(crate) mod json;
 mod request;
 
+pub use data::{EventData, LedgerPosting, PaidShards, VerificationCounts};
 pub use exporter::Exporter;
 pub use request::{canonical_request, verify_mode};
 
@@ -21,7 +22,7 @@ use json::{Object, fields};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EventPlace {
     pub index: EventIndex,
-    /// Number of the turn, from 1.
+    /// Batch number, starting at 1.
     pub batch: u64,
     pub at: Timestamp,
     pub rules_version: RulesVersion,
@@ -33,7 +34,7 @@ impl EventPlace {
     }
 }
 
-/// An event with the fields of an export.
+/// An event in its exported form.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Exported {
     pub place: EventPlace,
@@ -42,21 +43,20 @@ pub struct Exported {
     pub subject: Option<String>,
     pub project: Option<ProjectId>,
     pub key: Option<KeyId>,
-    /// Number among the project's events; `None` without a project, or without [`EventMetadata`].
+    /// Sequence number within the project; `None` without a project or without [`EventMetadata`].
     pub seq: Option<u64>,
     pub cause: Option<EventIndex>,
-    /// All causes, ascending, if there are several.
+    /// All causes in ascending order, if there is more than one.
     pub causes: Vec<EventIndex>,
     /// The request that caused a fact.
     pub by: Option<RequestOrigin>,
-    /// Digest of the log's head after the turn; only at the turn's last event.
+    /// Digest of the log head after the batch; set only on the batch's last event.
     pub head: Option<Digest>,
-    /// A JSON object.
-    pub data: String,
+    pub data: EventData,
 }
 
 impl Exported {
-    /// The event's line in an ndjson export, without a newline.
+    /// Renders the event as one NDJSON line, without the newline.
     pub fn line(&self) -> String {
         let mut line = fields!(Object::new(), self.place, index batch at rules_version).field("type", self.name);
         line = fields!(line, self, derived subject project key seq cause);
@@ -69,10 +69,10 @@ impl Exported {
         if let Some(head) = &self.head {
             line = line.field("head", head);
         }
-        line.json("data", &self.data).end()
+        line.json("data", &self.data.to_json()).end()
     }
 
-    /// The event as a CloudEvent 1.0. `source` names the cluster, e.g. `/clusters/4b1d…`.
+    /// Renders the event as a CloudEvent 1.0. `source` identifies the cluster, for example `/clusters/4b1d…`.
     pub fn cloud_event(&self, source: &str) -> String {
         let event = Object::new()
             .field("specversion", "1.0")
@@ -82,19 +82,20 @@ impl Exported {
             .field("subject", &self.subject)
             .field("time", self.place.at)
             .field("datacontenttype", "application/json");
-        // Source: the extension "Auth Context" of CloudEvents.
+        // Source: the CloudEvents "Auth Context" extension.
         let event = match self.key {
             Some(key) => event.field("authtype", "api_key").field("authid", key),
             None => event,
         };
-        event.json("data", &self.data).end()
+        event.json("data", &self.data.to_json()).end()
     }
 }
 
-/// Makes the exported form of an event.
+/// Converts an event to its exported form.
 ///
-/// With `meta`, from folding the event, `world` is the state right after it. Without `meta`, `world` may be any later state, and the
-/// result has no causes, no number within the project, and no entries of a voided payment.
+/// With `meta` (produced by applying the event), `world` must be the state immediately after the event. Without it,
+/// `world` may be any later state, and the result lacks causes, the sequence number and the ledger entries of
+/// `credit.voided`.
 pub fn render(
     place: EventPlace,
     by: Option<&RequestOrigin>,
@@ -118,7 +119,7 @@ pub fn render(
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),
         by: by.copied(),
         head: None,
-        data: data::data(place.index, event, meta, by, world).end(),
+        data: EventData::of(event, &data::Context { index: place.index, event, meta, by, world }),
     }
 }
 
@@ -147,7 +148,7 @@ pub fn project_of(index: EventIndex, event: &Event, world: &World) -> Option<Pro
     }
 }
 
-/// The object that an event is about. An event that creates an object has that object.
+/// The ID of the object that an event creates or concerns.
 pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
     let subject = match event {
         Event::ProjectCreated(_) => ProjectId::from_event(index).to_string(),
@@ -174,14 +175,14 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::QuotaChanged(e) => e.project.to_string(),
         Event::QuotaSet(e) => e.project.to_string(),
         Event::BlobRecorded(e) => e.project.to_string(),
-        // The `data` of effects names the job.
+        // Effect events carry the job ID in `data`.
         Event::EffectStarted(_) | Event::EffectFailed(_) => return None,
         other => return job_of(index, other).map(|job| job.to_string()),
     };
     Some(subject)
 }
 
-/// Ascending positions as pairs of the first and last one of each run.
+/// Compresses ascending indices into inclusive ranges.
 fn runs_of(positions: &[EventIndex]) -> Vec<(EventIndex, EventIndex)> {
     positions.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| (run[0], run[run.len() - 1])).collect()
 }

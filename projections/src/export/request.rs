@@ -1,11 +1,13 @@
-//! The canonical text of a job submission. Exports show it with its digest.
+//! The canonical JSON form of a job submission, which exports include along with its digest.
 
 use super::json::{Object, fields};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use forge_event::*;
+use serde_json::{Value, json};
 
-/// Canonical JSON of a submission: all fields, in this order, without white space.
+/// Serializes a submission with all fields, in a fixed order and without whitespace.
 ///
 /// Shape: `{"spec":…,"shard_cells":…,"requirements":{…},"limits":{…},"priority":…,"allow_wait":…}`.
 pub fn canonical_request(e: &JobSubmitted) -> String {
@@ -17,26 +19,26 @@ pub fn canonical_request(e: &JobSubmitted) -> String {
     fields!(fields!(o, e, shard_cells requirements).json("limits", &limits.end()), e, priority allow_wait).end()
 }
 
-/// A duration as clients write it: `300s`, `1500ms`.
+/// Formats a duration the way clients write it: `300s`, `1500ms`.
 fn duration(ms: u64) -> String {
     if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }
 }
 
-/// What a client changed about a job, as JSON: `{"label.team":"ocean","priority":7,"limits.deadline":"300s"}`.
-pub(super) fn changes(changes: &[JobChange]) -> String {
-    let add = |object: Object, change: &JobChange| match change {
-        JobChange::Name(name) => object.field("name", name),
-        JobChange::Label(name, value) => object.field(&format!("label.{name}"), value),
-        JobChange::Priority(priority) => object.field("priority", priority),
-        JobChange::MaxCredits(credits) => object.field("limits.max_credits", credits),
-        JobChange::Deadline(ms) => object.field("limits.deadline", ms.map(duration)),
-        JobChange::MaxAttempts(count) => object.field("limits.max_attempts", count),
-        JobChange::Paused(is_paused) => object.field("paused", is_paused),
+/// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.
+pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
+    let entry = |change: &JobChange| match change {
+        JobChange::Name(name) => ("name".into(), json!(name)),
+        JobChange::Label(name, value) => (format!("label.{name}"), json!(value)),
+        JobChange::Priority(priority) => ("priority".into(), json!(priority)),
+        JobChange::MaxCredits(credits) => ("limits.max_credits".into(), json!(credits)),
+        JobChange::Deadline(ms) => ("limits.deadline".into(), json!(ms.map(duration))),
+        JobChange::MaxAttempts(count) => ("limits.max_attempts".into(), json!(count)),
+        JobChange::Paused(is_paused) => ("paused".into(), json!(is_paused)),
     };
-    changes.iter().fold(Object::new(), add).end()
+    changes.iter().map(entry).collect()
 }
 
-/// How results are to be checked, as JSON. `{}` if the submission does not say it.
+/// Serializes the verification mode of a submission; `{}` if it has none.
 pub fn verify_mode(verify: Option<Verify>) -> String {
     let object = Object::new();
     match verify {

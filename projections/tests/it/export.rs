@@ -3,114 +3,21 @@
 use crate::rig::Hub;
 use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
-use forge_projections::export::{EventPlace, Exporter, render};
+use forge_projections::export::{EventData, EventPlace, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::Value;
-
-/// The fields of each event, in order. `log/event/README.md` lists them for readers.
-const FIELDS: &[(&str, &str)] = &[
-    ("leader.started", "node term wall extend_ms"),
-    ("node.invited", "token_digest expires_at"),
-    ("node.admitted", "node invite addresses public_key tip voter"),
-    ("node.moved", "node addresses"),
-    ("node.removed", "node"),
-    ("node.lost", "node term"),
-    ("segment.archived", "node first last digest"),
-    ("project.created", "name quota"),
-    ("key.created", "scopes project expires_at digest"),
-    ("key.revoked", ""),
-    ("provider.created", "name"),
-    ("prices.changed", "version digest prices payout fee verification"),
-    ("spot_check.chosen", "agent attempt shards"),
-    ("spot_check.abandoned", "shards reason"),
-    ("shard.verified", "shards attempt class evidence"),
-    ("agent.proven_wrong", "job shard result against strike"),
-    ("agent.quarantined", "reason"),
-    ("agent.released", "to reason"),
-    ("agent.removed", "reason"),
-    ("agent.trust_level_requested", "to reason"),
-    ("enrolment.created", "provider anchor expires_at token_digest"),
-    ("agent.enrolled", "provider anchor public_key enrolment"),
-    ("agent.joined", "node epoch slots capabilities"),
-    ("agent.draining", "epoch"),
-    ("agent.lost", "epoch reason"),
-    ("agents.observed", "node agents"),
-    ("job.submitted", "kind name labels spec request max_credits inputs verify idempotency body"),
-    ("job.cancel_requested", "reason"),
-    ("job.changed", "changes reason"),
-    ("stage.planned", "stage effect shards segments plan plan_body"),
-    ("effect.started", "effect try node"),
-    ("effect.failed", "effect try code"),
-    ("result.received", "agent epoch attempt shards position digests roots checks bytes inline"),
-    ("results.signed", "upto head signature"),
-    ("shard.reported_failed", "agent epoch attempt shards code"),
-    ("job.reduced", "effect version digest bytes document"),
-    ("credits.issued", "amount reference entries"),
-    ("job.admitted", "hold max_cost"),
-    ("job.succeeded", "version digest bytes assurance error_bound verification evidence"),
-    ("job.failed", "code detail"),
-    ("job.cancelled", "reason"),
-    ("shard.assigned", "agent epoch shards attempt role probation segment deadline"),
-    ("shard.requeued", "shards reason attempt"),
-    ("lease.expired", "agent shards attempt"),
-    ("lease.revoked", "agent shards attempt reason"),
-    ("result.accepted", "agent attempt shards class"),
-    ("result.rejected", "agent attempt shards code"),
-    ("credit.held", "transfer amount entries"),
-    ("credit.accrued", "transfer job provider for results count rate charge payout prices warranty_block entries"),
-    ("credit.voided", "transfer of job results entries reason"),
-    ("credit.released", "transfer of amount entries"),
-    ("job.recalled", "agent version"),
-    ("credit.posted", "transfer agent amount entries because"),
-    ("credit.forfeited", "transfer agent amount entries"),
-    ("payout.requested", "amount"),
-    ("payout.confirmed", "payout amount reference entries"),
-    ("payout.returned", "payout reason"),
-    ("state.rooted", "upto roots"),
-    ("blob.recorded", "digest bytes"),
-    ("quota.changed", "credits shards blob_bytes blob_count vmem_bytes uploads replaces"),
-    (
-        "quota.set",
-        "credits shards blob_bytes blob_count vmem_bytes uploads credits_per_day submissions_per_minute replaces",
-    ),
-    ("credit.refunded", "transfer amount entries"),
-    ("shard.skipped", "shards"),
-    ("stages.compared", "changed"),
-    ("verification.changed", "settings"),
-    ("agent.key_replaced", "replaces public_key signature"),
-    ("checkpoint.received", "agent epoch attempt shard cells digest checks inline signature"),
-    ("shard.resumed", "agent attempt shard from"),
-    ("attempt.logged", "agent epoch attempt shard text"),
-];
-
-/// Further fields that an event may have.
-const MORE: &[&str] = &["label", "weight", "adapter_version", "try", "detail", "job", "last", "outputs", "unit"];
 
 #[path = "../../../log/event/tests/samples/mod.rs"]
 mod samples;
 
 #[test]
-fn every_event_has_its_fields_in_order() {
+fn data_of_every_event_round_trips_through_json() {
     for event in samples::events() {
         let place = EventPlace { index: EventIndex(1842), ..EventPlace::default() };
-        let meta = EventMetadata::default();
-        let json = render(place, None, &event, Some(&meta), &World::default()).data;
-        let data: serde_json::Map<String, Value> = serde_json::from_str(&json).expect("an object");
-        let (_, fields) = FIELDS.iter().find(|(name, _)| *name == event.name()).expect("FIELDS lists every event");
-        let asked: Vec<&str> = fields.split_whitespace().collect();
-        for field in &asked {
-            assert!(data.contains_key(*field), "{} lacks {field}: {json}", event.name());
-        }
-        for field in data.keys() {
-            let known = asked.contains(&field.as_str()) || MORE.contains(&field.as_str());
-            assert!(known, "{} has {field}, which nobody knows", event.name());
-        }
-        // The map of serde_json sorts; the text keeps the order.
-        let offsets: Vec<usize> = asked.iter().map(|f| json.find(&format!("\"{f}\":")).expect("it is there")).collect();
-        let sorted = asked.is_empty() || offsets.windows(2).all(|w| w[0] < w[1]);
-        assert!(sorted || event.name() == "credit.voided", "{json}");
+        let data = render(place, None, &event, Some(&EventMetadata::default()), &World::default()).data;
+        let json: Value = serde_json::from_str(&data.to_json()).expect("valid JSON");
+        assert_eq!(EventData::from_json(event.name(), &json), Some(data), "{}: {json}", event.name());
     }
-    assert_eq!(FIELDS.len(), Event::TYPES.len());
 }
 
 /// A history with money, results that are equal and not, a seal, a request with a key.
@@ -241,7 +148,7 @@ fn a_live_event_can_be_shown_without_its_fold() {
         let place = EventPlace { index, batch: 1, at: batch.at, rules_version: batch.rules_version };
         let shown = render(place, None, event, None, &hub.follower);
         let line = &lines[index.0 as usize - 1];
-        assert_eq!(serde_json::from_str::<Value>(&shown.data).unwrap(), line["data"]);
+        assert_eq!(serde_json::from_str::<Value>(&shown.data.to_json()).unwrap(), line["data"]);
         assert_eq!(shown.subject.as_deref(), line["subject"].as_str());
         assert_eq!(shown.project.map(|p| p.to_string()).as_deref(), line["project"].as_str());
         let cloud: Value = serde_json::from_str(&shown.cloud_event("/clusters/c1")).unwrap();

@@ -30,8 +30,8 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(job.verified(&client).await, done);
     let why = client.get(&format!("{path}/explain")).await.is(200).json();
-    assert_eq!((&why["state"], &why["decisive"]["code"]), (&json!("paused"), &json!("paused")));
-    assert_eq!(why["would_help"][0]["command"], format!("forge job resume {}", job.id));
+    assert_eq!((&why["state"], &why["reason"]), (&json!("paused"), &json!("paused")));
+    assert_eq!(why["suggestions"][0]["command"], format!("forge job resume {}", job.id));
     assert_eq!(client.get("/v1/jobs?state=paused").await.is(200).json()["data"][0]["id"], job.id);
 
     client.post(&format!("{path}/resume"), json!({})).await.is(200);

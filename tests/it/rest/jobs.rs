@@ -153,7 +153,7 @@ async fn a_project_keeps_to_its_quota() {
     let waits = until("two shards are under way", async || {
         let used = client.get(&path).await.is(200).json()["used"]["shards"].as_u64();
         let why = client.get(&format!("/v1/shards/{}.5/explain", job.id)).await;
-        (used == Some(2) && why.status == 200).then(|| why.json()["decisive"]["code"].clone())
+        (used == Some(2) && why.status == 200).then(|| why.json()["reason"].clone())
     });
     assert_eq!(waits.await, "project-limit");
     job.result(&client).await;
@@ -185,7 +185,7 @@ async fn explain_says_why_nothing_runs() {
         (why["state"] == "queued").then_some(why)
     })
     .await;
-    assert!(why["headline"].is_string() && why["funnel"].is_array() && why["decisive"]["code"].is_string(), "{why}");
+    assert!(why["headline"].is_string() && why["funnel"].is_array() && why["reason"].is_string(), "{why}");
     let shard = client.get(&format!("/v1/shards/{}.0/explain", job.id)).await.is(200).json();
     assert_eq!(shard["subject"], format!("{}.0", job.id));
     let job = client.get(&format!("/v1/jobs/{}", job.id)).await.json();

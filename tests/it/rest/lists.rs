@@ -137,7 +137,7 @@ async fn every_list_gives_all_it_has_page_by_page_in_either_order() {
         ("/v1/projects?name=b".to_owned(), 1),
         ("/v1/keys".to_owned(), 4),
         ("/v1/keys?state=revoked".to_owned(), 0),
-        ("/v1/keys?label=test&state=live".to_owned(), 3),
+        ("/v1/keys?label=test&state=active".to_owned(), 3),
         ("/v1/providers".to_owned(), 6),
         ("/v1/agents".to_owned(), 3),
         ("/v1/agents?region=nowhere".to_owned(), 0),

@@ -180,9 +180,9 @@ async fn what_has_no_past_says_so() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     for path in ["/v1/cluster", "/v1/activity", "/v1/log/export"] {
-        assert_eq!(client.get(&at(path, 3)).await.is(400).problem(), "no-past", "{path}");
+        assert_eq!(client.get(&at(path, 3)).await.is(400).problem(), "point-in-time-unsupported", "{path}");
     }
-    assert_eq!(client.post("/v1/jobs?at=3", null_job(1, 0)).await.is(400).problem(), "no-past");
+    assert_eq!(client.post("/v1/jobs?at=3", null_job(1, 0)).await.is(400).problem(), "point-in-time-unsupported");
     let job = Job::submit(&client, null_job(1, 0)).await;
     client.get(&format!("/v1/jobs/{}?at={}&wait=5s", job.id, &job.id[1..])).await.is(400);
 }

@@ -44,13 +44,13 @@ async fn a_plan_says_what_it_costs_how_long_it_takes_and_who_cannot_help() {
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
     assert_eq!(shown["metadata"], json!({"payload_bytes": 0, "shards": 8, "sleep_us": 100_000}));
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
-    assert_eq!(plan["shards"]["est_basis"], "learnt");
+    assert_eq!(plan["shards"]["est_basis"], "measured");
     let p50 = plan["shards"]["est_seconds"]["p50"].as_f64();
     assert!(p50 > Some(0.25) && p50 < Some(30.0), "{plan}");
     let agent = client.get(&format!("/v1/agents/{}", agents[0])).await.is(200).json();
     let rate = &agent["rates"][0];
     assert_eq!((rate["kind"].as_str(), &rate["class"]), (Some("null"), &agent["class"]), "{agent}");
-    assert!(rate["units_per_second"].as_u64() > Some(0) && rate["grants"].as_u64() > Some(0), "{agent}");
+    assert!(rate["units_per_second"].as_u64() > Some(0) && rate["measurements"].as_u64() > Some(0), "{agent}");
 }
 
 #[tokio::test]
@@ -79,11 +79,10 @@ async fn a_shard_keeps_its_attempts_when_it_is_verified() {
         assert_eq!((last["outcome"].as_str(), last["n"].as_u64()), (Some("accepted"), Some(attempts.len() as u64)));
         assert!(["started", "finished"].iter().all(|f| last[f].is_string()), "{last}");
         let seconds = &last["seconds"];
-        assert!(["run", "verify"].iter().all(|f| seconds[f].as_f64() >= Some(0.0)), "{last}");
+        assert!(seconds["run"].as_f64() >= Some(0.0), "{last}");
         // A backup starts while another attempt runs, so it never waited in the queue.
         let was_queued = last["role"] != "speculative";
         assert_eq!((last["queued"].is_string(), seconds["queue"].is_number()), (was_queued, was_queued), "{last}");
-        assert!(["in", "out"].iter().all(|f| seconds.get(*f).is_some_and(Value::is_null)), "{last}");
     }
     // Shards of the dead agent went to the other one. Both attempts are listed, in order.
     let lease_lost = |s: &&Value| s["attempts"][0]["outcome"] == "revoked";

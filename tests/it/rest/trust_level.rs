@@ -44,7 +44,7 @@ async fn a_removed_agent_is_cut_off_and_ends_when_it_returns() {
     let status: Value =
         serde_json::from_str(&Fleet::default().status(&folder).await.expect("an answer")).expect("JSON");
     let (trust_level, explanation) = (&status["trust_level_change"], &status["explanation"]);
-    assert_eq!((&trust_level["code"], &explanation["decisive"]["code"]), (&json!("requested"), &json!("removed")));
+    assert_eq!((&trust_level["code"], &explanation["reason"]), (&json!("requested"), &json!("removed")));
 }
 
 #[tokio::test]
@@ -87,9 +87,9 @@ async fn only_operators_see_which_results_are_computed_again() {
     let shard = format!("{}.{}", job.id, chosen[0]["data"]["shards"][0][0]);
     let (shown, explained) = (format!("/v1/shards/{shard}"), format!("/v1/shards/{shard}/explain"));
     assert_eq!(operator.get(&shown).await.is(200).text("state"), "verifying");
-    assert_eq!(operator.get(&explained).await.is(200).json()["decisive"]["code"], "verifying");
+    assert_eq!(operator.get(&explained).await.is(200).json()["reason"], "verifying");
     assert_eq!(client.get(&shown).await.is(200).text("state"), "verified");
-    assert_eq!(client.get(&explained).await.is(200).json()["decisive"]["code"], "done");
+    assert_eq!(client.get(&explained).await.is(200).json()["reason"], "done");
     agent.stop();
     drop(busy);
 }

@@ -7,7 +7,7 @@ use crate::ids;
 use crate::output::{self, Format, column, fields, text, wide, wide_fields};
 use clap::{Args, Subcommand};
 use forge_api::fields::suggestion;
-use forge_api::readable::{counted, credits, pace};
+use forge_api::readable::{counted, credits, slowdown};
 use forge_event::VerificationSetting;
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ pub const OWN: &[output::Column] = &[
     column("state", |a| output::state(&a["state"])),
     column("work", |a| text(&a["explanation"]["headline"])),
     column("would help", |a| {
-        let help = a["explanation"]["would_help"].as_array().into_iter().flatten();
+        let help = a["explanation"]["suggestions"].as_array().into_iter().flatten();
         help.map(|help| text(&help["change"])).collect::<Vec<_>>().join("\n")
     }),
     column("done", |a| {
@@ -148,19 +148,19 @@ pub const OWN: &[output::Column] = &[
             .map_or_else(String::new, |earned| format!("{} credits, by all agents of {owner}", credits(earned)))
     }),
     column("pending", |a| {
-        owed(a, "pending", "not checked yet: yours after two more confirmed results, or after two days at most")
+        owed(a, "held", "not checked yet: yours after two more confirmed results, or after two days at most")
     }),
     column("payable", |a| owed(a, "payable", "ask the operator for it")),
     column("paid", |a| owed(a, "paid", "")),
     column("lost", |a| owed(a, "clawed_back", "because of a wrong result")),
-    wide_fields("class region slots leases node sealed software"),
+    wide_fields("class region slots leases node signed software"),
     wide("rates", rates),
 ];
 
 /// An agent's time for a shard, compared with the usual time of its class.
 fn takes(agent: &Value) -> String {
     let slow = if agent["slow"] == true { ", slow" } else { "" };
-    agent["slowdown_percent"].as_u64().map_or_else(String::new, |percent| format!("{} usual{slow}", pace(percent)))
+    agent["slowdown_percent"].as_u64().map_or_else(String::new, |percent| format!("{} usual{slow}", slowdown(percent)))
 }
 
 /// An amount of the provider's earnings, and what it means; nothing for zero.

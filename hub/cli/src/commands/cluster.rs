@@ -101,7 +101,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         text(&body["id"]).chars().take(12).collect::<String>(),
         text(&body["term"]),
         text(&body["committed"]),
-        text(&quorum["tolerates"]),
+        text(&quorum["failure_tolerance"]),
     );
     if !is_csv {
         output::out(&summary);
@@ -117,7 +117,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         column("DISK FREE", |m| disk(&m["disk_free"])),
         fields("VERSION"),
         column("ADDRESS", |m| text(&m["addr"])),
-        wide("HEARD ms", |m| text(&m["heard_ms"])),
+        wide("HEARD ms", |m| text(&m["last_contact_ms"])),
         wide_fields("AGENTS PEERS"),
         wide("LAST LOG", |m| text(&m["last_log"])),
         wide("ARCHIVED", |m| text(&m["archived_index"])),

@@ -386,8 +386,8 @@ pub async fn explain(session: &Session, id: &str) -> CommandResult {
         fields("subject"),
         column("state", |e| text(&e["state"])),
         fields("headline"),
-        wide("decisive", |e| text(&e["decisive"]["code"])),
-        column("cost", |e| match (&e["cost"]["charged"], &e["cost"]["at_most"]) {
+        wide("decisive", |e| text(&e["reason"])),
+        column("cost", |e| match (&e["cost"]["charged"], &e["cost"]["max"]) {
             (_, Value::Null) => String::new(),
             (charged, at_most) if charged == at_most => format!("{} credits", text(charged)),
             (Value::Null, at_most) => format!("{} credits", text(at_most)),
@@ -399,12 +399,12 @@ pub async fn explain(session: &Session, id: &str) -> CommandResult {
         }),
         // Agents for a job, or jobs for an agent: how many are left after each condition.
         column("considered", |e| {
-            let step = |s: &Value| format!("{} {}", text(&s["n"]), text(&s["step"]));
+            let step = |s: &Value| format!("{} {}", text(&s["remaining"]), text(&s["filter"]));
             e["funnel"].as_array().into_iter().flatten().map(step).collect::<Vec<_>>().join(" → ")
         }),
         column("would help", |e| {
-            let help = e["would_help"].as_array().into_iter().flatten();
-            help.map(|h| match (h["command"].as_str(), h["adds"].as_u64()) {
+            let help = e["suggestions"].as_array().into_iter().flatten();
+            help.map(|h| match (h["command"].as_str(), h["additional_agents"].as_u64()) {
                 (Some(command), _) => format!("{}: {command}", text(&h["change"])),
                 (None, Some(more)) => format!("{}: {} could do it", text(&h["change"]), counted(more, "more agent")),
                 (None, None) => text(&h["change"]),

@@ -219,7 +219,7 @@ fn checked(job: &Value) -> String {
         _ if again == all => format!("other agents computed all {all} shards again, with the same results"),
         _ => format!("other agents computed {again} of {all} shards again, with the same results; all are plausible"),
     };
-    let done = match job["result"]["missed_checks"].as_u64() {
+    let done = match job["result"]["skipped_checks"].as_u64() {
         None | Some(0) => done,
         Some(missed) => format!(
             "{done}. No other agent did {} that {} due",

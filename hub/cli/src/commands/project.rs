@@ -84,7 +84,7 @@ fn size(count: &Value) -> String {
 /// The project's own limits; `—` if there are none.
 fn quota_of(project: &Value) -> String {
     let set = |(name, value): (&String, &Value)| (!value.is_null()).then(|| format!("{name} {}", text(value)));
-    let set: Vec<String> = project["own_limits"].as_object().into_iter().flatten().filter_map(set).collect();
+    let set: Vec<String> = project["quota_overrides"].as_object().into_iter().flatten().filter_map(set).collect();
     if set.is_empty() { text(&project["quota"]) } else { set.join(", ") }
 }
 

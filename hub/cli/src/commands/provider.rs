@@ -37,7 +37,7 @@ pub enum Verb {
 }
 
 const FIELDS: &[output::Column] =
-    &[fields("ID NAME EARNED PENDING PAYABLE PAID"), column("CLAWED BACK", |p| text(&p["clawed_back"]))];
+    &[fields("ID NAME EARNED HELD PAYABLE PAID"), column("CLAWED BACK", |p| text(&p["clawed_back"]))];
 const PAYOUT: &[output::Column] = &[fields("ID PROVIDER AMOUNT"), column("REQUESTED", |p| text(&p["requested_at"]))];
 const PAYOUT_END: &[output::Column] = &[fields("ID STATE")];
 

@@ -113,7 +113,7 @@ async fn send(collector: &str, trace: &Value) -> Result<(), Failure> {
 /// See <https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding>.
 fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
     // The request that submitted the job.
-    let parent = job.labels.get(TRACEPARENT).and_then(Value::as_str).and_then(trace_and_span);
+    let parent = job.labels.get(TRACEPARENT).and_then(|label| trace_and_span(label));
     let own = id(&[&job.id, &job.created_at], 16);
     let trace = parent.map_or(&*own, |(trace, _)| trace);
     // The same job always has the same ids, so it can be sent again.
@@ -124,7 +124,7 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
         "endTimeUnixNano": nanoseconds(job.ended_at.as_deref(), now),
         "attributes": attributes(&[
             ("forge.job", &job.id), ("forge.project", &job.project), ("forge.name", job.name.as_deref().unwrap_or_default()),
-            ("forge.state", &job.state), ("forge.credits", &job.credits.spent),
+            ("forge.state", job.state.name()), ("forge.credits", &job.credits.spent),
         ]),
     });
     if let Some((_, span_of_request)) = parent {
@@ -147,15 +147,15 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
 }
 
 fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) -> Value {
-    let outcome = attempt.outcome.as_deref().unwrap_or_default();
+    let outcome = attempt.outcome.map(|outcome| outcome.name()).unwrap_or_default();
     let mut span = json!({
         "traceId": trace, "spanId": id(&[trace, &attempt.id], 8), "parentSpanId": parent,
         "name": format!("shard {}", attempt.id), "kind": INTERNAL,
         "startTimeUnixNano": nanoseconds(Some(&attempt.started), now),
         "endTimeUnixNano": nanoseconds(attempt.finished.as_deref(), now),
-        "attributes": attributes(&[("forge.role", &attempt.role), ("forge.outcome", outcome)]),
+        "attributes": attributes(&[("forge.role", attempt.role.name()), ("forge.outcome", outcome)]),
     });
-    if matches!(outcome, "failed" | "refused" | "expired" | "voided" | "recalled") {
+    if matches!(outcome, "failed" | "rejected" | "expired" | "voided" | "recalled") {
         let reason = attempt.log.as_deref().or(attempt.reason.as_deref()).unwrap_or(outcome);
         span["status"] = json!({"code": ERROR, "message": reason});
     }
@@ -183,7 +183,7 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::shard::AttemptSeconds;
+    use forge_api::shard::{AttemptOutcome, AttemptSeconds, Role, ShardState};
 
     fn job() -> Job {
         let job = json!({"id": "j5", "project": "p4", "kind": "null", "name": null, "state": "succeeded", "waiting_reason": null,
@@ -196,23 +196,23 @@ mod tests {
     }
 
     fn shard() -> Shard {
-        let attempt = |n: u16, outcome: &str| Attempt {
+        let attempt = |n: u16, outcome| Attempt {
             id: format!("j5.0.{n}"),
             n,
-            role: "primary".into(),
+            role: Role::Work,
             agent: format!("a{n}"),
             queued: None,
-            staged: None,
+
             started: format!("2026-12-20T12:00:0{n}Z"),
             finished: Some("2026-12-20T12:00:06Z".into()),
-            outcome: Some(outcome.into()),
+            outcome: Some(outcome),
             reason: None,
             log: None,
             seconds: AttemptSeconds::default(),
             assigned_index: 6,
         };
-        let attempts = vec![attempt(1, "failed"), attempt(2, "accepted")];
-        let (id, state) = ("j5.0".into(), "verified".into());
+        let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];
+        let (id, state) = ("j5.0".into(), ShardState::Verified);
         Shard { id, stage: 0, state, agent: None, attempts, attempts_complete: true, failed_attempts: 1 }
     }
 

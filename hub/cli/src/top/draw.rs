@@ -81,7 +81,7 @@ fn job(job: &Job) -> [String; 6] {
     let progress = &job.progress;
     let full = (progress.percent * BAR / 100) as usize;
     let bar = format!("{}{} {:>3} %", "█".repeat(full), "·".repeat(BAR as usize - full), progress.percent);
-    let left = match (job.state.as_str(), progress.remaining_ms) {
+    let left = match (job.state.name(), progress.remaining_ms) {
         ("verifying", _) => "checking".into(),
         ("reducing", _) => "combining".into(),
         (_, Some(left)) => about(left),

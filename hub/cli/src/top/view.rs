@@ -67,7 +67,7 @@ impl View {
 
     /// Jobs in one of these states.
     fn count(&self, states: &str) -> u64 {
-        states.split(',').filter_map(|state| self.jobs.by_state.get(state)?.as_u64()).sum()
+        self.jobs.by_state.iter().filter(|(state, _)| states.contains(state.name())).map(|(_, n)| n).sum()
     }
 
     pub fn running_count(&self) -> u64 {

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::Problem;
-use forge_api::agent::{Agent, LearntRate, Provider};
+use forge_api::agent::{Agent, MeasuredRate, Provider};
 use forge_api::readable::{bytes, credits};
 use forge_api::summary::{grouped, rounded_to};
 use maud::{Markup, html};
@@ -58,7 +58,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             }
         }
         @if let Some(change) = &agent.trust_level_change {
-            section #trust_level class=(if agent.trust_level == "trusted" { "empty" } else { "failure" }) {
+            section #trust_level class=(if agent.trust_level.name() == "trusted" { "empty" } else { "failure" }) {
                 h2 { (sentence(&change.text)) }
                 p class="muted" { (session.clock.at(&change.since)) ", event " (change.index) }
             }
@@ -83,19 +83,19 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let (title, command) = (format!("Agent {id}"), format!("forge agents show {id}"));
     Ok(layout::page(
         &session,
-        Page { title: &title, tab: "/agents", command: &command, is_live: agent.trust_level != "removed", main },
+        Page { title: &title, tab: "/agents", command: &command, is_live: agent.trust_level.name() != "removed", main },
     ))
 }
 
 fn actions(agent: &Agent) -> Markup {
     html! {
-        @if matches!(agent.state.as_str(), "ready" | "busy") {
+        @if matches!(agent.state.name(), "ready" | "busy") {
             form method="post" action={ "/agents/" (agent.id) "/drain" } {
                 button title="It finishes its shards, and gets no new ones until it is restarted" { "Give it no new work" }
             }
         }
         @for (verb, name, meaning, trust_levels) in ACTIONS {
-            @if trust_levels.contains(&agent.trust_level.as_str()) {
+            @if trust_levels.contains(&agent.trust_level.name()) {
                 details class="menu" {
                     summary class=(if verb == "remove" { "btn danger" } else { "btn" }) { (name) "…" }
                     form method="post" action={ "/agents/" (agent.id) "/" (verb) } {
@@ -139,7 +139,7 @@ fn machine(agent: &Agent) -> Markup {
         .add_if_some("GPU", agent.gpu.as_ref())
         .add_if_some("Software", software)
         .add_if_some("Connected to", agent.node.as_ref());
-    let speed = |rate: &LearntRate| rounded_to(rate.units_per_second as f64 / 1e9, 3);
+    let speed = |rate: &MeasuredRate| rounded_to(rate.units_per_second as f64 / 1e9, 3);
     let speeds = agent.rates.iter().fold(Properties::new(), |rows, rate| rows.add(&rate.kind, speed(rate)));
     html! {
         section #machine {
@@ -157,7 +157,7 @@ fn machine(agent: &Agent) -> Markup {
 fn earnings(provider: &Provider) -> Markup {
     let rows = Properties::new()
         .add("Earned", credits(&provider.earned))
-        .add("Pending", credits(&provider.pending))
+        .add("Pending", credits(&provider.held))
         .add("Payable", credits(&provider.payable))
         .add("Paid", credits(&provider.paid))
         .add("Taken back", credits(&provider.clawed_back));

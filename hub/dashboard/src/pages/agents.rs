@@ -11,12 +11,12 @@ use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Provider};
 use forge_api::page;
 use forge_api::readable::counted;
-use forge_api::readable::pace;
+use forge_api::readable::slowdown;
 use forge_api::summary::grouped;
 use forge_api::verification::Settings;
 use maud::{Markup, html};
 use serde::Deserialize;
-use serde_json::{Map, Value};
+
 use std::collections::{BTreeMap, BTreeSet};
 
 const ROWS: &str = "100";
@@ -249,7 +249,13 @@ fn search_form(params: &Params, summary: &AgentSummary) -> Markup {
 }
 
 /// A list of values to choose from, with the number of agents that have each.
-fn choice(title: &str, name: &str, table: &[(&str, &str, &str)], chosen: &str, counts: &Map<String, Value>) -> Markup {
+fn choice(
+    title: &str,
+    name: &str,
+    table: &[(&str, &str, &str)],
+    chosen: &str,
+    counts: &BTreeMap<impl ToString, u64>,
+) -> Markup {
     html! {
         label {
             (title)
@@ -257,7 +263,7 @@ fn choice(title: &str, name: &str, table: &[(&str, &str, &str)], chosen: &str, c
                 option value="" { "Any" }
                 @for (value, word, _) in table {
                     option value=(value) selected[*value == chosen] {
-                        @let count = counts.get(*value).and_then(Value::as_u64).unwrap_or(0);
+                        @let count = counts.iter().find(|(key, _)| key.to_string() == *value).map_or(0, |(_, n)| *n);
                         (word) " (" (grouped(count)) ")"
                     }
                 }
@@ -267,11 +273,11 @@ fn choice(title: &str, name: &str, table: &[(&str, &str, &str)], chosen: &str, c
 }
 
 pub fn state(agent: &Agent) -> Markup {
-    word(&STATES, &agent.state)
+    word(&STATES, agent.state.name())
 }
 
 pub fn trust_level(agent: &Agent) -> Markup {
-    word(&TRUST_LEVELS, &agent.trust_level)
+    word(&TRUST_LEVELS, agent.trust_level.name())
 }
 
 fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provider>) -> Markup {
@@ -308,7 +314,7 @@ fn table(session: &Session, agents: &[Agent], providers: &BTreeMap<String, Provi
                                     agent
                                         .trust_level_change
                                         .as_ref()
-                                        .filter(|_| agent.trust_level != "trusted")
+                                        .filter(|_| agent.trust_level.name() != "trusted")
                                 } {
                                     small { "since " (session.clock.at(&change.since)) }
                                 }
@@ -334,7 +340,7 @@ pub fn place(agent: &Agent) -> String {
 pub fn takes(agent: &Agent) -> Markup {
     let Some(percent) = agent.slowdown_percent else { return html! { "–" } };
     html! {
-        (pace(percent.into())) " "
+        (slowdown(percent.into())) " "
         small {
             @if agent.slow { span class="status warn" { "slow" } } @else { "usual" }
         }

@@ -17,7 +17,7 @@ use serde_json::json;
 
 /// States of a node with their words and shapes.
 const STATES: [(&str, &str, &str); 4] = [
-    ("ok", "Well", "ok"),
+    ("healthy", "Well", "ok"),
     ("lagging", "Behind", "warn"),
     ("lost", "Does not answer", "error"),
     ("unknown", "Unknown", ""),
@@ -106,7 +106,7 @@ fn headline(cluster: &Cluster) -> String {
 
 /// What the cluster survives.
 fn resilience(cluster: &Cluster) -> String {
-    match (&cluster.leader, cluster.quorum.tolerates) {
+    match (&cluster.leader, cluster.quorum.failure_tolerance) {
         (None, _) => "Nothing new is accepted until a majority of the nodes answers. Nothing is lost.".into(),
         (_, 0) if cluster.members.len() == 1 => {
             "There is no other node: if this one stops, the cluster stops. Three nodes survive the loss of one.".into()
@@ -152,7 +152,7 @@ fn node(session: &Session, cluster: &Cluster, member: &Member, is_admin: bool) -
         Some(1) => "1 entry".into(),
         Some(lag) => format!("{} entries", grouped(lag)),
     };
-    let may_lead = member.role == "follower" && member.state == "ok";
+    let may_lead = member.role.name() == "follower" && member.state.name() == "healthy";
     html! {
         tr #(member.id) {
             th scope="row" {
@@ -162,11 +162,11 @@ fn node(session: &Session, cluster: &Cluster, member: &Member, is_admin: bool) -
                 }
             }
             td {
-                (word(&STATES, &member.state))
+                (word(&STATES, member.state.name()))
             }
             td {
                 (member.role)
-                @if !member.voter && member.role == "follower" {
+                @if !member.voter && member.role.name() == "follower" {
                     small { "in reserve" }
                 }
             }

@@ -88,7 +88,7 @@ pub async fn table(session: &Session, params: &Params) -> Result<Markup, Problem
 }
 
 fn row(session: &Session, change: &Change) -> Markup {
-    let is_credits = change.field.starts_with("credits");
+    let is_credits = change.field.is_credits();
     let shown = |value: &Option<String>| match value {
         Some(amount) if is_credits => credits(amount),
         Some(count) => count.parse().map_or_else(|_| count.clone(), grouped),
@@ -107,7 +107,7 @@ fn row(session: &Session, change: &Change) -> Markup {
                     (name)
                 }
             }
-            td { (change.field.replace('_', " ")) }
+            td { (change.field.name().replace('_', " ")) }
             td class="num muted" { (shown(&change.before)) }
             td class="num" { (shown(&change.after)) }
             td class="num hide-sm" { (difference) }

@@ -12,23 +12,21 @@ use serde::Deserialize;
 pub struct Why {
     pub headline: String,
     funnel: Vec<Step>,
-    would_help: Vec<Suggestion>,
+    suggestions: Vec<Suggestion>,
     last_failure: Option<Failure>,
 }
 
 #[derive(Deserialize)]
 struct Step {
-    step: String,
-    n: u64,
+    filter: String,
+    remaining: u64,
 }
 
 #[derive(Deserialize)]
 struct Suggestion {
     change: String,
     command: Option<String>,
-    adds: Option<u64>,
-    #[serde(default)]
-    moves_ahead_of: Vec<String>,
+    additional_agents: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -41,25 +39,25 @@ impl Why {
     /// The reason, how the hub looked for an agent, and what would help.
     pub fn show(&self) -> Markup {
         // The first step that leaves no agent is the reason. Those after it would only mislead.
-        let steps = self.funnel.split_inclusive(|step| step.n == 0).next().unwrap_or_default();
+        let steps = self.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
         html! {
             h2 { (sentence(&self.headline)) }
-            @if let Some(all) = self.funnel.first().map(|first| first.n).filter(|n| *n > 0) {
+            @if let Some(all) = self.funnel.first().map(|first| first.remaining).filter(|n| *n > 0) {
                 p class="muted" { "This is how the hub looked for an agent:" }
                 ol class="funnel" {
                     @for step in steps {
                         li {
-                            (grouped(step.n))
-                            small { (step.step) }
-                            (bar("f-soft", step.n as f64 / all as f64))
+                            (grouped(step.remaining))
+                            small { (step.filter) }
+                            (bar("f-soft", step.remaining as f64 / all as f64))
                         }
                     }
                 }
             }
-            @if !self.would_help.is_empty() {
+            @if !self.suggestions.is_empty() {
                 h3 { "What would help" }
                 dl class="properties left" {
-                    @for Suggestion { change, command, adds, moves_ahead_of } in &self.would_help {
+                    @for Suggestion { change, command, additional_agents } in &self.suggestions {
                         dt {
                             code { (change) }
                             @if let Some(command) = command {
@@ -68,8 +66,8 @@ impl Why {
                             }
                         }
                         dd {
-                            @if let Some(count) = adds { (counted(*count, "more agent")) " could do it" }
-                            @if !moves_ahead_of.is_empty() { "goes before " (moves_ahead_of.join(", ")) }
+                            @if let Some(count) = additional_agents { (counted(*count, "more agent")) " could do it" }
+
                         }
                     }
                 }

@@ -33,7 +33,7 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     let has_ended = is_final(&job);
-    let explained = job.state != "succeeded" && job.state != "cancelled";
+    let explained = job.state.name() != "succeeded" && job.state.name() != "cancelled";
     let why: Option<Why> =
         if explained { session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await? } else { None };
     let document: Option<Value> = match &job.result {
@@ -73,11 +73,11 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 @if let Some(convergence) = convergence {
                     section #convergence { (convergence) }
                 }
-                @if let (Some(why), "planning" | "queued" | "paused") = (&why, &*job.state) {
+                @if let (Some(why), "planning" | "queued" | "paused") = (&why, job.state.name()) {
                     section #why { (why.show()) }
                 }
                 @if let Some(timeline) = timeline { (timeline) }
-                @if let (Some(why), "running" | "verifying" | "reducing") = (&why, &*job.state) {
+                @if let (Some(why), "running" | "verifying" | "reducing") = (&why, job.state.name()) {
                     section #why { (why.show()) }
                 }
                 section #events {
@@ -109,7 +109,7 @@ fn head(session: &Session, job: &Job) -> Markup {
             div {
                 h1 { (name_of(job)) }
                 p class="row" {
-                    (components::state(&job.state))
+                    (components::state(job.state.name()))
                     span class="id muted" { (job.id) }
                     span class="muted" {
                         "Submitted "
@@ -122,10 +122,10 @@ fn head(session: &Session, job: &Job) -> Markup {
                 @if job.result.is_some() {
                     a class="btn" href={ "/jobs/" (job.id) "/result" } download { "Save result" }
                 }
-                @if may_write && matches!(&*job.state, "planning" | "queued" | "running") {
+                @if may_write && matches!(job.state.name(), "planning" | "queued" | "running") {
                     (button(job, "pause", "btn", "Pause"))
                 }
-                @if may_write && job.state == "paused" { (button(job, "resume", "btn primary", "Resume")) }
+                @if may_write && job.state.name() == "paused" { (button(job, "resume", "btn primary", "Resume")) }
                 @if may_write && !is_final(job) { (cancel_menu(job)) }
                 @if may_write && is_final(job) {
                     @let can_retry = job.result.as_ref().is_none_or(|result| result.recalled_index.is_some());
@@ -210,7 +210,7 @@ fn progress(session: &Session, job: &Job) -> Markup {
                 @if progress.failed_attempts > 0 {
                     li class="status warn" { (readable::counted(progress.failed_attempts, "failed attempt")) ", tried again" }
                 }
-                li class=(step(false, job.state == "reducing")) { "Combine the results" }
+                li class=(step(false, job.state.name() == "reducing")) { "Combine the results" }
             }
         }
     }
@@ -275,7 +275,6 @@ fn parameters(job: &Job) -> Markup {
         }
     }
     for (name, value) in &job.labels {
-        let value = value.as_str().unwrap_or_default();
         if name == RETRY_OF {
             rows = rows.add("retry of", link(&format!("/jobs/{value}"), value));
             continue;
@@ -309,7 +308,7 @@ fn cost(session: &Session, job: &Job) -> Markup {
 
 fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
-    let missed = result.map(|result| result.missed_checks).filter(|count| *count > 0);
+    let missed = result.map(|result| result.skipped_checks).filter(|count| *count > 0);
     let failed = Some(job.progress.failed_attempts).filter(|count| *count > 0);
     let rows = Properties::new()
         .add("Shards computed", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))

@@ -119,8 +119,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let rest = [("limit", limit), ("page_token", &params.page)];
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", filters.into_iter().chain(rest))).await?;
     let in_tab = |states: &[&str]| -> u64 {
-        let all = counts.by_state.iter().filter(|(state, _)| states.is_empty() || states.contains(&state.as_str()));
-        all.filter_map(|(_, count)| count.as_u64()).sum()
+        let all = counts.by_state.iter().filter(|(state, _)| states.is_empty() || states.contains(&state.name()));
+        all.map(|(_, count)| count).sum()
     };
     let states: Vec<&str> = params.state.split_terminator(',').collect();
     let rows: Vec<&Job> = jobs.data.iter().collect();
@@ -230,14 +230,14 @@ pub fn table(session: &Session, jobs: &[&Job]) -> Markup {
 }
 
 fn row(session: &Session, job: &Job) -> Markup {
-    let labels = job.labels.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()));
+    let labels = job.labels.iter().map(|(name, value)| format!("{name}={value}"));
     html! {
         tr #(job.id) {
             th scope="row" {
                 a href={ "/jobs/" (job.id) } { (components::name_of(job)) }
             }
             td class="id muted hide-sm" { (job.id) }
-            td { (components::state(&job.state)) }
+            td { (components::state(job.state.name())) }
             td class="wrap" {
                 (outcome(job))
                 small class="show-sm" { (credits(&job.credits.spent)) " credits, " (session.clock.at(&job.created_at)) }
@@ -269,7 +269,7 @@ pub fn outcome(job: &Job) -> Markup {
         };
     }
     match &job.waiting_reason {
-        Some(reason) => html! { (sentence(reason.text.split(';').next().unwrap_or_default())) },
+        Some(reason) => html! { (sentence(&reason.text)) },
         None if components::is_final(job) => html! {},
         None => html! { (components::progress_bar(job)) (components::progress_text(job)) },
     }

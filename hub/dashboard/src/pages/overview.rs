@@ -47,7 +47,8 @@ pub async fn show(session: Session) -> PageResult {
     let waiting: page::Page<Job> = api.get(in_state(WAITING, "400")).await?;
     let open = format!("{WAITING},{RUNNING}");
     let counts: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*open)])).await?;
-    let count = |states: &str| states.split(',').filter_map(|state| counts.by_state.get(state)?.as_u64()).sum();
+    let count =
+        |states: &str| counts.by_state.iter().filter(|(state, _)| states.contains(state.name())).map(|(_, n)| n).sum();
     // All pages of a minute ask the same.
     let day = Timestamp((session.clock.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
     let today = with_query("/v1/jobs/summary", [("created_after", &*day)]);
@@ -166,8 +167,8 @@ async fn notes(
             let why = "Jobs that run go on. New ones are taken as soon as a majority of the nodes answers.";
             add("error", "The cluster has no leader".into(), why.into(), "/cluster", "See the nodes");
         }
-        for member in cluster.members.iter().filter(|member| member.state == "lost") {
-            let why = format!("{} more voters may fail before the cluster stops.", cluster.quorum.tolerates);
+        for member in cluster.members.iter().filter(|member| member.state.name() == "lost") {
+            let why = format!("{} more voters may fail before the cluster stops.", cluster.quorum.failure_tolerance);
             add("error", format!("Node {} does not answer", member.id), why, "/cluster", "See the nodes");
         }
         for member in cluster.members.iter().filter(|member| member.disk_free.is_some_and(|free| free < DISK_FREE_MIN))
@@ -190,7 +191,7 @@ async fn notes(
     if let Some(checks) = checks.filter(|checks| checks.alert_until.is_some()) {
         add("warn", "More results are checked".into(), checks.summary, "/agents", "See the agents");
     }
-    if agents.is_some_and(|agents| agents.by_trust_level.contains_key("quarantined")) {
+    if agents.is_some_and(|agents| agents.by_trust_level.contains_key(&forge_api::agent::TrustLevel::Quarantined)) {
         let suspects: page::Page<Agent> = session.api.get("/v1/agents?trust_level=quarantined&limit=5").await?;
         for agent in &suspects.data {
             let why = agent.trust_level_change.as_ref().map_or_else(String::new, |change| sentence(&change.text));
@@ -207,7 +208,8 @@ async fn notes(
         let why = "No job can be computed until one connects. `forge agents invite` prints a token for one.";
         add("error", "No agent is connected".into(), why.into(), "/agents", "See the agents");
     }
-    let has_no_agent = |job: &&Job| job.waiting_reason.as_ref().is_some_and(|why| why.code == "no-matching-agent");
+    let has_no_agent =
+        |job: &&Job| job.waiting_reason.as_ref().is_some_and(|why| why.code.name() == "no-matching-agent");
     for job in waiting.iter().filter(has_no_agent).take(JOBS_NOTED_MAX) {
         let what = format!("No agent can do the job “{}”", job.name.as_ref().unwrap_or(&job.id));
         let why = "It needs what no connected agent has.";
@@ -227,7 +229,7 @@ async fn notes(
             add("pending", what, why.into(), "/providers", "See the payouts");
         }
     }
-    if let Some(failed) = today.by_state.get("failed").and_then(|count| count.as_u64()) {
+    if let Some(failed) = today.by_state.get(&forge_api::job::JobState::Failed).copied() {
         let what = format!("{} failed in the last 24 hours", counted(failed, "job"));
         add(
             "warn",
@@ -282,7 +284,7 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
 }
 
 fn last_day(session: &Session, today: &JobSummary) -> Markup {
-    let of = |state: &str| today.by_state.get(state).and_then(|count| count.as_u64()).unwrap_or(0);
+    let of = |state: &str| today.by_state.iter().find(|(known, _)| known.name() == state).map_or(0, |(_, n)| *n);
     let count = |state: &str| link(&with_query("/jobs", [("state", state), ("since", "day")]), grouped(of(state)));
     let jobs = Properties::new()
         .add("Jobs started", link("/jobs?since=day", grouped(today.total)))

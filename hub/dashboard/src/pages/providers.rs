@@ -70,7 +70,7 @@ pub async fn show(session: Session) -> PageResult {
                                     span class="id muted" { (provider.id) }
                                 }
                                 td class="num" { (credits(&provider.earned)) }
-                                td class="num hide-sm" { (credits(&provider.pending)) }
+                                td class="num hide-sm" { (credits(&provider.held)) }
                                 td class="num" { (credits(&provider.payable)) }
                                 td class="num hide-sm" { (credits(&provider.paid)) }
                                 td class="num hide-md" { (credits(&provider.clawed_back)) }
@@ -101,7 +101,7 @@ pub async fn one(mut session: Session, Path(id): Path<String>) -> PageResult {
     };
     let amounts = Properties::new()
         .add("Earned", credits(&provider.earned))
-        .add("Pending", credits(&provider.pending))
+        .add("Pending", credits(&provider.held))
         .add("Payable", credits(&provider.payable))
         .add("Paid", credits(&provider.paid))
         .add("Taken back", credits(&provider.clawed_back));

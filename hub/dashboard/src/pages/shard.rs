@@ -25,7 +25,7 @@ const OUTCOMES: [(&str, &str, &str); 7] = [
     ("accepted", "Accepted", "ok"),
     ("voided", "Not signed in time", "error"),
     ("recalled", "Taken back", "error"),
-    ("refused", "Refused", "error"),
+    ("rejected", "Refused", "error"),
     ("failed", "Failed", "error"),
     ("expired", "Took too long", "error"),
     ("revoked", "Taken away", "inactive"),
@@ -38,7 +38,7 @@ const COLUMNS: [(&str, &str); 6] =
 pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) -> PageResult {
     let shard: Shard = session.api.get(format!("/v1/shards/{id}.{number}")).await?;
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
-    let is_open = !matches!(shard.state.as_str(), "verified" | "closed");
+    let is_open = !matches!(shard.state.name(), "verified" | "closed");
     let why: Option<Why> = match is_open {
         true => session.api.get_if_allowed(format!("/v1/shards/{id}.{number}/explain")).await?,
         false => None,
@@ -53,7 +53,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
             div {
                 h1 { (title) }
                 p class="row" {
-                    (word(&STATES, &shard.state))
+                    (word(&STATES, shard.state.name()))
                     span class="id muted" { (shard.id) }
                 }
             }
@@ -118,7 +118,7 @@ fn row(session: &Session, attempt: &Attempt) -> Markup {
             }
             td {
                 @match &attempt.outcome {
-                    Some(outcome) => (word(&OUTCOMES, outcome)),
+                    Some(outcome) => (word(&OUTCOMES, outcome.name())),
                     None => (word(&STATES, "running")),
                 }
                 @if let Some(reason) = &attempt.reason { small { (reason) } }

@@ -78,7 +78,7 @@ fn table(session: &Session, job: &str, shards: &[Shard]) -> Markup {
                         @let ran = shard.attempts.last().and_then(|attempt| attempt.seconds.run);
                         tr #{ "s" (number) } {
                             th scope="row" { (link(&format!("/jobs/{job}/shards/{number}"), number)) }
-                            td { (word(&STATES, &shard.state)) }
+                            td { (word(&STATES, shard.state.name())) }
                             td {
                                 @match &shard.agent {
                                     Some(agent) if links => (link(&format!("/agents/{agent}"), agent)),

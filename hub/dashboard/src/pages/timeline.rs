@@ -46,15 +46,15 @@ fn milliseconds(time: &str) -> u64 {
 
 /// Whether the shard had to be computed again. Leases are also revoked because another agent was faster, for example.
 fn is_lost(attempt: &Attempt) -> bool {
-    match attempt.outcome.as_deref() {
+    match attempt.outcome.map(|outcome| outcome.name()) {
         Some("revoked") => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "convicted")),
-        outcome => matches!(outcome, Some("failed" | "expired" | "refused" | "voided" | "recalled")),
+        outcome => matches!(outcome, Some("failed" | "expired" | "rejected" | "voided" | "recalled")),
     }
 }
 
 /// How long the accepted ones among these attempts took, in the middle. Units: ms.
 fn median<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Option<u64> {
-    let accepted = attempts.filter(|attempt| attempt.outcome.as_deref() == Some("accepted"));
+    let accepted = attempts.filter(|attempt| attempt.outcome.map(|outcome| outcome.name()) == Some("accepted"));
     let mut times: Vec<u64> = accepted.filter_map(|attempt| Some((attempt.seconds.run? * 1000.0) as u64)).collect();
     times.sort_unstable();
     times.get(times.len() / 2).copied()
@@ -85,7 +85,7 @@ impl<'a> Timeline<'a> {
             Some(_) => "f",
         };
         let end = attempt.finished.as_deref().map_or(self.last, milliseconds);
-        let name = format!("{}, {}", attempt.id, attempt.outcome.as_deref().unwrap_or("running"));
+        let name = format!("{}, {}", attempt.id, attempt.outcome.map(|outcome| outcome.name()).unwrap_or("running"));
         Stretch { name, class, start: share(milliseconds(&attempt.started)), end: share(end) }
     }
 

@@ -16,7 +16,7 @@ use forge_projections::agents::AgentState;
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};
 use forge_protocol::token::{Token, TokenKind};
-use serde_json::Map;
+
 use std::collections::BTreeMap;
 
 /// Lists agents.
@@ -41,9 +41,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
             let agents = agents.filter(|(id, _)| slow.is_none_or(|slow| world.is_slow(**id) == slow));
             let agents = agents.map(|(id, a)| (id.0, Agent::of(*id, a, world)));
-            let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.as_str())));
+            let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.name())));
             let agents =
-                agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.as_str())));
+                agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.name())));
             Ok(paging.page_of(agents, world.head.events))
         })
         .await
@@ -57,16 +57,15 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
         .respond(|world| {
             let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
             for (id, agent) in world.agents.agents.iter() {
-                *states.entry(agent.state().name()).or_insert(0u64) += 1;
-                *trust_levels.entry(world.reputation_of(*id).trust_level.name()).or_insert(0u64) += 1;
+                *states.entry(agent.state()).or_insert(0u64) += 1;
+                *trust_levels.entry(world.reputation_of(*id).trust_level).or_insert(0u64) += 1;
                 let capabilities = &agent.capabilities;
                 if agent.session.is_some() {
                     let group = groups.entry((&*capabilities.region, &*capabilities.cpu_class)).or_insert((0, 0));
                     *group = (group.0 + 1, group.1 + u64::from(agent.leases > 0));
                 }
             }
-            let counts =
-                |m: BTreeMap<&str, u64>| m.into_iter().map(|(name, n)| (name.into(), n.into())).collect::<Map<_, _>>();
+
             let group = |((region, class), (connected, busy)): ((&str, &str), (u64, u64))| AgentGroup {
                 region: region.into(),
                 class: class.into(),
@@ -75,8 +74,8 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
             };
             Ok(AgentSummary {
                 total: world.agents.agents.iter().count() as u64,
-                by_state: counts(states),
-                by_trust_level: counts(trust_levels),
+                by_state: states,
+                by_trust_level: trust_levels,
                 slow: world.agents.sessions.iter().filter(|((_, id), ())| world.is_slow(*id)).count() as u64,
                 groups: groups.into_iter().map(group).collect(),
                 as_of_index: world.head.events,

@@ -3,7 +3,7 @@
 use crate::ingress::response::{ApiError, history_problem};
 use crate::ingress::state::RestState;
 use crate::storage::history::{IndexKey, Search};
-use forge_api::shard::{Attempt, AttemptSeconds};
+use forge_api::shard::{Attempt, AttemptOutcome, AttemptSeconds};
 use forge_event::*;
 use futures::StreamExt;
 use std::collections::BTreeMap;
@@ -86,27 +86,26 @@ impl Attempts {
                     let attempt = Attempt {
                         id: LeaseId { job: self.job, shard, attempt: e.attempt }.to_string(),
                         n: e.attempt,
-                        role: e.role.name().into(),
+                        role: e.role,
                         agent: e.agent.to_string(),
                         queued: queued.map(|at| at.to_string()),
-                        staged: None,
+
                         started: at.to_string(),
                         finished: None,
                         outcome: None,
                         reason: None,
                         log: None,
-                        seconds: AttemptSeconds {
-                            queue: queued.map(|queued| seconds(queued, at)),
-                            ..AttemptSeconds::default()
-                        },
+                        seconds: AttemptSeconds { queue: queued.map(|queued| seconds(queued, at)), run: None },
                         assigned_index: index.0,
                     };
                     self.attempts.entry(shard).or_default().push((at, attempt));
                 }
             }
-            Event::ResultAccepted(e) if e.job == self.job => self.ended(&e.shards, e.attempt, at, "accepted", None),
+            Event::ResultAccepted(e) if e.job == self.job => {
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Accepted, None)
+            }
             Event::ResultRejected(e) if e.job == self.job && e.code == ResultRejection::BadResult => {
-                self.ended(&e.shards, e.attempt, at, "refused", Some(e.code.name()));
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Rejected, Some(e.code.name()));
             }
             Event::AttemptLogged(e) if e.job == self.job => {
                 if let Some((_, attempt)) = self.attempt(e.shard, e.attempt) {
@@ -114,11 +113,13 @@ impl Attempts {
                 }
             }
             Event::ShardReportedFailed(e) if e.job == self.job => {
-                self.ended(&e.shards, e.attempt, at, "failed", Some(&e.code));
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Failed, Some(&e.code));
             }
-            Event::LeaseExpired(e) if e.job == self.job => self.ended(&e.shards, e.attempt, at, "expired", None),
+            Event::LeaseExpired(e) if e.job == self.job => {
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Expired, None)
+            }
             Event::LeaseRevoked(e) if e.job == self.job => {
-                self.ended(&e.shards, e.attempt, at, "revoked", Some(e.reason.name()));
+                self.ended(&e.shards, e.attempt, at, AttemptOutcome::Revoked, Some(e.reason.name()));
             }
             Event::ShardRequeued(e) if e.job == self.job => {
                 for shard in self.within(&e.shards) {
@@ -126,15 +127,15 @@ impl Attempts {
                     if e.reason == RequeueReason::Recalled {
                         // The event does not say which attempt was accepted.
                         let attempts = self.attempts.get_mut(&shard).into_iter().flatten().map(|(_, attempt)| attempt);
-                        let is_work =
-                            |role: &str| Role::ALL.iter().any(|known| known.is_work() && known.name() == role);
-                        let is_taken_back =
-                            |a: &&mut Attempt| a.outcome.as_deref() == Some("accepted") && is_work(&a.role);
-                        attempts.filter(is_taken_back).for_each(|attempt| attempt.outcome = Some("recalled".into()));
+                        for attempt in
+                            attempts.filter(|a| a.outcome == Some(AttemptOutcome::Accepted) && a.role.is_work())
+                        {
+                            attempt.outcome = Some(AttemptOutcome::Recalled);
+                        }
                     }
                     let outcome = self.attempt(shard, e.attempt).and_then(|(_, attempt)| attempt.outcome.as_mut());
                     if let (RequeueReason::Voided, Some(outcome)) = (e.reason, outcome) {
-                        *outcome = "voided".into();
+                        *outcome = AttemptOutcome::Voided;
                     }
                 }
             }
@@ -162,16 +163,21 @@ impl Attempts {
         self.requeued.get(&shard).copied().or(planned.map(|(_, at)| *at))
     }
 
-    fn ended(&mut self, shards: &Runs, number: AttemptNumber, at: Timestamp, outcome: &str, reason: Option<&str>) {
+    fn ended(
+        &mut self,
+        shards: &Runs,
+        number: AttemptNumber,
+        at: Timestamp,
+        outcome: AttemptOutcome,
+        reason: Option<&str>,
+    ) {
         for shard in self.within(shards) {
             let running = self.attempt(shard, number).filter(|(_, attempt)| attempt.outcome.is_none());
             let Some((started, attempt)) = running else { continue };
             attempt.finished = Some(at.to_string());
-            attempt.outcome = Some(outcome.into());
+            attempt.outcome = Some(outcome);
             attempt.reason = reason.map(String::from);
             attempt.seconds.run = Some(seconds(*started, at));
-            // Results are checked when they are recorded, within one turn.
-            attempt.seconds.verify = matches!(outcome, "accepted" | "refused").then_some(0.0);
         }
     }
 

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header}
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use forge_api::blob::Kept;
+use forge_api::blob::StoredBlob;
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::is_shortage;
@@ -124,7 +124,7 @@ fn blob_error(error: BlobError) -> ApiError {
         BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
         BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
         BlobError::Record(error) => ApiError::from(error),
-        BlobError::NoFolder => Problem::new(Code::NotYet, "this node keeps no blobs").into(),
+        BlobError::NoFolder => Problem::new(Code::NotSupported, "this node keeps no blobs").into(),
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if is_shortage(&error) => {
             tracing::warn!(%error, "no descriptor or memory for a blob");
             Problem::new(Code::Overloaded, "the node has as many files open as it may; try again").into()
@@ -147,7 +147,7 @@ fn blob_error(error: BlobError) -> ApiError {
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header)),
     request_body(content = String, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The project has it already", body = Kept), (status = 201, body = Kept)),
+    responses((status = 200, description = "The project has it already", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
     let digest = digest_in(&digest)?;
@@ -177,7 +177,7 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
 /// Uploads a blob whose digest the client does not know. It cannot be resumed.
 #[utoipa::path(post, path = "/v1/blobs", operation_id = "createBlob", tag = "blobs",
     request_body(content = String, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The project has it already", body = Kept), (status = 201, body = Kept)),
+    responses((status = 200, description = "The project has it already", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     let folder = request.hub.blobs().map_err(blob_error)?.clone();
@@ -212,7 +212,7 @@ fn check_upload_count(request: &BlobRequest, folder: &Folder) -> Result<(), ApiE
 
 fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {
     let applied = *request.hub.applied().borrow();
-    response::with_log_index(response::json(status, &Kept { digest: digest.to_string(), bytes }), applied)
+    response::with_log_index(response::json(status, &StoredBlob { digest: digest.to_string(), bytes }), applied)
 }
 
 /// An upload starts at 0 or where the last one was interrupted.

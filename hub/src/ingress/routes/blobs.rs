@@ -6,13 +6,13 @@ use crate::ingress::response::{self, ApiResult};
 use crate::storage::blobs::{Grant, Operation};
 use axum::body::Body;
 use axum::http::{StatusCode, header};
-use forge_api::blob::{self, ExistsRequest, Missing, SignRequest, Signed, SignedOperation};
+use forge_api::blob::{self, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
 use forge_api::{Code, Problem};
 use forge_event::{Digest, EventIndex};
 
 /// Lists which of the given blobs the project does not have.
 #[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "existBlobs", tag = "blobs", request_body = ExistsRequest,
-    responses((status = 200, body = Missing)), security(("key" = ["blobs"])))]
+    responses((status = 200, body = MissingBlobs)), security(("key" = ["blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let digests = blob::exists(&request.json_body(body).await?)?;
@@ -22,14 +22,14 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
             let lacks = |digest: &&Digest| {
                 world.projects.blobs.get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(hub, digest)
             };
-            Ok(Missing { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
+            Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
         .await
 }
 
 /// Signs a URL that allows one operation on one blob.
 #[utoipa::path(post, path = "/v1/blobs/sign", operation_id = "signBlob", tag = "blobs", request_body = SignRequest,
-    responses((status = 200, body = Signed)), security(("key" = ["blobs"])))]
+    responses((status = 200, body = SignedUrl)), security(("key" = ["blobs"])))]
 pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let (digest, wanted, ttl) = blob::sign(&request.json_body(body).await?)?;
@@ -58,10 +58,10 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let (key, node) = (Some(request.key), hub.node());
     let grant = Grant { operation, project, bytes, range, key, job: None, expires, node };
     let query = hub.sign_blob(&grant, &digest);
-    let signed = Signed {
+    let signed = SignedUrl {
         url: format!("{}/v1/blobs/{digest}?{query}", base(&request)),
         method: grant.method().into(),
-        headers: serde_json::Map::new(),
+        headers: Default::default(),
         expires_at: expires.to_string(),
         exists: known.is_some() && !is_lost(hub, &digest),
     };

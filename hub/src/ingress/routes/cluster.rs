@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
-use forge_api::cluster::{Cluster, Damage, Member, Quorum};
+use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval, Quorum};
 use forge_api::requests::{self, InviteRequest, TransferRequest};
 use forge_api::{Code, Problem};
 use forge_event::*;
@@ -17,7 +17,7 @@ use forge_projections::World;
 use forge_projections::cluster::Node;
 use forge_protocol::token::TokenKind;
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// A member without a heartbeat response for longer is lost. Units: ms.
 const HEARD_MS_MAX: u64 = 2000;
@@ -44,7 +44,9 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
     let listed = world.cluster.nodes.iter().filter(|(id, node)| !node.removed || votes(**id));
     let members: Vec<Member> = listed.map(|(id, node)| view.member(*id, node)).collect();
     let size = members.iter().filter(|m| m.voter).count() as u64 / 2 + 1;
-    let healthy = members.iter().filter(|m| m.voter && matches!(m.state.as_str(), "ok" | "lagging")).count() as u64;
+    let healthy =
+        members.iter().filter(|m| m.voter && matches!(m.state, MemberState::Healthy | MemberState::Lagging)).count()
+            as u64;
     Cluster {
         id: world.genesis.hex(),
         node: hub.node().to_string(),
@@ -52,9 +54,9 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
         term: hub.term(),
         committed: world.head.events,
         applied: world.head.events,
-        feature_level: 1,
+
         members,
-        quorum: Quorum { size, healthy, tolerates: healthy.saturating_sub(size) },
+        quorum: Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) },
         changing: status.changing,
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
@@ -84,34 +86,34 @@ impl View<'_> {
         let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
         let seen = self.seen.and_then(|seen| seen.iter().find(|m| m.node == id));
         let role = match seen {
-            _ if self.leader == Some(id) => "leader",
-            _ if node.removed => "leaving",
-            _ if voter => "follower",
-            Some(seen) if seen.in_reserve => "follower",
-            _ => "learner",
+            _ if self.leader == Some(id) => MemberRole::Leader,
+            _ if node.removed => MemberRole::Leaving,
+            _ if voter => MemberRole::Follower,
+            Some(seen) if seen.in_reserve => MemberRole::Follower,
+            _ => MemberRole::Learner,
         };
         let peer = self.hub.peer_statuses().of(id).filter(|_| !here);
         let state = match seen {
-            _ if here => "ok",
-            Some(seen) if seen.silent_ms > HEARD_MS_MAX => "lost",
-            Some(seen) if seen.heard_ms.is_none() && self.leader != Some(id) => "unknown",
-            Some(seen) if seen.lag.is_some_and(|lag| lag > LAG_MAX) => "lagging",
-            Some(_) => "ok",
+            _ if here => MemberState::Healthy,
+            Some(seen) if seen.silent_ms > HEARD_MS_MAX => MemberState::Lost,
+            Some(seen) if seen.heard_ms.is_none() && self.leader != Some(id) => MemberState::Unknown,
+            Some(seen) if seen.lag.is_some_and(|lag| lag > LAG_MAX) => MemberState::Lagging,
+            Some(_) => MemberState::Healthy,
             // Without a leader, the nodes that answer this one are reachable.
-            None if peer.is_some() => "ok",
-            None if self.hub.peer_statuses().had_time_to_poll() => "lost",
-            None => "unknown",
+            None if peer.is_some() => MemberState::Healthy,
+            None if self.hub.peer_statuses().had_time_to_poll() => MemberState::Lost,
+            None => MemberState::Unknown,
         };
         let info = if here { Some(self.own) } else { peer.as_ref().map(|seen| &seen.info) };
         Member {
             id: id.to_string(),
             addr: node.addresses.rest.clone(),
-            role: role.into(),
+            role,
             voter,
-            state: state.into(),
+            state,
             last_log: if here { self.status.last_log } else { seen.and_then(|m| m.matched) },
             lag: seen.and_then(|m| m.lag),
-            heard_ms: seen.and_then(|m| m.heard_ms),
+            last_contact_ms: seen.and_then(|m| m.heard_ms),
             rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
             disk_free: info.and_then(|info| info.disk_free_bytes),
             version: info.map(|info| info.version.clone()),
@@ -143,7 +145,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 /// Removes a node from the cluster permanently.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
     params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Even if no quorum is left")),
-    responses((status = 200, description = "Removed; Raft's membership follows")), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["cluster:admin"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
     let node: NodeId = id.parse().map_err(|_| missing())?;
@@ -157,7 +159,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         index = request.commit(&Value::Null, NodeRemoved { node }).await?.index.max(index);
     }
     Ok(response::with_log_index(
-        response::json(StatusCode::OK, &json!({"id": node.to_string(), "removed": true})),
+        response::json(StatusCode::OK, &NodeRemoval { id: node.to_string(), removed: true }),
         index,
     ))
 }
@@ -193,7 +195,7 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
 
 /// Makes another node the leader.
 #[utoipa::path(post, path = "/v1/cluster/leader/transfer", operation_id = "transferLeader", tag = "cluster",
-    request_body = TransferRequest, responses((status = 200, description = "The node leads")),
+    request_body = TransferRequest, responses((status = 200, body = Leadership)),
     security(("key" = ["cluster:admin"])))]
 pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
@@ -212,7 +214,7 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
             );
         }
     }
-    Ok(response::json(StatusCode::OK, &json!({"leader": node.to_string(), "term": hub.term()})))
+    Ok(response::json(StatusCode::OK, &Leadership { leader: node.to_string(), term: hub.term() }))
 }
 
 fn transfer_problem(node: NodeId, error: TransferError) -> Problem {

@@ -6,7 +6,7 @@ use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::{moment, state_at};
 use crate::storage::past;
 use axum::http::StatusCode;
-use forge_api::diff::{Diff, Moment, Subject};
+use forge_api::diff::{Diff, LogPosition, Subject};
 use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::World;
@@ -62,8 +62,8 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         request.hub().keep_state(after.clone());
     }
     let diff = Diff {
-        from: Moment::of(&before),
-        to: Moment::of(&after),
+        from: LogPosition::of(&before),
+        to: LogPosition::of(&after),
         data: page.data,
         next_page_token: page.next_page_token,
     };

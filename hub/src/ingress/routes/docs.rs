@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
+use forge_api::problem::{ErrorIndex, ErrorPage};
 use forge_api::{Code, Problem};
 use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
@@ -86,10 +87,11 @@ pub fn serve_description(description: &Value) -> Router<RestState> {
 
 /// Lists the problem codes.
 #[utoipa::path(get, path = "/docs/errors", operation_id = "listErrorPages", tag = "docs",
-    responses((status = 200, description = "Every code with the path of its page")), security(()))]
+    responses((status = 200, body = ErrorIndex)), security(()))]
 pub async fn errors() -> Response {
-    let entry = |c: &Code| json!({"code": c.name(), "status": c.status(), "title": c.title(), "page": c.path()});
-    response::json(StatusCode::OK, &json!({"data": Code::ALL.iter().map(entry).collect::<Vec<_>>()}))
+    let page =
+        |c: &Code| ErrorPage { code: c.name().into(), status: c.status(), title: c.title().into(), page: c.path() };
+    response::json(StatusCode::OK, &ErrorIndex { data: Code::ALL.iter().map(page).collect() })
 }
 
 /// Explains a problem code.

@@ -10,20 +10,20 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
 use forge_api::Problem;
-use forge_api::cluster::Version;
+use forge_api::cluster::{Health, Version};
 use forge_projections::decide::RULES_VERSION;
-use serde_json::{Map, json};
+use std::collections::BTreeMap;
 
 /// Tells that the process is alive.
-#[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "health", responses((status = 200, description = "Alive")), security(()))]
+#[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "health", responses((status = 200, description = "The process is alive", body = Health)), security(()))]
 pub async fn livez() -> Response {
-    response::json(StatusCode::OK, &json!({"ok": true}))
+    response::json(StatusCode::OK, &Health { ok: true, checks: BTreeMap::new() })
 }
 
 /// Tells whether the node can serve: it knows the leader, has caught up, and can write to its disk.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
     params(("verbose" = Option<String>, Query, description = "Allowed for probes that send it: the checks are always listed"), ("role" = Option<String>, Query, description = "`leader`: only the leader is ready")),
-    responses((status = 200, description = "Ready"), (status = 503, description = "Not ready; the body says why")), security(()))]
+    responses((status = 200, description = "The node is ready", body = Health), (status = 503, description = "The node is not ready", body = Health)), security(()))]
 pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let query = query::read(&parts.uri, rest.operations.find(&parts))?;
     let hub = &rest.hub;
@@ -41,10 +41,10 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
         Some(_) => return Err(Problem::bad_parameter("role", "it is leader").into()),
         None => {}
     }
-    let ok = checks.iter().all(|(_, fine)| *fine);
-    let checks: Map<_, _> = checks.into_iter().map(|(name, fine)| (name.to_string(), fine.into())).collect();
+    let ok = checks.iter().all(|(_, passed)| *passed);
+    let checks = checks.into_iter().map(|(name, passed)| (name.to_string(), passed)).collect();
     let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok(response::json(status, &json!({"ok": ok, "checks": checks})))
+    Ok(response::json(status, &Health { ok, checks }))
 }
 
 /// Returns this node's metrics. Those of jobs, agents and credits need a key.

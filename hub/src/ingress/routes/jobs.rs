@@ -9,13 +9,13 @@ use crate::ingress::trace_context;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::job::{Job, JobSummary};
+use forge_api::job::{Job, JobSummary, WaitOutcome, WaitingCounts};
 use forge_api::submit::{self, JobRequest};
 use forge_api::{Code, Problem, page::Page, text};
 use forge_event::*;
 use forge_projections::jobs::{Job as Known, JobState};
 use forge_projections::{Adapters, Committed, World};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Submits a job.
@@ -85,10 +85,8 @@ pub fn is_final(world: &World, id: JobId) -> bool {
     world.jobs.jobs.get(&id).is_some_and(|j| j.state.is_final())
 }
 
-fn with_meta(job: &Job, in_time: bool) -> Value {
-    let mut body = json!(job);
-    body["meta"] = json!({"timed_out": !in_time});
-    body
+fn with_meta(job: &Job, in_time: bool) -> Job {
+    Job { meta: Some(WaitOutcome { timed_out: !in_time }), ..job.clone() }
 }
 
 /// The jobs that a request asks for.
@@ -236,24 +234,21 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
         for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job, world)) {
             total += 1;
             spent.0 += job.charged;
-            *states.entry(world.state_of(id, job).name()).or_insert(0u64) += 1;
+            *states.entry(world.state_of(id, job)).or_insert(0u64) += 1;
             *kinds.entry(job.submitted.kind.as_str()).or_insert(0u64) += 1;
             if let Some(reason) = reasons.of(id, job) {
-                let (jobs, shards) = waiting.entry(reason).or_insert((0u64, 0u64));
-                (*jobs, *shards) = (*jobs + 1, *shards + job.queued_count());
+                let counts: &mut WaitingCounts = waiting.entry(reason).or_default();
+                counts.jobs += 1;
+                counts.shards += job.queued_count();
             }
         }
-        let waiting = waiting
-            .into_iter()
-            .map(|(reason, (jobs, shards))| (reason.name().to_string(), json!({"jobs": jobs, "shards": shards})));
-        let counts = |m: BTreeMap<&str, u64>| m.into_iter().map(|(k, n)| (k.into(), n.into())).collect::<Map<_, _>>();
-        let (by_state, by_kind) = (counts(states), counts(kinds));
+
         Ok(JobSummary {
             total,
-            by_state,
-            by_kind,
+            by_state: states,
+            by_kind: kinds.into_iter().map(|(kind, count)| (kind.into(), count)).collect(),
             credits_spent: spent.to_string(),
-            waiting: waiting.collect(),
+            waiting,
             as_of_index: world.head.events,
         })
     })
@@ -299,7 +294,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub fn explained(id: JobId, known: &Known, world: &World, adapters: &dyn Adapters) -> Job {
     let mut job = Job::of(id, known, world, adapters);
     if let (Some(reason), Some(why)) = (&mut job.waiting_reason, world.explain_job(id, false)) {
-        reason.code = why.decisive.code.name().into();
+        reason.code = why.reason;
         reason.text = why.headline;
     }
     job

@@ -6,7 +6,7 @@ use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::project::{Key, NewKey};
+use forge_api::project::{Key, KeyState, NewKey};
 use forge_api::requests::{self, KeyRequest};
 use forge_api::{Code, Problem, key, page::Page};
 use forge_event::*;
@@ -30,7 +30,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
         id: id.to_string(),
         key: (!committed.replayed).then(|| key::compose(&fact.label, id, &secret)),
         label: fact.label,
-        scopes: fact.scopes.iter().map(|s| s.name().into()).collect(),
+        scopes: fact.scopes,
         project: fact.project.map(|p| p.to_string()),
         expires_at: fact.expires_at.map(|t| t.to_string()),
     };
@@ -40,13 +40,13 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 /// Lists keys, without their secrets.
 #[utoipa::path(get, path = "/v1/keys", operation_id = "listKeys", tag = "keys",
     params(("project" = Option<String>, Query), ("label" = Option<String>, Query),
-        ("state" = Option<String>, Query, description = "live, expired or revoked, separated by commas"),
+        ("state" = Option<String>, Query, description = "active, expired or revoked, separated by commas"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
     responses((status = 200, body = Page<Key>)), security(("key" = ["cluster:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
     let (label, states) =
-        (request.parameter("label"), request.parameter_list_of("state", &["live", "expired", "revoked"])?);
+        (request.parameter("label"), request.parameter_list_of("state", &KeyState::ALL.map(KeyState::name))?);
     let project = request.requested_project()?;
     let view = request.view().await?;
     let now = view.now();
@@ -55,7 +55,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         let keys = keys.filter(|(_, k)| project.is_none() || k.project == project);
         let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
         let keys = keys.map(|(id, k)| (id.0, Key::of(*id, k, now)));
-        let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.as_str())));
+        let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.name())));
         Ok(paging.page_of(keys, world.head.events))
     })
 }

@@ -8,12 +8,12 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use forge_api::cluster::StateDigest;
+use forge_api::event::LogEntry;
 use forge_api::{Code, Problem, page::Page};
 use forge_event::*;
 use forge_log::ReadError;
 use forge_projections::World;
 use forge_projections::export::Exported;
-use serde_json::{Value, json};
 
 fn not_there(index: impl std::fmt::Display) -> Problem {
     Problem::not_found(format!("event {index}"))
@@ -23,7 +23,7 @@ fn not_there(index: impl std::fmt::Display) -> Problem {
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), ("limit" = Option<u32>, Query),
         ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
-    responses((status = 200, description = "A page of entries")), security(("key" = ["audit:read"])))]
+    responses((status = 200, body = Page<LogEntry>)), security(("key" = ["audit:read"])))]
 pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], false)?;
     let view = request.view().await?;
@@ -43,7 +43,7 @@ pub async fn read(request: ApiRequest) -> ApiResult {
 
 /// Shows one event, with the hash chain's digests before and after its turn.
 #[utoipa::path(get, path = "/v1/log/{index}", operation_id = "getLogEntry", tag = "log", params(("index" = u64, Path)),
-    responses((status = 200, description = "The entry")), security(("key" = ["audit:read"])))]
+    responses((status = 200, body = LogEntry)), security(("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
     let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| not_there(&index))?;
     let view = request.view().await?;
@@ -56,7 +56,7 @@ pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
 }
 
 /// The events `from..=to`.
-async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<Value>, ApiError> {
+async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntry>, ApiError> {
     let mut data = Vec::new();
     if from > to {
         return Ok(data);
@@ -64,10 +64,9 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<Value>,
     let replay = Replay::new(request.hub(), EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
-            let mut line: Value = serde_json::from_str(&event.line()).expect("an event is rendered as JSON");
-            line["hash"] = json!(after.digest.to_string());
-            line["previous_hash"] = json!(before.digest.to_string());
-            data.push(line);
+            let entry: LogEntry = serde_json::from_str(&event.line()).expect("an exported line is a log entry");
+            let (hash, previous_hash) = (Some(after.digest.to_string()), Some(before.digest.to_string()));
+            data.push(LogEntry { hash, previous_hash, ..entry });
         }
     };
     replay.for_each(each).await?;

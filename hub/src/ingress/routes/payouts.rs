@@ -6,7 +6,7 @@ use crate::ingress::response::ApiResult;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::ledger::{Payout, PayoutEnd};
+use forge_api::ledger::{Payout, PayoutState, SettledPayout};
 use forge_api::requests::{self, ConfirmRequest, PayoutRequest, TrustLevelRequest};
 use forge_api::{Problem, page::Page};
 use forge_event::*;
@@ -50,12 +50,12 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Notes that a provider was paid.
 #[utoipa::path(post, path = "/v1/payouts/{id}/confirm", operation_id = "confirmPayout", tag = "agents",
-    params(("id" = String, Path)), request_body = ConfirmRequest, responses((status = 200, body = PayoutEnd)),
+    params(("id" = String, Path)), request_body = ConfirmRequest, responses((status = 200, body = SettledPayout)),
     security(("key" = ["cluster:admin"])))]
 pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let reference = requests::confirm(&body)?;
-    end(&request, &id, &body, "paid", |payout, open| {
+    end(&request, &id, &body, PayoutState::Paid, |payout, open| {
         PayoutConfirmed { payout, provider: open.provider, amount: open.amount, reference }.into()
     })
     .await
@@ -63,12 +63,12 @@ pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 
 /// Refuses a payout. The provider keeps the credits, and can ask again.
 #[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "agents",
-    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = PayoutEnd)),
+    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = SettledPayout)),
     security(("key" = ["cluster:admin"])))]
 pub async fn refuse(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let reason = requests::trust_level(&body)?;
-    end(&request, &id, &body, "returned", |payout, open| {
+    end(&request, &id, &body, PayoutState::Returned, |payout, open| {
         PayoutReturned { payout, provider: open.provider, reason }.into()
     })
     .await
@@ -78,12 +78,12 @@ async fn end(
     request: &ApiRequest,
     id: &str,
     body: &serde_json::Value,
-    state: &str,
+    state: PayoutState,
     event: impl FnOnce(TransferId, &Open) -> Event,
 ) -> ApiResult {
     let payout: TransferId = id.parse().map_err(|_| Problem::not_found(format!("payout {id}")))?;
     // If it is over, the state refuses the event, or finds that an earlier copy of this request ended it.
     let open = request.hub().read(|world| world.added.warranties.payouts.get(&payout).cloned()).unwrap_or_default();
     let committed = request.commit(body, event(payout, &open)).await?;
-    Ok(request.answered(StatusCode::OK, &committed, &PayoutEnd { id: payout.to_string(), state: state.into() }))
+    Ok(request.answered(StatusCode::OK, &committed, &SettledPayout { id: payout.to_string(), state }))
 }

@@ -4,7 +4,10 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, ApiResult};
 use crate::storage::blobs::{UNREADABLE, View};
 use axum::body::Body;
-use forge_api::plan::{Capacity, Plan, PlannedCredits, PlannedShards, RejectedAgent, Replication, Seconds, Spans};
+use forge_api::plan::{
+    Capacity, DurationEstimate, EstimateBasis, Mismatch, Plan, PlannedCredits, PlannedShards, RejectedAgent,
+    Replication, SecondsEstimate,
+};
 use forge_api::submit::{self, JobRequest, Submission};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
@@ -102,8 +105,8 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
     let slots = world.slots_for(&fact.requirements);
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let learnt = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
-    let shard_ns = learnt.unwrap_or(units);
+    let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
+    let shard_ns = measured.unwrap_or(units);
     let price = world.cluster.prices().and_then(|prices| Price::of_any(prices, &fact.kind));
     let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
     let cost = results + results * ordered_checks_percent(fact.verify) / 100;
@@ -114,7 +117,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if matching.is_empty() {
         warnings.push("no connected agent matches the requirements".to_string());
     }
-    if learnt.is_none() && !matching.is_empty() {
+    if measured.is_none() && !matching.is_empty() {
         let warning = "no such job has run here yet: the times are those of a fast machine with nothing else to do";
         warnings.push(warning.into());
     }
@@ -135,7 +138,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         shards: PlannedShards {
             count: plan.shard_count,
             est_seconds: seconds(shard_ns),
-            est_basis: if learnt.is_some() { "learnt" } else { "model" }.into(),
+            est_basis: if measured.is_some() { EstimateBasis::Measured } else { EstimateBasis::Model },
         },
         replication: Replication {
             floor: ordered_checks_percent(fact.verify) as f64 / 100.0,
@@ -153,46 +156,45 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     })
 }
 
-fn seconds(ns: u64) -> Seconds {
-    Seconds { p50: ns as f64 / 1e9, p95: ns.saturating_mul(P95_FACTOR) as f64 / 1e9 }
+fn seconds(ns: u64) -> SecondsEstimate {
+    SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(P95_FACTOR) as f64 / 1e9 }
 }
 
 /// Estimated time from submission to result, if each slot computes one shard at a time. `shards` counts those that are computed
 /// again as well.
-fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<Spans> {
+fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
     let rounds = shards.div_ceil(u64::from(Some(slots).filter(|slots| *slots > 0)?));
     let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
     let median = u64::try_from(median).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
     let span = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
-    Some(Spans { p50: span(median), p95: span(median * P95_FACTOR) })
+    Some(DurationEstimate { p50: span(median), p95: span(median * P95_FACTOR) })
 }
 
 fn rejected(world: &World, required: &Requirements, names: bool) -> Vec<RejectedAgent> {
     let refused = world.agents.agents.iter().filter_map(|(id, agent)| Some((id, mismatch(world, agent, required)?)));
-    let named =
-        |(id, code): (&AgentId, &str)| RejectedAgent { agent: names.then(|| id.to_string()), code: code.into() };
+    let named = |(id, code): (&AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
     refused.take(REJECTED_MAX).map(named).collect()
 }
 
 /// The first reason why an agent cannot run the job's shards.
-fn mismatch(world: &World, agent: &Agent, required: &Requirements) -> Option<&'static str> {
-    let Some(session) = &agent.session else { return Some("offline") };
+fn mismatch(world: &World, agent: &Agent, required: &Requirements) -> Option<Mismatch> {
+    let Some(session) = &agent.session else { return Some(Mismatch::Offline) };
     if session.draining {
-        return Some("draining");
+        return Some(Mismatch::Draining);
     }
     let class = world.scheduler.classes.get(agent.class() as usize)?;
     let lacks = |part: Requirements| !class.meets(&part);
     let none = Requirements::default;
     if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {
-        Some("cpu-class")
+        Some(Mismatch::CpuClass)
     } else if lacks(Requirements { gpu: required.gpu.clone(), ..none() }) {
-        Some("gpu")
+        Some(Mismatch::Gpu)
     } else if agent.capabilities.mem_bytes < required.mem_bytes_min {
-        Some("memory")
+        Some(Mismatch::Memory)
     } else if lacks(Requirements { regions: required.regions.clone(), ..none() }) {
-        Some("region")
+        Some(Mismatch::Region)
     } else if lacks(Requirements { software: required.software.clone(), ..none() }) {
-        Some("software")
+        Some(Mismatch::Software)
     } else {
         None
     }

@@ -23,7 +23,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
         id: id.to_string(),
         name: fact.name,
         earned: nothing(),
-        pending: nothing(),
+        held: nothing(),
         payable: nothing(),
         paid: nothing(),
         clawed_back: nothing(),

@@ -42,7 +42,7 @@ fn document(world: &World, request: &ApiRequest, id: &str, version: Option<u32>)
     if version.is_some_and(|v| v != result.version) {
         return Err(Problem::not_found(format!("version {} of the result of {number}", version.unwrap_or_default())));
     }
-    let missing = || Problem::new(Code::NotYet, "the log has only the digest of this result");
+    let missing = || Problem::new(Code::NotSupported, "the log has only the digest of this result");
     let bytes = result.document.clone().ok_or_else(missing)?;
     Ok((world.head.events, result.digest, bytes))
 }

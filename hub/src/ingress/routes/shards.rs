@@ -7,7 +7,7 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
-use forge_api::shard::{self, Shard};
+use forge_api::shard::{Shard, ShardState};
 use forge_api::{Problem, page::Page};
 use forge_event::{EventIndex, Run, ShardId};
 
@@ -21,7 +21,7 @@ const SCAN_MAX: u64 = 20_000;
     responses((status = 200, body = Page<Shard>)), security(("key" = ["jobs:read"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
-    let states = request.parameter_list_of("state", &shard::STATES)?;
+    let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
     let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
     let view = request.view().await?.fixed();
     let (job, count, ended, upto) = view
@@ -43,7 +43,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             let of = (attempts.of(number(key)), attempts.complete);
             let shard = ShardId { job, shard: number(key) };
             let shard = Shard::of(shard, known, world, of, request.may_see_agents())?;
-            let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.as_str()));
+            let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.name()));
             (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
         });
         let mut page = paging.page_of(shards, upto.0);

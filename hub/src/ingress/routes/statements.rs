@@ -8,13 +8,13 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
+use forge_api::event::EventData;
 use forge_api::ledger::{LedgerEntry, Statement};
 use forge_api::{Problem, page::Page, text};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::accounting::Account;
 use forge_projections::export::Exported;
-use serde_json::Value;
 
 /// Events that are read at once.
 const EVENTS_MAX: usize = 1000;
@@ -116,28 +116,35 @@ struct Change {
     at: Timestamp,
     event: &'static str,
     amount: i128,
-    data: Value,
+    job: Option<String>,
+    reference: Option<String>,
 }
 
 impl Change {
     fn of(event: &Exported, account: &str) -> Option<Change> {
-        let data: Value = serde_json::from_str(&event.data).ok()?;
-        let entries = data["entries"].as_array()?.iter().filter(|entry| entry["account"] == account);
-        let amount = entries.filter_map(|entry| text::read_signed_credits(entry["amount"].as_str()?)).sum();
+        let entries = event.data.entries().iter().filter(|entry| entry.account == account);
+        let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
+        let job = event.subject.clone().filter(|subject| subject.parse::<JobId>().is_ok());
+        let reference = match &event.data {
+            EventData::CreditsIssued { reference, .. } | EventData::PayoutConfirmed { reference, .. } => {
+                Some(reference)
+            }
+            _ => None,
+        };
+        let reference = reference.filter(|reference| !reference.is_empty()).cloned();
         let (index, at) = (event.place.index, event.place.at);
-        (amount != 0).then_some(Change { index, at, event: event.name, amount, data })
+        (amount != 0).then_some(Change { index, at, event: event.name, amount, job, reference })
     }
 
     fn entry(&self, balance: Option<i128>) -> LedgerEntry {
-        let text = |field: &str| self.data[field].as_str().filter(|text| !text.is_empty()).map(String::from);
         LedgerEntry {
             index: self.index.0,
             at: self.at.to_string(),
             r#type: self.event.into(),
             amount: text::signed_credits(self.amount),
             balance: balance.map(text::signed_credits),
-            job: text("job"),
-            reference: text("reference"),
+            job: self.job.clone(),
+            reference: self.reference.clone(),
         }
     }
 }

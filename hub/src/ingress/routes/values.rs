@@ -2,9 +2,11 @@
 
 use forge_adapters::Registry;
 use forge_api::blob::{DIGESTS_MAX, SIGNED_BYTES_MAX, URL_TTL_MAX};
+use forge_api::page;
+use forge_api::project::KeyState;
 use forge_api::requests::TOKEN_TTL_MAX;
+use forge_api::shard::ShardState;
 use forge_api::submit::{ATTEMPTS_MAX, CPU_CLASSES};
-use forge_api::{page, shard};
 use forge_event::limits::{LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{Assurance, DurationMs, Event, Scope, TrustLevel};
 use forge_projections::Adapters;
@@ -203,8 +205,8 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("provider", _) => id('v'),
         ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
-        ("state", "keys") => list_of(["live", "expired", "revoked"]),
-        ("state", _) if path.ends_with("/shards") => list_of(shard::STATES),
+        ("state", "keys") => list_of(KeyState::ALL.map(KeyState::name)),
+        ("state", _) if path.ends_with("/shards") => list_of(ShardState::ALL.map(ShardState::name)),
         ("state", "jobs") => list_of(JobState::ALL.map(JobState::name)),
         ("type", _) => list_of(Event::TYPES.iter().map(|(name, _)| *name).chain(["job.*", "shard.*", "agent.*", "*"])),
         ("format", "ledger") => json!({"enum": ["json", "csv"]}),

@@ -6,7 +6,7 @@ use forge_event::{Timestamp, TrustLevel};
 use forge_projections::World;
 use forge_projections::agents::AgentState;
 use forge_projections::aggregator::{ACCUMULATOR_BYTES_MAX, AccumulatorUsage};
-use forge_projections::explain::{OF_WAITING_JOBS, Reason};
+use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::jobs::JobState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl Counts {
             JobState::ALL.into_iter().flat_map(|state| kinds.iter().map(move |kind| (kind.to_string(), state)));
         counts.jobs = states.map(|key| (key, 0)).collect();
         counts.shards = ["queued", "running", "done"].map(|state| (state, 0)).into();
-        counts.queue = OF_WAITING_JOBS.map(|reason| (reason, (0, 0))).into();
+        counts.queue = JOB_WAITING_REASONS.map(|reason| (reason, (0, 0))).into();
         let trust_levels = TrustLevel::ALL.into_iter();
         let agents = trust_levels.flat_map(|trust_level| AgentState::ALL.map(|state| ((trust_level, state), 0)));
         counts.agents = agents.collect();

@@ -11,7 +11,7 @@ use crate::rig::Hub;
 use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::adapter::Adapter;
-use forge_projections::explain::{OF_WAITING_JOBS, Reason};
+use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};
 use proptest::prelude::*;
@@ -417,14 +417,14 @@ impl Play {
         let mut reasons = world.waiting_reasons();
         for (id, job) in world.jobs.jobs.iter() {
             let explained = world.explain_job(*id, true).expect("the job exists");
-            let waits_for = Some(explained.decisive.code).filter(|code| OF_WAITING_JOBS.contains(code));
+            let waits_for = Some(explained.reason).filter(|code| JOB_WAITING_REASONS.contains(code));
             assert_eq!(reasons.of(*id, job), waits_for, "{explained:?}");
-            assert!(busy || explained.decisive.code != Reason::NextInLine, "{explained:?}");
+            assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
             for shard in 0..job.shard_count as u32 {
                 let shard = ShardId { job: *id, shard };
                 let explained = world.explain_shard(shard, false).expect("the shard exists");
                 assert!(explained.agents.is_empty(), "the caller may not see agents");
-                assert!(busy || explained.decisive.code != Reason::NextInLine, "{explained:?}");
+                assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
             }
         }
     }

@@ -38,8 +38,8 @@ fn a_project_starts_no_more_shards_than_its_quota_allows() {
     hub.batch(vec![joined]).unwrap();
     assert_eq!(hub.leases(agent).len(), 3);
     let why = hub.leader.explain_shard(ShardId { job, shard: 3 }, false).unwrap();
-    assert_eq!(why.decisive.code, Reason::ProjectLimit);
-    assert_eq!(why.would_help[0].command, Some(format!("forge project quota {project} --shards 6")));
+    assert_eq!(why.reason, Reason::ProjectLimit);
+    assert_eq!(why.suggestions[0].command, Some(format!("forge project quota {project} --shards 6")));
 
     // Accepted results make room at once.
     deliver(&mut hub, agent, job, Runs::span(0, 1));
@@ -231,7 +231,7 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
     let second = submit(&mut hub, true);
     assert_eq!((is_admitted(&hub, first), is_admitted(&hub, second)), (true, false));
     let why = hub.leader.explain_job(second, false).unwrap();
-    assert_eq!(why.decisive.code, Reason::WaitingForCredits);
+    assert_eq!(why.reason, Reason::WaitingForCredits);
     assert!(why.headline.contains("may spend 1.000000 more today"), "{}", why.headline);
     assert_eq!(why.cost.map(|cost| cost.at_most).as_deref(), Some("2.000000"));
 

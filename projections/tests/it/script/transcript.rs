@@ -44,7 +44,7 @@ impl Player {
 
     /// `17 at 0s shard.assigned: j/0-2 to a until 120s, attempt 1 (because of 16)`.
     fn decision(&self, e: &Exported) -> String {
-        let data: Value = serde_json::from_str(&e.data).expect("data is JSON");
+        let data: Value = serde_json::from_str(&e.data.to_json()).expect("data is JSON");
         let text = |field: &str| match &data[field] {
             Value::String(text) => text.clone(),
             other => other.to_string(),
@@ -91,7 +91,7 @@ impl Player {
             }
             "agent.released" => format!("{job} is {}, {}", text("to"), text("reason")),
             "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
-            _ => e.data.clone(),
+            _ => e.data.to_json(),
         };
         let at = (e.place.at.0 - crate::rig::START.0) as f64 / 1000.0;
         let causes = if e.causes.is_empty() { e.cause.into_iter().collect() } else { e.causes.clone() };
@@ -185,23 +185,22 @@ impl Player {
             (None, _) => world.explain_agent(self.agents[name], true),
         };
         let e = explained.unwrap_or_else(|| panic!("there is no {what}"));
-        let code = serde_json::to_value(e.decisive.code).unwrap();
-        let since = e.decisive.since_index.map_or(String::new(), |index| format!(" since {index}"));
-        let mut lines = vec![format!("{what} is {} ({}{since}): {}", e.state, code.as_str().unwrap(), e.headline)];
+
+        let since = e.since_index.map_or(String::new(), |index| format!(" since {index}"));
+        let mut lines = vec![format!("{what} is {} ({}{since}): {}", e.state, e.reason, e.headline)];
         if !e.funnel.is_empty() {
-            let steps: Vec<String> = e.funnel.iter().map(|s| format!("{} {}", s.step, s.n)).collect();
+            let steps: Vec<String> = e.funnel.iter().map(|s| format!("{} {}", s.filter, s.remaining)).collect();
             lines.push(format!("  {}", steps.join(" > ")));
         }
         for agent in &e.agents {
-            let by = agent.by.as_ref().map_or(String::new(), |by| format!(" by {by}"));
-            let runs = agent.runs.as_ref().map_or(String::new(), |runs| format!(", runs {runs}"));
-            lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id), agent.verdict));
+            let by = agent.excluded_by.as_ref().map_or(String::new(), |by| format!(" by {by}"));
+            let runs = agent.lease.map_or(String::new(), |runs| format!(", runs {runs}"));
+            lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id.to_string()), agent.verdict));
         }
-        for help in &e.would_help {
-            let adds = help.adds.map_or(String::new(), |n| format!(" adds {n} agents"));
-            let jobs: Vec<String> = help.moves_ahead_of.iter().map(|job| self.name_of(job)).collect();
-            let ahead = if jobs.is_empty() { String::new() } else { format!(" comes before {}", jobs.join(", ")) };
-            lines.push(format!("  would help: {}{adds}{ahead}", help.change));
+        for help in &e.suggestions {
+            let adds = help.additional_agents.map_or(String::new(), |n| format!(" adds {n} agents"));
+
+            lines.push(format!("  suggestion: {}{adds}", help.change));
         }
         lines.join("\n")
     }

@@ -1,0 +1,119 @@
+//! Explanations of why a job, shard or agent is in its current state.
+
+use crate::schema;
+use forge_projections::explain as source;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub use forge_projections::explain::{Reason, Verdict};
+
+/// Why a job, shard or agent is in its current state, and what would change that.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Explanation {
+    /// ID of the job, shard or agent.
+    pub subject: String,
+    pub as_of_index: u64,
+    pub state: String,
+    /// Human-readable form of the reason.
+    #[schema(example = "All 4 matching agents are busy")]
+    pub headline: String,
+    #[schema(value_type = schema::Reason)]
+    pub reason: Reason,
+    /// Log index of the event since which `reason` has applied.
+    pub since_index: Option<u64>,
+    /// How many candidates remain after each filter: agents for a job or shard, jobs for an agent.
+    pub funnel: Vec<FunnelStep>,
+    /// The best candidates. Empty if the caller is not allowed to see agents.
+    pub agents: Vec<AgentVerdict>,
+    pub suggestions: Vec<Suggestion>,
+    /// Null for agents and for jobs that have not been planned yet.
+    pub cost: Option<Cost>,
+    pub last_failure: Option<LastFailure>,
+}
+
+/// The number of candidates that remain after applying one more filter.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FunnelStep {
+    #[schema(example = "gpu=a100")]
+    pub filter: String,
+    pub remaining: u64,
+}
+
+/// One agent's eligibility for a shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AgentVerdict {
+    pub id: String,
+    pub provider: String,
+    #[schema(value_type = schema::Verdict)]
+    pub verdict: Verdict,
+    /// The first requirement that the agent does not meet.
+    pub excluded_by: Option<String>,
+    /// Deadline of the agent's oldest lease or, for an offline agent, the end of its grace period.
+    pub until: Option<String>,
+    /// One of the agent's leases.
+    pub lease: Option<String>,
+}
+
+/// A change that would get the work scheduled sooner.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Suggestion {
+    #[schema(example = "remove requirements.gpu")]
+    pub change: String,
+    /// The CLI command that makes the change, if there is one.
+    pub command: Option<String>,
+    /// How many more agents would meet the requirements.
+    pub additional_agents: Option<u64>,
+}
+
+/// What a job or shard costs its project, in credits.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Cost {
+    /// Amount charged so far; null for a shard.
+    pub charged: Option<String>,
+    /// Upper bound for the stages planned so far, including the verification that the client requested.
+    pub max: String,
+}
+
+/// The most recent failed attempt.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LastFailure {
+    #[schema(example = "j1842.17.2")]
+    pub attempt: String,
+    /// The attempt's error output.
+    pub log: String,
+}
+
+/// Leaves `last_failure` empty, because it comes from the log rather than from the state.
+impl From<source::Explanation> for Explanation {
+    fn from(source: source::Explanation) -> Explanation {
+        let step = |source::Step { filter, remaining }| FunnelStep { filter, remaining };
+        let suggestion = |source::Suggestion { change, command, additional_agents }| Suggestion {
+            change,
+            command,
+            additional_agents,
+        };
+        let agent = |agent: source::AgentVerdict| AgentVerdict {
+            id: agent.id.to_string(),
+            provider: agent.provider.to_string(),
+            verdict: agent.verdict,
+            excluded_by: agent.excluded_by,
+            until: agent.until.map(|until| until.to_string()),
+            lease: agent.lease.map(|lease| lease.to_string()),
+        };
+        let cost =
+            |cost: source::Cost| Cost { charged: cost.charged.map(|c| c.to_string()), max: cost.max.to_string() };
+        Explanation {
+            subject: source.subject,
+            as_of_index: source.as_of_index,
+            state: source.state.into(),
+            headline: source.headline,
+            reason: source.reason,
+            since_index: source.since_index.map(|index| index.0),
+            funnel: source.funnel.into_iter().map(step).collect(),
+            agents: source.agents.into_iter().map(agent).collect(),
+            suggestions: source.suggestions.into_iter().map(suggestion).collect(),
+            cost: source.cost.map(cost),
+            last_failure: None,
+        }
+    }
+}

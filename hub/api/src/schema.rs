@@ -1,0 +1,35 @@
+//! OpenAPI schemas for enums that are defined in `no_std` crates and therefore cannot derive `ToSchema`.
+//!
+//! Use them as `#[schema(value_type = schema::JobState)]`.
+
+use utoipa::openapi::schema::{ObjectBuilder, Type};
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
+
+macro_rules! enum_schemas {
+    ($($name:ident in $($module:ident)::+: $description:literal;)*) => {$(
+        #[doc = $description]
+        pub(crate) enum $name {}
+
+        impl ToSchema for $name {}
+
+        impl PartialSchema for $name {
+            fn schema() -> RefOr<Schema> {
+                let values = $($module::)+$name::ALL.map(|value| value.name());
+                let schema = ObjectBuilder::new().schema_type(Type::String).enum_values(Some(values));
+                schema.description(Some($description)).into()
+            }
+        }
+    )*};
+}
+
+enum_schemas! {
+    AgentState in forge_projections::agents: "Whether an agent is connected and accepting work.";
+    JobState in forge_projections::jobs: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
+    Reason in forge_projections::explain: "Why a job, shard or agent is in its current state.";
+    Role in forge_event: "The purpose of an attempt.";
+    Scope in forge_event: "A permission of an API key.";
+    TrustLevel in forge_event: "How far the hub trusts an agent's results. New agents start on probation.";
+    TrustReason in forge_event: "Why an agent's trust level changed.";
+    Verdict in forge_projections::explain: "Whether an agent could run a shard.";
+}
