@@ -42,12 +42,7 @@ async fn founded_on(segment_events: u64, resources: NodeResources) -> (Core, Arc
     let committed = Arc::new(CommittedWorld::default());
     let log = MemoryLog::sealing(committed.clone(), segment_events);
     let clock = Clock::system();
-    let first = Genesis {
-        addresses: Addresses::default(),
-        public_key: [1; 32],
-        tip: Digest::of(b"tip"),
-        admin_key: Digest::of(b"key"),
-    };
+    let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
     let first = first_batch(&first, clock.now(), clock.random(), &forge_adapters::Registry);
     let batch = first.expect("genesis is admitted");
     log.append(1, codec::encode_batch(&batch)).await;
@@ -176,10 +171,9 @@ async fn a_job_goes_from_submission_to_result() {
             .map(|lease| Delivery {
                 lease: *lease,
                 digest: Digest::of(b""),
-                root: None,
                 bytes: 0,
                 inline: Some(vec![]),
-                checks: Checks { version: 1, bits: 0 },
+                checks: Checks { bits: 0 },
             })
             .collect();
         let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("delivers");

@@ -3,11 +3,13 @@
 
 use crate::types::{Entry, LogId, Membership, Payload, Vote};
 use bytes::Bytes;
+use forge_event::codec::UnsupportedFormat;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_std;
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
+use std::io;
 
 /// Bytes that do not decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,6 +74,19 @@ pub fn decode_entry(bytes: &Bytes) -> Result<Entry, EncodingError> {
         EntryKind::Membership(members) => EntryPayload::Membership(members),
     };
     Ok(Entry::new(head.id, payload))
+}
+
+/// Checks the format version of a stored file.
+///
+/// # Errors
+/// `Unsupported` rather than `InvalidData`, so that an intact file is never quarantined as corrupt.
+pub fn check_format(name: &str, found: u8, supported: u8) -> io::Result<()> {
+    UnsupportedFormat::check(found, supported).map_err(|error| {
+        io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!("{name}: {error}, or start over with an empty data directory"),
+        )
+    })
 }
 
 pub fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {

@@ -23,7 +23,9 @@ mod types;
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
 
-pub use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Refusal, SealedSegment};
+pub use crate::log::{
+    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+};
 pub use crate::machine::{CommittedBatch, Machine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};

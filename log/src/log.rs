@@ -21,14 +21,14 @@ pub enum Appended {
     /// A majority has the turn on disk, and this node has applied it.
     Committed { head: Head, raft_index: u64 },
     /// The turn is not in the log, and never will be.
-    Refused(Refusal),
+    Rejected(AppendRejection),
     /// The turn may be in the log, now or later. Only the committed state can tell.
     Unknown,
 }
 
 /// Why a turn is not in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum AppendRejection {
     /// This node does not lead in that term.
     NotLeader { leader: Option<NodeId> },
     /// This node leads but cannot append at the moment: it has not heard a majority yet, or hands leadership over.

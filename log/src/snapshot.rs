@@ -1,12 +1,12 @@
 //! Snapshot files: a state, and its place in the log.
 //!
 //! ```text
-//! frame, version 1   SnapshotHead
+//! frame, version 2   SnapshotHead
 //! state              the serialised state, `state_bytes` long
 //! 32 bytes           BLAKE3 of everything before
 //! ```
 
-use crate::encoding::{from_bytes, to_bytes};
+use crate::encoding::{check_format, from_bytes, to_bytes};
 use crate::files::Files;
 use crate::types::{LogId, StoredMembership, term_of};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 pub const FOLDER: &str = "snapshots";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const MAGIC: [u8; 8] = *b"FORGESNP";
 const HEAD_BYTES_MAX: usize = 1 << 20;
 const DIGEST_BYTES: usize = 32;
@@ -37,8 +37,6 @@ pub struct SnapshotHead {
     pub members: StoredMembership,
     /// The head of the hash chain over turns.
     pub head: Head,
-    /// Not used any more: zeros.
-    chain: [u8; 32],
     pub state_bytes: u64,
 }
 
@@ -51,7 +49,7 @@ pub struct SnapshotFile {
 
 impl SnapshotHead {
     pub fn new(log_id: Option<LogId>, members: StoredMembership, head: Head, state_bytes: u64) -> Self {
-        SnapshotHead { magic: MAGIC, log_id, members, head, chain: [0; 32], state_bytes }
+        SnapshotHead { magic: MAGIC, log_id, members, head, state_bytes }
     }
 }
 
@@ -115,9 +113,7 @@ impl SnapshotFile {
 
     fn parse(&self, bytes: &[u8]) -> io::Result<(SnapshotHead, usize)> {
         let (version, payload, rest) = unframe(bytes, HEAD_BYTES_MAX).map_err(|error| self.bad(&error.to_string()))?;
-        if version != VERSION {
-            return Err(self.bad("its format is not one this program reads"));
-        }
+        check_format(&self.name, version, VERSION)?;
         let head: SnapshotHead = from_bytes(payload, "a head").map_err(|error| self.bad(&error.to_string()))?;
         if head.magic != MAGIC {
             return Err(self.bad("it is no snapshot"));
@@ -242,7 +238,7 @@ mod tests {
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
         let members = members(Some(log_id(1, 4)), &[(1, "a:1"), (2, "b:2")]);
         let head = Head { batches: 5, events: 9, digest: forge_event::Digest([3; 32]) };
-        let head = SnapshotHead { chain: [7; 32], ..SnapshotHead::new(Some(log_id(3, 9)), members, head, 5) };
+        let head = SnapshotHead::new(Some(log_id(3, 9)), members, head, 5);
         let file = SnapshotFile::write(files.clone(), &head, b"state").expect("written");
         let bytes = files.read_at(&file.name, 0, 1 << 20).expect("readable");
         let line = format!("snapshot {}\n", forge_event::digest::hex(&bytes));
@@ -319,5 +315,18 @@ mod tests {
         assert_eq!(files.list("quarantine").expect("listed").len(), 1, "its bytes are kept");
         let refused = check(&files, Some(11)).expect_err("entry 11 is in no snapshot");
         assert!(refused.to_string().contains("entry 11"), "{refused}");
+    }
+
+    #[test]
+    fn snapshot_in_another_format_is_rejected_and_not_quarantined() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
+        let bytes = frame(VERSION - 1, &MAGIC);
+        let mut file = files.create(&format!("{FOLDER}/1.snapshot")).expect("create");
+        file.write(&[&bytes[..], blake3::hash(&bytes).as_bytes()].concat()).expect("write");
+        file.finish().expect("finish");
+        let error = check(&files, None).expect_err("the format is unsupported").to_string();
+        assert!(error.contains("format version 1 (this build supports version 2)"), "{error}");
+        assert_eq!(files.list(FOLDER).expect("list"), ["1.snapshot"]);
     }
 }

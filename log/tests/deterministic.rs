@@ -10,7 +10,9 @@ use bytes::Bytes;
 use disk::VirtualDisk;
 use forge_event::{Head, NodeId};
 use forge_log::files::{FileWriter, Files, RealFiles};
-use forge_log::{Appended, Disk, Executor, Log, Options, RaftLog, Refusal, RoleState, Timing, seed_this_thread};
+use forge_log::{
+    AppendRejection, Appended, Disk, Executor, Log, Options, RaftLog, RoleState, Timing, seed_this_thread,
+};
 use forge_network::{FrameReceiver, FrameSender, Inbox, Incoming, Link, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
 use machine::{Tally, frame};
@@ -142,7 +144,7 @@ async fn scenario(folder: &Path) -> Vec<String> {
                     trace.push(format!("{:?} {raft_index} {term} {}", begun.elapsed(), head.digest));
                     break;
                 }
-                Appended::Refused(Refusal::RetryHere) => sleep(Duration::from_millis(5)).await,
+                Appended::Rejected(AppendRejection::RetryHere) => sleep(Duration::from_millis(5)).await,
                 other => panic!("the leader takes the turn: {other:?}"),
             }
         }
@@ -249,7 +251,7 @@ async fn appends_are_refused_before_the_disk_is_full() {
     files.free.store(1 << 10, Ordering::Relaxed);
     degraded.wait_for(|degraded| *degraded).await.expect("the log lives");
     let refused = node.log.append(term, frame(head, 1, 64, 0)).await;
-    assert_eq!(refused, Appended::Refused(Refusal::StorageDegraded));
+    assert_eq!(refused, Appended::Rejected(AppendRejection::StorageDegraded));
     files.free.store(1 << 30, Ordering::Relaxed);
     degraded.wait_for(|degraded| !degraded).await.expect("the log lives");
     let taken = node.log.append(term, frame(head, 1, 64, 0)).await;

@@ -55,8 +55,6 @@ pub struct PlanHints {
 pub struct Plan {
     /// At least 1, at most 2³².
     pub shard_count: u64,
-    /// Segments of a shard's result that can be verified one by one.
-    pub segments: u16,
     /// The family's own bytes. With the spec, they define each shard.
     pub body: Vec<u8>,
     /// Whether this is the last stage. The job is reduced when it is done.

@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 pub struct Delivery {
     pub lease: LeaseId,
     pub digest: Digest,
-    /// `None` where the stage has one segment.
-    pub root: Option<Digest>,
     pub bytes: u64,
     /// The result's bytes, if the log holds them.
     pub inline: Option<Vec<u8>>,
@@ -27,7 +25,7 @@ pub enum Command {
     /// An agent uses its enrolment token. Becomes `agent.enrolled`.
     Enrol { token: Digest, public_key: [u8; 32] },
     /// A node uses its invite. Becomes `node.admitted` with the next node number.
-    AdmitNode { token: Digest, addresses: Addresses, public_key: [u8; 32], tip: Digest },
+    AdmitNode { token: Digest, addresses: Addresses, public_key: [u8; 32] },
     /// An agent connected to a node. Becomes `agent.joined` with the next epoch.
     Join { agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities },
     /// Results of one session. The leader orders, numbers and groups them when it seals the turn.

@@ -17,8 +17,6 @@ pub const ADMIN_KEY: KeyId = KeyId(5);
 pub struct Genesis {
     pub addresses: Addresses,
     pub public_key: [u8; 32],
-    /// See [`NodeAdmitted::tip`].
-    pub tip: Digest,
     /// Digest of the admin key's secret.
     pub admin_key: Digest,
 }
@@ -49,15 +47,8 @@ pub fn first_batch(
 ) -> Result<EventBatch, Rejection> {
     let node = NodeId(1);
     let facts = vec![
-        NodeAdmitted {
-            node,
-            invite: None,
-            addresses: genesis.addresses.clone(),
-            public_key: genesis.public_key,
-            tip: genesis.tip,
-            voter: true,
-        }
-        .into(),
+        NodeAdmitted { node, invite: None, addresses: genesis.addresses.clone(), public_key: genesis.public_key }
+            .into(),
         LeaderStarted { node, term: 1, wall: at, extend_ms: 0 }.into(),
         prices(adapters).into(),
         ProjectCreated { name: DEFAULT_PROJECT.into(), quota: None, weight: 100 }.into(),

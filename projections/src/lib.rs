@@ -30,4 +30,4 @@ pub use state::{
     EventMetadata, Payout, StateDigest, World, accounting, agents, aggregator, alert, budgets, cluster, jobs, projects,
     scheduler, verification,
 };
-pub use transitions::{RecordedBatch, TreeGrowth};
+pub use transitions::RecordedBatch;

@@ -201,7 +201,9 @@ impl FaultInjector {
             decisions: vec![],
         };
         let term = log.role().borrow().term;
-        if let Appended::Refused(forge_log::Refusal::Ignored { .. }) = log.append(term, encode_batch(&batch)).await {
+        if let Appended::Rejected(forge_log::AppendRejection::Ignored { .. }) =
+            log.append(term, encode_batch(&batch)).await
+        {
             self.trace.count_fault("stale turn ignored");
         }
     }

@@ -73,7 +73,6 @@ pub async fn found(cluster: &Cluster, seed: u64) -> Result<(), String> {
     let founding = Genesis {
         addresses: addresses(1),
         public_key: cluster.identity(1).public_key(),
-        tip: Digest::of(b"tip 1"),
         admin_key: Digest::of(b"admin"),
     };
     let clock = clock::skewed(Instant::now(), Skew::default(), SimRng::of(seed, "genesis"));
@@ -88,8 +87,8 @@ pub async fn admit(cluster: &Cluster, node: u64) -> Result<(), String> {
     let token = Digest::of(format!("token {node}").as_bytes());
     let expires_at = Timestamp(START_MS + 86_400_000);
     admin(cluster, &format!("invite {node}"), NodeInvited { token_digest: token, expires_at }.into()).await?;
-    let (public_key, tip) = (cluster.identity(node).public_key(), Digest::of(format!("tip {node}").as_bytes()));
-    command(cluster, Command::AdmitNode { token, addresses: addresses(node), public_key, tip }).await.map(drop)
+    let public_key = cluster.identity(node).public_key();
+    command(cluster, Command::AdmitNode { token, addresses: addresses(node), public_key }).await.map(drop)
 }
 
 /// Enrols the planned agents.

@@ -3,8 +3,10 @@
 use crate::until::within;
 use forge_agent::host::Bare;
 use forge_agent::{Fleet, Identity, Registry, Stored};
-use forge_event::{AgentId, Digest, LeaseId, seal};
-use forge_protocol::{ALPN_AGENT, AgentToHub, Assembler, Assign, Hello, HubToAgent, PROTOCOL_VERSION, Seal, frame};
+use forge_event::{AgentId, Digest, LeaseId, signing};
+use forge_protocol::{
+    ALPN_AGENT, AgentToHub, Assembler, Assign, Hello, HubToAgent, PROTOCOL_VERSION, Signature, frame,
+};
 use quinn::{Connection, RecvStream, SendStream};
 use std::path::Path;
 
@@ -58,10 +60,10 @@ impl ManualAgent {
     /// Signs an acknowledged result, with all earlier ones.
     pub async fn seal(&mut self, lease: LeaseId, digest: &Digest) {
         let (upto, before) = self.chain;
-        self.chain = (upto + 1, seal::extend(&before, lease, digest, &seal::single_root(digest)));
+        self.chain = (upto + 1, signing::extend(&before, lease, digest));
         let (upto, head) = self.chain;
-        let signature = self.key.sign(&seal::message(self.agent, upto, &head));
-        let seal = AgentToHub::Seal(Seal { upto, head, signature });
+        let signature = self.key.sign(&signing::message(self.agent, upto, &head));
+        let seal = AgentToHub::SignResults(Signature { upto, head, signature });
         self.control.write_all(&frame::encode(&seal)).await.expect("the session is up");
     }
 

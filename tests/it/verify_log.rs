@@ -32,60 +32,6 @@ async fn the_golden_log_is_derived_again_and_folds_to_the_golden_state() {
     assert_eq!(state_of(&log), golden.trim_end());
 }
 
-/// It has quantiles of values close together, and a job that failed because its project had no memory left for its accumulator.
-#[test]
-fn a_log_of_policy_1_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_1.forge"));
-    assert_eq!((report.fault, report.rechecked), (None, 2));
-}
-
-/// An agent in it gives wrong results, and is convicted.
-#[test]
-fn a_log_of_policy_3_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_3.forge"));
-    assert_eq!((report.ledger_sum(), report.world.added.verification.strikes.len()), (0, 1));
-    assert_eq!(report.fault, None);
-}
-
-/// It has jobs with input blobs, results that were computed three times, and agents that were chosen by their expected time.
-#[test]
-fn a_log_of_policy_4_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_4.forge"));
-    assert_eq!((report.ledger_sum(), report.rechecked, report.fault), (0, 729, None));
-}
-
-/// It has an agent that left in the middle of a job, and results that were confirmed one by one.
-#[test]
-fn a_log_of_policy_5_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_5.forge"));
-    assert_eq!((report.ledger_sum(), report.rechecked, report.fault), (0, 1898, None));
-}
-
-/// It has results that were checked in groups, and agents that were quarantined and removed in the middle of a job.
-#[test]
-fn a_log_of_policy_6_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_6.forge"));
-    assert_eq!((report.ledger_sum(), report.rechecked, report.fault), (0, 1917, None));
-}
-
-/// An agent in it is convicted after it computed several stages of jobs, and a stage that was planned on its results runs again.
-#[test]
-fn a_log_of_policy_7_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_7.forge"));
-    let replanned = report.world.jobs.jobs.iter().filter(|(job, _)| report.world.is_discarded(**job, 1)).count();
-    assert_eq!((report.ledger_sum(), replanned, report.fault), (0, 1, None));
-}
-
-/// A wrong result in it begins an alert, and the next job is checked more often.
-#[test]
-fn a_log_of_policy_8_is_derived_again() {
-    let report = verify(include_bytes!("../golden/policy_8.forge"));
-    assert_eq!(
-        (report.ledger_sum(), report.world.alert_until(report.world.at).is_some(), report.fault),
-        (0, true, None)
-    );
-}
-
 /// The report of a replay, and the digest of the resulting snapshot.
 fn state_of(log: &[u8]) -> String {
     let report = verify(log);
@@ -282,7 +228,7 @@ fn rewritten(log: &[u8]) {
             "a verdict has another class",
             changed(log, |event| {
                 let Event::ResultAccepted(e) = event else { return false };
-                e.class = Class::SpotChecked;
+                e.class = Class::Recomputed;
                 true
             }),
         ),

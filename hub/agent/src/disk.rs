@@ -17,7 +17,7 @@ pub(crate) fn fault(code: &'static str, what: &str, error: &io::Error) -> Fault 
 
 /// The shard's failure on a full disk. The hub retries it later or on another agent.
 pub(crate) fn no_room(detail: &str) -> Fault {
-    Fault::new(ShardReportedFailed::NO_ROOM, format!("no room on this agent's disk: {detail}"))
+    Fault::new(ShardReportedFailed::DISK_FULL, format!("no room on this agent's disk: {detail}"))
 }
 
 /// Whether the disk is full or the user's quota is exceeded.

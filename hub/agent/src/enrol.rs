@@ -3,11 +3,11 @@
 use crate::disk::private_folder;
 use crate::fleet::{DialError, Fleet};
 use crate::store::{KEY_FILE, StoreError, Stored};
-use forge_event::{AgentId, ProviderId, seal};
+use forge_event::{AgentId, ProviderId, signing};
 use forge_network::{Identity, IdentityError};
 use forge_protocol::message::HubAddress;
 use forge_protocol::{
-    ALPN_ENROL, AgentToHub, Assembler, EnrolRefusal, HubToAgent, Token, TokenError, TokenKind, frame, limits,
+    ALPN_ENROL, AgentToHub, Assembler, EnrolRejection, HubToAgent, Token, TokenError, TokenKind, frame, limits,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ pub enum EnrolError {
     #[error("{folder} belongs to {agent} already: choose another folder")]
     Enrolled { folder: PathBuf, agent: AgentId },
     #[error("the hub refused the token: {}", .0.code())]
-    Refused(EnrolRefusal),
+    Refused(EnrolRejection),
     #[error("no hub answered; the last one")]
     Unreachable(#[source] DialError),
     #[error("the hub at {address} broke off; run the same command again")]
@@ -97,7 +97,7 @@ impl Fleet {
         let answer = answer?;
         let forge_protocol::Enrolled { agent, provider, cluster, hubs } = answer;
         let hubs = if hubs.is_empty() { token.hubs } else { hubs };
-        Stored { agent, provider, cluster, hubs, position: 0, chain: seal::START }.save(data)?;
+        Stored { agent, provider, cluster, hubs, position: 0, chain: signing::START }.save(data)?;
         Ok(Enrolled { agent, provider })
     }
 }
@@ -110,7 +110,7 @@ pub(crate) async fn try_hubs(
     hubs: &[HubAddress],
     may_be_enrolled: &mut bool,
 ) -> Result<forge_protocol::Enrolled, EnrolError> {
-    let mut last = EnrolError::Refused(EnrolRefusal::Unavailable);
+    let mut last = EnrolError::Refused(EnrolRejection::Unavailable);
     for round in 0..ROUNDS {
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
@@ -118,7 +118,9 @@ pub(crate) async fn try_hubs(
         for hub in hubs {
             match try_hub(fleet, key, request, hub).await {
                 Ok(enrolled) => return Ok(enrolled),
-                Err(error @ EnrolError::Refused(refusal)) if refusal != EnrolRefusal::Unavailable => return Err(error),
+                Err(error @ EnrolError::Refused(refusal)) if refusal != EnrolRejection::Unavailable => {
+                    return Err(error);
+                }
                 Err(error) => {
                     *may_be_enrolled |= matches!(error, EnrolError::BrokenOff { .. } | EnrolError::Refused(_));
                     last = error;
@@ -149,7 +151,7 @@ async fn try_hub(
     connection.close(forge_protocol::CloseCode::Done.number().into(), b"done");
     match answer {
         Some(HubToAgent::Enrolled(enrolled)) => Ok(enrolled),
-        Some(HubToAgent::EnrolRefused(refusal)) => Err(EnrolError::Refused(refusal)),
+        Some(HubToAgent::EnrolRejected(refusal)) => Err(EnrolError::Refused(refusal)),
         _ => Err(EnrolError::BrokenOff { address: hub.address.clone() }),
     }
 }

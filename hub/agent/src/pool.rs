@@ -74,7 +74,7 @@ impl Pool {
 /// Delays the failure report if the disk was full several times in a row. Otherwise the hub would send one shard after the
 /// other to this agent, because it always has a free slot.
 fn delay_if_disk_full(task: &Task, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
-    if !matches!(result, Err(Stop::Failed { code: ShardReportedFailed::NO_ROOM, .. })) {
+    if !matches!(result, Err(Stop::Failed { code: ShardReportedFailed::DISK_FULL, .. })) {
         return disk_full_count.store(0, Ordering::Relaxed);
     }
     let Some(earlier) = disk_full_count.fetch_add(1, Ordering::Relaxed).checked_sub(1) else { return };

@@ -3,9 +3,9 @@
 use crate::enrol::{EnrolError, Enrolled, try_hubs};
 use crate::fleet::{Fleet, StartError};
 use crate::store::{KEY_FILE, Stored};
-use forge_event::seal;
+use forge_event::signing;
 use forge_network::{Identity, IdentityError};
-use forge_protocol::{AgentToHub, EnrolRefusal};
+use forge_protocol::{AgentToHub, EnrolRejection};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ pub enum ReplaceKeyError {
     )]
     Running,
     #[error("the hub refused the new key: {}", .0.code())]
-    Refused(EnrolRefusal),
+    Refused(EnrolRejection),
     #[error(transparent)]
     Hub(EnrolError),
     #[error("cannot replace {path}")]
@@ -45,11 +45,11 @@ impl Fleet {
             Identity::generate().save(&new_path)?;
         }
         let new = Identity::load(&new_path)?;
-        let signature = old.sign(&seal::key_message(stored.agent, &new.public_key()));
+        let signature = old.sign(&signing::key_message(stored.agent, &new.public_key()));
         let request = AgentToHub::ReplaceKey { agent: stored.agent, signature };
         let answer = try_hubs(self, &new, &request, &stored.hubs, &mut false).await;
         let known = answer.map_err(|failure| match failure {
-            EnrolError::Refused(EnrolRefusal::Connected) => ReplaceKeyError::Running,
+            EnrolError::Refused(EnrolRejection::Connected) => ReplaceKeyError::Running,
             EnrolError::Refused(refusal) => ReplaceKeyError::Refused(refusal),
             other => ReplaceKeyError::Hub(other),
         })?;

@@ -4,7 +4,7 @@ pub use crate::end::End;
 
 use crate::streams::{self, MessageReader, StreamResult};
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, seal};
+use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::message::{Assign, Checkpoint, HubAddress};
 use forge_protocol::{
@@ -243,17 +243,21 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     /// Sends the control messages that are due, and sets the timer for the next ones.
     async fn send_due(&mut self) -> Result<(), End> {
         let now = self.agent.now();
-        if let Some(due) = self.agent.machine.poll_seal(now) {
-            let message = seal::message(self.agent.machine.agent(), due.upto, &due.head);
+        if let Some(due) = self.agent.machine.poll_signature(now) {
+            let message = signing::message(self.agent.machine.agent(), due.upto, &due.head);
             let signature = self.agent.key.sign(&message);
-            self.send_control(&AgentToHub::Seal(forge_protocol::Seal { upto: due.upto, head: due.head, signature }))
-                .await?;
+            self.send_control(&AgentToHub::SignResults(forge_protocol::Signature {
+                upto: due.upto,
+                head: due.head,
+                signature,
+            }))
+            .await?;
         }
         if self.leaving == Leaving::Draining && self.agent.machine.is_idle() {
             self.send_control(&AgentToHub::Leaving).await?;
             self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
         }
-        let seal_at = self.agent.machine.seal_time().map(|at| self.agent.started + Duration::from_millis(at.0));
+        let seal_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
         let due = match self.leaving {
             Leaving::Left(until) => self.report_at.min(until),
             Leaving::No | Leaving::Draining => self.report_at,
@@ -280,7 +284,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             let load = self.agent.host.load_permille();
             if self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
                 self.reported = Some(load);
-                self.send_control(&AgentToHub::Report { load_permille: load, speed: 0 }).await?;
+                self.send_control(&AgentToHub::Report { load_permille: load }).await?;
             }
         }
         Ok(())
@@ -308,7 +312,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             // The node shuts down. The agent continues on another, with all its leases.
             HubToAgent::Drain => Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
             // The next `Welcome` shows whether the chains differ.
-            HubToAgent::SealRejected { position } => {
+            HubToAgent::SignatureRejected { position } => {
                 tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a seal");
                 Err(End::Closed { code: CloseCode::Rejoin, was_up: true })
             }
@@ -366,7 +370,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     fn handle_reply(&mut self, lease: LeaseId, reply: HubToAgent) -> Result<(), End> {
         match reply {
             HubToAgent::Ack { position, outcome } => {
-                if let ResultOutcome::Refused(code) = outcome {
+                if let ResultOutcome::Rejected(code) = outcome {
                     tracing::debug!(%lease, code = code.name(), "result refused");
                 }
                 let now = self.agent.now();
@@ -421,7 +425,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         if !self.agent.machine.holds(lease) || bytes.len() > INLINE_BYTES_MAX {
             return Ok(());
         }
-        let message = seal::checkpoint_message(self.agent.machine.agent(), lease, cells, &Digest::of(&bytes));
+        let message = signing::checkpoint_message(self.agent.machine.agent(), lease, cells, &Digest::of(&bytes));
         let signature = self.agent.key.sign(&message);
         self.send_control(&AgentToHub::Checkpoint(Checkpoint { lease, cells, bytes, signature })).await
     }

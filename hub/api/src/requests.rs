@@ -72,14 +72,10 @@ pub fn quota(body: &Value, project: ProjectId) -> Read<QuotaSet> {
             blob_count: integer(fields, "blob_count", 0, u64::MAX),
             vmem_bytes: integer(fields, "vmem_bytes", 0, u64::MAX),
             uploads: integer(fields, "uploads", 0, u64::from(UPLOADS_MAX)).map(|uploads| uploads as u32),
-        };
-        Some(QuotaSet {
-            project,
-            quota,
             credits_per_day: parsed(fields, "credits_per_day", AMOUNT, str::parse::<Credits>),
             submissions_per_minute: integer(fields, "submissions_per_minute", 0, u32::MAX.into()).map(|n| n as u32),
-            replaces: None,
-        })
+        };
+        Some(QuotaSet { project, quota, replaces: None })
     })
 }
 

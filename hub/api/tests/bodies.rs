@@ -29,7 +29,7 @@ impl Adapter for NullAdapter {
         }
     }
     fn plan(&self, _: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {
-        Ok(Plan { shard_count: 1, segments: 1, body: vec![], last: true })
+        Ok(Plan { shard_count: 1, body: vec![], last: true })
     }
     fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {
         vec![]

@@ -377,7 +377,15 @@ fn a_cluster_is_created_grown_shrunk_and_recovered_by_commands() {
     let log = home.path("log.forge");
     home.run(&["log", "export", &log]).with(0);
     assert_eq!(home.json(&["log", "verify", &log])["ok"], true);
+    export_in_another_format_is_rejected(&home);
     an_exported_log_is_a_hub_that_never_changes(&home, &log);
+}
+
+fn export_in_another_format_is_rejected(home: &Home) {
+    let file = home.path("version-1.forge");
+    std::fs::write(&file, forge_event::codec::frame(1, &forge_event::archive::MAGIC)).expect("write the export");
+    let run = home.run(&["log", "verify", &file]).with(1);
+    run.and_error("unsupported format version 1 (this build supports version 2)");
 }
 
 fn an_exported_log_is_a_hub_that_never_changes(home: &Home, log: &str) {

@@ -4,7 +4,7 @@
 //! no shard is computed twice.
 
 use crate::Now;
-use crate::limits::{PRESENTED_MAX, SEAL_IDLE_MS, SEAL_JOB_MS, SEAL_RESULTS, SEAL_WAIT_MS};
+use crate::limits::{PRESENTED_MAX, SIGN_IDLE_MS, SIGN_JOB_MS, SIGN_RESULTS, SIGN_WAIT_MS};
 use crate::message::{Hello, LeaseState, Welcome};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -42,9 +42,9 @@ pub enum AssignAction {
     SendOutcome,
 }
 
-/// A seal that must be signed and sent.
+/// A signature that must be signed and sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SealDue {
+pub struct SignatureDue {
     pub upto: u64,
     pub head: [u8; 32],
 }
@@ -78,10 +78,10 @@ pub struct AgentSession {
     /// Whether this process had a session before. If not, only the hub may know the results of an earlier process.
     had_session: bool,
     up: bool,
-    seal_sent: u64,
-    last_seal: Option<Now>,
-    /// The oldest result without a seal: when it was acknowledged, and its job.
-    unsealed: Option<(Now, JobId)>,
+    signed_upto: u64,
+    last_signature: Option<Now>,
+    /// The oldest result without a signature: when it was acknowledged, and its job.
+    unsigned: Option<(Now, JobId)>,
     /// When the last result was acknowledged.
     last_ack: Now,
 }
@@ -97,9 +97,9 @@ impl AgentSession {
             held: BTreeMap::new(),
             had_session: false,
             up: false,
-            seal_sent: position,
-            last_seal: None,
-            unsealed: None,
+            signed_upto: position,
+            last_signature: None,
+            unsigned: None,
             last_ack: Now(0),
         }
     }
@@ -113,9 +113,9 @@ impl AgentSession {
         (self.position, self.chain)
     }
 
-    /// No lease is held, and all results are sealed.
+    /// No lease is held, and all results are signed.
     pub fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.early.is_empty() && self.position == self.seal_sent
+        self.held.is_empty() && self.early.is_empty() && self.position == self.signed_upto
     }
 
     /// The first message of a session, with everything that the agent holds.
@@ -173,9 +173,9 @@ impl AgentSession {
         self.early.clear();
         self.had_session = true;
         self.up = true;
-        self.seal_sent = welcome.sealed.min(self.position);
+        self.signed_upto = welcome.signed.min(self.position);
         // The jobs of results from before this session are not known any more. They may be finished.
-        self.unsealed = (self.seal_sent < self.position).then_some((now, JobId(0)));
+        self.unsigned = (self.signed_upto < self.position).then_some((now, JobId(0)));
         Ok(stopped)
     }
 
@@ -240,32 +240,32 @@ impl AgentSession {
         self.held.remove(&lease).is_some()
     }
 
-    /// When to call [`AgentSession::poll_seal`] next, if nothing else happens.
-    pub fn seal_time(&self) -> Option<Now> {
-        let pending = self.position - self.seal_sent;
+    /// When to call [`AgentSession::poll_signature`] next, if nothing else happens.
+    pub fn signature_time(&self) -> Option<Now> {
+        let pending = self.position - self.signed_upto;
         if !self.up || pending == 0 {
             return None;
         }
-        if pending >= SEAL_RESULTS {
+        if pending >= SIGN_RESULTS {
             return Some(Now(0));
         }
-        let (since, job) = self.unsealed?;
+        let (since, job) = self.unsigned?;
         if self.held.is_empty() {
-            let regular = self.last_seal.map_or(Now(0), |at| at.plus(SEAL_WAIT_MS));
-            return Some(regular.min(self.last_ack.plus(SEAL_IDLE_MS)));
+            let regular = self.last_signature.map_or(Now(0), |at| at.plus(SIGN_WAIT_MS));
+            return Some(regular.min(self.last_ack.plus(SIGN_IDLE_MS)));
         }
         let first = LeaseId { job, shard: 0, attempt: 0 };
         let is_at_work_on_job = self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job);
-        Some(since.plus(if is_at_work_on_job { SEAL_WAIT_MS } else { SEAL_JOB_MS }))
+        Some(since.plus(if is_at_work_on_job { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
     }
 
-    /// The seal that is due, if any.
-    pub fn poll_seal(&mut self, now: Now) -> Option<SealDue> {
-        self.seal_time().filter(|due| *due <= now)?;
-        self.seal_sent = self.position;
-        self.last_seal = Some(now);
-        self.unsealed = None;
-        Some(SealDue { upto: self.position, head: self.chain })
+    /// The signature that is due, if any.
+    pub fn poll_signature(&mut self, now: Now) -> Option<SignatureDue> {
+        self.signature_time().filter(|due| *due <= now)?;
+        self.signed_upto = self.position;
+        self.last_signature = Some(now);
+        self.unsigned = None;
+        Some(SignatureDue { upto: self.position, head: self.chain })
     }
 
     fn record(&mut self, lease: LeaseId, position: u64) -> Result<(), ChainFault> {
@@ -287,9 +287,9 @@ impl AgentSession {
                 break;
             }
             let (lease, digest) = entry.remove();
-            self.chain = seal::extend(&self.chain, lease, &digest, &seal::single_root(&digest));
+            self.chain = signing::extend(&self.chain, lease, &digest);
             self.position += 1;
-            self.unsealed.get_or_insert((now, lease.job));
+            self.unsigned.get_or_insert((now, lease.job));
             self.last_ack = now;
         }
     }
@@ -306,12 +306,12 @@ mod tests {
     }
 
     fn welcome(position: u64, chain: [u8; 32], leases: Vec<(LeaseId, LeaseState)>) -> Welcome {
-        Welcome { epoch: 1, position, chain, sealed: position, leases, hubs: vec![] }
+        Welcome { epoch: 1, position, chain, signed: position, leases, hubs: vec![] }
     }
 
     fn up() -> AgentSession {
-        let mut agent = AgentSession::new(AgentId(3), 0, seal::START);
-        agent.handle_welcome(&welcome(0, seal::START, vec![]), Now(0)).expect("a new agent");
+        let mut agent = AgentSession::new(AgentId(3), 0, signing::START);
+        agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(0)).expect("a new agent");
         agent
     }
 
@@ -321,9 +321,9 @@ mod tests {
     }
 
     fn chain_over(shards: &[ShardIndex]) -> [u8; 32] {
-        shards.iter().fold(seal::START, |h, s| {
+        shards.iter().fold(signing::START, |h, s| {
             let digest = Digest::of(&[*s as u8]);
-            seal::extend(&h, lease(*s), &digest, &seal::single_root(&digest))
+            signing::extend(&h, lease(*s), &digest)
         })
     }
 
@@ -336,7 +336,7 @@ mod tests {
         let hello = agent.hello(1, Capabilities::default());
         assert_eq!((hello.held, hello.unacknowledged.len()), (vec![lease(1)], 1));
         let live = vec![(lease(1), LeaseState::Live), (lease(2), LeaseState::Live)];
-        assert_eq!(agent.handle_welcome(&welcome(0, seal::START, live), Now(5)), Ok(vec![]));
+        assert_eq!(agent.handle_welcome(&welcome(0, signing::START, live), Now(5)), Ok(vec![]));
         assert_eq!(agent.handle_assign(lease(1)), AssignAction::AlreadyRunning);
         assert_eq!(agent.handle_assign(lease(2)), AssignAction::SendOutcome);
     }
@@ -346,7 +346,7 @@ mod tests {
         let mut agent = up();
         (1..=3).for_each(|s| deliver(&mut agent, s));
         agent.handle_ack(lease(3), 2, Now(1)).expect("ack");
-        assert_eq!(agent.chain(), (0, seal::START));
+        assert_eq!(agent.chain(), (0, signing::START));
         agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
         assert_eq!(agent.chain(), (2, chain_over(&[1, 3])));
         agent.handle_ack(lease(2), 3, Now(1)).expect("ack");
@@ -373,18 +373,18 @@ mod tests {
         deliver(&mut agent, 1);
         agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
         agent.handle_disconnected();
-        let answer = agent.handle_welcome(&welcome(0, seal::START, vec![]), Now(2));
+        let answer = agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(2));
         assert_eq!(answer, Err(ChainFault::Differs { own_position: 1, hub_position: 0 }));
-        assert_eq!(agent.poll_seal(Now(1000)), None);
+        assert_eq!(agent.poll_signature(Now(1000)), None);
     }
 
     #[test]
     fn a_restarted_agent_adopts_the_hubs_chain_and_seals_it() {
         let mut agent = AgentSession::new(AgentId(3), 1, chain_over(&[1]));
         let mut answer = welcome(2, chain_over(&[1, 2]), vec![]);
-        answer.sealed = 1;
+        answer.signed = 1;
         agent.handle_welcome(&answer, Now(0)).expect("the hub is ahead");
-        assert_eq!(agent.poll_seal(Now(0)), Some(SealDue { upto: 2, head: chain_over(&[1, 2]) }));
+        assert_eq!(agent.poll_signature(Now(0)), Some(SignatureDue { upto: 2, head: chain_over(&[1, 2]) }));
     }
 
     #[test]
@@ -406,11 +406,11 @@ mod tests {
             deliver(&mut agent, shard);
             agent.handle_ack(lease(shard), u64::from(shard), Now(10)).expect("ack");
         }
-        assert_eq!(agent.seal_time(), Some(Now(1010)), "one lease is still live");
-        assert_eq!(agent.poll_seal(Now(1009)), None);
+        assert_eq!(agent.signature_time(), Some(Now(1010)), "one lease is still live");
+        assert_eq!(agent.poll_signature(Now(1009)), None);
         deliver(&mut agent, 256);
         agent.handle_ack(lease(256), 256, Now(11)).expect("ack");
-        assert_eq!(agent.poll_seal(Now(11)).map(|s| s.upto), Some(256));
+        assert_eq!(agent.poll_signature(Now(11)).map(|s| s.upto), Some(256));
     }
 
     #[test]
@@ -418,11 +418,11 @@ mod tests {
         let mut agent = up();
         deliver(&mut agent, 1);
         agent.handle_ack(lease(1), 1, Now(10)).expect("ack");
-        assert_eq!(agent.poll_seal(Now(10)).map(|s| s.upto), Some(1), "the first seal");
+        assert_eq!(agent.poll_signature(Now(10)).map(|s| s.upto), Some(1), "the first signature");
         deliver(&mut agent, 2);
         agent.handle_ack(lease(2), 2, Now(15)).expect("ack");
-        assert_eq!(agent.seal_time(), Some(Now(35)), "more work may come");
-        assert_eq!(agent.poll_seal(Now(35)).map(|s| s.upto), Some(2));
+        assert_eq!(agent.signature_time(), Some(Now(35)), "more work may come");
+        assert_eq!(agent.poll_signature(Now(35)).map(|s| s.upto), Some(2));
         assert!(agent.is_idle());
     }
 
@@ -432,7 +432,7 @@ mod tests {
         agent.handle_assign(LeaseId { job: JobId(10), shard: 0, attempt: 1 });
         deliver(&mut agent, 1);
         agent.handle_ack(lease(1), 1, Now(10)).expect("ack");
-        assert_eq!(agent.seal_time(), Some(Now(260)));
+        assert_eq!(agent.signature_time(), Some(Now(260)));
     }
 
     #[test]
@@ -451,7 +451,7 @@ mod tests {
         agent.handle_finished(lease(1), AttemptOutcome::Failed { code: "bad-payload".into(), detail: "".into() });
         agent.handle_disconnected();
         assert_eq!(agent.hello(1, Capabilities::default()).held, [lease(1)]);
-        agent.handle_welcome(&welcome(0, seal::START, vec![(lease(1), LeaseState::Live)]), Now(1)).expect("welcome");
+        agent.handle_welcome(&welcome(0, signing::START, vec![(lease(1), LeaseState::Live)]), Now(1)).expect("welcome");
         assert_eq!(agent.handle_assign(lease(1)), AssignAction::SendOutcome);
         agent.handle_failure_recorded(lease(1));
         assert!(agent.is_idle());

@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn messages_can_arrive_in_pieces() {
         let mut bytes = encode(&AgentToHub::Draining);
-        append(&AgentToHub::Report { load_permille: 7, speed: 9 }, &mut bytes);
+        append(&AgentToHub::Report { load_permille: 7 }, &mut bytes);
         for cut in 0..=bytes.len() {
             let mut assembler = Assembler::new();
             let mut seen = Vec::new();
@@ -144,7 +144,7 @@ mod tests {
                     seen.push(message);
                 }
             }
-            assert_eq!(seen, [AgentToHub::Draining, AgentToHub::Report { load_permille: 7, speed: 9 }]);
+            assert_eq!(seen, [AgentToHub::Draining, AgentToHub::Report { load_permille: 7 }]);
             assert_eq!(assembler.finish(), Ok(()));
         }
     }

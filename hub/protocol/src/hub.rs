@@ -6,7 +6,7 @@
 use crate::Now;
 use crate::close::CloseCode;
 use crate::limits::*;
-use crate::message::{CancelReason, Seal};
+use crate::message::{CancelReason, Signature};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -36,7 +36,7 @@ pub enum Submission {
         log: String,
     },
     /// The signature was verified.
-    Seal(Seal),
+    SignResults(Signature),
     Draining,
     AgentLost(LostReason),
 }
@@ -54,7 +54,7 @@ pub enum LeaderReply {
     /// The agent was removed.
     AgentUnknown,
     /// Invalid in the current state, now and later.
-    Refused,
+    Rejected,
 }
 
 /// An action that the caller must perform on the streams or the connection.
@@ -69,7 +69,7 @@ pub enum Action {
     /// Send `FailureRecorded` and end the stream.
     FailureRecorded { lease: LeaseId },
     /// Send this on the control stream.
-    SealRejected { position: u64 },
+    SignatureRejected { position: u64 },
     /// Close the connection; nothing follows.
     Close(CloseCode),
 }
@@ -96,13 +96,13 @@ pub struct HubSession {
     /// Bytes of results that wait for the leader.
     held_bytes: usize,
     others: VecDeque<Submission>,
-    seal: Option<Seal>,
+    signature: Option<Signature>,
     /// The agent asked for no more work. Further requests change nothing.
     draining: bool,
     leaving: bool,
     in_flight: BTreeMap<SubmissionId, Submission>,
     batches_in_flight: usize,
-    seal_in_flight: bool,
+    signature_in_flight: bool,
     next: u64,
     retry_at: Now,
     retry_ms: u64,
@@ -120,12 +120,12 @@ impl HubSession {
             deliveries: VecDeque::new(),
             held_bytes: 0,
             others: VecDeque::new(),
-            seal: None,
+            signature: None,
             draining: false,
             leaving: false,
             in_flight: BTreeMap::new(),
             batches_in_flight: 0,
-            seal_in_flight: false,
+            signature_in_flight: false,
             next: 0,
             retry_at: Now(0),
             retry_ms: RETRY_MS_MIN,
@@ -191,10 +191,10 @@ impl HubSession {
         }
     }
 
-    /// A seal with a valid signature arrived. It replaces an older one that waits.
-    pub fn handle_seal(&mut self, seal: Seal) {
-        if self.seal.as_ref().is_none_or(|waiting| waiting.upto < seal.upto) {
-            self.seal = Some(seal);
+    /// A signature with a valid signature arrived. It replaces an older one that waits.
+    pub fn handle_signature(&mut self, signature: Signature) {
+        if self.signature.as_ref().is_none_or(|waiting| waiting.upto < signature.upto) {
+            self.signature = Some(signature);
         }
     }
 
@@ -216,7 +216,7 @@ impl HubSession {
         self.actions.clear();
         self.deliveries.clear();
         self.others.clear();
-        self.seal = None;
+        self.signature = None;
         self.leaving = false;
         self.closed = false;
         self.retry_at = Now(0);
@@ -235,7 +235,7 @@ impl HubSession {
 
     /// Whether nothing waits for the leader.
     pub fn is_settled(&self) -> bool {
-        self.in_flight.is_empty() && self.deliveries.is_empty() && self.others.is_empty() && self.seal.is_none()
+        self.in_flight.is_empty() && self.deliveries.is_empty() && self.others.is_empty() && self.signature.is_none()
     }
 
     /// The next action for the caller.
@@ -245,7 +245,7 @@ impl HubSession {
 
     /// When to call [`HubSession::poll_submission`] again, if nothing else happens.
     pub fn retry_time(&self) -> Option<Now> {
-        let waits = !self.deliveries.is_empty() || !self.others.is_empty() || self.seal.is_some();
+        let waits = !self.deliveries.is_empty() || !self.others.is_empty() || self.signature.is_some();
         (waits && !self.closed && self.retry_at > Now(0)).then_some(self.retry_at)
     }
 
@@ -273,7 +273,7 @@ impl HubSession {
         let submission = self.next_submission()?;
         match &submission {
             Submission::Deliver(_) => self.batches_in_flight += 1,
-            Submission::Seal(_) => self.seal_in_flight = true,
+            Submission::SignResults(_) => self.signature_in_flight = true,
             _ => {}
         }
         let id = SubmissionId(self.next);
@@ -283,10 +283,10 @@ impl HubSession {
     }
 
     fn next_submission(&mut self) -> Option<Submission> {
-        if !self.seal_in_flight
-            && let Some(seal) = self.seal.take()
+        if !self.signature_in_flight
+            && let Some(signature) = self.signature.take()
         {
-            return Some(Submission::Seal(seal));
+            return Some(Submission::SignResults(signature));
         }
         if let Some(other) = self.others.pop_front() {
             return Some(other);
@@ -322,7 +322,7 @@ impl HubSession {
         let submission = self.in_flight.remove(&id).expect("a reply belongs to a submission in flight");
         match &submission {
             Submission::Deliver(_) => self.batches_in_flight -= 1,
-            Submission::Seal(_) => self.seal_in_flight = false,
+            Submission::SignResults(_) => self.signature_in_flight = false,
             _ => {}
         }
         if !matches!(reply, LeaderReply::Retry) {
@@ -340,13 +340,15 @@ impl HubSession {
             LeaderReply::Committed => match submission {
                 Submission::ReportFailed { lease, .. } => self.failure_over(lease),
                 Submission::AgentLost(_) => self.close(CloseCode::Done),
-                Submission::Seal(_) | Submission::Draining => {}
+                Submission::SignResults(_) | Submission::Draining => {}
                 Submission::Deliver(_) => panic!("deliveries are recorded, not only committed"),
             },
-            LeaderReply::Refused => match submission {
+            LeaderReply::Rejected => match submission {
                 // The lease ended meanwhile, so the agent can forget the attempt anyway.
                 Submission::ReportFailed { lease, .. } => self.failure_over(lease),
-                Submission::Seal(seal) => self.actions.push_back(Action::SealRejected { position: seal.upto }),
+                Submission::SignResults(signature) => {
+                    self.actions.push_back(Action::SignatureRejected { position: signature.upto })
+                }
                 Submission::Draining => {}
                 Submission::AgentLost(_) => self.close(CloseCode::Done),
                 Submission::Deliver(_) => self.close(CloseCode::Protocol),
@@ -381,7 +383,7 @@ impl HubSession {
                     self.deliveries.push_front(delivery);
                 }
             }
-            Submission::Seal(seal) => self.handle_seal(seal),
+            Submission::SignResults(signature) => self.handle_signature(signature),
             other => self.others.push_front(other),
         }
     }

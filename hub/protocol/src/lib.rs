@@ -14,13 +14,13 @@ pub mod limits;
 pub mod message;
 pub mod token;
 
-pub use agent::{AgentSession, AssignAction, AttemptOutcome, ChainFault, SealDue};
+pub use agent::{AgentSession, AssignAction, AttemptOutcome, ChainFault, SignatureDue};
 pub use close::CloseCode;
 pub use frame::{Assembler, FrameError};
 pub use hub::{Action, Delivery, HubSession, LeaderReply, Submission, SubmissionId};
 pub use message::{
-    AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRefusal, Enrolled, Hello,
-    HubAddress, HubToAgent, LeaseState, Seal, Welcome,
+    AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Hello,
+    HubAddress, HubToAgent, LeaseState, Signature, Welcome,
 };
 pub use token::{Token, TokenError, TokenKind};
 

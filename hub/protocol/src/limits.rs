@@ -14,14 +14,14 @@ pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
 /// Code of a failed attempt. Units: bytes.
 pub const CODE_BYTES_MAX: usize = 64;
 
-/// The agent sends a seal after this many acknowledged results,
-pub const SEAL_RESULTS: u64 = 256;
+/// The agent sends a signature after this many acknowledged results,
+pub const SIGN_RESULTS: u64 = 256;
 /// or after this time. Units: milliseconds.
-pub const SEAL_WAIT_MS: u64 = 1_000;
+pub const SIGN_WAIT_MS: u64 = 1_000;
 /// or when it has held no lease for this long: an agent that the hub still has work for gets it sooner. Units: milliseconds.
-pub const SEAL_IDLE_MS: u64 = 20;
+pub const SIGN_IDLE_MS: u64 = 20;
 /// or after this time, if it holds no lease of the oldest result's job, which may be finished. Units: milliseconds.
-pub const SEAL_JOB_MS: u64 = 250;
+pub const SIGN_JOB_MS: u64 = 250;
 
 /// Results in one request to the leader.
 pub const BATCH_DELIVERIES_MAX: usize = 256;

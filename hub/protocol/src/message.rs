@@ -14,16 +14,12 @@ pub enum AgentToHub {
     /// First message on the control stream.
     Hello(Hello),
     /// Control stream: the agent signs its chain of results.
-    Seal(Seal),
+    SignResults(Signature),
     /// Control stream: the agent's load and measured speed.
-    Report {
-        load_permille: u16,
-        /// Work units per millisecond.
-        speed: u32,
-    },
+    Report { load_permille: u16 },
     /// Control stream: the agent wants no more work.
     Draining,
-    /// Control stream: nothing is held and all results are sealed. The hub closes the connection.
+    /// Control stream: nothing is held and all results are signed. The hub closes the connection.
     Leaving,
     /// Enrolment: exchanges a token; the agent's key is that of the connection.
     Enrol { secret: Secret },
@@ -43,7 +39,7 @@ pub enum AgentToHub {
     /// Enrolment: the key of the connection replaces the agent's old one.
     ReplaceKey {
         agent: AgentId,
-        /// Ed25519 over [`seal::key_message`] by the old key: 64 bytes, as two halves.
+        /// Ed25519 over [`signing::key_message`] by the old key: 64 bytes, as two halves.
         signature: [[u8; 32]; 2],
     },
 }
@@ -57,12 +53,12 @@ pub enum HubToAgent {
     Addresses(Vec<HubAddress>),
     /// Control stream: the node shuts down; connect to another.
     Drain,
-    /// Control stream: the seal does not match the chain in the log.
-    SealRejected { position: u64 },
+    /// Control stream: the signature does not match the chain in the log.
+    SignatureRejected { position: u64 },
     /// The answer to [`AgentToHub::Enrol`] and [`AgentToHub::ReplaceKey`].
     Enrolled(Enrolled),
     /// The answer to [`AgentToHub::Enrol`] and [`AgentToHub::ReplaceKey`].
-    EnrolRefused(EnrolRefusal),
+    EnrolRejected(EnrolRejection),
     /// Attempt's stream, first message.
     Assign(Assign),
     /// Attempt's stream, last message: the result is in the log, so the agent need not keep it.
@@ -111,8 +107,8 @@ pub struct Welcome {
     /// The agent's chain of results in the log.
     pub position: u64,
     pub chain: [u8; 32],
-    /// Position of the last sealed result.
-    pub sealed: u64,
+    /// Position of the last signed result.
+    pub signed: u64,
     /// The state of all leases in [`Hello`]: first `held`, then `unacknowledged`.
     pub leases: Vec<(LeaseId, LeaseState)>,
     pub hubs: Vec<HubAddress>,
@@ -199,17 +195,17 @@ pub struct Checkpoint {
     /// Cells since the start of the payload.
     pub cells: u64,
     pub bytes: Vec<u8>,
-    /// Ed25519 over [`seal::checkpoint_message`]: 64 bytes, as two halves.
+    /// Ed25519 over [`signing::checkpoint_message`]: 64 bytes, as two halves.
     pub signature: [[u8; 32]; 2],
 }
 
 /// The agent's signature over its chain of results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct Seal {
+pub struct Signature {
     /// The last position that is covered.
     pub upto: u64,
     pub head: [u8; 32],
-    /// Ed25519 over `forge_event::seal::message`: 64 bytes, as two halves.
+    /// Ed25519 over `forge_event::signing::message`: 64 bytes, as two halves.
     pub signature: [[u8; 32]; 2],
 }
 
@@ -225,7 +221,7 @@ pub struct Enrolled {
 
 /// Why an enrolment was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub enum EnrolRefusal {
+pub enum EnrolRejection {
     /// The token was used already.
     Spent,
     /// The token expired or never existed.
@@ -240,16 +236,16 @@ pub enum EnrolRefusal {
     NotSigned,
 }
 
-impl EnrolRefusal {
+impl EnrolRejection {
     /// The problem code in the CLI and in REST.
     pub fn code(self) -> &'static str {
         match self {
-            EnrolRefusal::Spent => "enrolment-spent",
-            EnrolRefusal::Unknown => "token-unknown",
-            EnrolRefusal::Unavailable => "no-leader",
-            EnrolRefusal::KeyInUse => "key-in-use",
-            EnrolRefusal::Connected => "agent-connected",
-            EnrolRefusal::NotSigned => "key-not-signed",
+            EnrolRejection::Spent => "enrolment-spent",
+            EnrolRejection::Unknown => "token-unknown",
+            EnrolRejection::Unavailable => "no-leader",
+            EnrolRejection::KeyInUse => "key-in-use",
+            EnrolRejection::Connected => "agent-connected",
+            EnrolRejection::NotSigned => "key-not-signed",
         }
     }
 }

@@ -32,12 +32,12 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
     };
     vec![
         ("hello", AgentToHub::Hello(hello)),
-        ("seal", AgentToHub::Seal(Seal { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
-        ("report", AgentToHub::Report { load_permille: 250, speed: 70_000 }),
+        ("signature", AgentToHub::SignResults(Signature { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
+        ("report", AgentToHub::Report { load_permille: 250 }),
         ("draining", AgentToHub::Draining),
         ("leaving", AgentToHub::Leaving),
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
-        ("have", AgentToHub::AlreadyRunning),
+        ("already_running", AgentToHub::AlreadyRunning),
         ("result", AgentToHub::Result { digest: Digest::of(b"xyz"), bytes: b"xyz".to_vec() }),
         ("failed", AgentToHub::Failed { code: "bad-payload".into(), detail: "cut short".into() }),
         (
@@ -59,7 +59,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         (lease(), LeaseState::Recorded { position: 301, outcome: ResultOutcome::Voided }),
         (lease(), LeaseState::Ended(EndReason::JobEnded)),
     ];
-    let welcome = Welcome { epoch: 5, position: 301, chain: [7; 32], sealed: 256, leases, hubs: hubs() };
+    let welcome = Welcome { epoch: 5, position: 301, chain: [7; 32], signed: 256, leases, hubs: hubs() };
     let assign = Assign {
         lease: lease(),
         kind: "null".into(),
@@ -78,11 +78,11 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("welcome", HubToAgent::Welcome(welcome)),
         ("addresses", HubToAgent::Addresses(hubs())),
         ("drain", HubToAgent::Drain),
-        ("seal_rejected", HubToAgent::SealRejected { position: 300 }),
+        ("signature_rejected", HubToAgent::SignatureRejected { position: 300 }),
         ("enrolled", HubToAgent::Enrolled(enrolled)),
-        ("enrol_refused", HubToAgent::EnrolRefused(EnrolRefusal::Spent)),
+        ("enrol_rejected", HubToAgent::EnrolRejected(EnrolRejection::Spent)),
         ("assign", HubToAgent::Assign(assign)),
-        ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Refused(ResultRejection::Duplicate) }),
+        ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Rejected(ResultRejection::Duplicate) }),
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
     ]

@@ -27,10 +27,10 @@ struct Leader {
     live: BTreeMap<LeaseId, ()>,
     position: u64,
     chain: [u8; 32],
-    sealed: u64,
+    signed: u64,
     heads: BTreeMap<u64, [u8; 32]>,
     recorded: BTreeMap<LeaseId, (u64, Digest)>,
-    seals: u64,
+    signatures: u64,
 }
 
 impl Leader {
@@ -54,7 +54,7 @@ impl Leader {
             let (position, _) = *self.recorded.entry(d.lease).or_insert_with(|| {
                 assert!(self.live.remove(&d.lease).is_some(), "{} was delivered without a lease", d.lease);
                 self.position += 1;
-                self.chain = seal::extend(&self.chain, d.lease, &d.digest, &seal::single_root(&d.digest));
+                self.chain = signing::extend(&self.chain, d.lease, &d.digest);
                 self.heads.insert(self.position, self.chain);
                 (self.position, d.digest)
             });
@@ -67,11 +67,11 @@ impl Leader {
         self.index += 1;
         match submission {
             Submission::Deliver(batch) => self.deliver(epoch, batch),
-            Submission::Seal(seal) if seal.upto <= self.sealed => LeaderReply::Committed,
-            Submission::Seal(seal) => {
-                assert_eq!(self.heads.get(&seal.upto), Some(&seal.head), "the agent's chain is the log's");
-                self.sealed = seal.upto;
-                self.seals += 1;
+            Submission::SignResults(signature) if signature.upto <= self.signed => LeaderReply::Committed,
+            Submission::SignResults(signature) => {
+                assert_eq!(self.heads.get(&signature.upto), Some(&signature.head), "the agent's chain is the log's");
+                self.signed = signature.upto;
+                self.signatures += 1;
                 LeaderReply::Committed
             }
             Submission::ReportFailed { .. } | Submission::Draining | Submission::AgentLost(_) => LeaderReply::Committed,
@@ -94,7 +94,7 @@ impl Leader {
             epoch: self.epoch,
             position: self.position,
             chain: self.chain,
-            sealed: self.sealed,
+            signed: self.signed,
             leases: leases.collect(),
             hubs: vec![],
         }
@@ -122,7 +122,7 @@ impl Rig {
             rng: Rng(seed),
             now: Now(1),
             leader: Leader::default(),
-            agent: AgentSession::new(AGENT, 0, seal::START),
+            agent: AgentSession::new(AGENT, 0, signing::START),
             hub: None,
             running: vec![],
             streams: BTreeSet::new(),
@@ -188,9 +188,9 @@ impl Rig {
                 self.answer(lease);
             }
         }
-        if let Some(due) = self.agent.poll_seal(self.now) {
-            let hub = self.hub.as_mut().expect("seals are due only in a session");
-            hub.handle_seal(Seal { upto: due.upto, head: due.head, signature: [[0; 32]; 2] });
+        if let Some(due) = self.agent.poll_signature(self.now) {
+            let hub = self.hub.as_mut().expect("signatures are due only in a session");
+            hub.handle_signature(Signature { upto: due.upto, head: due.head, signature: [[0; 32]; 2] });
         }
     }
 
@@ -241,7 +241,7 @@ impl Rig {
     fn is_done(&self) -> bool {
         self.leader.recorded.len() == SHARDS as usize
             && self.agent.is_idle()
-            && self.leader.sealed == self.leader.position
+            && self.leader.signed == self.leader.position
     }
 
     fn run(mut self) {
@@ -260,7 +260,7 @@ impl Rig {
                 assert!(disconnects > 3, "the link broke too rarely to show anything");
                 assert!(self.computed.values().all(|n| *n == 1), "nothing is computed twice");
                 assert_eq!(self.computed.len(), SHARDS as usize);
-                assert!(self.leader.seals > 5);
+                assert!(self.leader.signatures > 5);
                 assert_eq!(self.agent.chain(), (self.leader.position, self.leader.chain));
                 return;
             }

@@ -9,8 +9,6 @@ use forge_projections::{Adapters, Rejection};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Length of a node's secret hash chain ([`NodeAdmitted::tip`]).
-const CHAIN_LINKS: u32 = 1 << 16;
 const FOUND_WAIT: Duration = Duration::from_secs(10);
 
 /// The cluster was not founded.
@@ -26,11 +24,6 @@ pub enum FoundError {
     Refused(Rejection),
     #[error("the node did not become leader of its own cluster in time")]
     Deadline,
-}
-
-/// The end of the secret hash chain that starts with `seed`.
-pub fn chain_tip(seed: &[u8; 32]) -> Digest {
-    (0..CHAIN_LINKS).fold(Digest(*seed), |link, _| Digest::of(&link.0))
 }
 
 /// Creates a cluster with only this node, and writes its first turn.

@@ -21,8 +21,6 @@ const FRAME_WAIT: Duration = Duration::from_secs(2);
 pub struct JoinRequest {
     pub secret: Secret,
     pub addresses: Addresses,
-    /// See [`forge_event::NodeAdmitted::tip`].
-    pub tip: Digest,
 }
 
 /// What a new node needs to start.
@@ -97,7 +95,7 @@ async fn admit(
     public_key: [u8; 32],
 ) -> Result<JoinResponse, JoinError> {
     let token = node_token_digest(&request.secret);
-    let command = Command::AdmitNode { token, addresses: request.addresses, public_key, tip: request.tip };
+    let command = Command::AdmitNode { token, addresses: request.addresses, public_key };
     let committed = hub.command(command).await.map_err(|error| match error {
         CommandError::Rejected(Rejection::EnrolmentSpent) => JoinError::Spent,
         CommandError::Rejected(Rejection::TokenUnknown) => JoinError::Unknown,

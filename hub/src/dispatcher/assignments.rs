@@ -54,7 +54,7 @@ impl Dispatcher {
     pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) = self.job(hub, lease)?;
         let bits = job.adapter.check_result(&job.submitted.spec, &plan, shard, result);
-        Some(Checks { version: job.adapter.version(), bits })
+        Some(Checks { bits })
     }
 
     /// The job of a lease, the plan that the lease follows, and the shard's number in that plan.
@@ -154,13 +154,13 @@ impl BlobChecks {
             return Err(UNREADABLE);
         }
         if !kept() {
-            return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT, ..checks }));
+            return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
         let runtime = tokio::runtime::Handle::current();
         let work = move || {
             let view = View { hub: &hub, runtime, job: None };
             let bits = job.adapter.check_blobs(&spec.spec, &plan, shard, &result, &view);
-            bits.map(|bits| (result, Checks { bits: checks.bits | bits, ..checks }))
+            bits.map(|bits| (result, Checks { bits: checks.bits | bits }))
         };
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(checked)) => Ok(checked),

@@ -22,7 +22,7 @@ pub fn verify(
         return Err("a checkpoint that is larger than a result may be");
     }
     let digest = Digest::of(&inline);
-    if !forge_network::verify(key, &seal::checkpoint_message(agent, named, cells, &digest), &signature) {
+    if !forge_network::verify(key, &signing::checkpoint_message(agent, named, cells, &digest), &signature) {
         return Err("a checkpoint with an invalid signature");
     }
     let lease = hub.read(|world| world.swap_attempt_number(named));

@@ -2,12 +2,12 @@
 
 use super::listener::close;
 use crate::handle::Hub;
-use forge_event::{AgentId, AgentKeyReplaced, seal};
+use forge_event::{AgentId, AgentKeyReplaced, signing};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::limits::FRAME_BYTES_MAX;
 use forge_protocol::message::Secret;
 use forge_protocol::token::agent_token_digest;
-use forge_protocol::{AgentToHub, CloseCode, EnrolRefusal, Enrolled, HubToAgent, frame};
+use forge_protocol::{AgentToHub, CloseCode, EnrolRejection, Enrolled, HubToAgent, frame};
 use quinn::Connection;
 use std::time::Duration;
 
@@ -54,33 +54,33 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
 }
 
 async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
-    let message = seal::key_message(agent, &public_key);
+    let message = signing::key_message(agent, &public_key);
     let signer = || {
         let key = hub.read(|w| w.agents.agents.get(&agent).map(|known| known.public_key))?;
         forge_network::verify(&key, &message, &signature).then_some(key)
     };
     let is_known = || hub.read(|w| super::agent_of(w, &public_key)) == Some(agent);
     if !is_known() && signer().is_none() && hub.barrier_for_unknown_key().await.is_err() {
-        return HubToAgent::EnrolRefused(EnrolRefusal::Unavailable);
+        return HubToAgent::EnrolRejected(EnrolRejection::Unavailable);
     }
     // An agent that did not receive the answer asks again.
     if is_known() {
         let answer = enrolled_before(hub, &public_key).await;
-        return answer.map_or(HubToAgent::EnrolRefused(EnrolRefusal::Unavailable), HubToAgent::Enrolled);
+        return answer.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
     }
-    let Some(replaces) = signer() else { return HubToAgent::EnrolRefused(EnrolRefusal::NotSigned) };
+    let Some(replaces) = signer() else { return HubToAgent::EnrolRejected(EnrolRejection::NotSigned) };
     let refusal =
         match hub.command(Command::Fact(AgentKeyReplaced { agent, replaces, public_key, signature }.into())).await {
             Ok(committed) => match enrolled(hub, agent, committed.index).await {
                 Some(enrolled) => return HubToAgent::Enrolled(enrolled),
-                None => EnrolRefusal::Unavailable,
+                None => EnrolRejection::Unavailable,
             },
-            Err(CommandError::Rejected(Rejection::InvalidTransition { .. })) => EnrolRefusal::Connected,
-            Err(CommandError::Rejected(Rejection::AgentUnknown)) => EnrolRefusal::NotSigned,
-            Err(CommandError::Rejected(_)) => EnrolRefusal::KeyInUse,
-            Err(_) => EnrolRefusal::Unavailable,
+            Err(CommandError::Rejected(Rejection::InvalidTransition { .. })) => EnrolRejection::Connected,
+            Err(CommandError::Rejected(Rejection::AgentUnknown)) => EnrolRejection::NotSigned,
+            Err(CommandError::Rejected(_)) => EnrolRejection::KeyInUse,
+            Err(_) => EnrolRejection::Unavailable,
         };
-    HubToAgent::EnrolRefused(refusal)
+    HubToAgent::EnrolRejected(refusal)
 }
 
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
@@ -89,8 +89,8 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     // Unknown tokens are rejected here, before they take the sequencer's time.
     if !is_known() {
         match hub.barrier_for_unknown_key().await {
-            Err(_) => return HubToAgent::EnrolRefused(EnrolRefusal::Unavailable),
-            Ok(_) if !is_known() => return HubToAgent::EnrolRefused(EnrolRefusal::Unknown),
+            Err(_) => return HubToAgent::EnrolRejected(EnrolRejection::Unavailable),
+            Ok(_) if !is_known() => return HubToAgent::EnrolRejected(EnrolRejection::Unknown),
             Ok(_) => {}
         }
     }
@@ -98,21 +98,21 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let refusal = match hub.command(command).await {
         Ok(committed) => match enrolled(hub, AgentId::from_event(committed.index), committed.index).await {
             Some(enrolled) => return HubToAgent::Enrolled(enrolled),
-            None => EnrolRefusal::Unavailable,
+            None => EnrolRejection::Unavailable,
         },
         // An agent that did not receive the answer asks again with the same key and gets the same answer.
         Err(CommandError::Rejected(Rejection::EnrolmentSpent)) => match enrolled_before(hub, &public_key).await {
             Some(enrolled) => return HubToAgent::Enrolled(enrolled),
-            None => EnrolRefusal::Spent,
+            None => EnrolRejection::Spent,
         },
-        Err(CommandError::Rejected(Rejection::TokenUnknown)) => EnrolRefusal::Unknown,
+        Err(CommandError::Rejected(Rejection::TokenUnknown)) => EnrolRejection::Unknown,
         Err(CommandError::Rejected(rejection)) => {
             tracing::warn!(%rejection, "an enrolment was rejected");
-            EnrolRefusal::KeyInUse
+            EnrolRejection::KeyInUse
         }
-        Err(_) => EnrolRefusal::Unavailable,
+        Err(_) => EnrolRejection::Unavailable,
     };
-    HubToAgent::EnrolRefused(refusal)
+    HubToAgent::EnrolRejected(refusal)
 }
 
 async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {

@@ -120,7 +120,7 @@ fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Optio
             epoch: known.epoch,
             position: known.position,
             chain: known.chain,
-            sealed: known.sealed,
+            signed: known.sealed,
             leases: lease_states(world, agent, known, hello),
             hubs: super::hubs(world),
         })

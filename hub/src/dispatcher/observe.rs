@@ -1,4 +1,4 @@
-//! Reports the latency, load and speed of agents to the log when they changed noticeably.
+//! Reports the latency and load of agents to the log when they changed noticeably.
 
 use super::router::Sessions;
 use crate::handle::Hub;
@@ -14,22 +14,21 @@ const LOAD_STEP: u32 = 250;
 /// Smaller latencies are treated as equal. Units: microseconds.
 const LATENCY_FLOOR_US: u32 = 1024;
 
-/// Latency (a power of two, in microseconds), load (rounded to steps), speed (a power of two).
-pub(super) type Load = (u32, u16, u32);
+/// Latency (a power of two, in microseconds), load (rounded to steps).
+pub(super) type Load = (u32, u16);
 
-pub(super) fn quantise(rtt: Duration, load_permille: u32, speed: u32) -> Load {
+pub(super) fn quantise(rtt: Duration, load_permille: u32) -> Load {
     let latency = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).clamp(LATENCY_FLOOR_US, 1 << 31);
     let load = (load_permille.min(1000) + LOAD_STEP / 2) / LOAD_STEP * LOAD_STEP;
-    let floor_power = |v: u32| if v == 0 { 0 } else { 1 << v.ilog2() };
-    (floor_power(latency), load as u16, floor_power(speed))
+    (1 << latency.ilog2(), load as u16)
 }
 
-/// Whether the change is worth an event. Latency and speed must change by more than one step, so that a value between
+/// Whether the change is worth an event. Latency must change by more than one step, so that a value between
 /// two steps causes no events.
 pub(super) fn differs(last: Option<Load>, seen: Load) -> bool {
     let Some(last) = last else { return true };
     let steps = |a: u32, b: u32| a.max(1).ilog2().abs_diff(b.max(1).ilog2());
-    steps(last.0, seen.0) > 1 || last.1.abs_diff(seen.1) > LOAD_STEP as u16 || steps(last.2, seen.2) > 1
+    steps(last.0, seen.0) > 1 || last.1.abs_diff(seen.1) > LOAD_STEP as u16
 }
 
 /// Reports changes every few seconds.
@@ -60,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_value_between_two_steps_causes_no_events() {
-        let seen = |us| quantise(Duration::from_micros(us), 0, 0);
+        let seen = |us| quantise(Duration::from_micros(us), 0);
         assert!(differs(None, seen(10)));
         assert!(!differs(Some(seen(10)), seen(900)));
         assert!(!differs(Some(seen(4090)), seen(4100)));

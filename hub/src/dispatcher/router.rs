@@ -46,7 +46,6 @@ struct Shared {
     /// Events were dropped because too many waited: the session must read the state.
     has_missed: AtomicBool,
     load_permille: AtomicU32,
-    speed: AtomicU32,
 }
 
 struct Entry {
@@ -57,7 +56,7 @@ struct Entry {
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
     /// The values that were recorded last.
-    observed: Option<(u32, u16, u32)>,
+    observed: Option<(u32, u16)>,
 }
 
 /// The connected agents of this node.
@@ -147,13 +146,9 @@ impl Sessions {
     pub(super) fn changed_loads(&self, count_max: usize) -> Vec<Observation> {
         let table = self.lock();
         let moved = table.entries.iter().filter_map(|(agent, entry)| {
-            let seen = super::observe::quantise(
-                (entry.rtt)(),
-                entry.shared.load_permille.load(Ordering::Relaxed),
-                entry.shared.speed.load(Ordering::Relaxed),
-            );
-            let (latency_us, load_permille, speed) = seen;
-            let observation = Observation { agent: *agent, latency_us, load_permille, speed };
+            let seen = super::observe::quantise((entry.rtt)(), entry.shared.load_permille.load(Ordering::Relaxed));
+            let (latency_us, load_permille) = seen;
+            let observation = Observation { agent: *agent, latency_us, load_permille };
             super::observe::differs(entry.observed, seen).then_some(observation)
         });
         moved.take(count_max).collect()
@@ -162,9 +157,9 @@ impl Sessions {
     /// Notes that these loads are in the log.
     pub(super) fn loads_recorded(&self, observations: &[Observation]) {
         let mut table = self.lock();
-        for Observation { agent, latency_us, load_permille, speed } in observations {
+        for Observation { agent, latency_us, load_permille } in observations {
             if let Some(entry) = table.entries.get_mut(agent) {
-                entry.observed = Some((*latency_us, *load_permille, *speed));
+                entry.observed = Some((*latency_us, *load_permille));
             }
         }
     }
@@ -179,10 +174,9 @@ impl Registration {
         }
     }
 
-    /// Stores the load and speed that the agent reports.
-    pub(super) fn report(&self, load_permille: u16, speed: u32) {
+    /// Stores the load that the agent reports.
+    pub(super) fn report(&self, load_permille: u16) {
         self.shared.load_permille.store(load_permille.into(), Ordering::Relaxed);
-        self.shared.speed.store(speed, Ordering::Relaxed);
     }
 
     /// Whether events were dropped since the last call.

@@ -14,7 +14,7 @@ use attempts::Stream;
 use forge_event::*;
 use forge_network::{Connection, StreamSender};
 use forge_protocol::{
-    Action, AgentToHub, Checkpoint, CloseCode, HubSession, HubToAgent, LeaderReply, Now, Seal, SubmissionId, frame,
+    Action, AgentToHub, Checkpoint, CloseCode, HubSession, HubToAgent, LeaderReply, Now, Signature, SubmissionId, frame,
 };
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -224,9 +224,9 @@ impl<'a, C: Connection> Session<'a, C> {
             }
             Action::FailureRecorded { lease } => self.end_stream(lease, &HubToAgent::FailureRecorded),
             Action::Cancel { lease, reason } => self.end_stream(lease, &HubToAgent::Cancel { reason }),
-            Action::SealRejected { position } => {
+            Action::SignatureRejected { position } => {
                 tracing::warn!(agent = %self.agent, position, "a seal does not match the agent's chain of results");
-                Box::pin(self.send_control(&HubToAgent::SealRejected { position })).await;
+                Box::pin(self.send_control(&HubToAgent::SignatureRejected { position })).await;
             }
             Action::Close(code) => {
                 close(&self.connection, code);
@@ -251,10 +251,10 @@ impl<'a, C: Connection> Session<'a, C> {
 
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
-            Ok(AgentToHub::Seal(seal)) => self.handle_seal(seal),
-            Ok(AgentToHub::Report { load_permille, speed }) => {
+            Ok(AgentToHub::SignResults(seal)) => self.handle_signature(seal),
+            Ok(AgentToHub::Report { load_permille }) => {
                 if let Some(registered) = &self.registered {
-                    registered.report(load_permille, speed);
+                    registered.report(load_permille);
                 }
             }
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
@@ -267,16 +267,16 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
-    fn handle_seal(&mut self, seal: Seal) {
+    fn handle_signature(&mut self, seal: Signature) {
         // An agent can only seal acknowledged results. Checking this first makes a flood of seals cheap.
         if seal.upto > self.position {
             return self.protocol_error("a seal over results that were not acknowledged");
         }
-        let message = seal::message(self.agent, seal.upto, &seal.head);
+        let message = signing::message(self.agent, seal.upto, &seal.head);
         if !forge_network::verify(&self.key, &message, &seal.signature) {
             return self.protocol_error("a seal with an invalid signature");
         }
-        self.machine.handle_seal(seal);
+        self.machine.handle_signature(seal);
     }
 
     /// Records the partial result of a running attempt. Invalid ones are dropped, as no attempt depends on them.

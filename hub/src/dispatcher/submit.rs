@@ -22,12 +22,12 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submissi
         Submission::ReportFailed { lease, code, log } => {
             simple(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
-        Submission::Seal(forge_protocol::Seal { upto, head, signature }) => {
+        Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let sealed = ResultsSigned { agent, upto, head, signature };
             let reply = simple(&hub, fact(sealed.into())).await;
             let is_sealed = || hub.read(|w| w.agents.agents.get(&agent).is_some_and(|a| a.sealed >= upto));
             // An earlier attempt to submit this seal was committed, though its answer was lost.
-            if reply == LeaderReply::Refused && is_sealed() { LeaderReply::Committed } else { reply }
+            if reply == LeaderReply::Rejected && is_sealed() { LeaderReply::Committed } else { reply }
         }
         Submission::Draining => simple(&hub, fact(AgentDraining { agent, epoch }.into())).await,
         Submission::AgentLost(reason) => simple(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
@@ -47,7 +47,7 @@ fn refused(error: CommandError) -> LeaderReply {
         CommandError::Rejected(Rejection::AgentUnknown) => LeaderReply::AgentUnknown,
         // There is room again after the agent's next seal.
         CommandError::Rejected(Rejection::TooManyUnsealed { .. }) => LeaderReply::Retry,
-        CommandError::Rejected(_) => LeaderReply::Refused,
+        CommandError::Rejected(_) => LeaderReply::Rejected,
         CommandError::NoLeader
         | CommandError::Overloaded
         | CommandError::Refusing(_)
@@ -60,7 +60,6 @@ fn delivery(d: forge_protocol::Delivery) -> forge_projections::Delivery {
     forge_projections::Delivery {
         lease: d.lease,
         digest: d.digest,
-        root: None,
         bytes: d.bytes.len() as u64,
         inline: Some(d.bytes),
         checks: d.checks,

@@ -2,7 +2,7 @@
 
 use crate::ingress::{CA_FILE, CA_KEY_FILE};
 use crate::node::config::{ConfigError, NodeFile};
-use crate::node::init::{ADMIN_KEY_FILE, CHAIN_FILE};
+use crate::node::init::ADMIN_KEY_FILE;
 use crate::node::{IDENTITY_FILE, LOG_FOLDER, NodeError};
 use forge_log::files::private_folder;
 use forge_log::{OpenError, POISON_FILE};
@@ -20,7 +20,7 @@ const NEEDED: [(&str, &str); 5] = [
     ("log/raft.redb", "the log, with all that this node acknowledged"),
     ("log/raft.journal", "the newest part of the log"),
 ];
-const SECRETS: [&str; 5] = [IDENTITY_FILE, CA_KEY_FILE, CHAIN_FILE, ADMIN_KEY_FILE, "node.toml"];
+const SECRETS: [&str; 4] = [IDENTITY_FILE, CA_KEY_FILE, ADMIN_KEY_FILE, "node.toml"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
@@ -67,9 +67,6 @@ pub fn check(folder: &Path) -> Result<(), FolderError> {
         if !path.try_exists().map_err(bad(&path))? {
             return Err(FolderError::Missing { path, what });
         }
-    }
-    if !folder.join(CHAIN_FILE).exists() {
-        warn!(file = CHAIN_FILE, "the start of this node's secret chain is missing; nothing needs it yet");
     }
     Ok(())
 }

@@ -29,8 +29,6 @@ use std::sync::Arc;
 
 /// The first API key's file in a data folder.
 pub const ADMIN_KEY_FILE: &str = "admin.key";
-/// Start of the node's secret hash chain.
-pub(crate) const CHAIN_FILE: &str = "chain.key";
 
 /// Settings of a new node.
 #[derive(Clone, Debug)]
@@ -112,12 +110,8 @@ pub async fn found(folder: &Path, cluster_name: &str, settings: Settings) -> Res
     forge_log::create(&log, NodeId(1), Some(identity.public_key())).map_err(OpenError::Store)?;
     let options = Options::production(NodeId(1), log);
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
-    let genesis = Genesis {
-        addresses: file.addresses(),
-        public_key: identity.public_key(),
-        tip: create_secret_chain(folder, &clock)?,
-        admin_key: key::digest(&secret),
-    };
+    let genesis =
+        Genesis { addresses: file.addresses(), public_key: identity.public_key(), admin_key: key::digest(&secret) };
     let log: Arc<dyn Log> = log;
     genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
     log.shutdown().await;
@@ -138,14 +132,13 @@ pub async fn join(folder: &Path, token: &Token, settings: Settings) -> Result<No
         return Err(InitError::WrongToken);
     }
     let new_folder = NewFolder::new(folder)?;
-    let (identity, clock) = (Arc::new(prepare(folder)?), Clock::system());
+    let identity = Arc::new(prepare(folder)?);
     // The cluster gives the node its id and tells its own name.
     let mut file = node_file(String::new(), String::new(), settings);
     let public_key = identity.public_key();
     let local = SocketAddr::new(file.listen.peers.ip(), 0);
     let bound = QuicTransport::bind(identity, local, Arc::new(NoPeers));
     let (transport, _inbox) = bound.map_err(InitError::Unreachable)?;
-    let tip = create_secret_chain(folder, &clock)?;
     let mut last: InitError = InitError::Unreachable(io::ErrorKind::NotConnected.into());
     for hub in &token.hubs {
         let link = match transport.join(&hub.address, hub.public_key).await {
@@ -155,7 +148,7 @@ pub async fn join(folder: &Path, token: &Token, settings: Settings) -> Result<No
                 continue;
             }
         };
-        let request = join::JoinRequest { secret: token.secret, addresses: file.addresses(), tip };
+        let request = join::JoinRequest { secret: token.secret, addresses: file.addresses() };
         match join::request(link, request).await {
             Ok(welcome) => {
                 file.node = welcome.node.to_string();
@@ -248,13 +241,6 @@ fn prepare(folder: &Path) -> Result<Identity, InitError> {
     let identity = Identity::generate();
     identity.save(&folder.join(IDENTITY_FILE))?;
     Ok(identity)
-}
-
-/// Draws the start of the node's secret hash chain and saves it; gives the end of the chain.
-fn create_secret_chain(folder: &Path, clock: &Clock) -> Result<Digest, InitError> {
-    let start: [u8; 32] = clock.random();
-    write_secret(&folder.join(CHAIN_FILE), hex(&start).as_bytes())?;
-    Ok(genesis::chain_tip(&start))
 }
 
 fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), InitError> {

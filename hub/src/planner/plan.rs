@@ -19,8 +19,8 @@ pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, stage: u16, try_numbe
     let hints = PlanHints { shard_cells, slots };
     let plan = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
     let shards = shards(&plan, first)?;
-    let Plan { segments, last, body, .. } = plan;
-    Ok(StagePlanned { job, stage, try_number, shards, segments, last, plan_body: body }.into())
+    let Plan { last, body, .. } = plan;
+    Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())
 }
 
 /// The plan's shards, numbered after those of earlier stages.

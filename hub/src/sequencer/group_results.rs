@@ -17,7 +17,7 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
         match facts.last_mut().filter(|f| fits(f)) {
             Some(fact) => {
                 fact.shards.push(shard);
-                match fact.results.last_mut().filter(|r| r.digest == delivery.digest && r.root == delivery.root) {
+                match fact.results.last_mut().filter(|r| r.digest == delivery.digest) {
                     Some(run) => run.count += 1,
                     None => fact.results.push(run_of(delivery)),
                 }
@@ -38,13 +38,7 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
 }
 
 fn run_of(delivery: &Delivery) -> ResultRun {
-    ResultRun {
-        count: 1,
-        digest: delivery.digest,
-        root: delivery.root,
-        inline: delivery.inline.clone(),
-        bytes: delivery.bytes,
-    }
+    ResultRun { count: 1, digest: delivery.digest, inline: delivery.inline.clone(), bytes: delivery.bytes }
 }
 
 #[cfg(test)]
@@ -55,7 +49,6 @@ mod tests {
         Delivery {
             lease: LeaseId { job: JobId(job), shard, attempt: 1 },
             digest: Digest::of(bytes),
-            root: None,
             bytes: bytes.len() as u64,
             inline: Some(bytes.to_vec()),
             checks: Checks::default(),

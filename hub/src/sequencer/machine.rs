@@ -8,7 +8,7 @@ use super::group_results;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
 use forge_projections::decide::RULES_VERSION;
-use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Rejection, TreeGrowth, World};
+use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Rejection, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -30,8 +30,6 @@ pub struct SealedBatch {
     pub events: u64,
     /// Position and digest of the log after this turn.
     pub head: Head,
-    /// New hashes of the audit tree.
-    pub growth: TreeGrowth,
 }
 
 /// A request whose fact is in a turn.
@@ -307,9 +305,9 @@ impl<T> Machine<T> {
             waiters.extend(self.answer_deliveries(one, index, at));
         }
         let batch = EventBatch { expected, at, salt, rules_version: RULES_VERSION, facts, decisions };
-        let (frame, growth) = self.head.finish_batch(&batch);
+        let frame = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
-        Some(SealedBatch { frame, events: batch.len(), head: self.head.head, growth })
+        Some(SealedBatch { frame, events: batch.len(), head: self.head.head })
     }
 
     /// Derives the scheduler's decisions on `head`. A panic gives up the turn.
@@ -428,12 +426,12 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
             let (provider, anchor) = (enrolment.provider, enrolment.anchor);
             Ok(AgentEnrolled { provider, anchor, public_key, enrolment: *index }.into())
         }
-        Command::AdmitNode { token, addresses, public_key, tip } => {
+        Command::AdmitNode { token, addresses, public_key } => {
             let invite =
                 head.cluster.invites.get(&token).filter(|i| at < i.expires_at).ok_or(Rejection::TokenUnknown)?;
             let node = head.cluster.next_node();
             let invite = Some(invite.index);
-            Ok(NodeAdmitted { node, invite, addresses, public_key, tip, voter: true }.into())
+            Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
         Command::Join { agent, node, slots, capabilities } => {
             let epoch = head.agents.agents.get(&agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;

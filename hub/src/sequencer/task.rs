@@ -7,7 +7,7 @@ use crate::cluster::peers::request_node_info;
 use crate::storage::committed::CommittedWorld;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
-use forge_log::{Appended, Log, Refusal};
+use forge_log::{AppendRejection, Appended, Log};
 use forge_network::Transport;
 use forge_projections::agents::GRACE;
 use forge_projections::{Adapters, Command, CommandError, Refusing, World};
@@ -270,7 +270,6 @@ fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock
 fn seal(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, appends: &mut Appends, term: Term) {
     let now = || time.at(sequencer.clock.now());
     while let Some(sealed) = machine.seal(now(), || sequencer.clock.random(), sequencer.adapters) {
-        sequencer.committed.cache_growth(sealed.head, sealed.growth);
         let (append, since) = (sequencer.log.append(term, sealed.frame), Instant::now());
         appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
     }
@@ -288,11 +287,11 @@ fn handle_outcome(
             sequencer.metrics.commit.record(took);
             machine.committed();
         }
-        Appended::Refused(refusal) => {
+        Appended::Rejected(refusal) => {
             stall.lost(&refusal);
             machine.not_committed(match refusal {
-                Refusal::StorageDegraded => CommandError::Refusing(Refusing::StorageDegraded),
-                Refusal::TooLong => CommandError::Internal,
+                AppendRejection::StorageDegraded => CommandError::Refusing(Refusing::StorageDegraded),
+                AppendRejection::TooLong => CommandError::Internal,
                 _ => CommandError::NoLeader,
             });
         }

@@ -4,16 +4,13 @@ use forge_adapters::Registry;
 use forge_event::{Credits, Event, EventIndex, Head};
 use forge_log::{CommittedBatch, Machine};
 use forge_projections::accounting::{Account, Entry};
-use forge_projections::{RecordedBatch, TreeGrowth, World};
+use forge_projections::{RecordedBatch, World};
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::{broadcast, watch};
 
 /// Turns that a slow subscriber may fall behind before it must read the state again.
 pub const SUBSCRIBER_BATCHES_MAX: usize = 4096;
-/// Prepared hashes that are kept; a leader has fewer turns in flight.
-const GROWTHS_MAX: usize = 8;
 
 thread_local! {
     static READING: Cell<bool> = const { Cell::new(false) };
@@ -62,8 +59,6 @@ pub struct CommittedWorld {
     world: RwLock<World>,
     applied: watch::Sender<EventIndex>,
     batches: broadcast::Sender<Arc<CommittedBatch>>,
-    /// Changes to the audit tree that the sequencer already computed for turns in flight, oldest first.
-    growths: Mutex<VecDeque<(Head, TreeGrowth)>>,
     /// Since somebody last took it. Only applying the events shows the amounts.
     voided: Mutex<Voided>,
 }
@@ -74,7 +69,6 @@ impl Default for CommittedWorld {
             world: RwLock::default(),
             applied: watch::Sender::new(EventIndex(0)),
             batches: broadcast::Sender::new(SUBSCRIBER_BATCHES_MAX),
-            growths: Mutex::default(),
             voided: Mutex::default(),
         }
     }
@@ -98,26 +92,9 @@ impl CommittedWorld {
         query(&self.world.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Keeps the audit tree's new hashes, which the sequencer computed for its speculative copy. Hashing is most of the
-    /// cost of applying a turn, so the leader reuses them. `head`, the log's position after the turn, identifies them.
-    pub(crate) fn cache_growth(&self, head: Head, growth: TreeGrowth) {
-        let mut growths = self.growths.lock().unwrap_or_else(PoisonError::into_inner);
-        // The queue also holds entries of turns that were never committed.
-        if growths.len() >= GROWTHS_MAX {
-            growths.pop_front();
-        }
-        growths.push_back((head, growth));
-    }
-
     /// What was taken back since the last call.
     pub(crate) fn take_voided(&self) -> Voided {
         std::mem::take(&mut *self.voided.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn growth_of(&self, head: &Head) -> Option<TreeGrowth> {
-        let mut growths = self.growths.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = growths.iter().position(|(behind, _)| behind == head)?;
-        growths.drain(..=at).next_back().map(|(_, growth)| growth)
     }
 
     /// Index of the last applied event, as it grows.
@@ -149,10 +126,12 @@ impl Machine for CommittedWorld {
         let last = {
             let mut world = self.world.write().unwrap_or_else(PoisonError::into_inner);
             for batch in batches {
-                let growth = self.growth_of(&batch.head);
-                let (spans, growth) = (Some(&batch.spans), growth.as_ref());
-                let recorded =
-                    RecordedBatch { batch: &batch.batch, frame: &batch.frame, head: batch.head, spans, growth };
+                let recorded = RecordedBatch {
+                    batch: &batch.batch,
+                    frame: &batch.frame,
+                    head: batch.head,
+                    spans: Some(&batch.spans),
+                };
                 world.fold_observed(recorded, &Registry, |_, _, event, metadata, _| {
                     if let Event::CreditVoided(_) = event {
                         self.voided.lock().unwrap_or_else(PoisonError::into_inner).add(&metadata.entries);

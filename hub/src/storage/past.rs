@@ -199,7 +199,7 @@ impl Hub {
 
 /// A turn as [`World::fold`] takes it.
 pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
-    RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans), growth: None }
+    RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans) }
 }
 
 /// Replays the log up to `moment`.

@@ -1,7 +1,7 @@
 //! The format of archive files, which segments and exports share.
 //!
 //! ```text
-//! header    frame, version 1: [`Header`]
+//! header    frame, version 2: [`Header`]
 //! turns     their frames as they were appended, one after another
 //! trailer   frame, version 255: [`Trailer`]
 //! ```
@@ -10,7 +10,7 @@
 
 use crate::batch::EventBatch;
 use crate::chain::Head;
-use crate::codec::{self, DecodeError, EventSpans, FRAME_HEADER_BYTES};
+use crate::codec::{self, DecodeError, EventSpans, FRAME_HEADER_BYTES, UnsupportedFormat};
 use crate::limits::BATCH_BYTES_MAX;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// First field of every archive file.
 pub const MAGIC: [u8; 8] = *b"FORGELOG";
 /// Versions of the frames. They tell a trailer from a turn.
-pub const HEADER_VERSION: u8 = 1;
+pub const HEADER_VERSION: u8 = 2;
 pub const TRAILER_VERSION: u8 = 255;
 /// Longest payload of a header or trailer.
 pub const HEADER_BYTES_MAX: usize = 256;
@@ -63,7 +63,8 @@ pub fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
 pub enum ArchiveError {
     #[error("{0}")]
     Frame(DecodeError),
-    /// Or it is of a newer version.
+    #[error("{0}")]
+    Format(UnsupportedFormat),
     #[error("this is not a forge archive")]
     Header,
     /// A turn does not follow the one before, or the trailer does not match the turns.
@@ -104,13 +105,11 @@ impl<'a> Reader<'a> {
             DecodeError::TooLong => ArchiveError::Header,
             other => ArchiveError::Frame(other),
         })?;
-        let header: Header = match postcard::take_from_bytes(payload) {
-            Ok((header, [])) if version == HEADER_VERSION => header,
-            _ => return Err(ArchiveError::Header),
-        };
-        if header.magic != MAGIC {
+        if !payload.starts_with(&MAGIC) {
             return Err(ArchiveError::Header);
         }
+        UnsupportedFormat::check(version, HEADER_VERSION).map_err(ArchiveError::Format)?;
+        let Ok((header, [])) = postcard::take_from_bytes::<Header>(payload) else { return Err(ArchiveError::Header) };
         let offset = bytes.len() - rest.len();
         Ok(Reader { bytes, offset, head: header.before, first: header.before, header, done: false })
     }

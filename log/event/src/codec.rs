@@ -2,18 +2,36 @@
 
 use crate::batch::{EventBatch, Fact};
 use crate::digest::Digest;
-use crate::event::{Event, Nature};
+use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::read::Reading;
 use alloc::vec::Vec;
 use core::ops::Range;
 
 /// Version of the turn's encoding.
-pub const BATCH_VERSION: u8 = 1;
+pub const BATCH_VERSION: u8 = 2;
 /// Bytes before the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
 /// Events that room is made for before they are decoded: the count is not to be trusted.
 const EVENTS_AHEAD: usize = 128;
+
+/// The data is intact, but was written in a format version that this build does not support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "unsupported format version {found} (this build supports version {supported}); open it with the build that wrote it"
+)]
+pub struct UnsupportedFormat {
+    pub found: u8,
+    pub supported: u8,
+}
+
+impl UnsupportedFormat {
+    /// # Errors
+    /// If the two versions differ.
+    pub fn check(found: u8, supported: u8) -> Result<(), UnsupportedFormat> {
+        if found == supported { Ok(()) } else { Err(UnsupportedFormat { found, supported }) }
+    }
+}
 
 /// The bytes are not a valid frame or turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,8 +42,8 @@ pub enum DecodeError {
     TooLong,
     #[error("the frame's checksum does not fit its bytes")]
     Checksum,
-    #[error("format version {0} is not one this program reads")]
-    Version(u8),
+    #[error("{0}")]
+    Format(UnsupportedFormat),
     /// Also if bytes are left over.
     #[error("the payload holds an unknown event or a malformed field")]
     Malformed,
@@ -144,19 +162,17 @@ pub fn decode_with_spans(bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize)
     Ok((batch, spans, bytes.len() - rest.len()))
 }
 
-/// Decodes the payload of a turn's frame. A later version keeps reading the older ones here.
+/// Decodes the payload of a turn's frame.
 pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
-    if version != BATCH_VERSION {
-        return Err(DecodeError::Version(version));
-    }
+    UnsupportedFormat::check(version, BATCH_VERSION).map_err(DecodeError::Format)?;
     let mut reading = Reading::new(payload);
     let (expected, at, Digest(salt), rules_version) = reading.value()?;
     let mut spans = Vec::with_capacity(EVENTS_AHEAD);
-    let mut event = |reading: &mut Reading<'_>, nature: Nature| {
+    let mut event = |reading: &mut Reading<'_>, category: Category| {
         let start = payload.len() - reading.left();
         let event: Event = reading.value()?;
         spans.push(start..payload.len() - reading.left());
-        match event.nature() == nature {
+        match event.category() == category {
             true if event.is_canonical() => Ok(event),
             true => Err(DecodeError::NotCanonical),
             false => Err(DecodeError::WrongList),
@@ -166,12 +182,12 @@ pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch,
     let mut facts = Vec::with_capacity(count.min(EVENTS_AHEAD));
     for _ in 0..count {
         let origin = reading.value()?;
-        facts.push(Fact { origin, event: event(&mut reading, Nature::Fact)? });
+        facts.push(Fact { origin, event: event(&mut reading, Category::Fact)? });
     }
     let count = reading.count()?;
     let mut decisions = Vec::with_capacity(count.min(EVENTS_AHEAD));
     for _ in 0..count {
-        decisions.push(event(&mut reading, Nature::Decision)?);
+        decisions.push(event(&mut reading, Category::Decision)?);
     }
     match reading.left() {
         0 => Ok((EventBatch { expected, at, salt, rules_version, facts, decisions }, EventSpans(spans))),
@@ -180,8 +196,8 @@ pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch,
 }
 
 fn lists_fit(batch: &EventBatch) -> bool {
-    let facts = batch.facts.iter().all(|f| f.event.nature() == Nature::Fact);
-    facts && batch.decisions.iter().all(|e| e.nature() == Nature::Decision)
+    let facts = batch.facts.iter().all(|f| f.event.category() == Category::Fact);
+    facts && batch.decisions.iter().all(|e| e.category() == Category::Decision)
 }
 
 /// Length of a value in a turn. Units: bytes.

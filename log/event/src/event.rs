@@ -1,18 +1,12 @@
 //! The list of event types.
 
-use crate::change::JobChanged;
-use crate::decision::*;
-use crate::fact::*;
-use crate::id::JobId;
-use crate::payout::*;
-use crate::quota::*;
-use crate::verification::VerificationChanged;
+use crate::*;
 use alloc::boxed::Box;
 use serde::{Deserialize, Serialize};
 
 /// Whether an event type is a fact or a decision. A turn has a list of each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Nature {
+pub enum Category {
     /// Something that happened: a request, or a message of a node or agent.
     Fact,
     /// Follows from the facts by fixed rules, so that anyone can derive it again.
@@ -28,7 +22,7 @@ macro_rules! stored {
 /// Behind `Fact` stands the scope that an API key needs to cause the event; without one, no request does. Behind the name stands
 /// `(job)` if the event has this field.
 macro_rules! events {
-    ($($variant:ident $nature:ident $(($scope:ident))? $name:literal $($boxed:ident)? $(($job:ident))?,)*) => {
+    ($($variant:ident $category:ident $(($scope:ident))? $name:literal $($boxed:ident)? $(($job:ident))?,)*) => {
         /// An event.
         ///
         /// Append only: an event is stored as its place in this list.
@@ -38,8 +32,8 @@ macro_rules! events {
         }
 
         impl Event {
-            /// Name and nature of each event type, in the order of their numbers.
-            pub const TYPES: &'static [(&'static str, Nature)] = &[$(($name, Nature::$nature),)*];
+            /// Name and category of each event type, in the order of their numbers.
+            pub const TYPES: &'static [(&'static str, Category)] = &[$(($name, Category::$category),)*];
 
             /// The name in JSON exports and in `?type=` of the REST API.
             pub fn name(&self) -> &'static str {
@@ -48,9 +42,9 @@ macro_rules! events {
                 }
             }
 
-            pub fn nature(&self) -> Nature {
+            pub fn category(&self) -> Category {
                 match self {
-                    $(Event::$variant(_) => Nature::$nature,)*
+                    $(Event::$variant(_) => Category::$category,)*
                 }
             }
 
@@ -85,68 +79,74 @@ events! {
     NodeRemoved Fact(ClusterAdmin) "node.removed",
     NodeLost Fact "node.lost",
     SegmentArchived Fact "segment.archived",
+    StateRooted Decision "state.rooted",
+
     ProjectCreated Fact(ClusterAdmin) "project.created",
+    QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
     KeyCreated Fact(ClusterAdmin) "key.created",
     KeyRevoked Fact(ClusterAdmin) "key.revoked",
+    BlobRecorded Fact(Blobs) "blob.recorded",
+
     ProviderCreated Fact(AgentsAdmin) "provider.created",
-    PricesChanged Fact(ClusterAdmin) "prices.changed",
     EnrolmentCreated Fact(AgentsAdmin) "enrolment.created",
     AgentEnrolled Fact "agent.enrolled",
+    AgentKeyReplaced Fact "agent.key_replaced" boxed,
     AgentJoined Fact "agent.joined" boxed,
     AgentDraining Fact(AgentsAdmin) "agent.draining",
     AgentLost Fact "agent.lost",
     AgentsObserved Fact "agents.observed",
+
     JobSubmitted Fact(JobsWrite) "job.submitted" boxed,
+    JobAdmitted Decision "job.admitted" (job),
+    JobChanged Fact(JobsWrite) "job.changed" (job),
     JobCancelRequested Fact(JobsWrite) "job.cancel_requested" (job),
-    StagePlanned Fact "stage.planned" (job),
     EffectStarted Fact "effect.started",
     EffectFailed Fact "effect.failed",
-    ResultReceived Fact "result.received" (job),
-    ResultsSigned Fact "results.signed",
-    ShardReportedFailed Fact "shard.reported_failed" (job),
+    StagePlanned Fact "stage.planned" (job),
     JobReduced Fact "job.reduced" (job),
-    CreditsIssued Fact(ClusterAdmin) "credits.issued",
-    JobAdmitted Decision "job.admitted" (job),
     JobSucceeded Decision "job.succeeded" (job),
     JobFailed Decision "job.failed" (job),
     JobCancelled Decision "job.cancelled" (job),
+
     ShardAssigned Decision "shard.assigned" (job),
-    ShardRequeued Decision "shard.requeued" (job),
     LeaseExpired Decision "lease.expired" (job),
     LeaseRevoked Decision "lease.revoked" (job),
-    ResultAccepted Decision "result.accepted" (job),
-    ResultRejected Decision "result.rejected" (job),
-    CreditHeld Decision "credit.held" (job),
-    CreditAccrued Decision "credit.accrued" (job),
-    CreditVoided Decision "credit.voided" (job),
-    CreditReleased Decision "credit.released" (job),
-    StateRooted Decision "state.rooted",
-    BlobRecorded Fact(Blobs) "blob.recorded",
+    AttemptLogged Fact "attempt.logged" (job),
+    ShardReportedFailed Fact "shard.reported_failed" (job),
+    ShardRequeued Decision "shard.requeued" (job),
     CheckpointReceived Fact "checkpoint.received" boxed (job),
     ShardResumed Decision "shard.resumed" (job),
-    QuotaChanged Fact(ClusterAdmin) "quota.changed" boxed,
-    AttemptLogged Fact "attempt.logged" (job),
+
+    ResultReceived Fact "result.received" (job),
+    ResultAccepted Decision "result.accepted" (job),
+    ResultRejected Decision "result.rejected" (job),
+    ResultsSigned Fact "results.signed",
+
+    VerificationChanged Fact(ClusterAdmin) "verification.changed",
     SpotCheckChosen Decision "spot_check.chosen" (job),
     SpotCheckAbandoned Decision "spot_check.abandoned" (job),
     ShardVerified Decision "shard.verified" (job),
     AgentProvenWrong Decision "agent.proven_wrong" (job),
+    TrustLevelRequested Fact(AgentsAdmin) "agent.trust_level_requested",
     AgentQuarantined Decision "agent.quarantined",
     AgentReleased Decision "agent.released",
     AgentRemoved Decision "agent.removed",
-    TrustLevelRequested Fact(AgentsAdmin) "agent.trust_level_requested",
-    JobChanged Fact(JobsWrite) "job.changed" (job),
+    JobRecalled Decision "job.recalled" (job),
+    StagesCompared Decision "stages.compared" (job),
+    ShardSkipped Decision "shard.skipped" (job),
+
+    PricesChanged Fact(ClusterAdmin) "prices.changed",
+    CreditsIssued Fact(ClusterAdmin) "credits.issued",
+    CreditHeld Decision "credit.held" (job),
+    CreditAccrued Decision "credit.accrued" (job),
+    CreditVoided Decision "credit.voided" (job),
+    CreditReleased Decision "credit.released" (job),
+    CreditRefunded Decision "credit.refunded" (job),
     CreditPosted Decision "credit.posted",
     CreditForfeited Decision "credit.forfeited",
     PayoutRequested Fact(AgentsAdmin) "payout.requested",
     PayoutConfirmed Fact(ClusterAdmin) "payout.confirmed",
     PayoutReturned Fact(ClusterAdmin) "payout.returned",
-    JobRecalled Decision "job.recalled" (job),
-    QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
-    AgentKeyReplaced Fact "agent.key_replaced" boxed,
-    StagesCompared Decision "stages.compared" (job),
-    VerificationChanged Fact(ClusterAdmin) "verification.changed",
-    CreditRefunded Decision "credit.refunded" (job),
-    ShardSkipped Decision "shard.skipped" (job),
 }
 
 impl Event {
@@ -169,18 +169,5 @@ impl Event {
             Event::CreditVoided(e) => e.results.iter().all(|r| r.shards.is_canonical()),
             _ => true,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Names of planned events. They must not be used for anything else.
-    const RESERVED: [&str; 3] = ["block.checked", "entropy.drawn", "recall.listed"];
-
-    #[test]
-    fn no_event_has_a_reserved_name() {
-        assert!(Event::TYPES.iter().all(|(name, _)| !RESERVED.contains(name)));
     }
 }

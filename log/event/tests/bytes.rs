@@ -107,7 +107,8 @@ fn an_unknown_event_and_an_unknown_version_are_refused() {
     bytes[last] = 1;
     bytes.extend_from_slice(&[Event::TYPES.len() as u8, 0, 0, 0, 0]);
     assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::Malformed));
-    assert_eq!(decode_batch(&frame(2, &payload(&good))).err(), Some(DecodeError::Version(2)));
+    let unsupported = codec::UnsupportedFormat { found: 1, supported: BATCH_VERSION };
+    assert_eq!(decode_batch(&frame(1, &payload(&good))).err(), Some(DecodeError::Format(unsupported)));
     let mut longer = payload(&good);
     longer.push(0);
     assert_eq!(decode_batch(&frame(BATCH_VERSION, &longer)).err(), Some(DecodeError::Malformed));

@@ -9,7 +9,6 @@ mod samples;
 
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
 use forge_event::digest::hex;
-use forge_event::merkle::{self, Leaf};
 use forge_event::*;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeMap;
@@ -29,22 +28,14 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// Compares values with their lines; with UPDATE_GOLDEN appends the missing ones.
+/// Compares `values` with a golden file, which `UPDATE_GOLDEN=1` regenerates.
 fn compare(file: &str, values: &[(String, Vec<u8>)]) {
-    let known = lines(file);
-    let mut missing = String::new();
-    for (name, bytes) in values {
-        match known.get(name) {
-            Some(golden) => assert_eq!(&hex(bytes), golden, "{file}: the bytes of {name} are frozen"),
-            None => missing.push_str(&format!("{name} {}\n", hex(bytes))),
-        }
-    }
+    let text: String = values.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        let text = std::fs::read_to_string(path(file)).unwrap_or_default();
-        std::fs::write(path(file), text + &missing).unwrap();
-    } else {
-        assert_eq!(missing, "", "{file} lacks these; UPDATE_GOLDEN=1 appends them");
+        std::fs::write(path(file), &text).expect("write the golden file");
     }
+    let golden = std::fs::read_to_string(path(file)).expect("read the golden file");
+    assert_eq!(text, golden, "the format changed: raise its version and regenerate {file} with UPDATE_GOLDEN=1");
 }
 
 #[test]
@@ -75,31 +66,16 @@ fn frames_and_everything_hashed_are_frozen() {
     let head = batch.expected.after(&frame, batch.len());
     let header = Header { magic: archive::MAGIC, cluster: Digest([6; 32]), before: batch.expected };
     let trailer = Trailer { batches: 1, events: batch.len(), head };
-    let body = postcard::to_allocvec(&batch.decisions[0]).unwrap();
-    let leaf = Leaf {
-        version: 1,
-        project: Some(ProjectId(3)),
-        project_seq: 17,
-        project_prev: [4; 32],
-        time: batch.at,
-        key: Some(KeyId(9)),
-        salt: merkle::salt(&batch.salt, 2),
-        body: &body,
-    };
     let lease = LeaseId { job: JobId(1842), shard: 17, attempt: 2 };
-    let root = seal::single_root(&Digest([7; 32]));
-    let chain = seal::extend(&seal::START, lease, &Digest([7; 32]), &root);
+    let chain = signing::extend(&signing::START, lease, &Digest([7; 32]));
     let values = [
         ("batch", frame),
-        ("turn-without-events", nothing),
+        ("batch-without-events", nothing),
         ("head", head.digest.0.to_vec()),
         ("archive-header", encode_header(&header)),
         ("archive-trailer", encode_trailer(&trailer)),
-        ("leaf-salt", leaf.salt.to_vec()),
-        ("leaf", leaf.hash().to_vec()),
-        ("seal-single-root", root.0.to_vec()),
-        ("seal-chain", chain.to_vec()),
-        ("seal-message", seal::message(AgentId(37), 307, &chain)),
+        ("result-chain", chain.to_vec()),
+        ("signed-message", signing::message(AgentId(37), 307, &chain)),
     ];
     compare("frames.txt", &values.map(|(name, bytes)| (name.to_string(), bytes)));
 }
@@ -146,20 +122,20 @@ impl<'de> Deserialize<'de> for FieldNames {
 fn the_readme_describes_every_event() {
     let described = include_str!("../README.md").lines().filter_map(|line| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [_, number, name, nature, fields, ..] = cells[..] else { return None };
+        let [_, number, name, category, fields, ..] = cells[..] else { return None };
         let fields = fields.split("; ").filter_map(|field| field.split(' ').next());
         number
             .parse::<usize>()
             .ok()
-            .map(|number| format!("{number} {name} {nature}: {}", fields.collect::<Vec<_>>().join(", ")))
+            .map(|number| format!("{number} {name} {category}: {}", fields.collect::<Vec<_>>().join(", ")))
     });
     let samples = samples::events();
     let defined = samples.iter().enumerate().map(|(number, event)| {
         let json = serde_json::to_string(event).expect("an event has a JSON form");
         let variant: BTreeMap<String, FieldNames> = serde_json::from_str(&json).expect("a variant with its fields");
         let fields = variant.into_values().next().expect("one variant").0;
-        let nature = if event.nature() == Nature::Fact { "F" } else { "D" };
-        format!("{number} {} {nature}: {}", event.name(), fields.join(", "))
+        let category = if event.category() == Category::Fact { "F" } else { "D" };
+        format!("{number} {} {category}: {}", event.name(), fields.join(", "))
     });
     assert_eq!(described.collect::<Vec<_>>(), defined.collect::<Vec<_>>(), "log/event/README.md differs from the code");
 }
@@ -179,7 +155,6 @@ fn the_readme_lists_the_values_of_every_enum() {
         line("Class", Class::ALL, Class::name),
         line("ResultRejection", ResultRejection::ALL, ResultRejection::name),
         line("Purpose", Purpose::ALL, Purpose::name),
-        line("VoidReason", VoidReason::ALL, VoidReason::name),
         line("Part", Part::ALL, Part::name),
     ];
     for line in defined {

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 /// Application protocol (ALPN) of links between nodes.
-const PROTOCOL: &[u8] = b"forge-peer/1";
+const PROTOCOL: &[u8] = b"forge-peer/2";
 /// Deadline of a handshake, and of opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// First and longest pause after a failed connection attempt.

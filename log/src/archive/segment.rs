@@ -4,7 +4,7 @@
 //! verified. A file without note is not trusted until it was read again.
 
 use super::{HeldSegments, corrupt, io_error};
-use crate::encoding::{from_bytes, to_bytes};
+use crate::encoding::{check_format, from_bytes, to_bytes};
 use crate::files::{FileWriter, Files};
 use crate::log::{ReadBatch, ReadError, SealedSegment};
 use bytes::{Buf, Bytes, BytesMut};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 pub const FOLDER: &str = "archive";
 const PARTIAL_SUFFIX: &str = ".stub";
-const NOTE_VERSION: u8 = 1;
+const NOTE_VERSION: u8 = 2;
 /// Longest `.note` file. Units: bytes.
 const NOTE_BYTES_MAX: usize = 4096;
 /// Bytes per read of a file.
@@ -160,8 +160,9 @@ fn read_note(files: &Arc<dyn Files>, name: &str) -> io::Result<SealedSegment> {
     let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{name} does not verify: {why}"));
     let bytes = files.read_at(name, 0, NOTE_BYTES_MAX)?;
     let (version, payload, rest) = unframe(&bytes, NOTE_BYTES_MAX).map_err(|error| bad(error.to_string()))?;
-    if version != NOTE_VERSION || !rest.is_empty() {
-        return Err(bad("its format is not one this program reads".into()));
+    check_format(name, version, NOTE_VERSION)?;
+    if !rest.is_empty() {
+        return Err(bad("trailing bytes".into()));
     }
     from_bytes(payload, "a segment's note").map_err(|error| bad(error.to_string()))
 }

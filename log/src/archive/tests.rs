@@ -130,3 +130,14 @@ fn a_segment_of_another_log_is_refused_by_name() {
     let refused = list(&files).map(drop).expect_err("it continues another segment");
     assert!(refused.to_string().contains(&foreign.name), "{refused}");
 }
+
+#[test]
+fn archive_in_another_format_is_rejected_and_not_quarantined() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
+    let note = folder.path().join(format!("{}.note", three(&files)[0].name));
+    std::fs::write(&note, forge_event::codec::frame(1, b"metadata")).expect("overwrite");
+    let error = list(&files).map(drop).expect_err("the format is unsupported").to_string();
+    assert!(error.contains("format version 1 (this build supports version 2)"), "{error}");
+    assert!(note.exists());
+}

@@ -2,7 +2,9 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
-use crate::log::{Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Refusal, SealedSegment};
+use crate::log::{
+    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+};
 use crate::role::{Role, Status};
 use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
@@ -34,18 +36,18 @@ const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + FRAME_HEADER_BYTES;
 
 impl Log for RaftLog {
     fn append(&self, term: Term, frame: Vec<u8>) -> BoxFuture<'static, Appended> {
-        let refused = |refusal| ready(Appended::Refused(refusal)).boxed();
+        let refused = |refusal| ready(Appended::Rejected(refusal)).boxed();
         if frame.len() > FRAME_BYTES_MAX {
-            return refused(Refusal::TooLong);
+            return refused(AppendRejection::TooLong);
         }
         // An unreadable turn in the log would stop every node.
         let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((BATCH_VERSION, _, [])));
         assert!(whole, "an appended frame is one whole turn's");
         if self.core.space.is_degraded() {
-            return refused(Refusal::StorageDegraded);
+            return refused(AppendRejection::StorageDegraded);
         }
         if *self.core.stopped.borrow() {
-            return refused(Refusal::Stopped);
+            return refused(AppendRejection::Stopped);
         }
         propose(&self.core.raft, term, frame.into()).boxed()
     }

@@ -1,7 +1,7 @@
 //! Appends turns to Raft and translates its answers.
 
 use crate::apply::Applier;
-use crate::log::{Appended, Refusal};
+use crate::log::{AppendRejection, Appended};
 use crate::types::{ApplyOutcome, Payload, Types, WriteResponder};
 use bytes::Bytes;
 use forge_event::{NodeId, Term};
@@ -34,20 +34,20 @@ fn outcome(result: ClientWriteResult<Types>) -> Appended {
     match result {
         Ok(written) => match written.data {
             ApplyOutcome::Accepted(head) => Appended::Committed { head, raft_index: written.log_id.index() },
-            ApplyOutcome::Ignored(head) => Appended::Refused(Refusal::Ignored { head }),
+            ApplyOutcome::Ignored(head) => Appended::Rejected(AppendRejection::Ignored { head }),
             ApplyOutcome::Nothing => Appended::Unknown,
         },
-        Err(ClientWriteError::ForwardToLeader(forward)) => Appended::Refused(refusal(&forward)),
+        Err(ClientWriteError::ForwardToLeader(forward)) => Appended::Rejected(refusal(&forward)),
         // Another leader's entries replaced it here, but it may still be committed through other nodes.
         Err(ClientWriteError::LogEntryDiscarded(_)) => Appended::Unknown,
         Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => Appended::Unknown,
     }
 }
 
-fn refusal(forward: &ForwardToLeader<Types>) -> Refusal {
+fn refusal(forward: &ForwardToLeader<Types>) -> AppendRejection {
     match forward.reason {
-        ForwardReason::NotLeader => Refusal::NotLeader { leader: forward.leader_id.map(NodeId) },
-        ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => Refusal::RetryHere,
+        ForwardReason::NotLeader => AppendRejection::NotLeader { leader: forward.leader_id.map(NodeId) },
+        ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => AppendRejection::RetryHere,
     }
 }
 
@@ -71,12 +71,15 @@ mod tests {
     fn each_answer_of_raft_is_one_of_three_outcomes() {
         let head = Head { batches: 1, events: 2, ..Head::default() };
         assert_eq!(outcome(written(ApplyOutcome::Accepted(head))), Appended::Committed { head, raft_index: 7 });
-        assert_eq!(outcome(written(ApplyOutcome::Ignored(head))), Appended::Refused(Refusal::Ignored { head }));
+        assert_eq!(
+            outcome(written(ApplyOutcome::Ignored(head))),
+            Appended::Rejected(AppendRejection::Ignored { head })
+        );
         let refused = |reason| outcome(Err(ClientWriteError::ForwardToLeader(forward(reason))));
-        let elsewhere = Refusal::NotLeader { leader: Some(NodeId(2)) };
-        assert_eq!(refused(ForwardReason::NotLeader), Appended::Refused(elsewhere));
-        assert_eq!(refused(ForwardReason::LeaseExpired), Appended::Refused(Refusal::RetryHere));
-        assert_eq!(refused(ForwardReason::LeadershipTransfer), Appended::Refused(Refusal::RetryHere));
+        let elsewhere = AppendRejection::NotLeader { leader: Some(NodeId(2)) };
+        assert_eq!(refused(ForwardReason::NotLeader), Appended::Rejected(elsewhere));
+        assert_eq!(refused(ForwardReason::LeaseExpired), Appended::Rejected(AppendRejection::RetryHere));
+        assert_eq!(refused(ForwardReason::LeadershipTransfer), Appended::Rejected(AppendRejection::RetryHere));
         let discarded = ClientWriteError::LogEntryDiscarded(forward(ForwardReason::NotLeader));
         assert_eq!(outcome(Err(discarded)), Appended::Unknown);
     }

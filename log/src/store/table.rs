@@ -6,7 +6,7 @@ use super::device::{
 };
 use super::journal::{Journal, Key};
 use super::record::{self, ChainDigest, corrupt};
-use crate::encoding::{EncodedVote, decode_entry, from_bytes, to_bytes};
+use crate::encoding::{EncodedVote, check_format, decode_entry, from_bytes, to_bytes};
 use crate::files::sync_folder;
 use crate::options::Disk;
 use crate::runtime::ForgeRuntime;
@@ -27,8 +27,8 @@ use std::sync::{PoisonError, RwLock};
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_VERSION: u8 = 1;
-/// Version of the whole store. 2 added the journal.
-const STORE_FORMAT: u8 = 2;
+/// Format version of the whole data directory. Raise it whenever the format of anything in it changes.
+const STORE_FORMAT: u8 = 3;
 const META_BYTES_MAX: usize = 4096;
 /// redb's page cache. It is small because recent entries are in [`super::cache`]. Units: bytes.
 const PAGE_CACHE_BYTES: usize = 8 << 20;
@@ -127,6 +127,7 @@ impl Table {
                 match get_meta(&meta, "owner")? {
                     Some(stored) => {
                         owner = stored;
+                        check_format("log store", owner.format, STORE_FORMAT)?;
                         journaled = get_meta(&meta, "journal")?.unwrap_or(journaled);
                         written = get_meta(&meta, WRITTEN)?;
                     }
@@ -150,11 +151,6 @@ impl Table {
         let bad = |text: String| Err(io::Error::new(io::ErrorKind::InvalidData, text));
         if owner.node != node {
             return bad(format!("the store belongs to node {}, not to {node}", owner.node));
-        }
-        if owner.format != STORE_FORMAT {
-            let found = owner.format;
-            let text = "export its log with the program that wrote it, or set it aside and join as a new node";
-            return bad(format!("the store is of format {found}, this program has format {STORE_FORMAT}: {text}"));
         }
         if public_key.is_some() && owners_key != public_key {
             return bad(format!("the store belongs to another node {node}, whose key is not the one in this folder"));
@@ -410,4 +406,22 @@ fn read_meta<T: for<'a> Deserialize<'a>>(bytes: &[u8], key: &'static str) -> io:
         return Err(bad("its frame is not one of this format"));
     }
     from_bytes(payload, key).map_err(|error| bad(&error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_in_another_format_is_rejected() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
+        let disk = Disk::File(folder.path().join("raft.redb"));
+        create(&folder.path().join("raft.redb"), 1, None).expect("create the store");
+        let (table, ..) = Table::open(&disk, 1, None).expect("open the store");
+        table.commit(|change| change.set("owner", &Owner { format: 2, node: 1 })).expect("commit");
+        table.close();
+        let error = Table::open(&disk, 1, None).map(drop).expect_err("the format is unsupported").to_string();
+        assert!(error.contains("format version 2 (this build supports version 3)"), "{error}");
+        assert!(error.contains("empty data directory"), "{error}");
+    }
 }

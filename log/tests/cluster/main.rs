@@ -5,7 +5,7 @@ mod machine;
 mod rig;
 
 use forge_event::{EventIndex, Head, NodeId};
-use forge_log::{Appended, Log, ReadError, Refusal};
+use forge_log::{AppendRejection, Appended, Log, ReadError};
 use forge_network::{Identity, LinkKind, Peer, QuicTransport, Transport};
 use futures::StreamExt;
 use machine::frame;
@@ -151,13 +151,16 @@ async fn a_batch_that_does_not_follow_the_head_is_ignored() {
     let mut guessed = head;
     guessed.digest.0[0] ^= 1;
     let answer = within(node.log.append(term, frame(guessed, 1, 64, 0))).await;
-    assert_eq!(answer, Appended::Refused(Refusal::Ignored { head }));
+    assert_eq!(answer, Appended::Rejected(AppendRejection::Ignored { head }));
     let answer = within(node.log.append(term + 1, frame(head, 1, 64, 0))).await;
-    assert!(matches!(answer, Appended::Refused(Refusal::NotLeader { .. } | Refusal::RetryHere)), "{answer:?}");
+    assert!(
+        matches!(answer, Appended::Rejected(AppendRejection::NotLeader { .. } | AppendRejection::RetryHere)),
+        "{answer:?}"
+    );
     let [one, two] = [frame(head, 1, 64, 1), frame(head, 1, 64, 2)];
     let (one, two) = (node.log.append(term, one), node.log.append(term, two));
     let after = match (within(one).await, within(two).await) {
-        (Appended::Committed { head, .. }, Appended::Refused(Refusal::Ignored { head: seen })) => {
+        (Appended::Committed { head, .. }, Appended::Rejected(AppendRejection::Ignored { head: seen })) => {
             assert_eq!(head, seen);
             head
         }
@@ -182,9 +185,9 @@ async fn an_append_without_a_majority_is_unknown_when_the_log_stops() {
     let log = leader.log.clone();
     log.shutdown().await;
     let outcome = within(pending).await;
-    assert!(matches!(outcome, Appended::Unknown | Appended::Refused(_)), "{outcome:?}");
+    assert!(matches!(outcome, Appended::Unknown | Appended::Rejected(_)), "{outcome:?}");
     let late = within(log.append(term, frame(head, 1, 64, 0))).await;
-    assert!(matches!(late, Appended::Refused(Refusal::Stopped) | Appended::Unknown), "{late:?}");
+    assert!(matches!(late, Appended::Rejected(AppendRejection::Stopped) | Appended::Unknown), "{late:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

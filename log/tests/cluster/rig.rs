@@ -3,7 +3,7 @@
 use crate::machine::{Tally, frame};
 use forge_event::archive::Reader;
 use forge_event::{Digest, EventIndex, Head, NodeId};
-use forge_log::{Appended, Log, Options, RaftLog, Refusal};
+use forge_log::{AppendRejection, Appended, Log, Options, RaftLog};
 use forge_network::{Directory, Identity, Inbox, PublicKey, QuicTransport};
 use futures::StreamExt;
 use std::collections::BTreeMap;
@@ -125,7 +125,9 @@ impl Node {
                 let term = role.wait_for(|role| role.leads().is_some()).await.expect("the log lives").term;
                 match self.log.append(term, frame(head, 3, 64, 1)).await {
                     Appended::Committed { head, .. } => return head,
-                    Appended::Refused(Refusal::RetryHere) => tokio::time::sleep(Duration::from_millis(5)).await,
+                    Appended::Rejected(AppendRejection::RetryHere) => {
+                        tokio::time::sleep(Duration::from_millis(5)).await
+                    }
                     other => panic!("a leader takes the turn: {other:?}"),
                 }
             }

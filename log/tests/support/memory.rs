@@ -3,8 +3,8 @@
 use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::{
-    Appended, CommittedBatch, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadBatch, ReadError,
-    Refusal, Role, RoleState, SealedSegment, Status,
+    AppendRejection, Appended, CommittedBatch, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadBatch,
+    ReadError, Role, RoleState, SealedSegment, Status,
 };
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 /// A failure that a test injects into the next append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Injected {
-    Refuse(Refusal),
+    Refuse(AppendRejection),
     /// The turn is committed, but the answer says unknown.
     UnknownButCommitted,
     /// The turn is lost, and the answer says unknown.
@@ -90,7 +90,7 @@ impl MemoryLog {
         let head = self.machine.head();
         if batch.expected != head {
             self.applied.send_replace(state.index);
-            return Appended::Refused(Refusal::Ignored { head });
+            return Appended::Rejected(AppendRejection::Ignored { head });
         }
         let head = head.after(&frame, batch.len());
         let batch = Arc::new(CommittedBatch { batch, frame: frame.into(), spans, head, raft_index: state.index, term });
@@ -113,14 +113,14 @@ impl Log for MemoryLog {
         let mut state = self.state();
         let role = *self.role.borrow();
         if role.term != term || role.leads().is_none() {
-            return ready(Appended::Refused(Refusal::NotLeader { leader: role.leader })).boxed();
+            return ready(Appended::Rejected(AppendRejection::NotLeader { leader: role.leader })).boxed();
         }
         if *self.degraded.borrow() {
-            return ready(Appended::Refused(Refusal::StorageDegraded)).boxed();
+            return ready(Appended::Rejected(AppendRejection::StorageDegraded)).boxed();
         }
         let outcome = match state.injected.pop_front() {
             None => self.commit(&mut state, term, frame),
-            Some(Injected::Refuse(refusal)) => Appended::Refused(refusal),
+            Some(Injected::Refuse(refusal)) => Appended::Rejected(refusal),
             Some(Injected::UnknownAndLost) => Appended::Unknown,
             Some(Injected::UnknownButCommitted) => {
                 self.commit(&mut state, term, frame);

@@ -66,7 +66,7 @@ impl World {
             Event::NodeMoved(e) => self.known_node(e.node),
             Event::NodeRemoved(e) => {
                 self.known_node(e.node)?;
-                let voters = self.cluster.members().filter(|(id, n)| n.voter && *id != e.node).count();
+                let voters = self.cluster.members().filter(|(id, _)| *id != e.node).count();
                 let detail = || Rejection::QuorumAtRisk { detail: "the last voter cannot be removed".into() };
                 ensure(voters > 0, detail)
             }
@@ -83,7 +83,6 @@ impl World {
                 let fits = (1..=1000).contains(&e.weight);
                 ensure(fits, || invalid("/weight", "out-of-range", "a weight is 1 to 1000"))
             }
-            Event::QuotaChanged(e) => self.admit_quota(e.project, e.replaces),
             Event::QuotaSet(e) => self.admit_quota(e.project, e.replaces),
             Event::KeyCreated(e) => {
                 name_fits("/label", &e.label)?;
@@ -441,7 +440,7 @@ impl World {
         let follows = u64::from(e.shards.first) == job.shard_count && e.shards.first <= e.shards.last;
         let stages = self.valid_stages(e.job).count() < STAGES_MAX && e.stage < u16::MAX - 1;
         ensure(stages, || internal("a job's stages come to an end"))?;
-        let within = u64::from(e.shards.last) < JOB_SHARDS_MAX && e.segments > 0;
+        let within = u64::from(e.shards.last) < JOB_SHARDS_MAX;
         ensure(follows && within, || internal("stages follow one another without gap"))?;
         let fits = e.plan_body.len() <= INLINE_BYTES_MAX;
         ensure(fits, || invalid("/spec", "too-large-inline", "a plan past 64 KiB needs the blob service"))

@@ -30,23 +30,23 @@ impl Decider<'_> {
     pub(super) fn earnings(&mut self) {
         let vouched: BTreeSet<AgentId> = core::mem::take(&mut self.world.batch.vouched);
         for agent in vouched {
-            self.post_safe(agent, PostedBecause::Verified);
+            self.post_safe(agent, PostReason::Verified);
         }
         let ended = self.world.added.warranties.ended(self.world.at).take(POSTED_MAX);
         for agent in ended.collect::<BTreeSet<_>>() {
             if self.is_spent() {
                 return;
             }
-            self.post_safe(agent, PostedBecause::Expired);
+            self.post_safe(agent, PostReason::Expired);
         }
         self.world.batch.leftover |= self.world.added.warranties.ended(self.world.at).next().is_some();
     }
 
-    fn post_safe(&mut self, agent: AgentId, because: PostedBecause) {
+    fn post_safe(&mut self, agent: AgentId, because: PostReason) {
         let reputation = self.world.reputation_of(agent);
         let safe = self.world.added.warranties.safe(agent, reputation.vouched_count, self.world.at);
         if let Some(amount) = safe.filter(|_| !reputation.is_suspect()) {
-            self.push(CreditPosted { agent, amount, because });
+            self.push(CreditPosted { agent, amount, reason: because });
         }
     }
 }

@@ -133,7 +133,7 @@ impl Decider<'_> {
             false => LAST_ATTEMPT,
         };
         // An agent that was lost, did not sign, or has a full disk says nothing about the shard.
-        let is_failure = !matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::NoRoom);
+        let is_failure = !matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull);
         let quoted = reported.as_ref().map(quoted_log).unwrap_or_default();
         let permanent = reported.filter(|_| attempts >= PERMANENT_ATTEMPTS && self.is_heard_twice(job, first));
         let permanent = permanent.and_then(|last| self.advice(job, &last.code).map(|advice| (last.code, advice)));

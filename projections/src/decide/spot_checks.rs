@@ -338,7 +338,7 @@ impl Decider<'_> {
             let (job, attempt, _) = alike[0].0;
             let evidence = received_events(alike.iter().flat_map(|(_, spot_check)| spot_check.confirmations()));
             let shards = Runs::ascending(alike.iter().map(|((.., shard), _)| *shard));
-            self.push(ShardVerified { job, attempt, shards, class: Class::SpotChecked, evidence });
+            self.push(ShardVerified { job, attempt, shards, evidence });
             let agents: BTreeSet<AgentId> = alike.iter().map(|(_, spot_check)| spot_check.result.agent).collect();
             agents.into_iter().for_each(|agent| self.promote(agent));
         }

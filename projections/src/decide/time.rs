@@ -67,7 +67,7 @@ impl Decider<'_> {
             }
             for (of, shards) in by_accrual {
                 let results = alloc::vec![PaidResults { agent, attempt, shards }];
-                self.push(CreditVoided { job, of, results, reason: VoidReason::Unsealed });
+                self.push(CreditVoided { job, of, results });
             }
         }
     }

@@ -104,7 +104,7 @@ event_data! { |e, cx|
     LeaderStarted "leader.started" { node: String, term: Term, wall: String, extend_ms: u64 }
     NodeInvited "node.invited" { token_digest: Digest, expires_at: String }
     NodeAdmitted "node.admitted" {
-        node: String, invite: Option<EventIndex>, addresses: Addresses, public_key: String, voter: bool,
+        node: String, invite: Option<EventIndex>, addresses: Addresses, public_key: String,
     }
     NodeMoved "node.moved" { node: String, addresses: Addresses }
     NodeRemoved "node.removed" { node: String }
@@ -116,15 +116,6 @@ event_data! { |e, cx|
     }
 
     ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
-    QuotaChanged "quota.changed" {
-        credits: Option<String> = e.quota.credits.export(),
-        shards: Option<u64> = e.quota.shards,
-        blob_bytes: Option<u64> = e.quota.blob_bytes,
-        blob_count: Option<u64> = e.quota.blob_count,
-        vmem_bytes: Option<u64> = e.quota.vmem_bytes,
-        uploads: Option<u32> = e.quota.uploads,
-        replaces: Option<EventIndex>,
-    }
     QuotaSet "quota.set" {
         credits: Option<String> = e.quota.credits.export(),
         shards: Option<u64> = e.quota.shards,
@@ -132,7 +123,9 @@ event_data! { |e, cx|
         blob_count: Option<u64> = e.quota.blob_count,
         vmem_bytes: Option<u64> = e.quota.vmem_bytes,
         uploads: Option<u32> = e.quota.uploads,
-        credits_per_day: Option<String>, submissions_per_minute: Option<u32>, replaces: Option<EventIndex>,
+        credits_per_day: Option<String> = e.quota.credits_per_day.export(),
+        submissions_per_minute: Option<u32> = e.quota.submissions_per_minute,
+        replaces: Option<EventIndex>,
     }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, expires_at: Option<String>, digest: Digest,
@@ -222,7 +215,6 @@ event_data! { |e, cx|
     ResultReceived "result.received" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
         digests: Vec<Digest> = per_result(e, |run| run.digest),
-        roots: Vec<Digest> = per_result(e, |run| run.root.unwrap_or_else(|| seal::single_root(&run.digest))),
         checks: Checks,
         bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
         inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),
@@ -236,7 +228,7 @@ event_data! { |e, cx|
     }
     SpotCheckChosen "spot_check.chosen" { agent: String, attempt: AttemptNumber, shards: Runs }
     SpotCheckAbandoned "spot_check.abandoned" { shards: Runs, reason: AbandonReason }
-    ShardVerified "shard.verified" { shards: Runs, attempt: AttemptNumber, class: Class, evidence: Vec<EventIndex> }
+    ShardVerified "shard.verified" { shards: Runs, attempt: AttemptNumber, evidence: Vec<EventIndex> }
     TrustLevelRequested "agent.trust_level_requested" { to: TrustLevel, reason: String }
     AgentProvenWrong "agent.proven_wrong" {
         job: String, shard: ShardIndex, result: EventIndex, against: Vec<EventIndex>, strike: u32,
@@ -266,7 +258,7 @@ event_data! { |e, cx|
     }
     CreditVoided "credit.voided" {
         transfer: String = cx.transfer(), of: String, job: String, results: Vec<PaidShards>,
-        entries: Vec<LedgerPosting> = cx.entries(), reason: VoidReason,
+        entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditReleased "credit.released" {
         transfer: String = cx.transfer(), of: String, job: String, amount: String,
@@ -277,7 +269,7 @@ event_data! { |e, cx|
     }
     CreditPosted "credit.posted" {
         transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
-        because: PostedBecause,
+        reason: PostReason,
     }
     CreditForfeited "credit.forfeited" {
         transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
@@ -331,8 +323,8 @@ macro_rules! export {
 
 export!(string AgentId JobId KeyId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
 export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
-export!(unchanged Scope Role Class Purpose TrustLevel TrustReason ResultRejection PostedBecause);
-export!(unchanged LostReason RequeueReason RevokeReason AbandonReason VoidReason);
+export!(unchanged Scope Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
+export!(unchanged LostReason RequeueReason RevokeReason AbandonReason);
 
 impl Export<String> for [u8; 32] {
     fn export(&self) -> String {

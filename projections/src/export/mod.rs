@@ -110,7 +110,7 @@ pub fn render(
     Exported {
         place,
         name: event.name(),
-        derived: event.nature() == Nature::Decision,
+        derived: event.category() == Category::Decision,
         subject: subject_of(place.index, event),
         project,
         key: by.and_then(|by| by.key),
@@ -140,7 +140,6 @@ pub fn project_of(index: EventIndex, event: &Event, world: &World) -> Option<Pro
         Event::KeyCreated(e) => e.project,
         Event::KeyRevoked(e) => world.projects.keys.get(&e.key).and_then(|key| key.project),
         Event::CreditsIssued(e) => Some(e.project),
-        Event::QuotaChanged(e) => Some(e.project),
         Event::QuotaSet(e) => Some(e.project),
         Event::JobSubmitted(e) => Some(e.project),
         Event::BlobRecorded(e) => Some(e.project),
@@ -172,7 +171,6 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::PayoutConfirmed(e) => e.provider.to_string(),
         Event::PayoutReturned(e) => e.provider.to_string(),
         Event::CreditsIssued(e) => e.project.to_string(),
-        Event::QuotaChanged(e) => e.project.to_string(),
         Event::QuotaSet(e) => e.project.to_string(),
         Event::BlobRecorded(e) => e.project.to_string(),
         // Effect events carry the job ID in `data`.

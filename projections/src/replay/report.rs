@@ -18,6 +18,8 @@ named! {
         Truncated = "truncated",
         /// A version, event or field that this program does not know, or that is not in canonical form.
         UnknownEvent = "unknown-event",
+        /// The file is in a format version that this build does not support.
+        UnsupportedFormat = "unsupported-format",
         /// A fact is not admitted.
         FactRefused = "fact-refused",
         /// A recorded decision is not the one that the policy derives.

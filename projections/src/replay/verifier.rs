@@ -58,6 +58,7 @@ fn unreadable(error: ArchiveError) -> BatchFault {
     let code = match error {
         ArchiveError::Frame(DecodeError::Truncated) => FaultCode::Truncated,
         ArchiveError::Frame(DecodeError::Checksum | DecodeError::TooLong) | ArchiveError::Header => FaultCode::Checksum,
+        ArchiveError::Format(_) | ArchiveError::Frame(DecodeError::Format(_)) => FaultCode::UnsupportedFormat,
         ArchiveError::Frame(_) => FaultCode::UnknownEvent,
         ArchiveError::Chain | ArchiveError::TrailingBytes => FaultCode::Chain,
     };
@@ -212,17 +213,17 @@ impl Verifier<'_> {
             self.report.rechecked += 1;
         }
         let message =
-            seal::checkpoint_message(e.agent, self.report.world.swap_attempt_number(lease), e.cells, &e.digest);
+            signing::checkpoint_message(e.agent, self.report.world.swap_attempt_number(lease), e.cells, &e.digest);
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
     }
 
     fn check_seal(&mut self, e: &ResultsSigned) -> Checked {
-        let message = seal::message(e.agent, e.upto, &e.head);
+        let message = signing::message(e.agent, e.upto, &e.head);
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("its results up to {}", e.upto))
     }
 
     fn check_new_key(&mut self, e: &AgentKeyReplaced) -> Checked {
-        let message = seal::key_message(e.agent, &e.public_key);
+        let message = signing::key_message(e.agent, &e.public_key);
         self.check_signature(e.agent, &message, &e.signature, || "its new key".into())
     }
 

@@ -53,7 +53,6 @@ pub struct Agent {
     /// Measured by the session's node. Units: microseconds.
     pub latency_us: u32,
     pub load_permille: u16,
-    pub speed: u32,
     /// Moving share of attempts that ended well. Units: permille.
     pub reliability_permille: u16,
     /// Leases that the agent holds.

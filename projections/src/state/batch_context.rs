@@ -146,10 +146,6 @@ pub(crate) struct BatchContext {
     pub convicted: Option<(EventIndex, ShardId)>,
     /// Whether the next turn may have decisions to take at once. Not in the log: true for a state that was only folded.
     pub leftover: bool,
-    /// Hashes of the turn's events for the audit tree.
-    pub leaves: Vec<merkle::TreeHash>,
-    /// These hashes, if they are known before the events are folded.
-    pub known_leaves: Vec<merkle::TreeHash>,
     /// For each event: 32 free bytes, then its canonical bytes.
     bytes: Vec<u8>,
     /// Where the canonical bytes of each event are in `bytes`.
@@ -195,8 +191,6 @@ impl BatchContext {
 
     /// Removes the bytes and hashes of the events.
     pub fn end(&mut self) {
-        self.leaves.clear();
-        self.known_leaves.clear();
         self.bytes.clear();
         self.spans.clear();
     }

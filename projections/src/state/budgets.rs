@@ -65,7 +65,7 @@ impl Budgets {
     /// Changes a project's limits. What is used stays, also without a limit: there may be one again on the same day.
     pub(crate) fn set(&mut self, e: &QuotaSet) {
         let known = self.budgets.get(&e.project).copied();
-        let QuotaSet { credits_per_day, submissions_per_minute, .. } = *e;
+        let Quota { credits_per_day, submissions_per_minute, .. } = e.quota;
         if known.is_some() || credits_per_day.is_some() || submissions_per_minute.is_some() {
             let limits = Budget { credits_per_day, submissions_per_minute, ..known.unwrap_or_default() };
             self.budgets.insert(e.project, limits);

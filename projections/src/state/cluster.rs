@@ -12,10 +12,6 @@ pub struct Node {
     pub admitted: EventIndex,
     pub addresses: Addresses,
     pub public_key: [u8; 32],
-    /// See [`forge_event::NodeAdmitted::tip`].
-    pub tip: Digest,
-    /// Whether the node should vote. The hub changes the Raft membership until it agrees.
-    pub voter: bool,
     pub removed: bool,
     /// The last `node.lost`. Cleared when an agent joins at the node or the node leads.
     pub lost: Option<EventIndex>,

@@ -37,7 +37,6 @@ impl JobState {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Stage {
     pub shards: Run,
-    pub segments: u16,
     pub plan_body: Arc<[u8]>,
     pub planned: EventIndex,
     /// Whether this is the job's last stage.

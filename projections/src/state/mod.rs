@@ -48,7 +48,6 @@ use agents::Agents;
 use aggregator::Aggregator;
 use alloc::vec::Vec;
 use cluster::Cluster;
-use forge_event::merkle::Frontier;
 use forge_event::*;
 use jobs::Jobs;
 use projects::Projects;
@@ -65,8 +64,6 @@ pub struct World {
     pub at: Timestamp,
     /// Digest of the first turn's frame: the cluster's id.
     pub genesis: Digest,
-    /// The right edge of the audit tree: enough to add leaves.
-    pub tree: Frontier,
     pub cluster: Cluster,
     pub projects: Projects,
     pub agents: Agents,

@@ -7,7 +7,6 @@ use crate::cow::CowMap;
 use crate::digest::digest_of;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::merkle::TreeHash;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +27,6 @@ pub struct Project {
     pub weight: u16,
     /// Number of the project's events. Each export shows an event's number in its project.
     pub seq: u64,
-    /// The project's last leaf in the audit tree.
-    pub last_leaf: TreeHash,
     /// Held for open jobs. Units: micro-credits.
     pub escrow: u128,
     pub remembered_count: u64,

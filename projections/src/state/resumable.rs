@@ -34,7 +34,7 @@ impl<'w> ResumableShard<'w> {
 impl ShardPart<'_> {
     /// Checks a result of these cells.
     pub fn check(&self, result: &[u8]) -> Checks {
-        Checks { version: self.adapter.version(), bits: self.adapter.check_result(self.spec, &self.plan, 0, result) }
+        Checks { bits: self.adapter.check_result(self.spec, &self.plan, 0, result) }
     }
 }
 

@@ -145,7 +145,7 @@ impl World {
             class,
             reliability_permille: 1000,
             freed_by: self.batch.index,
-            chain: seal::START,
+            chain: signing::START,
             ..Agent::default()
         };
         let id = AgentId::from_event(self.batch.index);
@@ -246,7 +246,6 @@ impl World {
             self.update_agent(seen.agent, |agent| {
                 agent.latency_us = seen.latency_us;
                 agent.load_permille = seen.load_permille;
-                agent.speed = seen.speed;
             });
         }
     }

@@ -9,7 +9,6 @@ use crate::projects::{IDEMPOTENCY_MS, Remembered};
 use crate::state::{EventMetadata, World};
 use alloc::vec::Vec;
 use forge_event::codec::EventSpans;
-use forge_event::merkle::{self, Frontier, Leaf};
 use forge_event::*;
 
 /// A turn that was read from the log.
@@ -21,22 +20,13 @@ pub struct RecordedBatch<'a> {
     pub head: Head,
     /// Where the events are in the frame. If it is known, they need not be encoded again to be hashed.
     pub spans: Option<&'a EventSpans>,
-    /// What [`World::finish_batch`] gave for this turn, on the node that led. Saves a quarter of a leader's hashing.
-    pub growth: Option<&'a TreeGrowth>,
 }
 
 impl<'a> RecordedBatch<'a> {
     /// `frame` are the bytes that `turn` was read from.
     pub fn new(batch: &'a EventBatch, frame: &'a [u8]) -> Self {
-        RecordedBatch { batch, frame, head: batch.expected.after(frame, batch.len()), spans: None, growth: None }
+        RecordedBatch { batch, frame, head: batch.expected.after(frame, batch.len()), spans: None }
     }
-}
-
-/// What a turn added to the audit tree, and the tree after it.
-#[derive(Clone, Debug)]
-pub struct TreeGrowth {
-    leaves: Vec<merkle::TreeHash>,
-    tree: Frontier,
 }
 
 impl World {
@@ -55,23 +45,19 @@ impl World {
         adapters: &dyn Adapters,
         mut observe: impl FnMut(EventIndex, Option<&RequestOrigin>, &Event, &EventMetadata, &World),
     ) {
-        let RecordedBatch { batch, frame, head, spans, growth } = recorded;
+        let RecordedBatch { batch, frame, head, spans } = recorded;
         assert!(batch.expected == self.head, "a turn is folded only onto the head that it expects");
         assert!(
             batch.rules_version <= RULES_VERSION,
             "the cluster's leader runs a newer version of this program: update this node"
         );
         self.begin_batch(batch.at, batch.salt, batch.rules_version);
-        self.batch.known_leaves = growth.map(|growth| growth.leaves.clone()).unwrap_or_default();
         let mut encoded = spans.map(|spans| spans.events(frame));
         let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
         for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
             let bytes = encoded.as_mut().and_then(Iterator::next);
             let metadata = self.apply_encoded(by, event, bytes, adapters);
             observe(self.batch.index, by, event, &metadata, self);
-        }
-        if let Some(growth) = growth {
-            self.tree = growth.tree.clone();
         }
         self.end_batch(frame, head);
         // The log does not say whether the leader's budget left work for the next turn.
@@ -111,7 +97,7 @@ impl World {
         if let Some(by) = by {
             self.remember(by);
         }
-        self.add_leaf(by);
+        self.number_in_project();
         core::mem::take(&mut self.batch.metadata)
     }
 
@@ -120,16 +106,15 @@ impl World {
         self.batch.event().len()
     }
 
-    /// Ends the turn that this state derived; gives its frame, and what the turn added to the audit tree.
+    /// Ends the turn that this state derived; gives its frame.
     ///
     /// # Panics
     /// If `turn` is not the running one.
-    pub fn finish_batch(&mut self, batch: &EventBatch) -> (Vec<u8>, TreeGrowth) {
+    pub fn finish_batch(&mut self, batch: &EventBatch) -> Vec<u8> {
         // The events were encoded when they were applied.
         let frame = codec::assemble_batch(batch, self.batch.events());
-        let growth = TreeGrowth { leaves: self.batch.leaves.clone(), tree: self.tree.clone() };
         self.end_batch(&frame, self.head.after(&frame, batch.len()));
-        (frame, growth)
+        frame
     }
 
     /// Ends the running turn. `head` is the log's head after it.
@@ -149,38 +134,11 @@ impl World {
         self.projects.remember(project, idempotency, request, self.at);
     }
 
-    /// Adds the event to the audit tree and to its project's chain of leaves.
-    fn add_leaf(&mut self, by: Option<&RequestOrigin>) {
-        let ordinal = self.batch.index.0 - self.head.events - 1;
-        let id = self.batch.metadata.project;
-        let project = id.and_then(|id| self.projects.projects.get_mut(&id));
-        let (project_seq, project_prev) = match &project {
-            Some(p) => (p.seq + 1, p.last_leaf),
-            None => (0, [0; 32]),
-        };
-        let leaf = match self.batch.known_leaves.get(ordinal as usize) {
-            Some(leaf) => *leaf,
-            None => {
-                let leaf = Leaf {
-                    version: 1,
-                    project: id,
-                    project_seq,
-                    project_prev,
-                    time: self.at,
-                    key: by.and_then(|b| b.key),
-                    salt: merkle::salt(&self.batch.salt, ordinal),
-                    body: self.batch.event(),
-                }
-                .hash();
-                self.tree.push(leaf);
-                self.batch.leaves.push(leaf);
-                leaf
-            }
-        };
-        if let Some(project) = project {
-            project.seq = project_seq;
-            project.last_leaf = leaf;
+    /// Assigns the event the next sequence number of its project.
+    fn number_in_project(&mut self) {
+        if let Some(project) = self.batch.metadata.project.and_then(|id| self.projects.projects.get_mut(&id)) {
+            project.seq += 1;
+            self.batch.metadata.seq = project.seq;
         }
-        self.batch.metadata.seq = project_seq;
     }
 }

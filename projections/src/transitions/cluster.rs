@@ -43,8 +43,6 @@ impl World {
             admitted: self.batch.index,
             addresses: e.addresses.clone(),
             public_key: e.public_key,
-            tip: e.tip,
-            voter: e.voter,
             removed: false,
             lost: None,
             archived_upto: EventIndex(0),

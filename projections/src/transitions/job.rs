@@ -62,8 +62,7 @@ impl World {
         let adapter = adapters
             .adapter(&submitted.kind, submitted.adapter_version)
             .expect("a job is admitted only with a family that this program has");
-        let plan =
-            Plan { shard_count: e.shards.count(), segments: e.segments, body: e.plan_body.clone(), last: e.last };
+        let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
         let accumulator_bytes = adapter.accumulator_bytes_max(&submitted.spec, &plan);
         let shard_cost_ns = adapter.shard_cost_ns(&submitted.spec, &plan);
         let accumulator = StoredAccumulator::new(adapter.new_accumulator(&submitted.spec, &e.plan_body));
@@ -73,7 +72,6 @@ impl World {
         job.shard_count += e.shards.count();
         job.stages.push(Stage {
             shards: e.shards,
-            segments: e.segments,
             plan_body: e.plan_body.clone().into(),
             planned: index,
             last: e.last,

@@ -183,8 +183,8 @@ impl World {
 
     pub(super) fn shard_reported_failed(&mut self, e: &ShardReportedFailed) {
         let (job, agent, attempt, shards) = (e.job, e.agent, e.attempt, e.shards.clone());
-        let no_room = e.code == ShardReportedFailed::NO_ROOM;
-        let (reason, ended) = (if no_room { RequeueReason::NoRoom } else { RequeueReason::Failed }, self.batch.index);
+        let no_room = e.code == ShardReportedFailed::DISK_FULL;
+        let (reason, ended) = (if no_room { RequeueReason::DiskFull } else { RequeueReason::Failed }, self.batch.index);
         self.touch(job);
         let is_of_failure =
             |lease: &LeaseId| (lease.job, lease.attempt) == (job, attempt) && shards.contains(lease.shard);
@@ -230,7 +230,7 @@ impl World {
         let is_paused = self.added.paused.contains(&e.job);
         // Whether the attempt says nothing about the shard.
         let is_excused = match e.reason {
-            RequeueReason::NoRoom => true,
+            RequeueReason::DiskFull => true,
             RequeueReason::Revoked | RequeueReason::Voided => self.batch.rules_version >= RulesVersion(5),
             _ => false,
         };

@@ -19,7 +19,7 @@ mod result;
 mod spot_check;
 mod trust_level;
 
-pub use batch::{RecordedBatch, TreeGrowth};
+pub use batch::RecordedBatch;
 pub(crate) use spot_check::are_comparable;
 
 use crate::adapter::Adapters;
@@ -43,7 +43,6 @@ impl World {
             Event::StateRooted(e) => self.state_rooted(e),
 
             Event::ProjectCreated(e) => self.project_created(e),
-            Event::QuotaChanged(e) => self.quota_changed(e),
             Event::QuotaSet(e) => self.quota_set(e),
             Event::KeyCreated(e) => self.key_created(e),
             Event::KeyRevoked(e) => self.key_revoked(e),

@@ -35,7 +35,7 @@ impl World {
         let earned = self.added.warranties.remove_safe(e.agent, vouched_count, self.at);
         earned.into_iter().for_each(|earned| self.batch.because(earned));
         self.post_of(event);
-        let cause = self.batch.trust_cause.filter(|_| e.because == PostedBecause::Verified);
+        let cause = self.batch.trust_cause.filter(|_| e.reason == PostReason::Verified);
         cause.into_iter().for_each(|cause| self.batch.because(cause));
     }
 

@@ -12,7 +12,8 @@ impl World {
     }
 
     /// A lower quota takes nothing back that is in use.
-    pub(super) fn quota_changed(&mut self, e: &QuotaChanged) {
+    pub(super) fn quota_set(&mut self, e: &QuotaSet) {
+        self.added.budgets.set(e);
         let index = self.batch.index;
         self.update_project(e.project, |project| {
             project.quota = e.quota;
@@ -20,11 +21,6 @@ impl World {
         });
         self.update_payable(e.project);
         self.batch.set_project(e.project);
-    }
-
-    pub(super) fn quota_set(&mut self, e: &QuotaSet) {
-        self.added.budgets.set(e);
-        self.quota_changed(&QuotaChanged { project: e.project, quota: e.quota, replaces: e.replaces });
     }
 
     pub(super) fn key_created(&mut self, e: &KeyCreated) {

@@ -28,14 +28,12 @@ impl World {
         let queue = self.aggregator.unsealed.get_or_create(e.agent, position);
         for run in &e.results {
             let inline: Option<Arc<[u8]>> = run.inline.as_deref().map(Into::into);
-            let root = run.root.unwrap_or_else(|| seal::single_root(&run.digest));
             for shard in shards.by_ref().take(run.count as usize) {
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                chain = seal::extend(&chain, self.added.verification.swap_attempt_number(lease), &run.digest, &root);
+                chain = signing::extend(&chain, self.added.verification.swap_attempt_number(lease), &run.digest);
                 queue.push(UnsealedResult {
                     lease,
                     digest: run.digest,
-                    root: run.root,
                     bytes: run.bytes,
                     inline: inline.clone(),
                     checks: e.checks,
@@ -243,7 +241,7 @@ impl World {
                 agent: e.agent,
                 attempt: e.attempt,
                 shards: e.shards.clone(),
-                reason: RequeueReason::Refused,
+                reason: RequeueReason::Rejected,
                 reported: None,
                 ended: self.batch.index,
             };

@@ -104,7 +104,6 @@ fn digests_stand_beside_the_bytes_they_are_of() {
     for n in 0..3 {
         let result = Digest::of(&bytes(&received["inline"][n]));
         assert_eq!(result, digest(&received["digests"][n]));
-        assert_eq!(Digest::of(&[&[0], &result.0[..]].concat()), digest(&received["roots"][n]));
     }
     assert_eq!(received["bytes"], 3);
     let reduced = &find(&lines, "job.reduced")["data"];

@@ -48,7 +48,7 @@ impl Scene {
     }
 
     fn observe(&mut self, place: usize, latency_us: u32, load_permille: u16) {
-        let seen = Observation { agent: self.agents[place], latency_us, load_permille, speed: 0 };
+        let seen = Observation { agent: self.agents[place], latency_us, load_permille };
         self.hub.batch(vec![AgentsObserved { node: NodeId(1), agents: vec![seen] }.into()]).unwrap();
     }
 

@@ -81,7 +81,7 @@ fn fold(bytes: &[u8]) -> Result<World> {
     let (mut world, mut reader) = (World::default(), Reader::new(bytes)?);
     while let Some(step) = reader.next() {
         let ArchivedBatch { batch, frame, spans, head, .. } = &step?;
-        let recorded = RecordedBatch { batch, frame, head: *head, spans: Some(spans), growth: None };
+        let recorded = RecordedBatch { batch, frame, head: *head, spans: Some(spans) };
         world.fold(recorded, &Registry);
     }
     Ok(world)

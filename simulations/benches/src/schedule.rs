@@ -171,12 +171,7 @@ fn shapes() -> Vec<Requirements> {
 
 impl Hub {
     fn found(agents: usize) -> Result<Hub> {
-        let first = Genesis {
-            addresses: Addresses::default(),
-            public_key: [1; 32],
-            tip: Digest::of(b"tip"),
-            admin_key: Digest::of(b"key"),
-        };
+        let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
         let clock = Clock::system();
         let batch = first_batch(&first, clock.now(), clock.random(), &Registry);
         let batch = batch.map_err(|r| anyhow!("genesis is refused: {r}"))?;
@@ -203,7 +198,7 @@ impl Hub {
         let started = Instant::now();
         let batch =
             self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact is refused: {r}"))?;
-        let (frame, _) = self.world.finish_batch(&batch);
+        let frame = self.world.finish_batch(&batch);
         self.spent += started.elapsed();
         if frame.len() > limits::BATCH_BYTES_MAX {
             bail!("a turn of {} bytes would not be appended", frame.len());
@@ -315,15 +310,7 @@ impl Hub {
             .plan(&JobProgress::new(&submitted.spec), PlanHints::default(), &NoBlobs)
             .expect("this family plans without blobs");
         let shards = Run { first: 0, last: (plan.shard_count - 1) as u32 };
-        let planned = StagePlanned {
-            job,
-            stage: 0,
-            try_number,
-            shards,
-            segments: plan.segments,
-            last: plan.last,
-            plan_body: plan.body,
-        };
+        let planned = StagePlanned { job, stage: 0, try_number, shards, last: plan.last, plan_body: plan.body };
         self.batch(vec![planned.into()])?;
         Ok(())
     }
@@ -376,14 +363,8 @@ impl Hub {
                 continue;
             }
             let count = shards.count();
-            let run = ResultRun {
-                count: count as u32,
-                digest: Digest::of(b""),
-                root: None,
-                inline: Some(Vec::new()),
-                bytes: 0,
-            };
-            let (results, checks) = (vec![run], Checks { version: 1, bits: 0 });
+            let run = ResultRun { count: count as u32, digest: Digest::of(b""), inline: Some(Vec::new()), bytes: 0 };
+            let (results, checks) = (vec![run], Checks { bits: 0 });
             let received = ResultReceived { job, agent, epoch: 1, attempt, shards, position, results, checks };
             facts.push(received.into());
             position += count;

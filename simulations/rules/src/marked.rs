@@ -59,7 +59,7 @@ impl Adapter for Marked {
     fn plan(&self, past: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {
         let spec = serde_json::from_slice(past.spec).unwrap_or_default();
         let shard_count = shard_count(&spec).expect("the spec was checked");
-        Ok(Plan { shard_count, segments: 1, body: Vec::new(), last: true })
+        Ok(Plan { shard_count, body: Vec::new(), last: true })
     }
 
     fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {

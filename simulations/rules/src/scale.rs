@@ -79,9 +79,9 @@ impl ScaleModel {
             let position = self.hub.world.agents.agents.get(agent).map_or(0, |a| a.position) + 1;
             let (job, attempt, count) = (leases[0].job, leases[0].attempt, leases.len() as u32);
             let digest = Digest::of(b"");
-            let results = vec![ResultRun { count, digest, root: None, inline: Some(Vec::new()), bytes: 0 }];
+            let results = vec![ResultRun { count, digest, inline: Some(Vec::new()), bytes: 0 }];
             let shards = Runs::ascending(leases.iter().map(|l| l.shard));
-            let checks = Checks { version: 1, bits: 0 };
+            let checks = Checks { bits: 0 };
             let received = ResultReceived { job, agent: *agent, epoch: 1, attempt, shards, position, results, checks };
             facts.push(received.into());
         }

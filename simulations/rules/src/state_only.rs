@@ -32,12 +32,8 @@ impl<F: Adapters> StateOnly<F> {
 
     /// As [`StateOnly::new`], and keeps its log for [`StateOnly::replay`].
     pub fn with_log(seed: u64, adapters: &'static F) -> Self {
-        let founding = Genesis {
-            addresses: Addresses::default(),
-            public_key: [1; 32],
-            tip: Digest::default(),
-            admin_key: Digest::of(b"admin"),
-        };
+        let founding =
+            Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"admin") };
         let mut rng = SimRng::of(seed, "salts");
         let batch = first_batch(&founding, Timestamp(START_MS), rng.bytes(), adapters).expect("its facts are valid");
         let mut world = World::default();
@@ -84,7 +80,7 @@ impl<F: Adapters> StateOnly<F> {
         let decisions = world.decide(self.adapters);
         let batch = EventBatch { expected: world.head, at, salt, rules_version: RULES_VERSION, facts, decisions };
         if !batch.is_empty() {
-            let (frame, _) = world.finish_batch(&batch);
+            let frame = world.finish_batch(&batch);
             self.log.iter_mut().for_each(|log| log.extend_from_slice(&frame));
         }
         let first = (batch.first(), batch.facts.len());
@@ -157,8 +153,8 @@ impl<F: Adapters> StateOnly<F> {
         let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
         let first = job.shard_count as u32;
         let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
-        let (segments, last, plan_body) = (plan.segments, plan.last, plan.body);
-        StagePlanned { job: id, stage, try_number, shards, segments, last, plan_body }.into()
+        let (last, plan_body) = (plan.last, plan.body);
+        StagePlanned { job: id, stage, try_number, shards, last, plan_body }.into()
     }
 
     fn reduce(&self, job: JobId, version: u32, try_number: u8) -> Event {
@@ -201,9 +197,9 @@ pub fn received(
     let runs = results.chunk_by(|(_, a), (_, b)| a == b).map(|equal| {
         let bytes = equal[0].1.clone();
         let (count, digest) = (equal.len() as u32, Digest::of(&bytes));
-        ResultRun { count, digest, root: None, bytes: bytes.len() as u64, inline: Some(bytes) }
+        ResultRun { count, digest, bytes: bytes.len() as u64, inline: Some(bytes) }
     });
-    let (results, checks) = (runs.collect(), Checks { version: 1, bits: 0 });
+    let (results, checks) = (runs.collect(), Checks { bits: 0 });
     ResultReceived { job, agent, epoch, attempt, shards, position: 0, results, checks }.into()
 }
 

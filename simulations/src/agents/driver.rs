@@ -10,7 +10,7 @@ use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use crate::work;
 use forge_agent::session::{self, AgentState, End, Host, Order, ShardEvent};
-use forge_event::{AgentId, Capabilities, LeaseId, seal};
+use forge_event::{AgentId, Capabilities, LeaseId, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
 use forge_protocol::{AgentSession, AgentToHub, Assign, AttemptOutcome, HubAddress, frame};
 use std::collections::BTreeMap;
@@ -156,7 +156,7 @@ async fn run_sessions(agent: SimAgent) {
     let is_faulty = behaviour.repeats_messages();
     let (shards, start_number) = (BTreeMap::new(), 0);
     let host = SimHost { number, is_liar, behaviour, start_number, shards, oracle, trace, rng, released };
-    let mut agent = AgentState::new(AgentSession::new(id, 0, seal::START), host, identity, slots, capabilities());
+    let mut agent = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities());
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let host = &mut agent.host;
@@ -185,7 +185,7 @@ async fn run_sessions(agent: SimAgent) {
             trace.count_fault("agent left");
             if behaviour.loses_memory(rng) {
                 trace.count_fault("agent crashed");
-                agent.machine = AgentSession::new(id, 0, seal::START);
+                agent.machine = AgentSession::new(id, 0, signing::START);
                 agent.host.shards.clear();
                 agent.host.start_number += 1;
             }
@@ -210,7 +210,7 @@ async fn open_second_sessions(
         let Ok(connection) = network.dial(number, node, None).await else { continue };
         let Ok((mut send, mut recv)) = connection.open_stream().await else { continue };
         trace.count_fault("second session opened");
-        let hello = AgentToHub::Hello(AgentSession::new(id, 0, seal::START).hello(1, capabilities()));
+        let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(1, capabilities()));
         if send.write_all(&frame::encode(&hello)).await.is_ok() {
             let _ = tokio::time::timeout(Duration::from_millis(200), recv.read()).await;
         }

@@ -163,7 +163,6 @@ impl TestJob<'_> {
             });
             let plan = plan.map_err(fault)?;
             assert!((1..=SHARDS_MAX).contains(&plan.shard_count), "the test job has few shards");
-            assert!(plan.segments >= 1, "a result has a segment");
             assert!(plan.body.len() <= INLINE_BYTES_MAX, "a plan is inline");
             let ran = self.stage(&checked.spec, plan, mode)?;
             let last = ran.plan.last;

@@ -111,7 +111,7 @@ impl Session {
 
     async fn welcome(&mut self, log: &Log, leases: Vec<(LeaseId, LeaseState)>) {
         let (position, chain) = (log.position, log.chain);
-        let welcome = Welcome { epoch: 1, position, chain, sealed: log.sealed, leases, hubs: vec![] };
+        let welcome = Welcome { epoch: 1, position, chain, signed: log.sealed, leases, hubs: vec![] };
         self.send(&HubToAgent::Welcome(welcome)).await;
     }
 
@@ -136,9 +136,9 @@ impl Session {
 
     async fn sealed(&mut self, log: &mut Log, key: [u8; 32]) {
         while log.sealed < log.position {
-            let AgentToHub::Seal(seal) = self.receive().await else { panic!("a seal was due") };
+            let AgentToHub::SignResults(seal) = self.receive().await else { panic!("a seal was due") };
             assert!(seal.upto <= log.position);
-            let message = seal::message(AGENT, seal.upto, &seal.head);
+            let message = signing::message(AGENT, seal.upto, &seal.head);
             assert!(verify(&key, &message, &seal.signature), "the signature of {seal:?} does not fit the agent's key");
             if seal.upto == log.position {
                 assert_eq!(seal.head, log.chain);
@@ -158,7 +158,7 @@ struct Log {
 
 impl Log {
     fn record(&mut self, lease: LeaseId, digest: Digest) -> u64 {
-        self.chain = seal::extend(&self.chain, lease, &digest, &seal::single_root(&digest));
+        self.chain = signing::extend(&self.chain, lease, &digest);
         self.position += 1;
         self.position
     }
@@ -396,7 +396,7 @@ async fn a_used_token_is_refused() {
     let hub = FakeHub::start(7);
     let folder = folder();
     let token = hub.token();
-    let refusal = hub.answer_enrolment(HubToAgent::EnrolRefused(EnrolRefusal::Spent));
+    let refusal = hub.answer_enrolment(HubToAgent::EnrolRejected(EnrolRejection::Spent));
     let data = folder.path().join("new");
     let fleet = Fleet::default();
     let (answer, ()) = tokio::join!(fleet.enrol(&token, &data), refusal);

@@ -6,6 +6,7 @@ use crate::output::{self, Column, Format, column, text};
 use forge_adapters::Registry;
 use forge_api::readable::counted;
 use forge_event::EventIndex;
+use forge_event::archive::{ArchiveError, Reader};
 use forge_projections::replay::{Options, Report, verify};
 use serde_json::Value;
 use std::path::Path;
@@ -56,7 +57,11 @@ fn pairs(object: &Value) -> String {
 /// If the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, seal_check: Some(&forge_network::verify) };
-    Ok(verify(&read(file)?, &Registry, options))
+    let bytes = read(file)?;
+    if let Err(ArchiveError::Format(error)) = Reader::new(&bytes) {
+        return Err(Failure::new(OTHER, "unsupported-format", format!("{}: {error}", file.display())));
+    }
+    Ok(verify(&bytes, &Registry, options))
 }
 
 pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {

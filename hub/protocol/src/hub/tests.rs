@@ -148,14 +148,14 @@ fn an_agent_that_repeats_its_request_to_drain_is_reported_once() {
 }
 
 #[test]
-fn an_agent_leaves_after_its_last_seal() {
+fn an_agent_leaves_after_its_last_signature() {
     let mut session = with_live(&[]);
-    session.handle_seal(Seal { upto: 1, head: [1; 32], signature: [[2; 32]; 2] });
+    session.handle_signature(Signature { upto: 1, head: [1; 32], signature: [[2; 32]; 2] });
     session.handle_leaving();
-    let (seal, submission) = session.poll_submission(Now(0)).expect("the seal");
-    assert!(matches!(submission, Submission::Seal(_)));
+    let (signature, submission) = session.poll_submission(Now(0)).expect("the signature");
+    assert!(matches!(submission, Submission::SignResults(_)));
     assert_eq!(session.poll_submission(Now(0)), None);
-    session.handle_reply(seal, LeaderReply::Committed, Now(1));
+    session.handle_reply(signature, LeaderReply::Committed, Now(1));
     let (lost, submission) = session.poll_submission(Now(1)).expect("the end");
     assert_eq!(submission, Submission::AgentLost(LostReason::Left));
     session.handle_reply(lost, LeaderReply::Committed, Now(2));

@@ -126,7 +126,6 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::BlobRecorded(_)
         | Event::CheckpointReceived(_)
         | Event::ShardResumed(_)
-        | Event::QuotaChanged(_)
         | Event::QuotaSet(_)
         | Event::AgentQuarantined(_)
         | Event::AgentReleased(_)

@@ -52,7 +52,7 @@ fn refused() -> BoxFuture<'static, Result<(), MembershipError>> {
 
 impl Log for ExportedLog {
     fn append(&self, _term: Term, _frame: Vec<u8>) -> BoxFuture<'static, Appended> {
-        ready(Appended::Refused(Refusal::Stopped)).boxed()
+        ready(Appended::Rejected(AppendRejection::Stopped)).boxed()
     }
 
     fn role(&self) -> watch::Receiver<Role> {

@@ -45,7 +45,7 @@ fn submitted() -> JobSubmitted {
 }
 
 fn received() -> ResultReceived {
-    let run = |count, inline: Option<Vec<u8>>| ResultRun { count, digest: digest(7), root: None, bytes: 2, inline };
+    let run = |count, inline: Option<Vec<u8>>| ResultRun { count, digest: digest(7), bytes: 2, inline };
     ResultReceived {
         job: JobId(1842),
         agent: AgentId(37),
@@ -53,8 +53,8 @@ fn received() -> ResultReceived {
         attempt: 2,
         shards: Runs::span(17, 24),
         position: 300,
-        results: vec![run(7, Some(vec![1, 2])), ResultRun { root: Some(digest(8)), ..run(1, None) }],
-        checks: Checks { version: 1, bits: 5 },
+        results: vec![run(7, Some(vec![1, 2])), run(1, None)],
+        checks: Checks { bits: 5 },
     }
 }
 
@@ -66,18 +66,10 @@ fn paid() -> Vec<PaidResults> {
 pub fn events() -> Vec<Event> {
     let (job, agent, node) = (JobId(1842), AgentId(37), NodeId(2));
     let share = |num| Rate { num, den: 100 };
-    vec![
+    let mut events: Vec<Event> = vec![
         LeaderStarted { node, term: 7, wall: Timestamp(1_795_428_843_221), extend_ms: 10_400 }.into(),
         NodeInvited { token_digest: digest(1), expires_at: Timestamp(1_795_428_900_000) }.into(),
-        NodeAdmitted {
-            node,
-            invite: Some(EventIndex(12)),
-            addresses: addresses(),
-            public_key: [3; 32],
-            tip: digest(4),
-            voter: true,
-        }
-        .into(),
+        NodeAdmitted { node, invite: Some(EventIndex(12)), addresses: addresses(), public_key: [3; 32] }.into(),
         NodeMoved { node, addresses: addresses() }.into(),
         NodeRemoved { node }.into(),
         NodeLost { node, term: 7 }.into(),
@@ -126,11 +118,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         AgentDraining { agent, epoch: 4 }.into(),
         AgentLost { agent, epoch: 4, reason: LostReason::Protocol }.into(),
-        AgentsObserved {
-            node,
-            agents: vec![Observation { agent, latency_us: 81_000, load_permille: 250, speed: 4_000 }],
-        }
-        .into(),
+        AgentsObserved { node, agents: vec![Observation { agent, latency_us: 81_000, load_permille: 250 }] }.into(),
         submitted().into(),
         JobCancelRequested { job, reason: Some("no longer needed".into()) }.into(),
         StagePlanned {
@@ -138,7 +126,6 @@ pub fn events() -> Vec<Event> {
             stage: 0,
             try_number: 1,
             shards: Run { first: 0, last: 99_999_999 },
-            segments: 1,
             last: true,
             plan_body: vec![1, 0, 0, 0],
         }
@@ -181,7 +168,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         ShardRequeued { job, shards: runs(), reason: RequeueReason::Voided, attempt: 2 }.into(),
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
-        LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Drained }.into(),
+        LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),
         ResultRejected { job, agent, attempt: 2, shards: runs(), code: ResultRejection::Closed }.into(),
         CreditHeld { job, amount: Credits(12_500_000) }.into(),
@@ -195,7 +182,7 @@ pub fn events() -> Vec<Event> {
             prices: 2,
         }
         .into(),
-        CreditVoided { job, of: TransferId(900), results: paid(), reason: VoidReason::Unsealed }.into(),
+        CreditVoided { job, of: TransferId(900), results: paid() }.into(),
         CreditReleased { job, of: TransferId(890), amount: Credits(0) }.into(),
         StateRooted { upto: EventIndex(65_536), roots: (1..=7).map(digest).collect() }.into(),
         BlobRecorded { project: ProjectId(3), digest: digest(5), bytes: 1 << 30, job: Some(job) }.into(),
@@ -208,24 +195,11 @@ pub fn events() -> Vec<Event> {
             cells: 1_250_000,
             digest: digest(6),
             inline: vec![1, 2, 3],
-            checks: Checks { version: 1, bits: 0 },
+            checks: Checks { bits: 0 },
             signature: [[7; 32], [8; 32]],
         }
         .into(),
         ShardResumed { job, shard: 17, agent, attempt: 2, from: 1_250_000 }.into(),
-        QuotaChanged {
-            project: ProjectId(3),
-            quota: Quota {
-                credits: Some(Credits(2_500_000)),
-                shards: Some(64),
-                blob_bytes: None,
-                blob_count: None,
-                vmem_bytes: Some(1 << 20),
-                uploads: Some(2),
-            },
-            replaces: Some(EventIndex(3)),
-        }
-        .into(),
         AttemptLogged {
             job,
             agent,
@@ -237,14 +211,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         SpotCheckChosen { job, agent, attempt: 1, shards: runs() }.into(),
         SpotCheckAbandoned { job, shards: runs(), reason: AbandonReason::Unanswered }.into(),
-        ShardVerified {
-            job,
-            attempt: 1,
-            shards: runs(),
-            class: Class::SpotChecked,
-            evidence: vec![EventIndex(2001), EventIndex(2040)],
-        }
-        .into(),
+        ShardVerified { job, attempt: 1, shards: runs(), evidence: vec![EventIndex(2001), EventIndex(2040)] }.into(),
         AgentProvenWrong {
             agent,
             job,
@@ -273,7 +240,7 @@ pub fn events() -> Vec<Event> {
             reason: Some("the agents are needed elsewhere".into()),
         }
         .into(),
-        CreditPosted { agent, amount: Credits(1_500_000), because: PostedBecause::Verified }.into(),
+        CreditPosted { agent, amount: Credits(1_500_000), reason: PostReason::Verified }.into(),
         CreditForfeited { agent, amount: Credits(250_000) }.into(),
         PayoutRequested { provider: ProviderId(12), amount: Credits(10_000_000) }.into(),
         PayoutConfirmed {
@@ -287,9 +254,12 @@ pub fn events() -> Vec<Event> {
         JobRecalled { job, agent, version: 1 }.into(),
         QuotaSet {
             project: ProjectId(3),
-            quota: Quota { shards: Some(64), ..Quota::default() },
-            credits_per_day: Some(Credits(2_500_000)),
-            submissions_per_minute: Some(10),
+            quota: Quota {
+                shards: Some(64),
+                credits_per_day: Some(Credits(2_500_000)),
+                submissions_per_minute: Some(10),
+                ..Quota::default()
+            },
             replaces: Some(EventIndex(9)),
         }
         .into(),
@@ -301,16 +271,15 @@ pub fn events() -> Vec<Event> {
         .into(),
         CreditRefunded { job, amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
-    ]
+    ];
+    events.sort_by_key(|event| Event::TYPES.iter().position(|(name, _)| *name == event.name()));
+    events
 }
-
-/// Types that there were when the golden turn was written.
-const TYPES_IN_TURN: usize = 47;
 
 /// A turn with some events, with and without an origin.
 pub fn batch() -> EventBatch {
-    let events = events().into_iter().take(TYPES_IN_TURN);
-    let (facts, decisions): (Vec<Event>, Vec<Event>) = events.partition(|e| e.nature() == Nature::Fact);
+    let events = events().into_iter();
+    let (facts, decisions): (Vec<Event>, Vec<Event>) = events.partition(|e| e.category() == Category::Fact);
     let by = |n: usize| match n % 3 {
         0 => None,
         1 => Some(RequestOrigin { key: Some(KeyId(9)), idempotency: Some(digest(1)), request: Some(digest(2)) }),

@@ -154,7 +154,7 @@ impl Adapter for Blas {
             Stage::Product(_) => true,
             Stage::Factor(level) => level.is_last(),
         };
-        Ok(Plan { shard_count: stage.tile_count(), segments: 1, body: encode(&stage), last })
+        Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
     }
 
     fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {

@@ -141,7 +141,7 @@ pub fn events(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, 
         notes: tracks.notes,
     };
     let (shards, body) = (stage.shards, encode_plan(&Stage::Events(stage), &warnings.texts()));
-    Ok(Plan { shard_count: shards.count(), segments: 1, body, last: spec.years_simulated.is_none() })
+    Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
 }
 
 /// Plans the simulated years from the event loss table.
@@ -180,12 +180,7 @@ pub fn years(
         rate,
         loss_min: if loss_min.is_finite() { loss_min } else { 0.0 },
     };
-    Ok(Plan {
-        shard_count: stage.shards.count(),
-        segments: 1,
-        body: encode_plan(&Stage::Years(stage), &[]),
-        last: true,
-    })
+    Ok(Plan { shard_count: stage.shards.count(), body: encode_plan(&Stage::Years(stage), &[]), last: true })
 }
 
 /// The rows of a result of the first stage.

@@ -45,7 +45,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     if past.stages.is_empty()
         && let Some(body) = convert::stage(&spec, blobs)?
     {
-        return Ok(Plan { shard_count: body.shards(), segments: 1, body: body.encode(), last: false });
+        return Ok(Plan { shard_count: body.shards(), body: body.encode(), last: false });
     }
     let (converted, stages) = convert::split_conversion(past);
     let body = match stages {
@@ -61,7 +61,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
         true => body.encode_with_grid(&Grid::read(&spec, &body.ensemble, blobs)),
         false => body.encode(),
     };
-    Ok(Plan { shard_count: body.shards(), segments: 1, body: bytes, last })
+    Ok(Plan { shard_count: body.shards(), body: bytes, last })
 }
 
 /// Estimated time of a shard. Units: nanoseconds.

@@ -63,7 +63,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
             "the job has too many segments to plan; increase `segment_frames`",
         ));
     }
-    Ok(Plan { shard_count, segments: 1, body, last })
+    Ok(Plan { shard_count, body, last })
 }
 
 /// Decodes the results of shards `from..to`.

@@ -102,7 +102,7 @@ pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
         None => chosen_cells(spec, values, hints),
     };
     let body = ShardLayout { cells, values, part: None }.encode();
-    Plan { shard_count: spec.samples.div_ceil(cells), segments: 1, body, last: true }
+    Plan { shard_count: spec.samples.div_ceil(cells), body, last: true }
 }
 
 fn chosen_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {

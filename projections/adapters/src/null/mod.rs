@@ -99,7 +99,7 @@ impl Adapter for Null {
 
     fn plan(&self, past: &JobProgress<'_>, _hints: PlanHints, _blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        Ok(Plan { shard_count: spec.shards, segments: 1, body: spec.payload().encode().to_vec(), last: true })
+        Ok(Plan { shard_count: spec.shards, body: spec.payload().encode().to_vec(), last: true })
     }
 
     fn shard_cost_ns(&self, _: &[u8], plan: &Plan) -> u64 {

@@ -56,7 +56,7 @@ impl Outcome {
     pub fn reported(self) -> ResultOutcome {
         match self {
             Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::Undecided => ResultOutcome::Accepted,
-            Outcome::Refused(code) => ResultOutcome::Refused(code),
+            Outcome::Refused(code) => ResultOutcome::Rejected(code),
             Outcome::Voided => ResultOutcome::Voided,
         }
     }
@@ -67,7 +67,6 @@ impl Outcome {
 pub struct UnsealedResult {
     pub lease: LeaseId,
     pub digest: Digest,
-    pub root: Option<Digest>,
     pub bytes: u64,
     pub inline: Option<Arc<[u8]>>,
     pub checks: Checks,

@@ -51,7 +51,7 @@ enum Act {
         shard: u8,
         attempt: u8,
     },
-    Seal {
+    Signature {
         agent: u8,
         less: u8,
     },
@@ -112,7 +112,7 @@ fn acts() -> impl Strategy<Value = Act> {
         1 => n().prop_map(Act::Drain),
         10 => (n(), 1..9u8, n()).prop_map(|(agent, most, byte)| Act::Deliver { agent, most, byte }),
         2 => (n(), n(), 0..8u8, 1..4u8).prop_map(|(agent, job, shard, attempt)| Act::Repeat { agent, job, shard, attempt }),
-        8 => (n(), 0..3u8).prop_map(|(agent, less)| Act::Seal { agent, less }),
+        8 => (n(), 0..3u8).prop_map(|(agent, less)| Act::Signature { agent, less }),
         2 => (n(), 1..4u8).prop_map(|(agent, most)| Act::Fail { agent, most }),
         4 => (n(), 0..20u8, any::<bool>()).prop_map(|(agent, cells, bad)| Act::Checkpoint { agent, cells, bad }),
         1 => n().prop_map(Act::Cancel),
@@ -248,7 +248,7 @@ impl Play {
                 let shards = Runs::one(u32::from(shard));
                 vec![self.hub.received(agent, job, u16::from(attempt), shards, fake::good(1))]
             }
-            Act::Seal { agent, less } => {
+            Act::Signature { agent, less } => {
                 let agent = pick(&self.agents, agent).unwrap();
                 let last = self.hub.leader.agents.agents.get(&agent).unwrap().position;
                 vec![self.hub.sealed(agent, last.saturating_sub(u64::from(less)))]
@@ -307,9 +307,8 @@ impl Play {
                 let project = pick(&self.projects, project).unwrap();
                 let [credits, credits_per_day] =
                     [credits, credits_per_day].map(|n| n.map(|n| Credits(u128::from(n) * 1_000_000)));
-                let quota = Quota { shards: shards.map(u64::from), credits, ..Quota::default() };
-                let submissions_per_minute = None;
-                let set = QuotaSet { project, quota, credits_per_day, submissions_per_minute, replaces: None };
+                let quota = Quota { shards: shards.map(u64::from), credits, credits_per_day, ..Quota::default() };
+                let set = QuotaSet { project, quota, replaces: None };
                 vec![self.hub.asked(set)]
             }
             Act::Payout { provider, part } => {

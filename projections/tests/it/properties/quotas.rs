@@ -16,7 +16,7 @@ fn busy(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
 }
 
 fn limit(hub: &mut Hub, project: ProjectId, quota: Quota) -> EventIndex {
-    let fact = hub.asked(QuotaChanged { project, quota, replaces: None });
+    let fact = hub.asked(QuotaSet { project, quota, replaces: None });
     hub.batch(vec![fact]).unwrap()
 }
 
@@ -88,7 +88,7 @@ fn a_project_at_its_limit_does_not_delay_others() {
 fn a_quota_that_changed_since_it_was_read_is_not_overwritten() {
     let (mut hub, project, ..) = busy(1);
     let seen = limit(&mut hub, project, of_shards(1));
-    let change = |hub: &Hub, seen| hub.asked(QuotaChanged { project, quota: of_shards(9), replaces: Some(seen) });
+    let change = |hub: &Hub, seen| hub.asked(QuotaSet { project, quota: of_shards(9), replaces: Some(seen) });
     let fact = change(&hub, seen);
     hub.batch(vec![fact]).unwrap();
     let current = hub.leader.projects.projects.get(&project).unwrap().quota_set;
@@ -209,8 +209,9 @@ fn jobs_that_pass_the_budget_together_do_not_deadlock() {
 }
 
 fn limit_by_time(hub: &mut Hub, project: ProjectId, credits: Option<u128>, submissions: Option<u32>) {
-    let (credits_per_day, quota) = (credits.map(|credits| Credits(credits * 1_000_000)), Quota::default());
-    let set = QuotaSet { project, quota, credits_per_day, submissions_per_minute: submissions, replaces: None };
+    let credits_per_day = credits.map(|credits| Credits(credits * 1_000_000));
+    let quota = Quota { credits_per_day, submissions_per_minute: submissions, ..Quota::default() };
+    let set = QuotaSet { project, quota, replaces: None };
     let fact = hub.asked(set);
     hub.batch(vec![fact]).unwrap();
 }

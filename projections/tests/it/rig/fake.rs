@@ -102,7 +102,7 @@ impl Adapter for Fake {
         }
         // As in real families, a plan depends on the results before it.
         let seen = past.stages.last().map_or(7, |stage| Digest::of(&stage.accumulator.encode()).0[0]);
-        Ok(Plan { shard_count: shards.max(1), segments: 1, body: vec![seen], last })
+        Ok(Plan { shard_count: shards.max(1), body: vec![seen], last })
     }
 
     fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {

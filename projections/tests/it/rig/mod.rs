@@ -43,8 +43,6 @@ impl Hub {
             invite: None,
             addresses: Addresses::default(),
             public_key: [number; 32],
-            tip: Digest([number; 32]),
-            voter: true,
         };
         let share = |num| Rate { num, den: 100 };
         let rules_version = PricesChanged {
@@ -98,7 +96,7 @@ impl Hub {
             self.exported.clear();
             return Ok(EventIndex(0));
         }
-        let (frame, _) = self.leader.finish_batch(&batch);
+        let frame = self.leader.finish_batch(&batch);
         assert!(frame.len() <= limits::BATCH_BYTES_MAX, "a turn of {} bytes passes its limit", frame.len());
         self.frames.extend_from_slice(&frame);
         self.batches += 1;
@@ -113,7 +111,7 @@ impl Hub {
         self.follower.fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
             assert_eq!(world.accounting.sum(), 0, "the books balance behind {} at {index}", event.name());
             assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
-            if event.nature() == Nature::Decision && event.name() != "state.rooted" {
+            if event.category() == Category::Decision && event.name() != "state.rooted" {
                 let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has a cause", event.name()));
                 assert!(cause < index, "the cause {cause} of {} at {index} is earlier", event.name());
             }
@@ -281,8 +279,7 @@ impl Hub {
                     ADAPTERS.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
                 let first = job.shard_count as u32;
                 let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
-                StagePlanned { job: id, stage, try_number, shards, segments: 1, last: plan.last, plan_body: plan.body }
-                    .into()
+                StagePlanned { job: id, stage, try_number, shards, last: plan.last, plan_body: plan.body }.into()
             }
             EffectId::Reduce { job: id, version } => {
                 let last = job.stages.len() as u16 - 1;
@@ -337,11 +334,10 @@ impl Hub {
         let run = ResultRun {
             count: shards.count() as u32,
             digest: Digest::of(&bytes),
-            root: None,
             bytes: bytes.len() as u64,
             inline: Some(bytes),
         };
-        let checks = Checks { version: 1, bits };
+        let checks = Checks { bits };
         ResultReceived { job, agent, epoch: self.epoch(agent), attempt, shards, position, results: vec![run], checks }
             .into()
     }

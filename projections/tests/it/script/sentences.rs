@@ -219,7 +219,7 @@ impl Player {
         let expires_at = self.hub.now.after(DurationMs(1000));
         let invited = self.hub.asked(NodeInvited { token_digest: Digest(public_key), expires_at });
         let invite = self.hub.batch(vec![invited]).expect("the token is new");
-        let (addresses, tip) = (Addresses::default(), Digest(public_key));
-        NodeAdmitted { node, invite: Some(invite), addresses, public_key, tip, voter: true }.into()
+        let addresses = Addresses::default();
+        NodeAdmitted { node, invite: Some(invite), addresses, public_key }.into()
     }
 }

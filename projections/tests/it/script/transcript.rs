@@ -77,15 +77,15 @@ impl Player {
             "job.recalled" => format!("{job} because of {agent}"),
             "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
             "stages.compared" => format!("{job} has other results in stage {}", text("changed")),
-            "credit.posted" => format!("{} of {agent}, {}", text("amount"), text("because")),
+            "credit.posted" => format!("{} of {agent}, {}", text("amount"), text("reason")),
             "credit.forfeited" => format!("{} of {agent}", text("amount")),
             "credit.voided" => {
                 let back = |field: &str| data["entries"][0][field].as_str().unwrap_or_default().to_string();
-                format!("{} for {job} back to {}, {}", back("amount"), back("account"), text("reason"))
+                format!("{} for {job} back to {}", back("amount"), back("account"))
             }
             "spot_check.chosen" => format!("{} of {agent}, attempt {attempt}", shards()),
             "spot_check.abandoned" => format!("{}, {}", shards(), text("reason")),
-            "shard.verified" => format!("{}, attempt {attempt}, {}", shards(), text("class")),
+            "shard.verified" => format!("{}, attempt {attempt}", shards()),
             "agent.proven_wrong" => {
                 format!("{job} for {}/{}, strike {}", self.name_of(&text("job")), text("shard"), text("strike"))
             }

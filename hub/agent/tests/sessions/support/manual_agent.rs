@@ -50,7 +50,7 @@ impl TestHub {
         let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
         let at = self.address.address.parse().expect("an address");
         let connection = endpoint.connect_with(config, at, "forge").expect("a name").await.expect("a handshake");
-        let mut machine = AgentSession::new(agent, 0, seal::START);
+        let mut machine = AgentSession::new(agent, 0, signing::START);
         let (mut control, mut recv) = connection.open_bi().await.expect("a stream");
         let hello = AgentToHub::Hello(machine.hello(1, detect("test", None, &[])));
         control.write_all(&frame::encode(&hello)).await.expect("written");
@@ -107,9 +107,9 @@ async fn attempt(mut send: SendStream, mut recv: RecvStream, shared: Arc<Mutex<S
     shared.now += 1000;
     let now = shared.now;
     shared.machine.handle_ack(assign.lease, position, Now(now)).expect("the hub's chain is ours");
-    if let Some(SealDue { upto, head }) = shared.machine.poll_seal(Now(now + 500)) {
-        let signature = shared.key.sign(&seal::message(shared.machine.agent(), upto, &head));
-        let seal = frame::encode(&AgentToHub::Seal(Seal { upto, head, signature }));
+    if let Some(SignatureDue { upto, head }) = shared.machine.poll_signature(Now(now + 500)) {
+        let signature = shared.key.sign(&signing::message(shared.machine.agent(), upto, &head));
+        let seal = frame::encode(&AgentToHub::SignResults(Signature { upto, head, signature }));
         shared.control.write_all(&seal).await.expect("written");
     }
 }

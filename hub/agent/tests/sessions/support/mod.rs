@@ -65,8 +65,8 @@ impl TestHub {
         let log = MemoryLog::new(committed.clone());
         let clock = Clock::system();
         let addresses = Addresses { agents: address.address.clone(), ..Addresses::default() };
-        let (public_key, tip, admin_key) = (identity.public_key(), Digest([1; 32]), Digest([2; 32]));
-        let genesis = Genesis { addresses, public_key, tip, admin_key };
+        let (public_key, admin_key) = (identity.public_key(), Digest([2; 32]));
+        let genesis = Genesis { addresses, public_key, admin_key };
         let as_log: Arc<dyn Log> = log.clone();
         let adapters = &forge_adapters::Registry;
         genesis::found(&as_log, &committed, &genesis, &clock, adapters).await.expect("founded");

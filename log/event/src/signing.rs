@@ -7,15 +7,11 @@ use alloc::vec::Vec;
 /// The chain before the first result.
 pub const START: [u8; 32] = [0; 32];
 
-/// Root of a result with one segment: BLAKE3(0x00 ‖ digest).
-pub fn single_root(digest: &Digest) -> Digest {
-    let mut bytes = [0; 33];
-    bytes[1..].copy_from_slice(&digest.0);
-    Digest::of(&bytes)
-}
-
-/// The chain after one more result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x00 ‖ digest ‖ root).
-pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest, root: &Digest) -> [u8; 32] {
+/// The chain after one more result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x00 ‖ digest ‖ BLAKE3(0x00 ‖ digest)).
+pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
+    let mut prefixed = [0; 33];
+    prefixed[1..].copy_from_slice(&digest.0);
+    let root = Digest::of(&prefixed);
     let mut numbers = [itoa::Buffer::new(), itoa::Buffer::new(), itoa::Buffer::new()];
     let [job, shard, attempt] = &mut numbers;
     let lease = [job.format(lease.job.0), shard.format(lease.shard), attempt.format(lease.attempt)].map(str::as_bytes);
@@ -57,9 +53,10 @@ mod tests {
     fn the_chain_holds_the_text_of_the_lease() {
         for (job, shard, attempt) in [(0, 0, 0), (1842, 17, 2), (u64::MAX, u32::MAX, u16::MAX), (10, 100, 9)] {
             let lease = LeaseId { job: JobId(job), shard, attempt };
-            let (digest, root) = (Digest([1; 32]), Digest([2; 32]));
+            let digest = Digest([1; 32]);
+            let root = Digest::of(&[&[0], &digest.0[..]].concat());
             let expected = [&START[..], lease.to_string().as_bytes(), &[0], &digest.0, &root.0].concat();
-            assert_eq!(extend(&START, lease, &digest, &root), Digest::of(&expected).0, "{lease}");
+            assert_eq!(extend(&START, lease, &digest), Digest::of(&expected).0, "{lease}");
         }
     }
 }

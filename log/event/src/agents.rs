@@ -1,0 +1,105 @@
+//! Agent events: providers, enrolment and sessions.
+
+use crate::digest::Digest;
+use crate::id::*;
+use crate::named;
+use crate::time::Timestamp;
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProviderCreated {
+    pub name: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct EnrolmentCreated {
+    pub provider: ProviderId,
+    pub anchor: bool,
+    pub expires_at: Timestamp,
+    pub token_digest: Digest,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentEnrolled {
+    pub provider: ProviderId,
+    pub anchor: bool,
+    pub public_key: [u8; 32],
+    /// The `enrolment.created` event whose token was used.
+    pub enrolment: EventIndex,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentKeyReplaced {
+    pub agent: AgentId,
+    /// The old key.
+    #[serde(deserialize_with = "crate::digest::raw")]
+    pub replaces: [u8; 32],
+    #[serde(deserialize_with = "crate::digest::raw")]
+    pub public_key: [u8; 32],
+    /// Ed25519 signature of [`crate::signing::key_message`] by the old key, in two halves.
+    #[serde(deserialize_with = "crate::digest::raw_halves")]
+    pub signature: [[u8; 32]; 2],
+}
+
+/// The abilities of an agent.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct Capabilities {
+    /// `sse2`, `avx2`, `avx512` or `neon`.
+    pub cpu_class: String,
+    pub gpu: Option<String>,
+    pub mem_bytes: u64,
+    pub region: String,
+    /// Sorted, without duplicates, such as `ffmpeg-5.1`.
+    pub software: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentJoined {
+    pub agent: AgentId,
+    /// The node that the agent is connected to.
+    pub node: NodeId,
+    pub epoch: Epoch,
+    pub slots: u32,
+    pub capabilities: Capabilities,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentDraining {
+    pub agent: AgentId,
+    pub epoch: Epoch,
+}
+
+named! {
+    /// The reason why a session ended.
+    pub enum LostReason {
+        /// The connection closed or timed out.
+        Disconnected = "disconnected",
+        /// The agent finished its work and left.
+        Left = "left",
+        /// The agent broke the protocol.
+        Protocol = "protocol",
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentLost {
+    pub agent: AgentId,
+    pub epoch: Epoch,
+    pub reason: LostReason,
+}
+
+/// Rounded measurements of one agent.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Observation {
+    pub agent: AgentId,
+    pub latency_us: u32,
+    pub load_permille: u16,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentsObserved {
+    pub node: NodeId,
+    pub agents: Vec<Observation>,
+}
