@@ -1,7 +1,7 @@
-"""Losses of three tracks and their members, and simulated years, from the published formulas in plain Python.
+"""Reference event losses and simulated years for three tracks, computed from the published formulas in plain Python.
 
-Reads `data/cat_model_tracks.csv` (hurricane Andrew 1992 by its public best track; two made-up storms, one of the south and across the
-date line) and `data/cat_model_exposure.csv` (made up). Only Philox is NumPy's; the rest is the standard library.
+Reads `data/cat_model_tracks.csv` (the public best track of Hurricane Andrew and two synthetic storms, one of which crosses
+the antimeridian in the southern hemisphere) and the synthetic `data/cat_model_exposure.csv`. NumPy only provides Philox.
 """
 
 import bisect
@@ -200,7 +200,7 @@ def rates(case, rows):
 
 
 def rare_loss(events, rare):
-    """The smallest loss x, 0 among them, of which the rate of losses above x is rare."""
+    """Return the smallest loss, possibly 0, whose exceedance rate satisfies `rare`."""
     candidates = [0.0] + sorted({loss for loss, _ in events})
     return next(x for x in candidates if rare(math.fsum(rate for loss, rate in events if loss > x)))
 
@@ -224,7 +224,7 @@ def simulate(events, case):
 
 
 def panjer(events, cells=20000):
-    """The distribution of a year's loss on a lattice: its width, and the probabilities."""
+    """Return the lattice width and the aggregate loss distribution, computed by Panjer recursion."""
     total = math.fsum(rate for _, rate in events)
     width = max(loss for loss, _ in events) / 2000
     mass = {}

@@ -1,8 +1,9 @@
-"""Winds and losses of the given tracks by CLIMADA 6.1.0 (GPL-3, not needed by anything else here), on our own tracks and points.
+"""Reference winds and losses from CLIMADA 6.1.0 for our test tracks and exposure.
 
     pip install climada==6.1.0 numpy==2.4.6 mpmath==1.4.1
 
-Where GDAL is not installed, an empty package of that name with an empty module `osgeo.gdal` is enough. Only the numbers it gives are kept.
+CLIMADA is GPL-3 and nothing else here needs it; only its numeric output is stored. If GDAL is not installed, a stub package
+with an empty `osgeo.gdal` module is enough.
 """
 
 import csv

@@ -1,69 +1,69 @@
-//! Exceedance curves of the largest event of a year, of the total loss of a year, and of its tail.
+//! Exceedance curves: OEP and exceedance frequency from the ELT, and AEP and TVaR from simulated years.
 
 use crate::exact_sum::{Sum, total};
 use crate::shard_size::largest_fit;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// Batches of years, for the standard error of a tail's mean.
+/// Number of batches for the batch-means standard error of TVaR.
 pub const BATCHES: usize = 10;
-/// Events between two stored sums of rates.
-const MARK: usize = 4096;
+/// Number of events between stored prefix sums.
+const PREFIX_STRIDE: usize = 4096;
 
-/// The rate at which a loss is exceeded.
+/// The annual rate of exceedance as a function of loss.
 #[derive(Debug)]
 pub struct Exceedance {
-    /// Loss and rate of each event, descending by loss.
+    /// Each event's loss and rate, sorted by descending loss.
     events: Vec<(f64, f64)>,
-    /// Exact sums of the rates of the first 0, [`MARK`], 2·[`MARK`], … events.
-    marks: Vec<Sum>,
+    /// Exact rate sums over the first 0, [`PREFIX_STRIDE`], 2·[`PREFIX_STRIDE`], … events.
+    prefix_sums: Vec<Sum>,
 }
 
 impl Exceedance {
-    /// From the loss and rate of each event. Events without a loss are ignored.
+    /// Builds the curve from `(loss, rate)` pairs, ignoring events with no loss.
     pub fn new(events: impl Iterator<Item = (f64, f64)>) -> Exceedance {
         let mut events: Vec<(f64, f64)> = events.filter(|(loss, _)| *loss > 0.0).collect();
         events.sort_by(|a, b| descending(a.0, b.0));
-        let mut marks = Vec::new();
+        let mut prefix_sums = Vec::new();
         let mut sum = Sum::default();
         for (i, (_, rate)) in events.iter().enumerate() {
-            if i % MARK == 0 {
-                marks.push(sum.clone());
+            if i % PREFIX_STRIDE == 0 {
+                prefix_sums.push(sum.clone());
             }
             sum.add(*rate);
         }
-        if events.len().is_multiple_of(MARK) {
-            marks.push(sum);
+        if events.len().is_multiple_of(PREFIX_STRIDE) {
+            prefix_sums.push(sum);
         }
-        Exceedance { events, marks }
+        Exceedance { events, prefix_sums }
     }
 
-    /// The smallest loss, or 0, whose exceedance rate is `rare`.
+    /// Returns the smallest loss, possibly 0, whose exceedance rate satisfies `rare`.
     fn smallest(&self, rare: impl Fn(f64) -> bool) -> f64 {
         let count = largest_fit(self.events.len() as u64 + 1, |count| rare(self.rate_of_first(count as usize)));
-        // At most these `count` events have a greater loss than the next one.
+        // Only the first `count` events can exceed the loss of the next one.
         self.events.get(count as usize).map_or(0.0, |(loss, _)| *loss)
     }
 
-    /// The summed rate of the `count` largest events, rounded once.
+    /// Returns the correctly rounded total rate of the `count` largest events.
     fn rate_of_first(&self, count: usize) -> f64 {
-        let mark = count / MARK;
-        let mut sum = self.marks[mark].clone();
-        self.events[mark * MARK..count].iter().for_each(|(_, rate)| sum.add(*rate));
+        let mark = count / PREFIX_STRIDE;
+        let mut sum = self.prefix_sums[mark].clone();
+        self.events[mark * PREFIX_STRIDE..count].iter().for_each(|(_, rate)| sum.add(*rate));
         sum.rounded()
     }
 
-    /// The smallest loss x with `Σ rate(loss > x) ≤ 1/period`.
+    /// Returns the smallest loss x with `Σ rate(loss > x) ≤ 1/period`.
     pub fn frequency(&self, period: f64) -> f64 {
         self.smallest(|rate| rate <= 1.0 / period)
     }
 
-    /// The smallest loss x with `1 - exp(-Σ rate(loss > x)) ≤ 1/period`: the curve of a year's largest event.
+    /// Returns the OEP loss: the smallest x with `1 - exp(-Σ rate(loss > x)) ≤ 1/period`.
     pub fn occurrence(&self, period: f64) -> f64 {
         self.smallest(|rate| 1.0 - core_math::exp(-rate) <= 1.0 / period)
     }
 
-    /// The rate of the largest event, if there is one.
+    /// Returns the rate of the event with the largest loss, if any.
     pub fn rate_of_largest(&self) -> Option<f64> {
         self.events.first().map(|(_, rate)| *rate)
     }
@@ -73,16 +73,16 @@ fn descending(a: f64, b: f64) -> Ordering {
     b.total_cmp(&a)
 }
 
-/// The total losses of simulated years.
+/// The year loss table: the aggregate loss of each simulated year.
 #[derive(Debug)]
 pub struct Annual {
     sorted: Vec<f64>,
-    /// The years of each batch, descending. Shape: [`BATCHES`] lists of equal length, without the years that are left over.
+    /// [`BATCHES`] equal-sized batches of years, each sorted in descending order. Leftover years are excluded.
     batches: Vec<Vec<f64>>,
 }
 
 impl Annual {
-    /// From the losses in the order of the years.
+    /// Takes the annual losses in simulation order.
     pub fn new(years: Vec<f64>) -> Annual {
         let length = years.len() / BATCHES;
         let sort = |mut years: Vec<f64>| {
@@ -93,20 +93,22 @@ impl Annual {
         Annual { sorted: sort(years), batches }
     }
 
-    /// The smallest loss that at most one year in `period` exceeds, with its 95 % confidence interval.
+    /// Returns the AEP loss for a return period and the bounds of its 95% confidence interval.
     ///
-    /// The interval is made of order statistics, so it holds for any distribution. Its upper end is infinite if there are too few years.
+    /// The interval is distribution-free, based on order statistics. With too few years, its upper bound is infinite.
     pub fn loss(&self, period: f64) -> (f64, f64, f64) {
         let value = quantile(&self.sorted, period);
         let count = self.sorted.len();
         let (least, most) = binomial_range(count, 1.0 / period);
-        // At least `least` and at most `most` years exceed the true loss.
+        // With 95% confidence, between `least` and `most` years exceed the true quantile.
         let high = least.checked_sub(1).map_or(f64::INFINITY, |rank| self.sorted[rank]);
         let low = self.sorted.get(most).copied().unwrap_or(0.0);
         (value, low, high)
     }
 
-    /// The mean loss of the worst 1/`period` of the years, and its standard error from batch means; NaN if a batch has fewer than `period` years.
+    /// Returns the TVaR, the mean loss of the worst `1/period` of years, and its batch-means standard error.
+    ///
+    /// The standard error is NaN if a batch has fewer than `period` years.
     pub fn tail(&self, period: f64) -> (f64, f64) {
         let value = tail_mean(&self.sorted, period);
         let length = self.batches.first().map_or(0, Vec::len);
@@ -121,34 +123,34 @@ impl Annual {
     }
 }
 
-/// Number of years, out of `count`, that may exceed a loss with this return period.
-fn passing(count: usize, period: f64) -> usize {
+/// Returns how many of `count` years may exceed the loss with this return period.
+fn exceedance_count(count: usize, period: f64) -> usize {
     libm::floor(count as f64 / period) as usize
 }
 
 fn quantile(sorted: &[f64], period: f64) -> f64 {
-    sorted.get(passing(sorted.len(), period)).copied().unwrap_or(0.0)
+    sorted.get(exceedance_count(sorted.len(), period)).copied().unwrap_or(0.0)
 }
 
-/// `period` times the integral of the quantile over the worst `1/period`.
+/// Averages the quantile function over the worst `1/period` of years.
 fn tail_mean(sorted: &[f64], period: f64) -> f64 {
-    let whole = passing(sorted.len(), period);
-    let share = sorted.len() as f64 / period;
+    let whole = exceedance_count(sorted.len(), period);
+    let fraction = sorted.len() as f64 / period;
     let top = total(sorted[..whole].iter().copied());
-    let rest = (share - whole as f64) * sorted.get(whole).copied().unwrap_or(0.0);
-    (top + rest) / share
+    let rest = (fraction - whole as f64) * sorted.get(whole).copied().unwrap_or(0.0);
+    (top + rest) / fraction
 }
 
-/// The 2.5 % and 97.5 % quantiles of the binomial distribution.
+/// Returns the 2.5% and 97.5% quantiles of the binomial distribution.
 ///
-/// Terms are computed relative to the largest one, with + − × ÷ only, so that every CPU gives the same result.
+/// Terms are computed relative to the mode using only basic arithmetic, so the result is the same on every CPU.
 pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
     if p >= 1.0 {
         return (n, n);
     }
     let mode = (libm::floor((n as f64 + 1.0) * p) as usize).min(n);
     let odds = p / (1.0 - p);
-    // From the mode outwards, until a term is negligible.
+    // Work outward from the mode until the terms are negligible.
     let (mut down, mut up) = (alloc::vec![1.0], Vec::new());
     let (mut term, mut k) = (1.0, mode);
     while k > 0 && term > 1e-30 {
@@ -165,13 +167,13 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
     let first = mode + 1 - down.len();
     let terms: Vec<f64> = down.into_iter().rev().chain(up).collect();
     let all: f64 = terms.iter().sum();
-    let at = |share: f64| {
+    let at = |fraction: f64| {
         let mut sum = 0.0;
-        let place = terms.iter().position(|term| {
+        let position = terms.iter().position(|term| {
             sum += term;
-            sum >= share * all
+            sum >= fraction * all
         });
-        first + place.unwrap_or(terms.len() - 1)
+        first + position.unwrap_or(terms.len() - 1)
     };
     (at(0.025), at(0.975))
 }
@@ -181,8 +183,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ties_and_equal_rates_do_not_miss_a_period() {
-        // Ten cells of a track that occurs once in 50 years.
+    fn return_periods_are_exact_with_ties_and_equal_rates() {
+        // Two tracks with ten members each, both with a 50-year return period.
         let events = (1..=20).map(|i| (f64::from(i), 1.0 / 50.0 / 10.0));
         let curve = Exceedance::new(events);
         assert_eq!(curve.frequency(50.0), 10.0);
@@ -195,16 +197,16 @@ mod tests {
     }
 
     #[test]
-    fn marks_change_nothing() {
-        let events: Vec<(f64, f64)> = (0..3 * MARK).map(|i| (i as f64 + 1.0, 1e-4)).collect();
+    fn prefix_sums_match_direct_sums() {
+        let events: Vec<(f64, f64)> = (0..3 * PREFIX_STRIDE).map(|i| (i as f64 + 1.0, 1e-4)).collect();
         let curve = Exceedance::new(events.iter().copied());
-        for count in [0, 1, MARK - 1, MARK, MARK + 1, 3 * MARK] {
+        for count in [0, 1, PREFIX_STRIDE - 1, PREFIX_STRIDE, PREFIX_STRIDE + 1, 3 * PREFIX_STRIDE] {
             assert_eq!(curve.rate_of_first(count), total(events[..count].iter().map(|e| e.1)));
         }
     }
 
     #[test]
-    fn the_binomial_range_is_the_published_one() {
+    fn binomial_range_matches_scipy() {
         // scipy.stats.binom.ppf([0.025, 0.975], n, p)
         let cases = [(100, 0.1, (5, 16)), (10_000, 0.01, (81, 120)), (1000, 0.002, (0, 5)), (10, 0.5, (2, 8))];
         for (n, p, range) in cases {
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_is_the_mean_of_the_worst() {
+    fn tvar_is_the_mean_of_the_worst_years() {
         let years = Annual::new((1..=100).map(f64::from).collect());
         assert_eq!(years.loss(10.0), (90.0, 84.0, 96.0));
         assert_eq!(years.tail(10.0).0, 95.5);

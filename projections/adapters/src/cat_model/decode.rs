@@ -1,4 +1,4 @@
-//! Decodes text files: byte order marks, UTF-16, and any line ends.
+//! Decodes text files, handling byte order prefix_sums, UTF-16 and all line endings.
 
 use super::table::fault;
 use alloc::borrow::Cow;
@@ -7,20 +7,20 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_projections::adapter::Fault;
 
-/// The encoding by the byte order mark. Without a mark, bytes are UTF-8 or Latin-1.
+/// The encoding indicated by the byte order mark. A file without one is UTF-8 or Latin-1.
 #[derive(Clone, Copy, Debug)]
 enum Encoding {
     Bytes,
     Utf16(fn([u8; 2]) -> u16),
 }
 
-/// First bytes of files that are no text, and what to do with them.
-const OTHERS: [(&[u8], &str); 5] = [
-    (b"\x1f\x8b", "a gzip file: unpack it first"),
-    (b"PK\x03\x04", "a zip file, as Excel workbooks are: save the sheet as CSV"),
-    (b"\xd0\xcf\x11\xe0", "an old Excel workbook: save the sheet as CSV"),
-    (b"\x89HDF", "an HDF5 or NetCDF file: write its table as CSV"),
-    (b"CDF", "a NetCDF file: write its table as CSV"),
+/// Magic bytes of common binary formats, with advice for the error message.
+const BINARY_FORMATS: [(&[u8], &str); 5] = [
+    (b"\x1f\x8b", "a gzip file; decompress it first"),
+    (b"PK\x03\x04", "a ZIP archive or Excel workbook; export the table as CSV"),
+    (b"\xd0\xcf\x11\xe0", "an Excel .xls workbook; export the sheet as CSV"),
+    (b"\x89HDF", "an HDF5 or NetCDF file; export the table as CSV"),
+    (b"CDF", "a NetCDF file; export the table as CSV"),
 ];
 
 /// Decodes a file in chunks.
@@ -28,21 +28,21 @@ const OTHERS: [(&[u8], &str); 5] = [
 pub struct Decoder {
     encoding: Option<Encoding>,
     after_cr: bool,
-    /// The first half of a surrogate pair whose second half is in the next chunk.
+    /// A high surrogate whose pair continues in the next chunk.
     half: Option<u16>,
 }
 
 impl Decoder {
-    /// Decodes a chunk. Every line ends with LF.
+    /// Decodes a chunk and normalizes line endings to LF.
     ///
     /// # Errors
-    /// `not-text` for a binary file.
+    /// Fails with `not-text` if the file is in a known binary format.
     pub fn decode(&mut self, mut chunk: &[u8]) -> Result<Vec<u8>, Fault> {
         let encoding = match self.encoding {
             Some(encoding) => encoding,
             None => {
-                if let Some((_, what)) = OTHERS.iter().find(|(start, _)| chunk.starts_with(start)) {
-                    return Err(fault(1, "not-text", &format!("this is {what}")));
+                if let Some((_, what)) = BINARY_FORMATS.iter().find(|(start, _)| chunk.starts_with(start)) {
+                    return Err(fault(1, "not-text", &format!("expected CSV, found {what}")));
                 }
                 let (encoding, mark) = match chunk {
                     [0xef, 0xbb, 0xbf, ..] => (Encoding::Bytes, 3),

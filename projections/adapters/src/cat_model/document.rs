@@ -57,7 +57,7 @@ pub fn document(
         frequency: losses(Exceedance::frequency),
         aep: aep.collect(),
         tvar: tvar.collect(),
-        warnings: [super::plan::warnings(events.plan), warnings(spec, stage.notes, &curve)].concat(),
+        warnings: [stage.warnings.clone(), warnings(spec, stage.notes, &curve)].concat(),
     };
     Ok(result.encode())
 }

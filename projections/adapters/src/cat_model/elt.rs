@@ -1,31 +1,31 @@
-//! The event loss table: its rows, their binary form, and the CSV of the result.
+//! The event loss table (ELT) and its binary and CSV encodings.
 
 use crate::json::{float, write};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Size of a row in its binary form. Units: bytes.
+/// Size of an encoded row.
 pub const ROW_BYTES: usize = 28;
-/// The header of the CSV.
+/// The CSV header line.
 pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit\n";
 
-/// An event.
+/// One event of the ELT.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Row {
     /// Index of the track in the input file.
     pub track: u32,
-    /// 0 for the original track, 1 and up for the perturbed ones.
+    /// 0 for the historical track; 1 and up for its perturbed ensemble members.
     pub member: u32,
-    /// Units: the currency of the exposure.
+    /// In the currency of the exposure.
     pub loss: f64,
-    /// Highest wind at any point. Units: m/s.
+    /// Maximum wind speed over all exposure points, in m/s.
     pub max_wind: f64,
-    /// Number of points where the wind reaches the threshold.
+    /// Number of exposure points where the wind reaches the threshold.
     pub points_hit: u32,
 }
 
 impl Row {
-    /// The binary form: little-endian.
+    /// Encodes the fields in order, little-endian.
     pub fn encode(&self) -> [u8; ROW_BYTES] {
         let mut bytes = [0; ROW_BYTES];
         bytes[..4].copy_from_slice(&self.track.to_le_bytes());
@@ -44,7 +44,7 @@ impl Row {
         Row { track: word(0), member: word(4), loss, max_wind, points_hit: word(24) }
     }
 
-    /// Writes a line of the CSV.
+    /// Appends the row as a CSV line.
     pub fn csv(&self, out: &mut String) {
         write(out, format_args!("{},{},", self.track, self.member));
         float(out, self.loss);
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_reads_back_and_shows_its_bits() {
+    fn row_round_trips_and_csv_includes_exact_bits() {
         let row = Row { track: 3, member: 9, loss: 528.5, max_wind: 70.25, points_hit: 50 };
         assert_eq!(rows(&row.encode()), [row]);
         let mut line = String::new();

@@ -1,8 +1,8 @@
 //! Plans, payloads and results, encoded with postcard.
 
-use super::damage::Vulnerability;
 use super::spec::{Spec, Wind};
 use super::tracks::Notes;
+use super::vulnerability::Vulnerability;
 use crate::encoding;
 use crate::shard_size::EqualShards;
 use alloc::boxed::Box;
@@ -12,41 +12,41 @@ use forge_event::Digest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Version of the encodings and of the models' arithmetic.
+/// Format version. Covers both the encodings and the model's arithmetic.
 pub const FORMAT: u8 = 1;
 
-/// Most cells of a shard. The hub checks the blob of a shard in one piece.
+/// Maximum number of cells per shard. The hub loads a shard's whole blob to check it.
 pub const SHARD_CELLS_MAX: u64 = 1 << 18;
 
-/// Most events per year, on average. Beyond that, the probability of a year without events underflows.
+/// Maximum total annual event rate. Much higher, and the Poisson probability of zero events underflows.
 pub const RATE_MAX: f64 = 600.0;
-/// Size of an event in the second stage's input: its loss, and the summed rates of all events up to it. Units: bytes.
+/// Size of an event in the second stage's input: its loss and its cumulative rate.
 pub const EVENT_BYTES: usize = 16;
-/// Size of a simulated year: its loss. Units: bytes.
+/// Size of a simulated annual loss.
 pub const YEAR_BYTES: usize = 8;
 
-/// How far perturbed members may be from their track.
+/// Random walk parameters for synthetic tracks.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Perturb {
-    /// Largest shift of the first node, in each direction. Units: degrees.
+    /// Maximum shift of the first node along each axis, in degrees.
     pub max_shift_ini: f64,
-    /// Largest change of a step's length; 0.3 is 30 %.
+    /// Maximum relative change in step length.
     pub max_dspeed_rel: f64,
-    /// Units: radians an hour.
+    /// Maximum heading change, in radians per hour.
     pub max_ddirection: f64,
-    /// Correlation of two steps that are one hour apart.
+    /// Autocorrelation at a lag of one hour.
     pub autocorr_dspeed: f64,
     pub autocorr_ddirection: f64,
 }
 
-/// The parameters of the first stage, without tracks and points.
+/// Model parameters for the ELT stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Hazard {
     pub wind: Wind,
-    /// Units: m/s.
+    /// In m/s.
     pub threshold: f64,
     pub vulnerability: Vulnerability,
-    /// Units: hours.
+    /// In hours.
     pub dt_h: Option<f64>,
     /// `None` if there are no perturbed members.
     pub perturb: Option<Perturb>,
@@ -54,7 +54,7 @@ pub struct Hazard {
     pub stream: u64,
 }
 
-/// Numbers the cells of all tracks.
+/// Maps cell numbers to `(track, member)` pairs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grid {
     pub tracks: u32,
@@ -72,7 +72,7 @@ impl Grid {
         u64::from(self.tracks) * self.cells_per_track
     }
 
-    /// Track and member of a cell.
+    /// Returns the track and member of a cell.
     pub fn cell(self, cell: u64) -> (u32, u32) {
         ((cell / self.cells_per_track) as u32, (cell % self.cells_per_track) as u32 + self.first_member)
     }
@@ -81,11 +81,11 @@ impl Grid {
 /// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// The event loss table.
+    /// Computes the ELT.
     Events(Events),
-    /// Simulated years.
+    /// Simulates years from the ELT.
     Years(Years),
-    /// Some cells of another stage, for an attempt that resumes a shard. The plan has only shard 0.
+    /// A range of cells from another stage, used to resume a shard. Has a single shard, 0.
     Part { of: Box<Stage>, first: u64, count: u64 },
 }
 
@@ -93,17 +93,19 @@ pub enum Stage {
 pub struct Events {
     pub shards: EqualShards,
     pub grid: Grid,
-    /// Binary forms of the inputs.
+    /// The encoded input blobs.
     pub tracks: Digest,
     pub points: Digest,
     pub point_count: u32,
-    /// Sum of the exposure's values, rounded once.
+    /// Correctly rounded total exposure value.
     pub total_value: f64,
-    /// Average number of nodes of a track, for cost estimates.
+    /// Mean number of nodes per track, for cost estimates.
     pub nodes: u64,
-    /// Upper bound of all winds. Units: m/s.
+    /// Upper bound on any wind speed, in m/s.
     pub wind_max: f64,
     pub notes: Notes,
+    /// Warnings from parsing the input files.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -112,9 +114,9 @@ pub struct Years {
     /// Loss and cumulative rate of each event.
     pub events: Digest,
     pub event_count: u64,
-    /// Total rate. Units: events per year.
+    /// Total annual rate.
     pub rate: f64,
-    /// Lowest loss above 0; 0 if there is none.
+    /// Smallest positive event loss, or 0 if there is none.
     pub loss_min: f64,
 }
 
@@ -125,38 +127,22 @@ pub enum Payload {
     Years { events: Digest, event_count: u64, seed: u64, stream: u64, first: u64, count: u64 },
 }
 
-/// The result of a shard. The cells are in a blob.
+/// The result of a shard: a cell count and the blob that holds the rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
     pub cells: u64,
     pub blob: Digest,
 }
 
-/// Longest encoded [`ShardResult`]. Units: bytes.
+/// Maximum size of an encoded [`ShardResult`].
 pub const RESULT_BYTES_MAX: u64 = 1 + 10 + 32;
 
-/// The format of plans with warnings: they follow the stage.
-pub const FORMAT_WARNED: u8 = 2;
-
-/// Encodes a plan. Without warnings it is the same as [`encode`].
-pub fn encode_plan(stage: &Stage, warnings: &[String]) -> Vec<u8> {
-    if warnings.is_empty() { encode(stage) } else { encoding::encode(&(FORMAT_WARNED, stage, warnings)) }
-}
-
-/// Decodes a plan; `None` if the bytes are not canonical.
-pub fn decode_plan(body: &[u8]) -> Option<(Stage, Vec<String>)> {
-    if body.first() != Some(&FORMAT_WARNED) {
-        return decode(body).map(|stage| (stage, Vec::new()));
-    }
-    encoding::decode::<(u8, Stage, Vec<String>)>(body).map(|(_, stage, warnings)| (stage, warnings))
-}
-
-/// Encodes a payload, a result, or a plan without warnings.
+/// Encodes a plan, payload or result.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     encoding::encode(&(FORMAT, value))
 }
 
-/// Decodes [`encode`]; `None` if the bytes are not canonical.
+/// Decodes the output of [`encode`], or returns `None` if the bytes are not canonical.
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     encoding::decode::<(u8, T)>(bytes).filter(|(format, _)| *format == FORMAT).map(|(_, value)| value)
 }

@@ -1,12 +1,12 @@
-//! Fills missing positions, pressures and winds of best tracks.
+//! Fills in missing positions, pressures and wind speeds in best tracks.
 //!
-//! The rules are those of CLIMADA's `TCTracks.from_ibtracs_netcdf` with `estimate_missing`: gaps between two nodes are interpolated
-//! linearly in time. Where that is impossible, the pressure is estimated from the wind, or the wind from the pressure, by
-//! `wind = 6.7·(environmental pressure − central pressure)^0.644` in knots and hPa. Nodes that have neither are left out.
-//! CLIMADA's own regression is not used: it is linear in longitude and jumps by 13 hPa at the date line.
+//! This follows CLIMADA's `TCTracks.from_ibtracs_netcdf` with `estimate_missing`. Interior gaps are interpolated
+//! linearly in time. Elsewhere, pressure and wind are estimated from each other with the Atkinson-Holliday relation
+//! `vmax = 6.7·(penv − pcen)^0.644` (knots, hPa), and nodes with neither are dropped. We avoid CLIMADA's own regression
+//! because it is linear in longitude and jumps by 13 hPa at the antimeridian.
 //!
-//! Source: G. D. Atkinson and C. R. Holliday, "Tropical cyclone minimum sea level pressure/maximum sustained wind relationship for
-//! the western North Pacific", MWR 105 (1977) 421.
+//! Source: G. D. Atkinson and C. R. Holliday, "Tropical cyclone minimum sea level pressure/maximum sustained wind
+//! relationship for the western North Pacific", MWR 105 (1977) 421.
 
 use super::geo::wrapped;
 use super::spec::Wind;
@@ -17,16 +17,16 @@ use alloc::vec::Vec;
 const FACTOR: f64 = 6.7;
 const EXPONENT: f64 = 0.644;
 
-fn centre_of(vmax_kn: f64, penv: f64) -> f64 {
+fn pressure_from_wind(vmax_kn: f64, penv: f64) -> f64 {
     (penv - core_math::pow(vmax_kn / FACTOR, 1.0 / EXPONENT)).max(PRESSURE.0)
 }
 
-fn wind_of(pcen: f64, penv: f64) -> f64 {
+fn wind_from_pressure(pcen: f64, penv: f64) -> f64 {
     FACTOR * core_math::pow((penv - pcen).max(0.0), EXPONENT)
 }
 
-/// The usual environmental pressure in an ocean basin, as in IBTrACS. Units: hPa.
-pub fn usual_penv(lat: f64, lon: f64) -> f64 {
+/// Returns the default environmental pressure in hPa for the ocean basin at this position.
+pub fn default_penv(lat: f64, lon: f64) -> f64 {
     let east = if lon < 0.0 { lon + 360.0 } else { lon };
     match (lat >= 0.0, east) {
         // The Indian Ocean and the western North Pacific.
@@ -37,63 +37,63 @@ pub fn usual_penv(lat: f64, lon: f64) -> f64 {
     }
 }
 
-/// Fills the gaps of a track. Removes all nodes if there are neither pressures nor winds.
-pub fn fill(seen: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
+/// Fills the gaps in a track. A track with no pressure or wind data ends up empty.
+pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     let mut warn = |code, what: &str, lines: &[u64]| {
         lines.iter().for_each(|line| warnings.count(code, what, format_args!("in line {line}")));
     };
-    for ParsedNode { node, .. } in seen.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
+    for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
         (node.lat, node.lon) = (f64::NAN, f64::NAN);
     }
-    interpolate(seen, |n| &mut n.lon, wrapped);
-    let filled = interpolate(seen, |n| &mut n.lat, same);
-    warn("missing-position", "nodes without a position: interpolated", &filled);
-    seen.iter_mut().for_each(|s| s.node.lon = wrapped(s.node.lon));
-    let left_out = leave_out(seen, |n| n.lat.is_nan());
-    warn("missing-position", "nodes without a position at an end of their track: left out", &left_out);
-    let filled = interpolate(seen, |n| &mut n.pcen, same);
-    warn("missing-pressure", "nodes without a central pressure: interpolated", &filled);
-    for ParsedNode { node, .. } in seen.iter_mut().filter(|s| s.node.penv.is_nan()) {
-        node.penv = usual_penv(node.lat, node.lon);
+    interpolate(parsed, |n| &mut n.lon, wrapped);
+    let filled = interpolate(parsed, |n| &mut n.lat, same);
+    warn("missing-position", "missing position(s) interpolated", &filled);
+    parsed.iter_mut().for_each(|s| s.node.lon = wrapped(s.node.lon));
+    let removed = remove_nodes(parsed, |n| n.lat.is_nan());
+    warn("missing-position", "leading or trailing track point(s) skipped because the position is missing", &removed);
+    let filled = interpolate(parsed, |n| &mut n.pcen, same);
+    warn("missing-pressure", "missing central pressure(s) interpolated", &filled);
+    for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.penv.is_nan()) {
+        node.penv = default_penv(node.lat, node.lon);
     }
     let needs_vmax = wind.needs_vmax();
-    if needs_vmax || seen.iter().any(|s| s.node.pcen.is_nan()) {
-        let filled = interpolate(seen, |n| &mut n.vmax_kn, same);
+    if needs_vmax || parsed.iter().any(|s| s.node.pcen.is_nan()) {
+        let filled = interpolate(parsed, |n| &mut n.vmax_kn, same);
         if needs_vmax {
-            warn("missing-wind", "nodes without a highest wind: interpolated", &filled);
+            warn("missing-wind", "missing maximum wind speed(s) interpolated", &filled);
         }
     }
-    for ParsedNode { line, node, .. } in seen.iter_mut() {
+    for ParsedNode { line, node, .. } in parsed.iter_mut() {
         if node.pcen.is_nan() && !node.vmax_kn.is_nan() {
-            node.pcen = centre_of(node.vmax_kn, node.penv);
-            warn("missing-pressure", "nodes without a central pressure: estimated from their wind", &[*line]);
+            node.pcen = pressure_from_wind(node.vmax_kn, node.penv);
+            warn("missing-pressure", "missing central pressure(s) estimated from wind speed", &[*line]);
         } else if needs_vmax && node.vmax_kn.is_nan() && !node.pcen.is_nan() {
-            node.vmax_kn = wind_of(node.pcen, node.penv);
-            warn("missing-wind", "nodes without a highest wind: estimated from their pressure", &[*line]);
+            node.vmax_kn = wind_from_pressure(node.pcen, node.penv);
+            warn("missing-wind", "missing maximum wind speed(s) estimated from pressure", &[*line]);
         }
     }
-    if seen.iter().all(|s| s.node.pcen.is_nan()) {
-        seen.clear();
+    if parsed.iter().all(|s| s.node.pcen.is_nan()) {
+        parsed.clear();
     }
-    let left_out = leave_out(seen, |n| n.pcen.is_nan());
-    warn("missing-pressure", "nodes with neither pressure nor wind: left out", &left_out);
+    let removed = remove_nodes(parsed, |n| n.pcen.is_nan());
+    warn("missing-pressure", "track point(s) skipped because both pressure and wind speed are missing", &removed);
 }
 
 fn same(difference: f64) -> f64 {
     difference
 }
 
-/// Interpolates a field linearly in time. Gives the lines of the nodes that were missing it.
-fn interpolate(seen: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, difference: fn(f64) -> f64) -> Vec<u64> {
+/// Interpolates a field linearly in time. Returns the line numbers of the nodes it filled.
+fn interpolate(parsed: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, difference: fn(f64) -> f64) -> Vec<u64> {
     let mut filled = Vec::new();
     let mut before: Option<usize> = None;
-    for next in 0..seen.len() {
-        let to = *field(&mut seen[next].node);
+    for next in 0..parsed.len() {
+        let to = *field(&mut parsed[next].node);
         if to.is_nan() {
             continue;
         }
         if let Some(before) = before {
-            let (from, gap) = (*field(&mut seen[before].node), &mut seen[before + 1..=next]);
+            let (from, gap) = (*field(&mut parsed[before].node), &mut parsed[before + 1..=next]);
             let hours: f64 = gap.iter().map(|s| s.node.dt_h).sum();
             let (mut passed, inner) = (0.0, gap.len() - 1);
             for ParsedNode { line, node, .. } in &mut gap[..inner] {
@@ -107,22 +107,22 @@ fn interpolate(seen: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, differ
     filled
 }
 
-/// Removes nodes, and adds their time steps to the next node. Gives their lines.
-fn leave_out(seen: &mut Vec<ParsedNode>, is_out: fn(&Node) -> bool) -> Vec<u64> {
-    let mut left_out = Vec::new();
+/// Removes matching nodes, carrying their time steps over to the next node. Returns their line numbers.
+fn remove_nodes(parsed: &mut Vec<ParsedNode>, is_out: fn(&Node) -> bool) -> Vec<u64> {
+    let mut removed = Vec::new();
     let mut hours = 0.0;
     let mut is_first = true;
-    seen.retain_mut(|ParsedNode { line, node, .. }| {
+    parsed.retain_mut(|ParsedNode { line, node, .. }| {
         if is_out(node) {
             hours += node.dt_h;
-            left_out.push(*line);
+            removed.push(*line);
             return false;
         }
         node.dt_h = if is_first { 0.0 } else { node.dt_h + hours };
         (hours, is_first) = (0.0, false);
         true
     });
-    left_out
+    removed
 }
 
 #[cfg(test)]
@@ -130,46 +130,46 @@ mod tests {
     use super::super::tracks::Time;
     use super::*;
 
-    const NO: f64 = f64::NAN;
+    const NAN: f64 = f64::NAN;
 
-    /// A node every three hours. Rows are longitude, wind and pressure.
+    /// Fills a 3-hourly track given as `(longitude, wind, pressure)` rows.
     fn filled(wind: Wind, rows: &[(f64, f64, f64)]) -> (Vec<(f64, f64, f64)>, Vec<alloc::string::String>) {
-        let seen = |(i, (lon, vmax_kn, pcen)): (usize, &(f64, f64, f64))| {
+        let parsed = |(i, (lon, vmax_kn, pcen)): (usize, &(f64, f64, f64))| {
             let dt_h = if i == 0 { 0.0 } else { 3.0 };
             ParsedNode {
                 line: i as u64 + 2,
                 time: Time::Step(dt_h),
-                node: Node { dt_h, lat: 20.0, lon: *lon, vmax_kn: *vmax_kn, pcen: *pcen, penv: NO, rmax_nm: NO },
+                node: Node { dt_h, lat: 20.0, lon: *lon, vmax_kn: *vmax_kn, pcen: *pcen, penv: NAN, rmax_nm: NAN },
             }
         };
-        let mut seen: Vec<ParsedNode> = rows.iter().enumerate().map(seen).collect();
+        let mut parsed: Vec<ParsedNode> = rows.iter().enumerate().map(parsed).collect();
         let mut warnings = Warnings::default();
-        fill(&mut seen, wind, &mut warnings);
-        (seen.iter().map(|s| (s.node.lon, s.node.vmax_kn, s.node.pcen)).collect(), warnings.texts())
+        fill(&mut parsed, wind, &mut warnings);
+        (parsed.iter().map(|s| (s.node.lon, s.node.vmax_kn, s.node.pcen)).collect(), warnings.texts())
     }
 
     #[test]
-    fn gaps_are_linear_in_time_also_over_the_date_line() {
-        let (found, warnings) = filled(Wind::H08, &[(179.0, NO, 960.0), (NO, NO, NO), (-179.0, NO, 940.0)]);
+    fn gaps_are_interpolated_across_the_antimeridian() {
+        let (found, warnings) = filled(Wind::H08, &[(179.0, NAN, 960.0), (NAN, NAN, NAN), (-179.0, NAN, 940.0)]);
         assert_eq!(found[1].0, -180.0);
         assert_eq!(found[1].2, 950.0);
-        assert_eq!(warnings[1], "1 nodes without a central pressure: interpolated (the first in line 3)");
+        assert!(warnings[1].starts_with("1 missing central pressure(s) interpolated"), "{warnings:?}");
     }
 
     #[test]
-    fn what_no_neighbour_knows_is_estimated_or_left_out() {
-        let (found, warnings) = filled(Wind::H08, &[(-70.0, 100.0, NO), (-71.0, 100.0, 950.0), (-72.0, NO, NO)]);
+    fn gaps_at_the_ends_are_estimated_or_skipped() {
+        let (found, warnings) = filled(Wind::H08, &[(-70.0, 100.0, NAN), (-71.0, 100.0, 950.0), (-72.0, NAN, NAN)]);
         // 6.7·66.5^0.644 = 100.
         assert!(found.len() == 2 && (found[0].2 - 943.5).abs() < 0.1, "{found:?}");
         assert_eq!(warnings.len(), 2, "{warnings:?}");
-        let (found, _) = filled(Wind::H80, &[(-70.0, NO, 943.5), (-71.0, NO, 943.5)]);
+        let (found, _) = filled(Wind::H80, &[(-70.0, NAN, 943.5), (-71.0, NAN, 943.5)]);
         assert!(found.iter().all(|(_, vmax, _)| (vmax - 100.0).abs() < 0.1), "{found:?}");
-        assert!(filled(Wind::H08, &[(-70.0, NO, NO); 2]).0.is_empty());
+        assert!(filled(Wind::H08, &[(-70.0, NAN, NAN); 2]).0.is_empty());
     }
 
     #[test]
-    fn surroundings_are_those_of_the_basin() {
-        let places = [
+    fn environmental_pressure_defaults_by_basin() {
+        let positions = [
             (25.0, -80.0),
             (15.0, -120.0),
             (15.0, 88.0),
@@ -179,7 +179,7 @@ mod tests {
             (-28.0, -48.0),
         ];
         assert_eq!(
-            places.map(|(lat, lon)| usual_penv(lat, lon)),
+            positions.map(|(lat, lon)| default_penv(lat, lon)),
             [1010.0, 1010.0, 1005.0, 1005.0, 1005.0, 1004.0, 1010.0]
         );
     }

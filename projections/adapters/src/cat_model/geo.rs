@@ -1,14 +1,14 @@
-//! Longitudes.
+//! Longitude arithmetic.
 
-/// Wraps a longitude, or a difference of two, to -180..180. Values in that range keep their bits.
+/// Wraps a longitude or longitude difference into `-180..180`. Values already in range are returned unchanged.
 #[inline]
 pub fn wrapped(degrees: f64) -> f64 {
     if (-180.0..180.0).contains(&degrees) {
         return degrees;
     }
-    let turned = degrees - 360.0 * libm::floor((degrees + 180.0) / 360.0);
-    // Rounding may give 180.
-    if turned >= 180.0 { turned - 360.0 } else { turned }
+    let shifted = degrees - 360.0 * libm::floor((degrees + 180.0) / 360.0);
+    // Rounding can produce exactly 180.
+    if shifted >= 180.0 { shifted - 360.0 } else { shifted }
 }
 
 #[cfg(test)]
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn longitudes_wrap_and_keep_their_bits() {
+    fn longitudes_wrap_exactly() {
         for (given, expected) in [(270.0, -90.0), (180.0, -180.0), (-180.0, -180.0), (-80.3, -80.3), (359.5, -0.5)] {
             assert_eq!(wrapped(given), expected);
         }

@@ -1,7 +1,8 @@
-//! HURDAT2, the best tracks of the National Hurricane Center: a header line for each storm, then a line for each node.
+//! Parser for HURDAT2, the National Hurricane Center's best track format.
 //!
-//! Examples are `AL041992,             ANDREW,     66,` and `19920816, 1800,  , TD, 10.8N,  35.5W,  25, 1010, …`. The format has no
-//! environmental pressure; 1010 hPa is usual in the basins it covers. The 21st field is the radius of maximum wind.
+//! Each storm has a header line (`AL041992, ANDREW, 66,`) followed by one line per node
+//! (`19920816, 1800,  , TD, 10.8N,  35.5W,  25, 1010, …`). The 21st field is the radius of maximum wind. The format has
+//! no environmental pressure, so we use 1010 hPa, which is typical for the basins it covers.
 
 use super::table::{Row, fault};
 use super::time::compact;
@@ -16,10 +17,10 @@ const RMAX_FIELD: usize = 20;
 /// Parses the format line by line.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// Line of the storm's header; 0 before the first one.
+    /// Line number of the current storm's header, or 0 before the first one.
     header: u64,
-    /// Number of nodes in the storm's header, and number of nodes parsed.
-    promised: u64,
+    /// The node count declared in the header, and the number of nodes parsed so far.
+    declared: u64,
     found: u64,
 }
 
@@ -28,23 +29,23 @@ impl FormatReader for Reader {
         if row.field(0).starts_with(|c: char| c.is_ascii_alphabetic()) {
             self.end(builder);
             let Ok(count) = row.field(2).parse::<u64>() else {
-                let detail = "here a storm's header should stand, such as `AL041992, ANDREW, 66,`";
+                let detail = "expected a storm header such as `AL041992, ANDREW, 66,`";
                 return Err(fault(row.line, "bad-header", detail));
             };
-            (self.header, self.promised, self.found) = (row.line, count, 0);
+            (self.header, self.declared, self.found) = (row.line, count, 0);
             return builder.start(row.line, row.field(0));
         }
         if self.header == 0 {
-            let detail = "the first line is a storm's header, such as `AL041992, ANDREW, 66,`";
+            let detail = "the file must start with a storm header such as `AL041992, ANDREW, 66,`";
             return Err(fault(row.line, "bad-header", detail));
         }
         self.found += 1;
         if row.len() < FIELDS_MIN {
-            let detail = format!("a node has at least {FIELDS_MIN} fields, here are {}", row.len());
+            let detail = format!("expected at least {FIELDS_MIN} fields, found {}", row.len());
             return Err(fault(row.line, "bad-line", &detail));
         }
         let Some(at) = compact(row.field(0), row.field(1)) else {
-            return Err(fault(row.line, "bad-time", "a node starts with its date and time, such as `19920816, 1800`"));
+            return Err(fault(row.line, "bad-time", "expected a date and time such as `19920816, 1800`"));
         };
         let found = [
             Some(degrees(row, "lat", 4, 'N', 'S', 90.0)?),
@@ -58,24 +59,24 @@ impl FormatReader for Reader {
     }
 
     fn end(&mut self, builder: &mut Builder) {
-        if self.found != self.promised {
-            let what = "storms with another number of nodes than their header says";
-            builder.warnings.count("cut-short", what, format_args!("in line {}", self.header));
+        if self.found != self.declared {
+            let what = "storm(s) whose row count does not match the header";
+            builder.warnings.count("row-count-mismatch", what, format_args!("in line {}", self.header));
         }
     }
 }
 
-fn degrees(row: &Row<'_>, name: &str, at: usize, plus: char, minus: char, most: f64) -> Result<f64, Fault> {
+fn degrees(row: &Row<'_>, name: &str, at: usize, plus: char, minus: char, max: f64) -> Result<f64, Fault> {
     let text = row.field(at);
     let (size, sign) = match (text.strip_suffix(plus), text.strip_suffix(minus)) {
         (Some(size), _) => (size, 1.0),
         (_, Some(size)) => (size, -1.0),
         _ => {
             row.number(name, text)?;
-            return Err(fault(row.line, "bad-number", &format!("`{name}` ends with {plus} or {minus}")));
+            return Err(fault(row.line, "bad-number", &format!("`{name}` must end with {plus} or {minus}")));
         }
     };
-    let value = sign * row.within(name, row.number(name, size)?, 0.0, most)?;
-    // Some lines of the official file have longitudes such as 185W.
+    let value = sign * row.within(name, row.number(name, size)?, 0.0, max)?;
+    // The official file contains longitudes such as 185W.
     Ok(if value < -180.0 { value + 360.0 } else { value })
 }

@@ -1,8 +1,9 @@
-//! CSV files with the columns of IBTrACS, in any order.
+//! Parser for IBTrACS CSV files, as published by NOAA or re-exported by common tools.
 //!
-//! These are the files of NOAA, and what common tools make of them. pandas drops the basin `NA`; xarray writes texts as `b'…'` and pads
-//! storms with empty rows; CLIMADA and tropycal have their own column names. If several columns hold a quantity, the first one with a
-//! value counts: general columns come before `usa_`, then the WMO's, then other agencies'. Columns with ten-minute winds are ignored.
+//! Columns may come in any order. pandas drops the basin `NA`, xarray writes strings as `b'…'` and pads storms with
+//! empty rows, and CLIMADA and tropycal use their own column names. If several columns hold the same quantity, the
+//! first non-missing one wins, in the order generic, `usa_`, WMO, other agencies. Agencies that report 10-minute
+//! sustained winds are not used for wind speed.
 
 use super::table::{Header, Row, fault, is_missing};
 use super::time::iso;
@@ -73,8 +74,8 @@ impl Columns {
             id: header.find(&["sid", "ibtracsid", "storm_id", "id"])?,
             time: header.find(&["iso_time", "isotime", "time", "date"])?,
             step: header.find(&["tint", "time_step"])?,
-            lat: header.need(&["cgps_lat", "lat", "usa_lat", "latitude"])?,
-            lon: header.need(&["cgps_lon", "lon", "usa_lon", "longitude"])?,
+            lat: header.require(&["cgps_lat", "lat", "usa_lat", "latitude"])?,
+            lon: header.require(&["cgps_lon", "lon", "usa_lon", "longitude"])?,
             basin: header.find(&["basin", "gen_basin"])?,
             vmax: all(&VMAX)?,
             pcen: all(&PCEN)?,
@@ -83,23 +84,23 @@ impl Columns {
             header,
         };
         if columns.time.is_none() && columns.step.is_none() {
-            columns.header.need(&["iso_time", "isotime", "tint"])?;
+            columns.header.require(&["iso_time", "isotime", "tint"])?;
         }
         if columns.pcen.is_empty() && columns.vmax.is_empty() {
-            columns.header.need(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"])?;
+            columns.header.require(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"])?;
         }
         Ok(columns)
     }
 }
 
-/// The first value in some columns.
-fn first(row: &Row<'_>, name: &str, places: &[usize], least: f64, most: f64) -> Result<Option<f64>, Fault> {
-    for place in places {
-        // IBTrACS writes 0 for unknown values.
-        if matches!(row.field(*place), "0" | "0.0") && (least > 0.0 || row.field(*place) == "0") {
+/// Returns the first non-missing value among `columns`.
+fn first(row: &Row<'_>, name: &str, columns: &[usize], min: f64, max: f64) -> Result<Option<f64>, Fault> {
+    for column in columns {
+        // IBTrACS uses 0 for missing values.
+        if matches!(row.field(*column), "0" | "0.0") && (min > 0.0 || row.field(*column) == "0") {
             continue;
         }
-        let found = row.optional(name, *place, least, most)?;
+        let found = row.optional(name, *column, min, max)?;
         if found.is_some() {
             return Ok(found);
         }
@@ -107,12 +108,12 @@ fn first(row: &Row<'_>, name: &str, places: &[usize], least: f64, most: f64) -> 
     Ok(None)
 }
 
-/// A text without the `b'…'` of Python's bytes.
+/// Strips the `b'…'` of a Python bytes literal.
 fn plain(text: &str) -> &str {
     text.strip_prefix("b'").and_then(|text| text.strip_suffix('\'')).unwrap_or(text).trim()
 }
 
-/// The usual environmental pressure of a basin. Units: hPa.
+/// Returns a basin's default environmental pressure in hPa.
 fn basin_pressure(basin: &str) -> Option<f64> {
     match basin {
         "EP" | "NA" | "SA" => Some(1010.0),
@@ -129,33 +130,33 @@ impl FormatReader for Reader {
             return Ok(());
         };
         row.fits(&columns.header)?;
-        // The line of units contains `degrees_north` or `deg_north`.
+        // Skip the units row, which has `degrees_north` or `deg_north` here.
         if row.field(columns.lat).starts_with("deg") || columns.header.is_repeated(row) {
             return Ok(());
         }
-        // Longitudes may continue beyond the date line in both directions.
+        // Longitudes may be unwrapped across the antimeridian in either direction.
         let lat = row.optional("lat", columns.lat, -90.0, 90.0)?;
         let lon = row.optional("lon", columns.lon, -360.0, 540.0)?;
         let time = match (columns.time, columns.step) {
             (Some(at), _) => {
                 let text = plain(row.field(at));
-                // Rows that only pad a storm have neither time nor position.
+                // Padding rows have neither a time nor a position.
                 if lat.is_none() && is_missing(text) {
                     return Ok(());
                 }
-                let forms = "write `1992-08-16 18:00:00` or `1992081618`";
-                let detail = || format!("the time is `{}`: {forms}", crate::faults::shown(text));
+                let forms = "expected `1992-08-16 18:00:00` or `1992081618`";
+                let detail = || format!("invalid time `{}`; {forms}", crate::faults::shown(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", &detail()))?)
             }
             (None, Some(at)) => match row.optional("tint", at, 0.0, super::tracks::STEP_H_MAX)? {
                 Some(hours) => Time::Step(hours),
-                None => return Err(fault(row.line, "bad-time", "the hours since the node before are missing")),
+                None => return Err(fault(row.line, "bad-time", "the time step is missing")),
             },
-            (None, None) => return Err(fault(row.line, "missing-column", "there is no column with times")),
+            (None, None) => return Err(fault(row.line, "missing-column", "missing time column")),
         };
         let id = columns.id.map_or("1", |at| plain(row.field(at)));
         if !builder.is_current(id) {
-            // In tables sorted by time, rows of several storms alternate.
+            // Storms are interleaved in files that are sorted by time.
             builder.resume(row.line, id)?;
         }
         let basin = columns.basin.and_then(|at| basin_pressure(plain(row.field(at))));

@@ -1,10 +1,9 @@
-//! `cat_model`: losses of an exposure from tropical cyclones, and what they mean for a year.
+//! The `cat_model` kind: a tropical cyclone catastrophe model.
 //!
-//! The first stage computes the event loss table: a cell is a member of a track, either the original or a perturbed copy. The optional
-//! second stage simulates years: a cell is a year.
+//! The first stage computes the event loss table (ELT). Each cell is one event: a historical track or one of its
+//! perturbed ensemble members. The optional second stage simulates years from the ELT, one year per cell.
 
 mod curves;
-pub mod damage;
 mod decode;
 mod document;
 pub mod elt;
@@ -24,6 +23,7 @@ pub(crate) mod time;
 mod track_csv;
 pub mod tracks;
 pub mod verify;
+pub mod vulnerability;
 pub mod wind;
 
 use crate::canonical::{canonical, parse_checked};
@@ -46,7 +46,7 @@ use spec::Spec;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CatModel;
 
-/// The spec, with its rates loaded from a blob if they are in one.
+/// Parses the spec and loads its rates if they are in a blob.
 fn loaded(spec: &[u8], blobs: &dyn Blobs) -> Result<Spec, Fault> {
     let spec: Spec = parse_checked(spec);
     Ok(Spec { rates: spec.rates.map(|rates| rates.loaded(blobs)).transpose()?, ..spec })
@@ -77,7 +77,7 @@ impl Adapter for CatModel {
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
         let spec = loaded(spec, blobs).map_err(|fault| {
-            let fix = Some("write one rate a track with numpy.save".into());
+            let fix = Some("save a 1-D array with one rate per track using `numpy.save`".into());
             alloc::vec![SpecFault { pointer: "/spec/rates".into(), code: fault.code, detail: fault.detail, fix }]
         })?;
         plan::read(&spec, blobs).map(drop)
@@ -88,7 +88,7 @@ impl Adapter for CatModel {
         match (past.stages, spec.years_simulated) {
             ([], _) => plan::events(&spec, hints, blobs),
             ([events], Some(years)) => plan::years(&spec, years, events, hints, blobs),
-            _ => Err(Fault::new("no-stage", "nothing follows the last stage")),
+            _ => Err(Fault::new("no-stage", "the job has no further stage")),
         }
     }
 
@@ -103,7 +103,7 @@ impl Adapter for CatModel {
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
         let mut known =
-            json::object([("wind", spec.wind.name().into()), ("cells_a_track", spec.cells_per_track().into())]);
+            json::object([("wind", spec.wind.name().into()), ("events_per_track", spec.cells_per_track().into())]);
         for stage in plans.iter().map(|plan| plan::stage(plan)) {
             known.extend(match stage {
                 Stage::Events(stage) => json::object([
@@ -118,7 +118,7 @@ impl Adapter for CatModel {
                     ("years_simulated", stage.shards.cells.into()),
                     ("shard_years", stage.shards.cells_per_shard.into()),
                 ]),
-                Stage::Part { .. } => panic!("a job's stages are whole"),
+                Stage::Part { .. } => panic!("partial plans are only used to resume shards"),
             });
         }
         known
@@ -176,7 +176,7 @@ impl Adapter for CatModel {
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        // Room for every shard to arrive in two parts. More parts are rare.
+        // Allow two partial results per shard. More than that is rare.
         64 + plan.shard_count * 2 * (ENTRY_BYTES as u64 + RESULT_BYTES_MAX)
     }
 

@@ -1,10 +1,9 @@
-//! Checks the inputs, and plans both stages.
+//! Validates the input files and plans both stages.
 
 use super::elt::ROW_BYTES;
 use super::exposure::{self, Point};
 use super::formats::{
-    EVENT_BYTES, Events, Grid, Hazard, Payload, RATE_MAX, SHARD_CELLS_MAX, Stage, Years, decode, decode_plan,
-    encode_plan,
+    EVENT_BYTES, Events, Grid, Hazard, Payload, RATE_MAX, SHARD_CELLS_MAX, Stage, Years, decode, encode,
 };
 use super::rates::Rates;
 use super::spec::Spec;
@@ -17,18 +16,17 @@ use crate::shard_size::{EqualShards, cells_per_shard};
 use crate::warnings::Warnings;
 use alloc::boxed::Box;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, SpecFault};
 use forge_projections::price::ShardCosts;
 
-/// Most cells of a job.
+/// Maximum number of events per job.
 pub const CELLS_MAX: u64 = 1 << 22;
-/// Most shards of a stage.
+/// Maximum number of shards per stage.
 pub const SHARDS_MAX: u64 = 1 << 16;
-/// Time per node, per point near a node, and per event of a year, measured on one core at 2.8 GHz. Units: nanoseconds.
+/// Cost per node, per exposure point near a node, and per sampled event. Measured on one 2.8 GHz core.
 const NODE_NS: u64 = 1000;
 const POINT_NS: u64 = 10;
 const DRAW_NS: u64 = 300;
@@ -40,84 +38,79 @@ pub struct Inputs {
     pub warnings: Warnings,
 }
 
-/// Parses both inputs.
+/// Parses the track and exposure files.
 ///
 /// # Errors
-/// All errors, each at its field of the spec. With `strict`, warnings are errors.
+/// Returns every error, each pointing at its spec field. With `strict`, warnings are errors too.
 pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
     let mut faults = Faults::default();
-    let (mut of_tracks, mut of_points) = (Warnings::default(), Warnings::default());
-    let tracks = tracks::read(blobs, &spec.tracks, spec.tracks_format, spec.wind, &mut of_tracks);
-    let points = exposure::read(blobs, &spec.exposure, &mut of_points);
+    let (mut track_warnings, mut exposure_warnings) = (Warnings::default(), Warnings::default());
+    let tracks = tracks::read(blobs, &spec.tracks, spec.tracks_format, spec.wind, &mut track_warnings);
+    let points = exposure::read(blobs, &spec.exposure, &mut exposure_warnings);
     for (pointer, fault) in [("/spec/tracks", tracks.as_ref().err()), ("/spec/exposure", points.as_ref().err())] {
         if let Some(fault) = fault {
-            faults.add(pointer, fault.code, &*fault.detail, "mend the file, upload it and name the new blob");
+            faults.add(pointer, fault.code, &*fault.detail, "fix the file and upload it again");
         }
     }
-    for (pointer, warnings) in [("/spec/tracks", &of_tracks), ("/spec/exposure", &of_points)] {
+    for (pointer, warnings) in [("/spec/tracks", &track_warnings), ("/spec/exposure", &exposure_warnings)] {
         for fault in warnings.faults().filter(|_| spec.strict) {
-            faults.add(pointer, fault.code, fault.detail, "mend the file, or leave out `strict`");
+            faults.add(pointer, fault.code, fault.detail, "fix the file, or turn off `strict`");
         }
     }
     if let Ok(tracks) = &tracks {
         check_tracks(spec, tracks, &mut faults);
     }
     let read = tracks.ok().zip(points.ok());
-    of_tracks.append(of_points);
-    faults.finish(read.map(|(tracks, points)| Inputs { tracks, points, warnings: of_tracks }))
+    track_warnings.append(exposure_warnings);
+    faults.finish(read.map(|(tracks, points)| Inputs { tracks, points, warnings: track_warnings }))
 }
 
 fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {
     let count = tracks.len();
     if spec.strict && tracks.notes.capped > 0 {
-        let detail = format!("{} nodes have a higher pressure in the centre than around it", tracks.notes.capped);
-        faults.add("/spec/tracks", "out-of-range", detail, "mend the file, or leave out `strict`");
+        let detail = format!("central pressure exceeds environmental pressure at {} track point(s)", tracks.notes.capped);
+        faults.add("/spec/tracks", "out-of-range", detail, "fix the file, or turn off `strict`");
     }
     if (count as u64).saturating_mul(spec.cells_per_track()) > CELLS_MAX {
         let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
-        let detail = format!("{count} tracks and their members make more than {CELLS_MAX} cells");
-        faults.add("/spec/members", "out-of-range", detail, &format!("ask for at most {most} members"));
+        let detail = format!("{count} tracks with their members exceed the limit of {CELLS_MAX} events");
+        faults.add("/spec/members", "out-of-range", detail, &format!("use at most {most} members"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
         && rates.len() != count
     {
-        let detail = format!("there are {} rates for {count} tracks", rates.len());
-        faults.add("/spec/rates", "length-mismatch", detail, "give one rate a track, in the order of the file");
+        let detail = format!("got {} rates for {count} tracks", rates.len());
+        faults.add("/spec/rates", "length-mismatch", detail, "provide one rate per track, in file order");
         return;
     }
     let n = spec.cells_per_track() as f64;
     let rate = total((0..count).map(|track| spec.cell_rate(track) * n));
     if spec.years_simulated.is_some() && rate > RATE_MAX {
         let pointer = if spec.years.is_some() { "/spec/years" } else { "/spec/rates" };
-        let detail = format!("{rate:?} events a year are more than the {RATE_MAX} that can be simulated");
-        faults.add(
-            pointer,
-            "out-of-range",
-            detail,
-            "leave out `years_simulated`, or say that the tracks are of more years",
-        );
+        let detail = format!("the total rate of {rate:?} events per year exceeds the simulation limit of {RATE_MAX}");
+        faults.add(pointer, "out-of-range", detail, "lower the rates, increase `years`, or omit `years_simulated`");
     }
     if let Some(dt_h) = spec.dt_h {
         let hours = tracks.each().map(|nodes| nodes.iter().map(|n| n.dt_h).sum::<f64>()).fold(0.0, f64::max);
         if tracks::resampled_count(hours, dt_h) > TRACK_NODES_MAX as f64 {
-            let detail = format!("a track of {hours:?} hours would have more than {TRACK_NODES_MAX} nodes");
+            let detail = format!("resampling a {hours:?}-hour track would exceed the limit of {TRACK_NODES_MAX} track points");
             faults.add(
                 "/spec/dt_h",
                 "out-of-range",
                 detail,
-                &format!("take at least {:?}", hours / (TRACK_NODES_MAX as f64 - 1.0)),
+                &format!("use at least {:?}", hours / (TRACK_NODES_MAX as f64 - 1.0)),
             );
         }
     }
 }
 
-/// Plans the event loss table.
+/// Plans the ELT stage.
 ///
 /// # Errors
-/// An error in the inputs. [`read`] has found it at submission already, unless a blob has changed.
+/// Fails if an input is invalid. [`read`] normally catches this at submission.
 pub fn events(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let inputs = read(spec, blobs).map_err(|faults| {
-        let first = faults.into_iter().next().expect("a refusal has a fault");
+        let first = faults.into_iter().next().expect("a rejection has at least one fault");
         Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
     })?;
     let Inputs { tracks, points, warnings } = inputs;
@@ -139,15 +132,16 @@ pub fn events(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, 
         nodes,
         wind_max: wind::bound(spec.wind, tracks.nodes()),
         notes: tracks.notes,
+        warnings: warnings.texts(),
     };
-    let (shards, body) = (stage.shards, encode_plan(&Stage::Events(stage), &warnings.texts()));
+    let (shards, body) = (stage.shards, encode(&Stage::Events(stage)));
     Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
 }
 
-/// Plans the simulated years from the event loss table.
+/// Plans the year simulation from the finished ELT.
 ///
 /// # Errors
-/// A blob cannot be read or written.
+/// Fails if a blob cannot be read or written.
 pub fn years(
     spec: &Spec,
     years: u64,
@@ -180,15 +174,15 @@ pub fn years(
         rate,
         loss_min: if loss_min.is_finite() { loss_min } else { 0.0 },
     };
-    Ok(Plan { shard_count: stage.shards.count(), body: encode_plan(&Stage::Years(stage), &[]), last: true })
+    Ok(Plan { shard_count: stage.shards.count(), body: encode(&Stage::Years(stage)), last: true })
 }
 
-/// The rows of a result of the first stage.
+/// Reads the ELT rows of a first-stage result.
 ///
 /// # Errors
-/// The blob cannot be read.
+/// Fails if the blob cannot be read.
 pub fn elt_part(result: &[u8], blobs: &dyn Blobs) -> Result<Vec<elt::Row>, Fault> {
-    let part: super::formats::ShardResult = decode(result).expect("a folded result is one");
+    let part: super::formats::ShardResult = decode(result).expect("folded results have been checked");
     Ok(elt::rows(&blobs.whole(&part.blob, part.cells * ROW_BYTES as u64)?))
 }
 
@@ -205,20 +199,12 @@ fn equal_shards(cells: u64, cell_ns: u64, hints: PlanHints) -> EqualShards {
     EqualShards { cells, cells_per_shard: wanted.max(cells.div_ceil(SHARDS_MAX)) }
 }
 
-/// The stage of a plan.
+/// Decodes a plan body.
 ///
 /// # Panics
-/// If the plan cannot be decoded.
+/// Panics if the plan is malformed.
 pub fn stage(body: &[u8]) -> Stage {
-    decode_plan(body).expect("the body of a plan of this version").0
-}
-
-/// The warnings about the inputs of a plan.
-///
-/// # Panics
-/// As [`stage`].
-pub fn warnings(body: &[u8]) -> Vec<String> {
-    decode_plan(body).expect("the body of a plan of this version").1
+    decode(body).expect("a well-formed cat_model plan")
 }
 
 impl Stage {
@@ -230,7 +216,7 @@ impl Stage {
         }
     }
 
-    /// First cell and number of cells of a shard; `None` past the last shard.
+    /// Returns a shard's first cell and cell count, or `None` if there is no such shard.
     pub fn range(&self, shard: ShardIndex) -> Option<(u64, u64)> {
         match self {
             Stage::Part { first, count, .. } => (shard == 0).then_some((*first, *count)),
@@ -238,13 +224,13 @@ impl Stage {
         }
     }
 
-    /// The plan for some cells of a shard. `cells` counts from the shard's first cell.
+    /// Returns a plan for part of a shard. `cells` is relative to the shard's first cell.
     pub fn part(self, shard: ShardIndex, cells: Range<u64>) -> Stage {
-        let (first, _) = self.range(shard).expect("a shard of the plan");
+        let (first, _) = self.range(shard).expect("shard index in range");
         Stage::Part { of: Box::new(self), first: first + cells.start, count: cells.end - cells.start }
     }
 
-    /// The whole stage that this is, or is a part of.
+    /// Returns the full stage that this plan belongs to.
     pub fn whole(&self) -> &Stage {
         match self {
             Stage::Part { of, .. } => of,
@@ -252,9 +238,9 @@ impl Stage {
         }
     }
 
-    /// The payload of a shard.
+    /// Builds the payload of a shard.
     pub fn payload(&self, spec: &Spec, shard: ShardIndex) -> Payload {
-        let (first, count) = self.range(shard).expect("a shard of the plan");
+        let (first, count) = self.range(shard).expect("shard index in range");
         match self.whole() {
             Stage::Events(stage) => Payload::Events {
                 hazard: Hazard {
@@ -281,11 +267,11 @@ impl Stage {
                 first,
                 count,
             },
-            Stage::Part { .. } => panic!("a part is of a whole stage"),
+            Stage::Part { .. } => panic!("partial plans do not nest"),
         }
     }
 
-    /// Blobs that shards read, ascending.
+    /// Returns the blobs that shards read, sorted.
     pub fn blobs(&self) -> Vec<Digest> {
         let mut blobs = match self {
             Stage::Events(stage) => alloc::vec![stage.tracks, stage.points],
@@ -297,7 +283,7 @@ impl Stage {
         blobs
     }
 
-    /// Estimated time of a cell. Units: nanoseconds.
+    /// Estimated run time of one cell.
     fn cell_ns(&self) -> u64 {
         match self {
             Stage::Events(stage) => event_ns(stage.nodes, u64::from(stage.point_count)),
@@ -306,7 +292,7 @@ impl Stage {
         }
     }
 
-    /// Estimated time of a shard. Units: nanoseconds.
+    /// Estimated run time of one shard.
     pub fn shard_ns(&self) -> u64 {
         self.cell_ns().saturating_mul(self.whole().shards().cells_per_shard)
     }

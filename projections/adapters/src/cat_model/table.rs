@@ -1,8 +1,8 @@
-//! Parses text tables row by row, as spreadsheets and data tools write them. Any bytes give an error at worst, never a panic.
+//! A streaming CSV parser that accepts what spreadsheets and data tools write. Never panics on malformed input.
 //!
-//! Fields are quoted as in RFC 4180. The separator is the most frequent one in the first line: comma, semicolon, tab or bar. Text is
-//! UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines are skipped, and so are comments with `#`. A comment right before a first
-//! line of numbers is the header, as `numpy.savetxt` writes it.
+//! Quoting follows RFC 4180. The delimiter is whichever of comma, semicolon, tab and pipe is most frequent in the first
+//! line. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and `#` comments are skipped,
+//! except that a comment directly above a numeric first row is the header, as written by `numpy.savetxt`.
 
 use super::decode::Decoder;
 use alloc::borrow::Cow;
@@ -15,35 +15,34 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// Longest row. Units: bytes.
 pub const ROW_BYTES_MAX: usize = 16 * 1024;
-/// Most fields of a row.
+/// Maximum number of fields per row.
 const FIELDS_MAX: usize = 1024;
-/// Largest file. Units: bytes.
+/// Maximum file size.
 pub const TEXT_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// Even, so that a chunk does not split a UTF-16 unit.
+/// Must be even, so that a chunk never splits a UTF-16 code unit.
 const CHUNK_BYTES: u64 = 256 * 1024;
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// Numbers that stand for a missing value.
+/// Sentinels for missing values.
 const MISSING: [f64; 3] = [-99.0, -999.0, -9999.0];
 const MISSING_WORDS: [&str; 8] = ["nan", "na", "n/a", "#n/a", "nat", "null", "none", "-"];
 
-/// An error with its line number, from 1.
+/// Builds an error for a one-based line number.
 pub fn fault(line: u64, code: &'static str, detail: &str) -> Fault {
     Fault::new(code, format!("line {line}: {detail}"))
 }
 
-/// Receives the rows one by one.
+/// A callback that receives each row.
 pub type RowHandler<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<(), Fault>;
 
-/// Calls `take` for every row of a blob, including the header.
+/// Calls `on_row` for every row of a blob, including the header.
 ///
 /// # Errors
-/// `blob-missing`, `blob-too-large`, `not-text`, `line-too-long`, `open-quote`, or an error of `take`.
-pub fn each_row(blobs: &dyn Blobs, digest: &Digest, take: RowHandler<'_>) -> Result<(), Fault> {
+/// Fails if the blob is missing, too large or not valid CSV, or if `on_row` fails.
+pub fn each_row(blobs: &dyn Blobs, digest: &Digest, on_row: RowHandler<'_>) -> Result<(), Fault> {
     let bytes = blobs.bytes(digest)?;
     if bytes > TEXT_BYTES_MAX {
-        let detail = format!("{digest} has {bytes} bytes; at most {TEXT_BYTES_MAX} are read here");
+        let detail = format!("{digest} is {bytes} bytes, which exceeds the limit of {TEXT_BYTES_MAX}");
         return Err(Fault::new("blob-too-large", detail));
     }
     let mut rows = Rows::default();
@@ -52,29 +51,29 @@ pub fn each_row(blobs: &dyn Blobs, digest: &Digest, take: RowHandler<'_>) -> Res
     while first < bytes {
         buffer.resize((bytes - first).min(CHUNK_BYTES) as usize, 0);
         blobs.read(digest, first, &mut buffer)?;
-        rows.feed(&buffer, take)?;
+        rows.feed(&buffer, on_row)?;
         first += buffer.len() as u64;
     }
-    rows.finish(take)
+    rows.finish(on_row)
 }
 
 /// Splits chunks of text into rows.
 struct Rows {
     decoder: Decoder,
-    /// `None` until the first bytes have shown the separator.
+    /// `None` until the delimiter has been detected.
     reader: Option<Reader>,
     separator: u8,
     decimal_mark: Cell<Option<char>>,
-    /// The current row: its fields without separators, and the end of each.
+    /// The current row's unescaped fields, concatenated, and the end offset of each.
     row: Vec<u8>,
     ends: Vec<usize>,
     row_bytes: usize,
     fields: usize,
     /// Number of quotes in the current row.
     quotes: usize,
-    /// Number of fields of the first row; 0 before it.
+    /// Number of fields in the first row, or 0 before it is read.
     columns: usize,
-    /// The last comment before the first row, as fields.
+    /// The fields of the last comment before the first row.
     comment: Vec<String>,
 }
 
@@ -97,7 +96,7 @@ impl Default for Rows {
 }
 
 impl Rows {
-    fn feed(&mut self, chunk: &[u8], take: RowHandler<'_>) -> Result<(), Fault> {
+    fn feed(&mut self, chunk: &[u8], on_row: RowHandler<'_>) -> Result<(), Fault> {
         let text = self.decoder.decode(chunk)?;
         let mut rest = &text[..];
         let mut reader = match self.reader.take() {
@@ -112,54 +111,53 @@ impl Rows {
             }
         };
         while !rest.is_empty() {
-            let read = self.advance(&mut reader, rest, take)?;
+            let read = self.advance(&mut reader, rest, on_row)?;
             rest = &rest[read..];
         }
         self.reader = Some(reader);
         Ok(())
     }
 
-    /// Handles a last row without a line end.
-    fn finish(mut self, take: RowHandler<'_>) -> Result<(), Fault> {
+    /// Flushes a final row that has no line ending.
+    fn finish(mut self, on_row: RowHandler<'_>) -> Result<(), Fault> {
         if let Some(mut reader) = self.reader.take() {
-            self.advance(&mut reader, &[], take)?;
+            self.advance(&mut reader, &[], on_row)?;
         }
         Ok(())
     }
 
-    /// Parses up to the end of a row or of `text`, and gives the number of bytes read. `text` is empty at the end of the file.
-    fn advance(&mut self, reader: &mut Reader, text: &[u8], take: RowHandler<'_>) -> Result<usize, Fault> {
+    /// Parses to the end of a row or of `text` and returns the number of bytes consumed. Empty `text` signals EOF.
+    fn advance(&mut self, reader: &mut Reader, text: &[u8], on_row: RowHandler<'_>) -> Result<usize, Fault> {
         let (row, ends) = (&mut self.row[self.row_bytes..], &mut self.ends[self.fields..]);
         let (result, read, written, fields) = reader.read_record(text, row, ends);
         self.row_bytes += written;
         self.fields += fields;
         self.quotes += text[..read].iter().filter(|byte| **byte == b'"').count();
-        let behind_line = text[..read].last() == Some(&b'\n');
-        let line = reader.line() - u64::from(behind_line);
+        let at_line_end = text[..read].last() == Some(&b'\n');
+        let line = reader.line() - u64::from(at_line_end);
         match result {
             ReadRecordResult::InputEmpty | ReadRecordResult::End => {}
             ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
-                let detail = format!(
-                    "a row has at most {ROW_BYTES_MAX} bytes and {FIELDS_MAX} fields: is there a quote without its other half?"
-                );
+                let detail =
+                    format!("row exceeds {ROW_BYTES_MAX} bytes or {FIELDS_MAX} fields; check for an unclosed quote");
                 return Err(fault(line, "line-too-long", &detail));
             }
             ReadRecordResult::Record => {
-                self.give(line, take)?;
+                self.emit(line, on_row)?;
                 (self.row_bytes, self.fields, self.quotes) = (0, 0, 0);
             }
         }
         Ok(read)
     }
 
-    fn give(&mut self, line: u64, take: RowHandler<'_>) -> Result<(), Fault> {
+    fn emit(&mut self, line: u64, on_row: RowHandler<'_>) -> Result<(), Fault> {
         let bytes = &self.row[..self.row_bytes];
         if bytes.iter().any(|b| b.is_ascii_control() && !b.is_ascii_whitespace()) {
-            return Err(fault(line, "not-text", "these bytes are no text"));
+            return Err(fault(line, "not-text", "found binary data in a text file"));
         }
-        // A quote that is never closed would swallow the following rows.
+        // An unclosed quote would swallow the following rows.
         if !self.quotes.is_multiple_of(2) && bytes.contains(&b'\n') {
-            return Err(fault(line, "open-quote", "here or in a line above a quote is opened and not closed"));
+            return Err(fault(line, "unclosed-quote", "unclosed quote on or before this line"));
         }
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
         let fields = starts.zip(&self.ends[..self.fields]).map(|(start, end)| &bytes[start..*end]);
@@ -172,7 +170,7 @@ impl Rows {
                 latin1.iter().map(String::as_str).collect()
             }
         };
-        // Quotes after a blank are not valid in RFC 4180, but common.
+        // RFC 4180 does not allow a space before the opening quote, but it is common.
         let fields: Vec<&str> = fields.into_iter().map(|field| field.trim().trim_matches('"').trim()).collect();
         if fields.iter().all(|field| field.is_empty()) {
             return Ok(());
@@ -188,14 +186,14 @@ impl Rows {
         if self.columns == 0 {
             self.columns = fields.len();
             if self.comment.len() == fields.len() && fields[0].parse::<f64>().is_ok() {
-                take(&row(self.comment.iter().map(String::as_str).collect()))?;
+                on_row(&row(self.comment.iter().map(String::as_str).collect()))?;
             }
         }
-        take(&row(fields))
+        on_row(&row(fields))
     }
 }
 
-/// The separator of a text, and the length of a line `sep=;` that Excel writes to name it.
+/// Detects the delimiter. Also returns the length of Excel's `sep=;` line if there is one.
 fn separator(text: &[u8]) -> (u8, usize) {
     if let [b's' | b'S', b'e' | b'E', b'p' | b'P', b'=', separator, b'\n', ..] = text
         && SEPARATORS.contains(separator)
@@ -206,24 +204,24 @@ fn separator(text: &[u8]) -> (u8, usize) {
     let header = lines.find(|line| !line.trim_ascii().is_empty() && line[0] != b'#').unwrap_or_default();
     let outside_quotes = header.split(|byte| *byte == b'"').step_by(2);
     let count = |separator: u8| outside_quotes.clone().flatten().filter(|byte| **byte == separator).count();
-    // In a tie, the first separator in the list wins.
-    let most = SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator));
-    (most.unwrap_or(b','), 0)
+    // Ties go to the earlier entry in `SEPARATORS`.
+    let max = SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator));
+    (max.unwrap_or(b','), 0)
 }
 
-/// True if a field stands for a missing value.
+/// Whether a field denotes a missing value.
 pub fn is_missing(text: &str) -> bool {
     text.is_empty() || MISSING_WORDS.iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
-/// The fields of a row, without surrounding blanks and quotes.
+/// A row whose fields are trimmed of whitespace and quotes.
 #[derive(Clone, Debug)]
 pub struct Row<'a> {
-    /// Line number from 1; the last line if the row has several.
+    /// One-based number of the row's last line.
     pub line: u64,
     fields: Vec<&'a str>,
     separator: u8,
-    /// The decimal mark of the numbers so far.
+    /// The decimal separator seen so far in this file.
     decimal_mark: &'a Cell<Option<char>>,
 }
 
@@ -233,78 +231,82 @@ impl Row<'_> {
         self.fields.len()
     }
 
-    /// A field; empty past the last one, because some programs omit empty fields at the end.
+    /// Returns a field, or an empty string past the end, because some tools omit trailing empty fields.
     pub fn field(&self, at: usize) -> &str {
         self.fields.get(at).copied().unwrap_or("")
     }
 
-    /// Checks that there is nothing after the last column.
+    /// Checks that the row has no more fields than the header.
     ///
     /// # Errors
-    /// `bad-line`.
+    /// Fails with `bad-line` if it does.
     pub fn fits(&self, header: &Header) -> Result<(), Fault> {
         match self.fields.iter().rposition(|field| !field.is_empty()) {
             Some(last) if last >= header.count() => {
-                let detail = format!("{} fields where the header has {}", last + 1, header.count());
+                let detail = format!("found {} fields, but the header has {}", last + 1, header.count());
                 Err(fault(self.line, "bad-line", &detail))
             }
             _ => Ok(()),
         }
     }
 
-    /// Parses `text`, a part of this row, as a finite number.
+    /// Parses `text`, which comes from this row, as a finite number.
     ///
     /// # Errors
-    /// `bad-number`, `not-finite`.
+    /// Fails with `bad-number` or `not-finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
         let shown = crate::faults::shown(text);
         let bad = |why: &str| Err(fault(self.line, "bad-number", &format!("`{name}` is `{shown}`, {why}")));
         let mark = text.chars().find(|c| matches!(c, '.' | ','));
         let is_comma = mark == Some(',');
         if text.matches(['.', ',']).count() > 1 || (is_comma && self.separator == b',') {
-            return bad("which is not a number: write it without separators of thousands");
+            return bad("which is not a number; remove any thousands separators");
         }
         let plain = if is_comma { Cow::Owned(text.replace(',', ".")) } else { Cow::Borrowed(text) };
         let Ok(value) = plain.parse::<f64>() else { return bad("which is not a number") };
         if mark.is_some() && self.decimal_mark.replace(mark).is_some_and(|before| Some(before) != mark) {
-            return bad("but other numbers of this table have the other decimal mark; use one, and none for thousands");
+            return bad(
+                "but earlier values use a different decimal separator; use only one, and no thousands separators",
+            );
         }
         if value.is_finite() {
             return Ok(value);
         }
-        Err(fault(self.line, "not-finite", &format!("`{name}` is `{shown}`; only finite numbers are taken")))
+        Err(fault(self.line, "not-finite", &format!("`{name}` is `{shown}`, but must be finite")))
     }
 
-    /// The number in a column, from `least` to `most`. `None` if it is missing: empty, a word such as `NaN`, or -99, -999, -9999.
+    /// Parses a column as a number in `min..=max`.
+    ///
+    /// Returns `None` if the field is empty, a word such as `NaN`, or an out-of-range sentinel such as -999.
     ///
     /// # Errors
-    /// As [`Row::number`]; `out-of-range`.
-    pub fn optional(&self, name: &str, at: usize, least: f64, most: f64) -> Result<Option<f64>, Fault> {
+    /// Fails with `bad-number`, `not-finite` or `out-of-range`.
+    pub fn optional(&self, name: &str, at: usize, min: f64, max: f64) -> Result<Option<f64>, Fault> {
         let text = self.field(at);
         if is_missing(text) {
             return Ok(None);
         }
         let value = self.number(name, text)?;
-        if MISSING.contains(&value) && !(least..=most).contains(&value) {
+        if MISSING.contains(&value) && !(min..=max).contains(&value) {
             return Ok(None);
         }
-        self.within(name, value, least, most).map(Some)
+        self.within(name, value, min, max).map(Some)
     }
 
-    /// Checks that `value` is from `least` to `most`.
+    /// Checks that `value` is in `min..=max`.
     ///
     /// # Errors
-    /// `out-of-range`.
-    pub fn within(&self, name: &str, value: f64, least: f64, most: f64) -> Result<f64, Fault> {
-        if (least..=most).contains(&value) {
+    /// Fails with `out-of-range` if it is not.
+    pub fn within(&self, name: &str, value: f64, min: f64, max: f64) -> Result<f64, Fault> {
+        if (min..=max).contains(&value) {
             return Ok(value);
         }
-        let detail = format!("`{name}` is {value:?}; it must be from {least:?} to {most:?}");
+        let detail = format!("`{name}` is {value:?}; it must be between {min:?} and {max:?}");
         Err(fault(self.line, "out-of-range", &detail))
     }
 }
 
-/// The column names in lower case, with `_` for blanks.
+/// Column names, lowercased and with spaces and hyphens replaced by `_`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header(Vec<String>);
 
@@ -313,9 +315,9 @@ impl Header {
         Header(row.fields.iter().map(|field| name(field)).collect())
     }
 
-    /// True if a row repeats the header, as in concatenated files.
+    /// Whether a row repeats the header, as in concatenated files.
     pub fn is_repeated(&self, row: &Row<'_>) -> bool {
-        // Comparing lengths first keeps this fast: it runs for every row.
+        // This runs for every row, so compare lengths before allocating.
         self.0
             .iter()
             .enumerate()
@@ -327,31 +329,29 @@ impl Header {
         self.0.len()
     }
 
-    /// The column with one of these names; earlier names are preferred.
+    /// Returns the index of the first of `names` that is a column.
     ///
     /// # Errors
-    /// `duplicate-column`. Columns that nobody asks for may share a name.
+    /// Fails with `duplicate-column` if that name appears twice. Duplicates among unused columns are fine.
     pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
         let found = names.iter().find_map(|name| self.0.iter().position(|column| column == name));
         match found.filter(|at| self.0[at + 1..].contains(&self.0[*at])) {
-            Some(at) => {
-                Err(Fault::new("duplicate-column", format!("several columns are named `{}`: keep one", self.0[at])))
-            }
+            Some(at) => Err(Fault::new("duplicate-column", format!("duplicate column `{}`", self.0[at]))),
             None => Ok(found),
         }
     }
 
-    /// As [`Header::find`].
+    /// Like [`Header::find`], for a required column.
     ///
     /// # Errors
-    /// `missing-column`, `duplicate-column`.
-    pub fn need(&self, names: &[&str]) -> Result<usize, Fault> {
+    /// Fails with `missing-column` or `duplicate-column`.
+    pub fn require(&self, names: &[&str]) -> Result<usize, Fault> {
         self.find(names)?.ok_or_else(|| {
-            let there: Vec<&str> = self.0.iter().take(12).map(String::as_str).collect();
+            let present: Vec<&str> = self.0.iter().take(12).map(String::as_str).collect();
             let detail = format!(
-                "there is no column `{}`; the first line has `{}`",
+                "missing column `{}`; the header has `{}`",
                 names.join("` or `"),
-                crate::faults::shown(&there.join("`, `"))
+                crate::faults::shown(&present.join("`, `"))
             );
             Fault::new("missing-column", detail)
         })
@@ -368,14 +368,14 @@ mod tests {
 
     fn rows(chunks: &[&[u8]]) -> Result<Vec<(u64, Vec<String>)>, &'static str> {
         let (mut rows, mut found) = (Rows::default(), Vec::new());
-        let mut take = |row: &Row<'_>| {
+        let mut on_row = |row: &Row<'_>| {
             found.push((row.line, row.fields.iter().map(|field| String::from(*field)).collect()));
             Ok(())
         };
         for chunk in chunks {
-            rows.feed(chunk, &mut take).map_err(|f| f.code)?;
+            rows.feed(chunk, &mut on_row).map_err(|f| f.code)?;
         }
-        rows.finish(&mut take).map_err(|f| f.code)?;
+        rows.finish(&mut on_row).map_err(|f| f.code)?;
         Ok(found)
     }
 
@@ -387,15 +387,15 @@ mod tests {
     fn rows_do_not_depend_on_the_chunks() {
         let text = "\u{feff}a,b\r\n# no row\r\n1,\"x, \"\"y\"\"\r\nz\"\r\n\n,\nlast,é".as_bytes();
         let whole = rows(&[text]).expect("a table");
-        let places: Vec<u64> = whole.iter().map(|(line, _)| *line).collect();
-        assert_eq!((places, whole[1].1[1].as_str()), (vec![1, 4, 7], "x, \"y\"\nz"));
+        let columns: Vec<u64> = whole.iter().map(|(line, _)| *line).collect();
+        assert_eq!((columns, whole[1].1[1].as_str()), (vec![1, 4, 7], "x, \"y\"\nz"));
         for cut in 3..text.len() {
             assert_eq!(rows(&[&text[..cut], &text[cut..]]).as_ref(), Ok(&whole), "cut at {cut}");
         }
     }
 
     #[test]
-    fn the_first_line_tells_the_separator() {
+    fn delimiter_is_detected_from_the_first_line() {
         let expected = fields(b"lat,lon\n1,2\n");
         for text in [
             "lat;lon\n1;2\n",
@@ -417,22 +417,22 @@ mod tests {
             [0xff, 0xfe].into_iter().chain(text.encode_utf16().flat_map(u16::to_le_bytes)).collect::<Vec<u8>>()
         };
         assert_eq!(fields(&little("id;é\r\n")), expected);
-        // "🌀" takes two UTF-16 units, here in two chunks.
+        // The emoji is a surrogate pair, split here across two chunks.
         let storm = little("id;🌀\n");
         assert_eq!(rows(&[&storm[..10], &storm[10..]]).expect("reads")[0].1, ["id", "🌀"]);
         for (bytes, code) in [
             (&b"a,b\n\x00\x01,2\n"[..], "not-text"),
             (&[b'x'; ROW_BYTES_MAX + 1], "line-too-long"),
             (b"\x1f\x8b\x08", "not-text"),
-            (b"a,b\n1,\"5 inch\n2,y\n", "open-quote"),
-            (b"a,b\n1,\"5 inch\n2,\"y\"\n3,z\n", "open-quote"),
+            (b"a,b\n1,\"5 inch\n2,y\n", "unclosed-quote"),
+            (b"a,b\n1,\"5 inch\n2,\"y\"\n3,z\n", "unclosed-quote"),
         ] {
             assert_eq!(rows(&[bytes]), Err(code));
         }
     }
 
     #[test]
-    fn a_number_has_the_decimal_mark_of_its_table() {
+    fn decimal_separator_must_be_consistent() {
         let read = |separator: u8, texts: &[&str]| -> Result<Vec<f64>, &'static str> {
             let decimal_mark = &Cell::new(None);
             let row = Row { line: 1, fields: Vec::new(), separator, decimal_mark };
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comment_of_numpy_names_the_columns() {
+    fn numpy_comment_header_is_recognized() {
         assert_eq!(fields(b"# made today\n# lat,lon\n1,2\n# end\n#3,4\n"), [["lat", "lon"], ["1", "2"], ["#3", "4"]]);
         assert_eq!(fields(b"# a, note\nlat,lon\n1,2\n"), [["lat", "lon"], ["1", "2"]]);
     }

@@ -1,39 +1,38 @@
-//! Times of observations, in UTC.
+//! Parses UTC observation times.
 
 use alloc::format;
 use jiff::Unit;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
-/// How track files write times, the most frequent first.
+/// Time formats found in track files, most common first.
 const FORMATS: [&str; 4] = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M", "%Y%m%d%H", "%Y-%m-%d"];
 const UTC: [&str; 6] = ["Z", "UTC", "GMT", "+00:00", "+0000", "+00"];
 
-/// Units: seconds.
-const DAY: i64 = 86_400;
+const DAY_S: i64 = 86_400;
 
-/// Seconds since 1970 of a date `YYYYMMDD` and a time `HHMM`. Spreadsheets drop leading zeros of the time.
+/// Parses `YYYYMMDD` and `HHMM` into Unix time. Accepts times whose leading zeros a spreadsheet has dropped.
 pub fn compact(date: &str, time: &str) -> Option<i64> {
     if date.len() != 8 || time.is_empty() {
         return None;
     }
     if time == "2400" {
-        return Some(compact(date, "0000")? + DAY);
+        return Some(compact(date, "0000")? + DAY_S);
     }
     seconds(DateTime::strptime("%Y%m%d%H%M", format!("{date}{time:0>4}")).ok()?)
 }
 
-/// Seconds since 1970, rounded, of a time as `1992-08-16 18:00`, with a `T` for the blank, seconds or a fraction, or as `1992081618`.
+/// Parses an ISO 8601 time such as `1992-08-16 18:00`, or `1992081618`, into Unix time rounded to the second.
 pub fn iso(text: &str) -> Option<i64> {
     let text = UTC.iter().find_map(|zone| text.strip_suffix(zone)).unwrap_or(text);
     let text = text.trim_end().replace('T', " ");
-    // Data frames write whole numbers as `1992081618.0` where one of them was missing.
+    // pandas writes integers as `1992081618.0` if their column has missing values.
     let text = text.strip_suffix(".0").unwrap_or(&text);
-    // The end of a day, with or without seconds.
+    // 24:00 is midnight at the end of the day.
     if let Some((date, rest)) = text.split_once(" 24:00")
         && matches!(rest.trim_end_matches('0'), "" | ":" | ":00.")
     {
-        return Some(iso(date)? + DAY);
+        return Some(iso(date)? + DAY_S);
     }
     seconds(FORMATS.iter().find_map(|format| DateTime::strptime(format, text).ok())?)
 }
@@ -48,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn common_time_formats_are_parsed() {
         assert_eq!(iso("1970-01-01 00:00:00"), Some(0));
         assert_eq!(iso("1992-08-16T18:00"), Some(713_988_000));
         assert_eq!(iso("1992081618.0"), Some(713_988_000));

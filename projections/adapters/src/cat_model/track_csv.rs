@@ -1,7 +1,7 @@
-//! Forge Hub's own track format: `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.
+//! Parser for Forge Hub's native track format: `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.
 //!
-//! `dt_h` is the time since the previous node; the first one is ignored. `node` counts up by one within a track. The last four columns may
-//! be missing, but each track needs a wind or a central pressure.
+//! `dt_h` is the time since the previous node and is ignored for the first. `node` increments by one within a track.
+//! The last four columns are optional, but each track needs either wind speeds or central pressures.
 
 use super::table::{Header, Row, fault};
 use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, STEP_H_MAX, Time, VMAX_KN_MAX};
@@ -27,10 +27,10 @@ pub struct Reader {
 impl Columns {
     fn new(header: Header) -> Result<Columns, Fault> {
         let mut needed = [0; 5];
-        for (place, name) in needed.iter_mut().zip(["track", "node", "dt_h", "lat", "lon"]) {
-            *place = header.need(&[name])?;
+        for (column, name) in needed.iter_mut().zip(["track", "node", "dt_h", "lat", "lon"]) {
+            *column = header.require(&[name])?;
         }
-        header.need(&["pcen_mb", "vmax_kn"])?;
+        header.require(&["pcen_mb", "vmax_kn"])?;
         let find = |name| header.find(&[name]);
         let others = [find("vmax_kn")?, find("pcen_mb")?, find("penv_mb")?, find("rmax_nm")?];
         Ok(Columns { header, needed, others })
@@ -49,22 +49,25 @@ impl FormatReader for Reader {
         row.fits(header)?;
         let [track, node, dt_h, lat, lon] = *needed;
         let track = row.field(track);
-        // Data frames write integers as 3.0 if one of them is missing.
+        // pandas writes integers as `3.0` if their column has missing values.
         let Ok(number) = row.field(node).trim_end_matches(".0").parse::<u64>() else {
-            return Err(fault(row.line, "bad-number", "`node` is a number that counts up by one within a track"));
+            return Err(fault(row.line, "bad-number", "`node` must be a non-negative integer"));
         };
         let first = !builder.is_current(track);
         if first {
             builder.start(row.line, track)?;
         } else if self.node.checked_add(1) != Some(number) {
-            let detail = format!("node {number} follows node {}; nodes of a track count up by one", self.node);
+            let detail = format!(
+                "node {number} follows node {}; nodes must be numbered consecutively within a track",
+                self.node
+            );
             return Err(fault(row.line, "not-ascending", &detail));
         }
         self.node = number;
         let step = if first { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
         let Some(step) = step else { return Err(fault(row.line, "bad-number", "`dt_h` is missing")) };
-        let other = |place: usize, name: &str, least: f64, most: f64| {
-            others[place].map_or(Ok(None), |at| row.optional(name, at, least, most))
+        let other = |column: usize, name: &str, min: f64, max: f64| {
+            others[column].map_or(Ok(None), |at| row.optional(name, at, min, max))
         };
         let found = [
             row.optional("lat", lat, -90.0, 90.0)?,

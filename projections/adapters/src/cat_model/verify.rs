@@ -1,7 +1,7 @@
-//! Checks of results: their form, and bounds of their values.
+//! Checks that results are well-formed and within physical bounds.
 //!
-//! The bounds never reject an honest result. The hub does not recompute cells, so it cannot see a wrong loss within the bounds; an audit on
-//! another agent can.
+//! The bounds never reject an honest result. The hub does not recompute events, so a wrong loss within the bounds can
+//! only be caught by a spot check.
 
 use super::elt::{ROW_BYTES, Row, rows};
 use super::formats::{Events, ShardResult, Stage, YEAR_BYTES, Years, decode};
@@ -10,7 +10,7 @@ use super::spec::Spec;
 use forge_event::ShardIndex;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// Bits for failed checks.
+/// Bit flags for failed checks.
 pub const FORM: u32 = 1;
 pub const COUNT: u32 = 1 << 1;
 pub const LENGTH: u32 = 1 << 2;
@@ -21,7 +21,7 @@ pub const HITS: u32 = 1 << 6;
 pub const DAMAGE: u32 = 1 << 7;
 pub const YEAR: u32 = 1 << 8;
 
-/// Checks a result without its blob.
+/// Runs the checks that do not need the result's blob.
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     let Some(part) = decode::<ShardResult>(result) else { return FORM };
     match stage(plan).range(shard) {
@@ -33,7 +33,7 @@ pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
 /// Checks the blob of a result.
 ///
 /// # Errors
-/// The blob cannot be read.
+/// Fails if the blob cannot be read.
 pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let Some(part) = decode::<ShardResult>(result) else { return Ok(FORM) };
     let stage = stage(plan);
@@ -56,7 +56,7 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
             let years = bytes.as_chunks::<YEAR_BYTES>().0.iter().map(|year| f64::from_le_bytes(*year));
             years.fold(0, |bits, year| bits | year_bits(stage, year))
         }
-        Stage::Part { .. } => panic!("a part is of a whole stage"),
+        Stage::Part { .. } => panic!("partial plans do not nest"),
     })
 }
 
@@ -64,15 +64,14 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
     let mut bits = 0;
     let mut hold = |bit: u32, holds: bool| bits |= if holds { 0 } else { bit };
     hold(CELLS, stage.grid.cell(cell) == (row.track, row.member));
-    hold(LOSS, is_plain(row.loss) && row.loss <= stage.total_value);
-    hold(WIND, is_plain(row.max_wind) && row.max_wind <= stage.wind_max);
+    hold(LOSS, is_non_negative(row.loss) && row.loss <= stage.total_value);
+    hold(WIND, is_non_negative(row.max_wind) && row.max_wind <= stage.wind_max);
     let hit = row.points_hit > 0;
     hold(HITS, row.points_hit <= stage.point_count);
     hold(HITS, hit == (row.max_wind > 0.0) && (!hit || row.max_wind >= spec.wind_threshold));
     hold(HITS, hit || row.loss == 0.0);
-    if is_plain(row.max_wind) {
-        // No point can lose more than the strongest wind allows. The margin is for rounding: one part in 10¹², and half of the smallest
-        // subnormal for each point.
+    if is_non_negative(row.max_wind) {
+        // No point's damage ratio can exceed that of the peak wind. The margin covers rounding and underflow.
         let most = spec.vulnerability.ratio_max(row.max_wind) * stage.total_value;
         hold(DAMAGE, row.loss <= most * (1.0 + 1e-12) + f64::MIN_POSITIVE);
     }
@@ -81,10 +80,10 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
 
 fn year_bits(stage: &Years, year: f64) -> u32 {
     let some = stage.loss_min > 0.0 && year >= stage.loss_min;
-    if is_plain(year) && (year == 0.0 || some) { 0 } else { YEAR }
+    if is_non_negative(year) && (year == 0.0 || some) { 0 } else { YEAR }
 }
 
-/// Finite and not negative, including -0.
-fn is_plain(value: f64) -> bool {
+/// Whether `value` is finite and has a positive sign, which excludes -0.
+fn is_non_negative(value: f64) -> bool {
     value.is_finite() && !value.is_sign_negative()
 }

@@ -1,4 +1,4 @@
-//! `cat_model`.
+//! Invalid and unusual `cat_model` specs and input files.
 
 use super::{Cases, Of, with};
 use forge_event::Digest;
@@ -23,7 +23,7 @@ pub fn add(cases: &mut Cases) {
     exposures(cases, &good);
 }
 
-/// A file of tracks in Forge Hub's own format.
+/// Stores a track file in the native CSV format.
 fn storms(cases: &Cases, rows: &str) -> Value {
     cases.keep(format!("{HEADER}{rows}").as_bytes())
 }
@@ -31,7 +31,7 @@ fn storms(cases: &Cases, rows: &str) -> Value {
 fn specs(of: &mut Of<'_>) {
     let table = |v: Value, mdr: Value| json!({"kind": "table", "v": v, "mdr": mdr});
     of.fields(
-        "fields that are missing, of another type or of no name",
+        "missing, mistyped or unknown fields",
         [
             ("/tracks", json!("blake3:00"), "", "bad-digest"),
             ("/tracks", json!(7), "", "wrong-type"),
@@ -52,7 +52,7 @@ fn specs(of: &mut Of<'_>) {
     );
     of.shard_cells(0, "out-of-range");
     of.fields(
-        "vulnerabilities that are none",
+        "invalid vulnerability curves",
         [
             ("/vulnerability/v_half", json!(20), "", "out-of-range"),
             ("/vulnerability/kind", json!("step"), "", "unknown-value"),
@@ -63,7 +63,7 @@ fn specs(of: &mut Of<'_>) {
         ],
     );
     of.fields(
-        "years and periods that are none",
+        "invalid years and return periods",
         [
             ("/years", json!(null), "", "missing-field"),
             ("/years", json!(0), "", "out-of-range"),
@@ -81,20 +81,20 @@ fn frequencies(cases: &mut Cases, good: &Value) {
     let rated = with(good, "/years", json!(null));
     let mut of = cases.of(KIND, &rated);
     of.fields(
-        "rates that do not fit the tracks",
+        "rates that do not match the tracks",
         [("/rates", json!([1, 1]), "", "length-mismatch"), ("/rates", json!([-1]), "/0", "out-of-range")],
     );
     let often = with(&with(&rated, "/rates", json!([900])), "/years_simulated", json!(10));
-    of.spec("more events a year than are simulated", often, "/rates", "out-of-range");
+    of.spec("total rate above the simulation limit", often, "/rates", "out-of-range");
     let five = (0..5).fold(String::new(), |rows, i| format!("{rows}{i},0,0,20,-70,60,980,1010,\n"));
     let many = with(&with(good, "/tracks", storms(cases, &five)), "/members", json!(1_000_000));
     let nothing = with(&with(good, "/members", json!(0)), "/include_original", json!(false));
     let long = storms(cases, "a,0,0,20,-70,60,980,1010,\na,1,9000,21,-71,60,980,1010,\n");
     let long = with(&with(good, "/tracks", long), "/dt_h", json!(0.01));
     let mut of = cases.of(KIND, good);
-    of.spec("too many cells, or none", many, "/members", "out-of-range");
-    of.spec("too many cells, or none", nothing, "/members", "out-of-range");
-    of.spec("more nodes than a track may have", long, "/dt_h", "out-of-range");
+    of.spec("too many events", many, "/members", "out-of-range");
+    of.spec("no events", nothing, "/members", "out-of-range");
+    of.spec("too many nodes after resampling", long, "/dt_h", "out-of-range");
 }
 
 fn tracks_alone(cases: &mut Cases, good: &Value) {
@@ -112,14 +112,14 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         ("negative values", "a,0,0,20,-70,-60,980,1010,\n", "out-of-range"),
         ("negative values", "a,0,0,20,-70,60,980,1010,-5\n", "out-of-range"),
         ("negative values", "a,0,0,20,-70,60,980,1010,\na,1,-6,21,-71,60,980,1010,\n", "out-of-range"),
-        ("lines that do not read", "a,0,0,20,7W,60,980,1010,\n", "bad-number"),
-        ("lines that do not read", "a,x,0,20,-70,60,980,1010,\n", "bad-number"),
-        ("lines that do not read", "a,0,0,20,-70,60,980,1010,9,1\n", "bad-line"),
-        ("lines that do not read", ",0,0,20,-70,60,980,1010,\n", "bad-line"),
+        ("malformed rows", "a,0,0,20,7W,60,980,1010,\n", "bad-number"),
+        ("malformed rows", "a,x,0,20,-70,60,980,1010,\n", "bad-number"),
+        ("malformed rows", "a,0,0,20,-70,60,980,1010,9,1\n", "bad-line"),
+        ("malformed rows", ",0,0,20,-70,60,980,1010,\n", "bad-line"),
         ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,2,6,21,-71,60,980,1010,\n", "not-ascending"),
         ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,0,6,21,-71,60,980,1010,\n", "not-ascending"),
-        ("nodes at one time", "a,0,0,20,-70,60,980,1010,\na,1,0,21,-71,60,980,1010,\n", "not-ascending"),
-        ("nodes at one time", "a,0,0,20,-70,60,980,1010,\na,1,1e-9,21,-71,60,980,1010,\n", "not-ascending"),
+        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,0,21,-71,60,980,1010,\n", "not-ascending"),
+        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,1e-9,21,-71,60,980,1010,\n", "not-ascending"),
         (
             "duplicated ids",
             "a,0,0,20,-70,60,980,1010,\nb,0,0,20,-70,60,980,1010,\na,0,0,20,-70,60,980,1010,\n",
@@ -133,8 +133,8 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
     let columns = cases.keep(b"track,node\n");
     let still = storms(cases, "a,0,0,20,-70,,980,1010,\n");
     let mut of = cases.of(KIND, good);
-    of.fields("a file of other columns", [("/tracks", columns, "", "missing-column")]);
-    of.taken("vmax missing, where pressure says it", "/tracks", still.clone());
+    of.fields("wrong columns", [("/tracks", columns, "", "missing-column")]);
+    of.taken("vmax missing but pressure present", "/tracks", still.clone());
     for wind in ["H80", "ER11"] {
         let spec = with(&with(good, "/tracks", still.clone()), "/wind", json!(wind));
         of.spec("vmax missing", with(&spec, "/strict", json!(true)), "/tracks", "missing-wind");
@@ -151,7 +151,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         ("lon 0..360 against +-180", "a,0,0,25,281,90,950,1010,\na,1,6,25,280,90,950,1010,\n"),
         ("pcen missing (-999)", "a,0,0,25,-79,90,-999,1010,\na,1,6,25,-80,90,950,1010,\n"),
         ("penv missing (-999)", "a,0,0,25,-79,90,950,-999,\na,1,6,25,-80,90,950,,\n"),
-        ("a row that ends early", "a,0,0,25,-79,90,950\na,1,6,25,-80,90,950\n"),
+        ("trailing fields omitted", "a,0,0,25,-79,90,950\na,1,6,25,-80,90,950\n"),
     ] {
         let tracks = storms(cases, rows);
         cases.of(KIND, good).taken(what, "/tracks", tracks);
@@ -164,7 +164,7 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
     for (format, text, code) in [
         ("hurdat2", String::from("nothing\n"), "bad-header"),
         ("hurdat2", format!("{NODE}\n"), "bad-header"),
-        ("hurdat2", String::from(STORM), "cut-short"),
+        ("hurdat2", String::from(STORM), "row-count-mismatch"),
         ("hurdat2", format!("{STORM}{}\n", NODE.replace("0824", "0832")), "bad-time"),
         ("hurdat2", format!("{STORM}{}\n", NODE.replace("25.5N", "25.5")), "bad-number"),
         ("hurdat2", format!("{STORM}{}\n", NODE.replace("922", "-999").replace("145", "-99")), "missing-pressure"),
@@ -178,7 +178,7 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
     ] {
         let tracks = cases.keep(text.as_bytes());
         let spec = with(&with(good, "/tracks", tracks), "/tracks_format", json!(format));
-        cases.of(KIND, good).spec("best tracks that do not read", spec, "/tracks", code);
+        cases.of(KIND, good).spec("malformed best tracks", spec, "/tracks", code);
     }
 }
 
@@ -186,11 +186,11 @@ fn exposures(cases: &mut Cases, good: &Value) {
     for (what, text, code) in [
         ("no exposure", "", "no-points"),
         ("no exposure", "lat,lon,value\n", "no-points"),
-        ("a file of other columns", "lat,lon\n1,2\n", "missing-column"),
-        ("lines that do not read", "lat,lon,value\n1,2,3,4\n", "bad-line"),
-        ("a file of other columns", "lat,lon,value,Value\n1,2,3,4\n", "duplicate-column"),
+        ("wrong columns", "lat,lon\n1,2\n", "missing-column"),
+        ("malformed rows", "lat,lon,value\n1,2,3,4\n", "bad-line"),
+        ("wrong columns", "lat,lon,value,Value\n1,2,3,4\n", "duplicate-column"),
         ("a value missing", "lat,lon,value\n1,2\n", "missing-value"),
-        ("lines that do not read", "lat,lon,value\n1,2,x\n", "bad-number"),
+        ("malformed rows", "lat,lon,value\n1,2,x\n", "bad-number"),
         ("negative values", "lat,lon,value\n1,2,-5\n", "out-of-range"),
         ("NaN", "lat,lon,value\n1,2,nan\n", "missing-value"),
         ("NaN", "lat,lon,value\n1,2,1e999\n", "not-finite"),

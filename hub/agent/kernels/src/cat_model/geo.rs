@@ -1,11 +1,11 @@
-//! Distances and directions on the earth: in a local plane, and along great circles.
+//! Distances and bearings on the sphere and in a local tangent plane.
 //!
-//! Latitudes and longitudes are in degrees, directions and arcs in radians.
+//! Positions are `(latitude, longitude)` in degrees. Bearings and arcs are in radians.
 
 use core::f64::consts::PI;
 use forge_adapters::cat_model::geo::wrapped;
 
-/// One degree of a great circle. Units: km.
+/// Length of one degree of a great circle.
 pub const DEGREE_KM: f64 = 111.12;
 const RADIANS: f64 = PI / 180.0;
 
@@ -14,14 +14,14 @@ pub fn radians(degrees: f64) -> f64 {
     degrees * RADIANS
 }
 
-/// East and north distance from one place to another, in the plane around `from`. Units: km. Places are (latitude, longitude).
+/// Returns the east and north offsets of `to` in the tangent plane at `from`.
 #[inline]
 pub fn offset_km(from: (f64, f64), to: (f64, f64)) -> (f64, f64) {
     let east = DEGREE_KM * wrapped(to.1 - from.1) * core_math::cos(radians(from.0));
     (east, DEGREE_KM * (to.0 - from.0))
 }
 
-/// Initial direction of the great circle between two places, clockwise from north.
+/// Returns the initial great-circle bearing, clockwise from north.
 pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
     let (lat1, lat2) = (radians(from.0), radians(to.0));
     let (sin_d, cos_d) = core_math::sincos(radians(to.1 - from.1));
@@ -29,7 +29,7 @@ pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
     core_math::atan2(sin_d * cos2, cos1 * sin2 - sin1 * cos2 * cos_d)
 }
 
-/// Arc of the great circle between two places, by the haversine formula.
+/// Returns the central angle between two positions, using the haversine formula.
 pub fn arc(from: (f64, f64), to: (f64, f64)) -> f64 {
     let half = |degrees: f64| core_math::sin(radians(degrees) / 2.0);
     let (lat, lon) = (half(to.0 - from.0), half(to.1 - from.1));
@@ -38,7 +38,7 @@ pub fn arc(from: (f64, f64), to: (f64, f64)) -> f64 {
     2.0 * core_math::asin(libm::sqrt(a.clamp(0.0, 1.0)))
 }
 
-/// The place at an `arc` from `from` in the direction `bearing`.
+/// Returns the position reached by traveling `arc` from `from` along `bearing`.
 pub fn destination(from: (f64, f64), bearing: f64, arc: f64) -> (f64, f64) {
     let (sin1, cos1) = core_math::sincos(radians(from.0));
     let (sin_a, cos_a) = core_math::sincos(arc);
@@ -53,13 +53,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offset_crosses_the_date_line() {
+    fn offset_crosses_the_antimeridian() {
         let (east, north) = offset_km((0.0, 179.5), (1.0, -179.5));
         assert_eq!((east, north), (DEGREE_KM, DEGREE_KM));
     }
 
     #[test]
-    fn a_destination_is_found_again() {
+    fn destination_inverts_arc_and_bearing() {
         for from in [(25.0, -80.0), (-30.0, 179.5), (0.0, 0.0), (69.0, 10.0)] {
             for bearing_given in [0.1, 1.5, -2.0, 3.0] {
                 let to = destination(from, bearing_given, 0.02);
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn numbers_at_the_poles_are_finite() {
-        for place in [(90.0, 0.0), (-90.0, 10.0)] {
-            let (east, north) = offset_km(place, (89.0, -179.0));
+        for position in [(90.0, 0.0), (-90.0, 10.0)] {
+            let (east, north) = offset_km(position, (89.0, -179.0));
             assert!(east.is_finite() && north.is_finite());
-            assert!(destination(place, 1.0, 0.01).0.is_finite() && bearing(place, place).is_finite());
+            assert!(destination(position, 1.0, 0.01).0.is_finite() && bearing(position, position).is_finite());
         }
     }
 }

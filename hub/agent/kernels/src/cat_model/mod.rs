@@ -1,4 +1,4 @@
-//! Runs a shard of `cat_model`: rows of the event loss table, or simulated years.
+//! The `cat_model` kernel: computes rows of the event loss table, or simulates years.
 
 mod geo;
 mod perturb;
@@ -19,23 +19,23 @@ use forge_adapters::cat_model::tracks::{NODE_BYTES, NODES_MAX, Node, TRACK_NODES
 use forge_adapters::exact_sum::Sum;
 use forge_event::Digest;
 
-/// Distances that are computed between two progress reports. They take a few milliseconds.
-const DISTANCES: usize = 50_000;
+/// Number of wind evaluations between progress reports, which takes a few milliseconds.
+const PROGRESS_INTERVAL: usize = 50_000;
 
 /// Runs a shard.
 ///
 /// # Errors
-/// [`Stop::BadPayload`] if the payload cannot be decoded, [`Stop::Failed`] if a blob is missing or not what the payload says.
+/// [`Stop::BadPayload`] if the payload is malformed, or [`Stop::Failed`] if a blob is missing or does not match it.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let work: Payload = decode(payload).ok_or(Stop::BadPayload)?;
     match work {
         Payload::Events { hazard, grid, tracks, points, point_count, first, count } => {
             let last = first.checked_add(count).ok_or(Stop::BadPayload)?;
-            let sound = hazard.vulnerability.is_sound()
+            let is_valid = hazard.vulnerability.is_valid()
                 && (1..=MEMBERS_MAX + 1).contains(&grid.cells_per_track)
                 && grid.first_member <= 1;
             let small = grid.tracks as usize <= TRACKS_MAX && point_count as usize <= POINTS_MAX;
-            if !sound || !small || !(1..=SHARD_CELLS_MAX).contains(&count) || last > grid.cells() {
+            if !is_valid || !small || !(1..=SHARD_CELLS_MAX).contains(&count) || last > grid.cells() {
                 return Err(Stop::BadPayload);
             }
             let bytes = host.blobs().whole(&points, POINTS_MAX as u64 * POINT_BYTES as u64)?;
@@ -55,7 +55,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 
 /// The error for a blob that does not match the payload.
 pub fn unreadable(what: &str) -> Stop {
-    Stop::failed("blob-unreadable", format!("{what} are not as the plan says"))
+    Stop::failed("blob-unreadable", format!("{what} do not match the plan"))
 }
 
 struct Shard {
@@ -65,7 +65,7 @@ struct Shard {
     tracks: Digest,
 }
 
-/// Reports progress after every [`DISTANCES`] distances.
+/// Reports progress every [`PROGRESS_INTERVAL`] wind evaluations.
 struct Progress<'a> {
     host: &'a mut dyn Host,
     cells_done: u64,
@@ -75,7 +75,7 @@ struct Progress<'a> {
 impl Progress<'_> {
     fn add(&mut self, distances: usize) -> Result<(), Stop> {
         self.distances += distances;
-        if self.distances >= DISTANCES {
+        if self.distances >= PROGRESS_INTERVAL {
             self.distances = 0;
             self.host.progress(self.cells_done)?;
         }
@@ -101,7 +101,7 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
             (None, 1..) => return Err(Stop::BadPayload),
             (_, 0) => None,
         };
-        highest_winds(shard, moved.as_deref().unwrap_or(&nodes), &mut winds, &mut progress)?;
+        footprint(shard, moved.as_deref().unwrap_or(&nodes), &mut winds, &mut progress)?;
         rows.extend_from_slice(&row(shard, &winds, track, member).encode());
         progress.cells_done += 1;
         progress.add(winds.len())?;
@@ -113,7 +113,7 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     Ok(encode(&ShardResult { cells: count, blob }))
 }
 
-/// Stores a checkpoint if the agent wants one.
+/// Stores a checkpoint if the host requests one.
 pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> Result<(), Stop> {
     if done < cells && host.wants_checkpoint(done, cells) {
         let blob = host.put(bytes)?;
@@ -122,7 +122,7 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
     Ok(())
 }
 
-/// Reads a track, resamples it if the spec says so, and fills in missing radii.
+/// Reads a track, resamples it if requested, and fills in missing radii.
 fn read_track(shard: &Shard, track: u32, host: &mut dyn Host) -> Result<Vec<Node>, Stop> {
     let end = |host: &mut dyn Host, track: Option<u32>| -> Result<u64, Stop> {
         let Some(track) = track else { return Ok(0) };
@@ -144,15 +144,15 @@ fn read_track(shard: &Shard, track: u32, host: &mut dyn Host) -> Result<Vec<Node
     Ok(nodes)
 }
 
-/// Computes the highest wind at each point.
-fn highest_winds(shard: &Shard, nodes: &[Node], winds: &mut [f64], progress: &mut Progress<'_>) -> Result<(), Stop> {
+/// Computes the event's footprint: the peak wind at each exposure point.
+fn footprint(shard: &Shard, nodes: &[Node], winds: &mut [f64], progress: &mut Progress<'_>) -> Result<(), Stop> {
     winds.fill(0.0);
     for storm in wind::storms(nodes, shard.hazard.wind) {
         let (from, to) = storm.lat_range();
         let from = shard.points.partition_point(|point| point.lat < from);
         let to = shard.points.partition_point(|point| point.lat <= to).max(from);
         let (points, winds) = (&shard.points[from..to], &mut winds[from..to]);
-        for (points, winds) in points.chunks(DISTANCES).zip(winds.chunks_mut(DISTANCES)) {
+        for (points, winds) in points.chunks(PROGRESS_INTERVAL).zip(winds.chunks_mut(PROGRESS_INTERVAL)) {
             for (point, wind) in points.iter().zip(winds.iter_mut()) {
                 *wind = wind.max(storm.at(point.lat, point.lon));
             }

@@ -1,8 +1,11 @@
-//! Perturbed tracks: a random walk along the original track.
+//! Generates synthetic tracks by a directed random walk along the original track.
 //!
-//! The first node is shifted. Then the direction of each step changes by a running sum of small random turns, and its length by a random factor.
-//! Random numbers: Philox with key `[seed, stream]` and counter `[1 + block, member, track, purpose]`.
-//! [`PURPOSE_START`]: word 0 shifts east, word 1 north. [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`]: word `i - 1` is for the step to node `i`.
+//! The first node is shifted. Each step's heading then changes by a running sum of small random turns, and its length
+//! by a random factor.
+//!
+//! Random numbers come from Philox with key `[seed, stream]` and counter `[1 + block, member, track, purpose]`. For
+//! [`PURPOSE_START`], words 0 and 1 are the east and north shifts. For [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`], word
+//! `i - 1` perturbs the step to node `i`.
 
 use super::geo;
 use crate::monte_carlo::as241::normal;
@@ -12,15 +15,15 @@ use forge_adapters::cat_model::formats::Perturb;
 use forge_adapters::cat_model::geo::wrapped;
 use forge_adapters::cat_model::tracks::Node;
 
-/// Purpose words of the counter. `monte_carlo` uses 0 and 1.
+/// Values of the counter's purpose word. `monte_carlo` uses 0 and 1.
 pub const PURPOSE_START: u64 = 2;
 pub const PURPOSE_DIRECTION: u64 = 3;
 pub const PURPOSE_SPEED: u64 = 4;
 
-/// A perturbed track ends where it comes closer to a pole than this. Units: degrees.
+/// Perturbed tracks are cut off poleward of this latitude.
 pub const LAT_MAX: f64 = 70.0;
 
-/// Correlated uniform numbers, from an autoregressive process of normal numbers.
+/// Autocorrelated uniform variates, from an AR(1) Gaussian process.
 struct CorrelatedUniforms<'a> {
     words: Words<'a>,
     correlation_1h: f64,
@@ -28,7 +31,7 @@ struct CorrelatedUniforms<'a> {
 }
 
 impl CorrelatedUniforms<'_> {
-    /// The next number, `dt_h` after the previous one.
+    /// Returns the next variate, `dt_h` hours after the previous one.
     fn uniform(&mut self, dt_h: f64) -> f64 {
         let fresh = normal(self.words.uniform());
         let z = match self.last {
@@ -39,12 +42,12 @@ impl CorrelatedUniforms<'_> {
             }
         };
         self.last = Some(z);
-        // The cumulative distribution function of the normal distribution.
+        // Standard normal CDF.
         0.5 * core_math::erfc(-z * core::f64::consts::FRAC_1_SQRT_2)
     }
 }
 
-/// The perturbed positions of a member. Other values do not change. Empty if the track starts beyond [`LAT_MAX`].
+/// Returns the track of one ensemble member, or no nodes if it starts beyond [`LAT_MAX`]. Only positions change.
 pub fn member(nodes: &[Node], perturb: &Perturb, key: &Key, track: u32, member: u32) -> Vec<Node> {
     let words = |purpose| Words::new(key, [member.into(), track.into(), purpose]);
     let mut moved = Vec::with_capacity(nodes.len());
@@ -52,25 +55,25 @@ pub fn member(nodes: &[Node], perturb: &Perturb, key: &Key, track: u32, member: 
     let mut start = words(PURPOSE_START);
     let mut shift = || perturb.max_shift_ini * (2.0 * start.uniform() - 1.0);
     let (east, north) = (shift(), shift());
-    let mut place = (first.lat + north, wrapped(first.lon + east));
-    if place.0.abs() > LAT_MAX {
+    let mut position = (first.lat + north, wrapped(first.lon + east));
+    if position.0.abs() > LAT_MAX {
         return moved;
     }
-    moved.push(Node { lat: place.0, lon: place.1, ..*first });
+    moved.push(Node { lat: position.0, lon: position.1, ..*first });
     let chain = |purpose, correlation_1h| CorrelatedUniforms { words: words(purpose), correlation_1h, last: None };
     let mut directions = chain(PURPOSE_DIRECTION, perturb.autocorr_ddirection);
     let mut speeds = chain(PURPOSE_SPEED, perturb.autocorr_dspeed);
-    let mut turned = 0.0;
+    let mut heading_change = 0.0;
     for pair in nodes.windows(2) {
         let (from, to) = ((pair[0].lat, pair[0].lon), (pair[1].lat, pair[1].lon));
         let dt_h = pair[1].dt_h;
-        turned += dt_h * perturb.max_ddirection * (2.0 * directions.uniform(dt_h) - 1.0);
+        heading_change += dt_h * perturb.max_ddirection * (2.0 * directions.uniform(dt_h) - 1.0);
         let longer = 1.0 + perturb.max_dspeed_rel * (2.0 * speeds.uniform(dt_h) - 1.0);
-        place = geo::destination(place, geo::bearing(from, to) + turned, geo::arc(from, to) * longer);
-        if place.0.abs() > LAT_MAX {
+        position = geo::destination(position, geo::bearing(from, to) + heading_change, geo::arc(from, to) * longer);
+        if position.0.abs() > LAT_MAX {
             break;
         }
-        moved.push(Node { lat: place.0, lon: place.1, ..pair[1] });
+        moved.push(Node { lat: position.0, lon: position.1, ..pair[1] });
     }
     moved
 }

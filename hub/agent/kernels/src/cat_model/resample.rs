@@ -1,13 +1,13 @@
-//! Resamples tracks at equal time steps, and fills in missing radii.
+//! Resamples tracks to a fixed time step and fills in missing radii.
 
 use alloc::vec::Vec;
 use forge_adapters::cat_model::geo::wrapped;
 use forge_adapters::cat_model::tracks::{Node, TRACK_NODES_MAX, resampled_count};
-use forge_adapters::cat_model::wind::USUAL_RMAX_NM;
+use forge_adapters::cat_model::wind::DEFAULT_RMAX_NM;
 
 /// Interpolates a track linearly at times 0, `dt_h`, 2·`dt_h`, … up to its last node.
 ///
-/// Shape: at most [`TRACK_NODES_MAX`] nodes.
+/// Returns at most [`TRACK_NODES_MAX`] nodes.
 pub fn resampled(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     let Some(first) = nodes.first() else { return Vec::new() };
     let hours: f64 = nodes.iter().map(|n| n.dt_h).sum();
@@ -22,27 +22,27 @@ pub fn resampled(nodes: &[Node], dt_h: f64) -> Vec<Node> {
             next += 1;
         }
         let Some(to) = nodes.get(next) else { break };
-        let share = ((at - before) / to.dt_h).clamp(0.0, 1.0);
-        found.push(between(&nodes[next - 1], to, share, dt_h));
+        let fraction = ((at - before) / to.dt_h).clamp(0.0, 1.0);
+        found.push(between(&nodes[next - 1], to, fraction, dt_h));
     }
     found
 }
 
-fn between(from: &Node, to: &Node, share: f64, dt_h: f64) -> Node {
-    // NaN if one of the two values is unknown, unless the time is exactly that of the other node.
+fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
+    // A missing value makes the result NaN, unless the time falls exactly on the other node.
     let mix = |a: f64, b: f64| {
-        if share <= 0.0 {
+        if fraction <= 0.0 {
             a
-        } else if share >= 1.0 {
+        } else if fraction >= 1.0 {
             b
         } else {
-            a + share * (b - a)
+            a + fraction * (b - a)
         }
     };
     Node {
         dt_h,
         lat: mix(from.lat, to.lat),
-        lon: wrapped(from.lon + share * wrapped(to.lon - from.lon)),
+        lon: wrapped(from.lon + fraction * wrapped(to.lon - from.lon)),
         vmax_kn: mix(from.vmax_kn, to.vmax_kn),
         pcen: mix(from.pcen, to.pcen),
         penv: mix(from.penv, to.penv),
@@ -50,17 +50,17 @@ fn between(from: &Node, to: &Node, share: f64, dt_h: f64) -> Node {
     }
 }
 
-/// Sets the usual radius of maximum wind where it is unknown. Units: nautical miles.
+/// Estimates each missing radius of maximum wind from the central pressure.
 pub fn fill_rmax(nodes: &mut [Node]) {
     for node in nodes.iter_mut().filter(|n| n.rmax_nm.is_nan()) {
-        node.rmax_nm = usual_rmax(node.pcen);
+        node.rmax_nm = default_rmax(node.pcen);
     }
 }
 
-fn usual_rmax(pcen: f64) -> f64 {
-    let above = USUAL_RMAX_NM.partition_point(|(p, _)| *p <= pcen);
-    match (above.checked_sub(1).map(|below| USUAL_RMAX_NM[below]), USUAL_RMAX_NM.get(above)) {
-        (None, _) => USUAL_RMAX_NM[0].1,
+fn default_rmax(pcen: f64) -> f64 {
+    let above = DEFAULT_RMAX_NM.partition_point(|(p, _)| *p <= pcen);
+    match (above.checked_sub(1).map(|below| DEFAULT_RMAX_NM[below]), DEFAULT_RMAX_NM.get(above)) {
+        (None, _) => DEFAULT_RMAX_NM[0].1,
         (Some((_, r)), None) => r,
         (Some((p0, r0)), Some((p1, r1))) => r0 + (r1 - r0) / (p1 - p0) * (pcen - p0),
     }
@@ -75,12 +75,12 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_equal_and_cross_the_date_line() {
+    fn steps_are_equal_and_cross_the_antimeridian() {
         let track = [node(0.0, 179.0, 990.0), node(6.0, -178.0, 984.0), node(3.0, -177.0, 990.0)];
         let found = resampled(&track, 2.0);
-        let places: Vec<(f64, f64)> = found.iter().map(|n| (n.lon, n.pcen)).collect();
+        let positions: Vec<(f64, f64)> = found.iter().map(|n| (n.lon, n.pcen)).collect();
         assert_eq!(
-            places,
+            positions,
             [(179.0, 990.0), (-180.0, 988.0), (-179.0, 986.0), (-178.0, 984.0), (-178.0 + 2.0 / 3.0, 988.0)]
         );
         assert!(found[1..].iter().all(|n| n.dt_h == 2.0) && found[0].dt_h == 0.0);
@@ -88,8 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn a_radius_is_linear_between_published_ones() {
-        assert_eq!([800.0, 872.0, 980.0, 1100.0].map(usual_rmax), [14.907318, 14.907318, 25.742142, 56.856522]);
+    fn default_radius_is_interpolated_from_pressure() {
+        assert_eq!([800.0, 872.0, 980.0, 1100.0].map(default_rmax), [14.907318, 14.907318, 25.742142, 56.856522]);
         let mut nodes = [node(0.0, 0.0, 960.0)];
         fill_rmax(&mut nodes);
         assert!((nodes[0].rmax_nm - 20.7345345).abs() < 1e-9);

@@ -1,7 +1,8 @@
-//! Simulates years: the number of events is Poisson distributed, and each event is drawn by its rate.
+//! Simulates annual losses: a Poisson number of events, each sampled in proportion to its rate.
 //!
-//! Random numbers: Philox with key `[seed, stream]` and counter `[1 + block, year, 0, 5]`. Word 0 of a year gives its number of events, by
-//! inverting the Poisson distribution. Word `k` gives event `k`: the first one whose cumulative rate exceeds `u · total rate`.
+//! Random numbers come from Philox with key `[seed, stream]` and counter `[1 + block, year, 0, 5]`. Word 0 determines
+//! the event count by inverting the Poisson CDF. Word `k` selects event `k`: the first whose cumulative rate exceeds
+//! `u · total rate`.
 
 use super::{checkpoint, unreadable};
 use crate::host::{Host, Stop};
@@ -11,15 +12,15 @@ use forge_adapters::cat_model::elt::floats;
 use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, encode};
 use forge_event::Digest;
 
-/// Purpose word of the counter.
+/// Value of the counter's purpose word.
 pub const PURPOSE_YEARS: u64 = 5;
-/// Years between two progress reports.
+/// Number of years between progress reports.
 const BATCH: u64 = 1024;
 
 /// Runs a shard.
 ///
 /// # Errors
-/// Errors of the host; `blob-unreadable` if the events do not match the payload.
+/// Fails if the host does, or with `blob-unreadable` if the events do not match the payload.
 pub fn run(
     events: &Digest,
     count: u64,
@@ -50,26 +51,26 @@ pub fn run(
     Ok(encode(&ShardResult { cells: years, blob }))
 }
 
-/// The event loss table, ready for drawing events.
+/// The event loss table, prepared for sampling.
 #[derive(Debug)]
 pub struct Table {
     losses: Vec<f64>,
     /// Cumulative rate of each event.
     rates: Vec<f64>,
-    /// Probability of at most 0, 1, 2, … events.
+    /// Poisson CDF of the annual event count.
     counts: Vec<f64>,
 }
 
 impl Table {
-    /// From each event's loss and cumulative rate; `None` if the rates do not ascend from 0 to about [`RATE_MAX`].
+    /// Takes each event's loss and cumulative rate. Returns `None` if the rates are unsorted or exceed [`RATE_MAX`].
     pub fn new(events: impl Iterator<Item = [f64; 2]>) -> Option<Table> {
         let (losses, rates): (Vec<f64>, Vec<f64>) = events.map(|[loss, rate]| (loss, rate)).unzip();
-        let sound = rates.iter().all(|rate| (0.0..=RATE_MAX + 1.0).contains(rate)) && rates.is_sorted();
-        let counts = counts(rates.last().copied().filter(|_| sound)?);
+        let is_valid = rates.iter().all(|rate| (0.0..=RATE_MAX + 1.0).contains(rate)) && rates.is_sorted();
+        let counts = counts(rates.last().copied().filter(|_| is_valid)?);
         Some(Table { losses, rates, counts })
     }
 
-    /// The total loss of a year, added up in the order of the draws.
+    /// Returns one year's aggregate loss, summed in sampling order.
     pub fn year(&self, key: &Key, year: u64) -> f64 {
         let mut words = Words::new(key, [year, 0, PURPOSE_YEARS]);
         let u = words.uniform();
@@ -78,7 +79,7 @@ impl Table {
         let mut sum = 0.0;
         for _ in 0..count {
             let mark = words.uniform() * all;
-            // If rounding makes the mark equal to the total, take the last event with a rate.
+            // If the draw rounds up to the total, pick the last event with a nonzero rate.
             let event = if mark < all {
                 self.rates.partition_point(|rate| *rate <= mark)
             } else {
@@ -90,7 +91,7 @@ impl Table {
     }
 }
 
-/// The cumulative Poisson distribution, up to where it stops growing in doubles.
+/// Tabulates the Poisson CDF until it stops increasing in double precision.
 fn counts(rate: f64) -> Vec<f64> {
     let mut p = core_math::exp(-rate);
     let mut sum = p;
@@ -100,7 +101,7 @@ fn counts(rate: f64) -> Vec<f64> {
         k += 1.0;
         p = p * rate / k;
         let next = sum + p;
-        // Below the mean, a term may be too small to count although later terms are not.
+        // Below the mean, a negligible term can be followed by significant ones.
         if next == sum && k >= rate {
             return counts;
         }
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_distribution_of_counts_ends_at_one() {
+    fn poisson_cdf_reaches_one() {
         for rate in [0.0, 1e-12, 0.3, 20.0, RATE_MAX] {
             let counts = counts(rate);
             assert!(counts.is_sorted() && (counts.last().expect("a count") - 1.0).abs() < 1e-12, "{rate}");
@@ -122,14 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn without_rates_nothing_happens() {
+    fn zero_total_rate_produces_no_loss() {
         let table = Table::new([[5.0, 0.0]].into_iter()).expect("rates");
         let key = Key::new(1, 2);
         assert!((0..100).all(|year| table.year(&key, year) == 0.0));
     }
 
     #[test]
-    fn an_event_without_a_rate_is_never_drawn() {
+    fn event_with_zero_rate_is_never_sampled() {
         let table = Table::new([[5.0, 0.0], [1.0, 3.0], [7.0, 3.0]].into_iter()).expect("rates");
         let key = Key::new(1, 2);
         let years: Vec<f64> = (0..2000).map(|year| table.year(&key, year)).collect();

@@ -1,6 +1,6 @@
-//! The checks find manipulated results, each with its own bit.
+//! Each kind of tampering with a result sets its own check bit.
 
-use super::{EXPOSURE, Job, TRACKS, usual};
+use super::{EXPOSURE, Job, TRACKS, base_spec};
 use forge_adapters::Registry;
 use forge_adapters::cat_model::elt::{ROW_BYTES, Row, rows};
 use forge_adapters::cat_model::formats::{Payload, ShardResult, Stage, Years, decode, encode};
@@ -14,9 +14,9 @@ use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
 
 #[test]
 fn a_wrong_row_is_flagged_by_its_bit() {
-    let job = Job::new(TRACKS, EXPOSURE, usual());
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
-    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let job = Job::new(TRACKS, EXPOSURE, base_spec());
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(5), slots: 1 }, &job.blobs);
     let plan = plan.expect("a plan").body;
     let known = adapter.metadata(&spec, &[&plan]);
@@ -30,7 +30,7 @@ fn a_wrong_row_is_flagged_by_its_bit() {
     let check = |rows: &[Row]| {
         let bytes: Vec<u8> = rows.iter().flat_map(Row::encode).collect();
         let result = encode(&ShardResult { cells: part.cells, blob: job.blobs.keep(&bytes) });
-        adapter.check_blobs(&spec, &plan, 0, &result, &job.blobs).expect("the blob is there")
+        adapter.check_blobs(&spec, &plan, 0, &result, &job.blobs).expect("the blob exists")
     };
     assert_eq!(check(&honest), 0);
     let hit = honest.iter().position(|row| row.loss > 0.0).expect("a row with a loss");
@@ -58,36 +58,36 @@ fn a_wrong_row_is_flagged_by_its_bit() {
 }
 
 #[test]
-fn a_damaged_payload_never_makes_a_kernel_panic() {
-    let mut spec = usual();
+fn corrupt_payload_never_panics() {
+    let mut spec = base_spec();
     spec["years_simulated"] = serde_json::json!(3);
     spec["vulnerability"] = serde_json::json!({"kind": "table", "v": [0, 50, 80], "mdr": [0, 0.2, 1]});
     let job = Job::new(TRACKS, EXPOSURE, spec);
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
-    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(1), slots: 1 }, &job.blobs);
     let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);
     let events = job
         .blobs
         .keep(&[[1.5f64, 0.25], [2.5, 0.5]].concat().into_iter().flat_map(f64::to_le_bytes).collect::<Vec<u8>>());
     let years = encode(&Payload::Years { events, event_count: 2, seed: 1, stream: 2, first: 3, count: 4 });
-    let mut refused = 0;
+    let mut rejected = 0;
     for payload in [payload, years] {
         assert!(kernel::run(&payload, &mut MemoryHost::new(&job.blobs)).is_ok());
         for bit in 0..payload.len() * 8 {
             let mut damaged = payload.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            refused += u32::from(kernel::run(&damaged, &mut MemoryHost::new(&job.blobs)).is_err());
+            rejected += u32::from(kernel::run(&damaged, &mut MemoryHost::new(&job.blobs)).is_err());
         }
         for cut in 0..payload.len() {
             assert_eq!(kernel::run(&payload[..cut], &mut MemoryHost::new(&job.blobs)), Err(Stop::BadPayload));
         }
     }
-    assert!(refused > 500, "{refused}");
+    assert!(rejected > 500, "{rejected}");
 }
 
 #[test]
-fn a_year_that_no_events_add_up_to_is_flagged() {
+fn impossible_annual_loss_is_flagged() {
     let stage = Years {
         shards: EqualShards { cells: 3, cells_per_shard: 3 },
         events: Digest::default(),
@@ -97,14 +97,14 @@ fn a_year_that_no_events_add_up_to_is_flagged() {
     };
     let plan = encode(&Stage::Years(stage));
     let blobs = MemoryBlobs::default();
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
-    let job = Job::new(TRACKS, EXPOSURE, usual());
-    let spec = adapter.check_spec(&job.spec, None).expect("a sound spec").spec;
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let job = Job::new(TRACKS, EXPOSURE, base_spec());
+    let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let check = |years: [f64; 3]| {
         let bytes: Vec<u8> = years.into_iter().flat_map(f64::to_le_bytes).collect();
         let result = encode(&ShardResult { cells: 3, blob: blobs.keep(&bytes) });
         assert_eq!(adapter.check_result(&spec, &plan, 0, &result), 0);
-        adapter.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob is there")
+        adapter.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob exists")
     };
     assert_eq!(check([0.0, 1.5, 4.0]), 0);
     for bad in [-0.0, -1.5, 1.0, f64::NAN, f64::INFINITY] {

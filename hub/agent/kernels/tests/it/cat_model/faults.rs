@@ -1,6 +1,6 @@
-//! Error messages for bad inputs, and files with random damage.
+//! Error messages for invalid inputs, and robustness against random corruption.
 
-use super::{EXPOSURE, Job, TRACKS, usual};
+use super::{EXPOSURE, Job, TRACKS, base_spec};
 use forge_adapters::Registry;
 use forge_conformance::MemoryBlobs;
 use forge_projections::adapter::{Adapters, SpecFault};
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 const HEADER: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n";
 
 fn check(job: &Job) -> Result<String, Vec<SpecFault>> {
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let checked = adapter.check_spec(&job.spec, None)?;
     adapter.check_inputs(&checked.spec, &job.blobs)?;
-    Ok(String::from_utf8(checked.spec).expect("canonical JSON is text"))
+    Ok(String::from_utf8(checked.spec).expect("canonical JSON is UTF-8"))
 }
 
-/// The usual spec with a field changed or removed.
+/// Returns the base job with one spec field changed or removed.
 fn with(at: &str, value: Value) -> Job {
-    let mut job = Job::new(TRACKS, EXPOSURE, usual());
+    let mut job = Job::new(TRACKS, EXPOSURE, base_spec());
     let (parent, name) = at.rsplit_once('/').expect("a pointer");
     let parent = job.spec.pointer_mut(parent).and_then(Value::as_object_mut).expect("the parent is an object");
     match value.as_str() {
@@ -32,20 +32,20 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
     let mut job = with("/wind_threshold", json!("REMOVE"));
     let [tracks, exposure] = ["tracks", "exposure"].map(|name| job.spec[name].clone());
     job.spec["stream"] = json!("7");
-    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":null,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7}"#;
+    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":null,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7,"strict":false}"#;
     let start = format!(r#"{{"tracks":{tracks},"tracks_format":"csv","exposure":{exposure}"#);
     assert_eq!(check(&job), Ok(start + expected));
 }
 
 #[test]
-fn a_fault_in_a_file_names_its_line() {
+fn file_errors_include_the_line_number() {
     for (rows, line) in [("a,0,0,20,-70,60,98,1010,\n", "line 2"), ("a,0,0,20,-70,60,980,1010,\na,1,,20\n", "line 3")] {
-        let faults = check(&Job::new(&format!("{HEADER}{rows}"), EXPOSURE, usual())).expect_err("a bad line");
+        let faults = check(&Job::new(&format!("{HEADER}{rows}"), EXPOSURE, base_spec())).expect_err("a bad line");
         assert!(faults[0].detail.starts_with(line), "{faults:?}");
     }
-    let faults = check(&Job::new(TRACKS, "lat,lon,value\n1,2,3\n1,2,x\n", usual())).expect_err("a bad line");
+    let faults = check(&Job::new(TRACKS, "lat,lon,value\n1,2,3\n1,2,x\n", base_spec())).expect_err("a bad line");
     assert!(faults[0].detail.starts_with("line 3"), "{faults:?}");
-    let mut missing = Job::new(TRACKS, EXPOSURE, usual());
+    let mut missing = Job::new(TRACKS, EXPOSURE, base_spec());
     missing.blobs = MemoryBlobs::default();
     let faults = check(&missing).expect_err("there are no blobs");
     assert!(faults.iter().all(|f| f.code == "blob-missing") && faults.len() == 2);
@@ -69,7 +69,7 @@ fn arbitrary_bytes_never_panic() {
                 let at = noise() as usize % bytes.len();
                 bytes[at] = noise() as u8;
             }
-            let mut spec = usual();
+            let mut spec = base_spec();
             spec["tracks_format"] = json!(format);
             let mut job = Job::new("", EXPOSURE, spec);
             job.spec["tracks"] = json!(job.blobs.keep(&bytes).to_string());

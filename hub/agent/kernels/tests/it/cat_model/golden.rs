@@ -1,6 +1,6 @@
-//! Frozen encodings of a small job. Existing golden files never change.
+//! Golden encodings of a small job.
 
-use super::{Job, usual};
+use super::{Job, base_spec};
 use forge_adapters::Registry;
 use forge_conformance::MemoryHost;
 use forge_event::digest::hex;
@@ -12,15 +12,15 @@ const TRACKS: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n\
     a,0,0,24.5,-78,130,930,1010,\na,1,6,25.4,-80.5,145,922,1010,9\nb,0,0,26,-79,60,985,1010,\nb,1,3,26.5,-80,65,980,1010,\n";
 const EXPOSURE: &str = "lat,lon,value\n25.7,-80.2,1000000\n26.1,-80.1,250000.5\n27,-80.5,1\n";
 
-/// For each stage the plan, and the payload, result and accumulator of the first shard; then the document.
-fn frozen() -> String {
-    let mut spec = usual();
+/// Renders each stage's plan and its first shard's payload, result and accumulator, then the result document.
+fn encodings() -> String {
+    let mut spec = base_spec();
     (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(1.5), json!("H10"));
     let job = Job::new(TRACKS, EXPOSURE, spec);
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
-    let spec = adapter.check_spec(&job.spec, Some(5)).expect("a sound spec").spec;
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let spec = adapter.check_spec(&job.spec, Some(5)).expect("valid spec").spec;
     let hints = PlanHints { shard_cells: Some(5), slots: 1 };
-    let mut text = String::from_utf8(spec.clone()).expect("canonical JSON is text") + "\n";
+    let mut text = String::from_utf8(spec.clone()).expect("canonical JSON is UTF-8") + "\n";
     let mut done: Vec<(Vec<u8>, u64, Box<dyn Accumulator>)> = Vec::new();
     for last in [false, true] {
         let stages: Vec<FinishedStage<'_>> = shown(&done);
@@ -39,7 +39,7 @@ fn frozen() -> String {
         done.push((plan.body, plan.shard_count, accumulator));
     }
     let document = adapter.reduce(&JobProgress { spec: &spec, stages: &shown(&done) }, &job.blobs).expect("a document");
-    text + &String::from_utf8(document).expect("a document is text") + "\n"
+    text + &String::from_utf8(document).expect("a document is UTF-8") + "\n"
 }
 
 fn shown(done: &[(Vec<u8>, u64, Box<dyn Accumulator>)]) -> Vec<FinishedStage<'_>> {
@@ -53,7 +53,7 @@ fn shown(done: &[(Vec<u8>, u64, Box<dyn Accumulator>)]) -> Vec<FinishedStage<'_>
 }
 
 #[test]
-fn cat_models_are_frozen() {
-    let found = frozen();
-    assert_eq!(found, include_str!("../../golden/cat_model.txt"), "the frozen bytes changed; found:\n{found}");
+fn encodings_match_the_golden_file() {
+    let found = encodings();
+    assert_eq!(found, include_str!("../../golden/cat_model.txt"), "golden file mismatch; got:\n{found}");
 }

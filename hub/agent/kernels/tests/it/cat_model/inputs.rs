@@ -1,10 +1,10 @@
 //! Unusual but valid inputs.
 
-use super::{EXPOSURE, Job, TRACKS, usual};
+use super::{EXPOSURE, Job, TRACKS, base_spec};
 use serde_json::{Value, json};
 
 const HEADER: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n";
-/// A storm from 178° east to 178° west: (latitude, longitude, maximum wind, pressure), every six hours.
+/// A 6-hourly track across the antimeridian, as `(latitude, longitude, maximum wind, pressure)`.
 const STORM: [(f64, f64, u32, u32); 4] =
     [(15.0, 178.0, 80, 960), (15.5, 179.5, 90, 950), (16.0, -179.0, 95, 945), (16.5, -177.5, 90, 950)];
 const POINTS: [(f64, f64, u32); 3] = [(15.25, 179.0, 1000), (16.5, -179.5, 2000), (15.75, -178.75, 500)];
@@ -23,7 +23,7 @@ fn points(lat: impl Fn(f64) -> f64, lon: impl Fn(f64) -> f64) -> String {
 }
 
 fn run(tracks: &str, points: &str, change: impl Fn(&mut Value)) -> (Job, Value) {
-    let mut spec = usual();
+    let mut spec = base_spec();
     change(&mut spec);
     let job = Job::new(tracks, points, spec);
     let document = job.run();
@@ -35,7 +35,7 @@ fn same(x: f64) -> f64 {
 }
 
 #[test]
-fn results_do_not_depend_on_how_longitudes_are_written() {
+fn results_do_not_depend_on_the_longitude_convention() {
     let east = |lon: f64| if lon < 0.0 { lon + 360.0 } else { lon };
     for dt_h in [Value::Null, json!(1.5)] {
         let change = |spec: &mut Value| spec["dt_h"] = dt_h.clone();
@@ -47,7 +47,7 @@ fn results_do_not_depend_on_how_longitudes_are_written() {
 }
 
 #[test]
-fn the_south_mirrors_the_north() {
+fn southern_hemisphere_mirrors_the_northern() {
     let south = |lat: f64| -lat;
     let original = |spec: &mut Value| spec["members"] = json!(0);
     let (_, north) = run(&tracks(same, same), &points(same, same), original);
@@ -63,7 +63,7 @@ fn unequal_steps_are_accepted_and_gaps_cause_warnings() {
 }
 
 #[test]
-fn one_node_has_no_wind() {
+fn single_node_track_has_no_wind() {
     let one = format!("{HEADER}a,0,0,15.2,179,90,950,1010,\n");
     let (job, document) = run(&one, &points(same, same), |spec| spec["wind_threshold"] = json!(0));
     assert!(job.rows(&document).iter().all(|row| (row.loss, row.max_wind, row.points_hit) == (0.0, 0.0, 0)));
@@ -82,7 +82,7 @@ fn points_out_of_reach_have_no_loss() {
             }
         }
         assert_eq!(document["aal"]["bits"], "0x0000000000000000");
-        assert!(document["warnings"][0].as_str().expect("text").starts_with("all losses are zero"));
+        assert!(document["warnings"][0].as_str().expect("a string").starts_with("all losses are zero"));
     }
 }
 
@@ -93,7 +93,7 @@ fn a_storm_at_the_pole_has_finite_winds() {
     let (job, document) = run(&format!("{HEADER}{rows}"), exposure, |spec| spec["members"] = json!(2));
     let rows = job.rows(&document);
     assert!(rows.iter().all(|row| row.max_wind.is_finite()));
-    // Members that start beyond 70 degrees are empty.
+    // Members that start poleward of 70° are empty.
     assert!(rows[1..].iter().all(|row| row.points_hit == 0));
 }
 
@@ -102,11 +102,11 @@ fn a_central_pressure_above_the_environment_causes_a_warning() {
     let text = tracks(same, same).replace(",1010,", ",940,");
     let (job, document) = run(&text, &points(same, same), |spec| spec["members"] = json!(0));
     assert_eq!(job.rows(&document)[0].points_hit, 0);
-    assert!(document["warnings"][0].as_str().expect("text").starts_with("4 track points with central pressure"));
+    assert!(document["warnings"][0].as_str().expect("a string").starts_with("4 track points with central pressure"));
 }
 
 #[test]
-fn too_few_years_and_cells_show_as_null() {
+fn statistics_are_null_with_too_few_years_or_members() {
     let (_, document) = run(TRACKS, EXPOSURE, |spec| {
         (spec["members"], spec["years_simulated"]) = (json!(0), json!(30));
     });
@@ -119,7 +119,7 @@ fn too_few_years_and_cells_show_as_null() {
 }
 
 #[test]
-fn three_formats_of_one_storm_give_the_same_result() {
+fn all_track_formats_produce_the_same_result() {
     // Hurricane Andrew, from the official best track.
     let nodes = [
         ("19920824", "0000", 25.4, -78.3, 125, 930),

@@ -18,15 +18,15 @@ const TRACKS: &str = include_str!("../../../../../../tests/oracles/data/cat_mode
 const EXPOSURE: &str = include_str!("../../../../../../tests/oracles/data/cat_model_exposure.csv");
 const ORACLE: &str = include_str!("../../../../../../tests/oracles/data/cat_model.json");
 
-/// Analytic vulnerability; the original tracks and three perturbed members of each.
-fn usual() -> Value {
+/// The base spec: analytic vulnerability, and each original track plus three perturbed members.
+fn base_spec() -> Value {
     json!({"members": 3, "dt_h": null, "wind": "H08", "wind_threshold": 17.5, "years": 10, "return_periods": [10, 50],
         "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "seed": 42,
         "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3, "max_ddirection": 0.00873, "autocorr_dspeed": 0.85,
             "autocorr_ddirection": 0.5}})
 }
 
-/// A job with blobs of its own.
+/// A job and its blob store.
 struct Job {
     blobs: MemoryBlobs,
     spec: Value,
@@ -44,20 +44,20 @@ impl Job {
     }
 
     fn bench(&self, groupings: &[Option<u64>]) -> TestJob<'_> {
-        let adapter = Registry.newest("cat_model").expect("the family is built in");
+        let adapter = Registry.newest("cat_model").expect("a built-in kind");
         let (spec, groupings) = (self.spec.clone(), groupings.to_vec());
         TestJob { adapter, spec, groupings, blobs: &self.blobs, run: &kernel::run }
     }
 
     fn run(&self) -> Value {
-        let document = self.bench(&[None]).job(None, false).expect("the job ends well");
+        let document = self.bench(&[None]).job(None, false).expect("the job succeeds");
         serde_json::from_slice(&document).expect("a document is JSON")
     }
 
-    /// The event loss table: track, member, loss, maximum wind, points hit.
+    /// Parses the ELT that a result document refers to.
     fn rows(&self, document: &Value) -> Vec<elt::Row> {
         let digest: Digest = document["elt"]["digest"].as_str().expect("a digest").parse().expect("a digest");
-        let csv = String::from_utf8(self.blobs.get(&digest).expect("the table is kept")).expect("CSV is text");
+        let csv = String::from_utf8(self.blobs.get(&digest).expect("the table is stored")).expect("CSV is UTF-8");
         assert_eq!(document["elt"]["bytes"], csv.len());
         let mut lines = csv.lines();
         assert_eq!(lines.next(), Some(elt::HEADER.trim_end()));
@@ -69,7 +69,7 @@ fn row(line: &str) -> elt::Row {
     let fields: Vec<&str> = line.split(',').collect();
     let float = |at: usize| {
         let float: f64 = fields[at].parse().expect("a float");
-        assert_eq!(format!("0x{:016x}", float.to_bits()), fields[at + 1], "the bits are those of the text");
+        assert_eq!(format!("0x{:016x}", float.to_bits()), fields[at + 1], "the bits column matches the decimal column");
         float
     };
     let count = |at: usize| fields[at].parse().expect("a count");
@@ -84,10 +84,10 @@ fn float(value: &Value) -> f64 {
     value.as_f64().expect("a number")
 }
 
-/// Equal up to the precision of Python's elementary functions.
+/// Asserts equality up to the precision of Python's math functions.
 fn near(found: f64, expected: f64, what: &str) {
     let scale = expected.abs().max(1e-6);
-    assert!((found - expected).abs() <= 1e-9 * scale, "{what}: {found:?} is not {expected:?}");
+    assert!((found - expected).abs() <= 1e-9 * scale, "{what}: got {found:?}, expected {expected:?}");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn cat_models_conform() {
 }
 
 #[test]
-fn event_losses_equal_those_of_python() {
+fn event_losses_match_the_python_oracle() {
     for case in oracle() {
         let job = Job::new(TRACKS, EXPOSURE, case["spec"].clone());
         let document = job.run();
@@ -112,13 +112,13 @@ fn event_losses_equal_those_of_python() {
             let ids = [row.track, row.member, row.points_hit].map(f64::from);
             assert_eq!(ids, [0, 1, 4].map(|at| float(&expected[at])), "{expected}");
             near(row.loss, float(&expected[2]), "loss");
-            near(row.max_wind, float(&expected[3]), "highest wind");
+            near(row.max_wind, float(&expected[3]), "maximum wind");
         }
     }
 }
 
 #[test]
-fn curves_equal_those_of_python() {
+fn curves_match_the_python_oracle() {
     for case in oracle() {
         let document = Job::new(TRACKS, EXPOSURE, case["spec"].clone()).run();
         let value = |list: &str, i: usize, field: &str| float(&document[list][i][field]["value"]);
@@ -132,7 +132,7 @@ fn curves_equal_those_of_python() {
             let (low, high) = (value("aep", i, "low"), value("aep", i, "high"));
             let (panjer, width) = (float(&expected["panjer"]), float(&expected["width"]));
             assert!(low <= value("aep", i, "loss") && value("aep", i, "loss") <= high);
-            // The reference rounds each loss to 1/2000 of the largest, and a year has several.
+            // Panjer's recursion rounds each loss to 1/2000 of the largest, and a year can have several.
             assert!(
                 low - 2.0 * width <= panjer && panjer <= high + 2.0 * width,
                 "{low:?} {panjer:?} {high:?} of {expected}"
@@ -143,13 +143,13 @@ fn curves_equal_those_of_python() {
 }
 
 #[test]
-fn winds_and_losses_equal_those_of_climada() {
+fn winds_and_losses_match_climada() {
     let oracle: Value =
         serde_json::from_str(include_str!("../../../../../../tests/oracles/data/cat_model_climada.json"))
             .expect("the oracle writes JSON");
     for (wind, expected) in oracle["models"].as_object().expect("models") {
         for kind in ["analytic", "table"] {
-            let mut spec = usual();
+            let mut spec = base_spec();
             (spec["members"], spec["wind"], spec["wind_threshold"]) = (json!(0), json!(wind), json!(0));
             if kind == "table" {
                 spec["vulnerability"] = json!({"kind": "table", "v": oracle["v"], "mdr": oracle["mdr"]});

@@ -1,13 +1,13 @@
-//! Tables in the forms that other programs write: the result is the same, and gaps are filled with a warning.
+//! CSV dialects written by other tools produce the same result, and gaps are filled with a warning.
 
-use super::{EXPOSURE, Job, TRACKS, float, near, usual};
+use super::{EXPOSURE, Job, TRACKS, base_spec, float, near};
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
 use forge_projections::adapter::{Adapters, SpecFault};
 use serde_json::{Value, json};
 
 fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
-    let mut job = Job::new("", "", usual());
+    let mut job = Job::new("", "", base_spec());
     job.spec["tracks_format"] = json!(format);
     job.spec["tracks"] = json!(job.blobs.keep(tracks).to_string());
     job.spec["exposure"] = json!(job.blobs.keep(exposure).to_string());
@@ -15,25 +15,25 @@ fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
 }
 
 fn faults(job: &Job) -> Vec<SpecFault> {
-    let adapter = Registry.newest("cat_model").expect("the family is built in");
-    let checked = adapter.check_spec(&job.spec, None).expect("the spec is sound");
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let checked = adapter.check_spec(&job.spec, None).expect("valid spec");
     adapter.check_inputs(&checked.spec, &job.blobs).err().unwrap_or_default()
 }
 
-/// The document without its warnings, and the warnings.
+/// Runs a job and splits the warnings from the rest of the result.
 fn document_and_warnings(job: &Job) -> (Value, Vec<String>) {
     let mut document = job.run();
     let warnings = document["warnings"].take();
-    (document, serde_json::from_value(warnings).expect("a list of texts"))
+    (document, serde_json::from_value(warnings).expect("a list of strings"))
 }
 
-/// The table with other separators, decimal marks or line ends.
+/// Rewrites each row of a CSV table.
 fn rewritten(table: &str, row: impl Fn(Vec<&str>) -> String) -> String {
     table.lines().map(|line| row(line.split(',').collect())).collect()
 }
 
 #[test]
-fn separators_and_line_ends_do_not_change_a_result() {
+fn separators_and_line_endings_do_not_change_a_result() {
     let expected = job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes()).run();
     let quoted = |fields: Vec<&str>| format!("\"{}\",\"a \"\"b\"\", c\nd\"\r\n", fields.join("\",\""));
     let german = |fields: Vec<&str>| format!(" {} ;;\n", fields.join(" ; ").replace('.', ","));
@@ -43,12 +43,12 @@ fn separators_and_line_ends_do_not_change_a_result() {
     };
     type Rewrite<'a> = &'a dyn Fn(&str) -> Vec<u8>;
     let forms: [(&str, Rewrite<'_>); 6] = [
-        ("quotes, and a column more", &|table| rewritten(table, quoted).into_bytes()),
+        ("quotes and an extra column", &|table| rewritten(table, quoted).into_bytes()),
         ("semicolons and decimal commas", &|table| rewritten(table, german).into_bytes()),
-        ("tabs, other columns first, CR alone", &|table| rewritten(table, reversed).into_bytes()),
+        ("tabs, reordered columns, CR line endings", &|table| rewritten(table, reversed).into_bytes()),
         ("Latin-1", &|table| rewritten(table, reversed).chars().map(|c| c as u8).collect()),
         ("a byte order mark, comments and blank lines", &|table| {
-            format!("\u{feff}# from a friend\r\n\r\n{}\r\n,,\r\n# end", table.replace('\n', "\r\n")).into_bytes()
+            format!("\u{feff}# exported\r\n\r\n{}\r\n,,\r\n# end", table.replace('\n', "\r\n")).into_bytes()
         }),
         ("UTF-16", &|table| format!("\u{feff}{table}").encode_utf16().flat_map(u16::to_le_bytes).collect()),
     ];
@@ -62,7 +62,7 @@ fn tables_written_by_python_are_parsed_exactly() {
     let oracle = include_str!("../../../../../../tests/oracles/data/tables.json");
     let cases: Vec<Value> = serde_json::from_str(oracle).expect("the oracle writes JSON");
     for case in cases {
-        let text = case["text"].as_str().expect("a text");
+        let text = case["text"].as_str().expect("a string");
         let document = job("csv", TRACKS.as_bytes(), text.as_bytes()).run();
         assert_eq!(document["total_value"]["value"], case["total"], "{text}");
     }
@@ -73,7 +73,7 @@ const KATRINA: [(u32, f64, f64, u32, u32); 4] =
     [(6, 28.8, -89.5, 110, 913), (9, 29.3, -89.5, 110, 918), (12, 29.6, -89.5, 110, 923), (15, 30.2, -89.5, 95, 935)];
 const GULF: &[u8] = b"lat,lon,value\n30.0,-90.0,1000000\n30.4,-89.1,500000\n";
 
-/// A file in NOAA's format; `row` writes a node.
+/// Builds a NOAA-style file, formatting each node with `row`.
 fn noaa(header: &str, row: impl Fn(&str, f64, f64, u32, u32) -> String) -> String {
     let rows = KATRINA.iter().map(|(hour, lat, lon, wind, pressure)| {
         row(&format!("2005-08-29 {hour:02}:00:00"), *lat, *lon, *wind, *pressure)
@@ -82,7 +82,7 @@ fn noaa(header: &str, row: impl Fn(&str, f64, f64, u32, u32) -> String) -> Strin
 }
 
 #[test]
-fn best_tracks_are_read_as_the_usual_tools_save_them() {
+fn ibtracs_exports_from_common_tools_are_accepted() {
     const HEADER: &str = "SID,SEASON,BASIN,NAME,ISO_TIME,LAT,LON,WMO_WIND,WMO_PRES,TRACK_TYPE";
     const UNITS: &str = " ,Year, , , ,degrees_north,degrees_east,kts,mb, ";
     let main = |basin: &'static str| {
@@ -93,13 +93,13 @@ fn best_tracks_are_read_as_the_usual_tools_save_them() {
     let original = noaa(&format!("{HEADER}\n{UNITS}"), main("NA"));
     let expected = document_and_warnings(&job("ibtracs", original.as_bytes(), GULF));
     assert!(expected.0["aal"]["value"].as_f64() > Some(0.0));
-    let mut turned: Vec<String> = noaa(HEADER, main("NA")).lines().map(String::from).collect();
-    turned[1..].reverse();
+    let mut backwards: Vec<String> = noaa(HEADER, main("NA")).lines().map(String::from).collect();
+    backwards[1..].reverse();
     for (what, text) in [
         ("without units", noaa(HEADER, main("NA"))),
-        ("the basin lost by pandas", noaa(HEADER, main(""))),
+        ("basin dropped by pandas", noaa(HEADER, main(""))),
         (
-            "no basin at all",
+            "no basin column",
             noaa("sid,time,lat,lon,usa_wind,usa_pres", |time, lat, lon, wind, pres| {
                 format!("2005236N23285,{time},{lat},{lon},{wind}.0,{pres}.0\n")
             }),
@@ -125,14 +125,14 @@ fn best_tracks_are_read_as_the_usual_tools_save_them() {
                 |time, lat, lon, wind, pres| format!("{time},{lat},{lon},3.0,0.0,{wind}.0,{pres}.0,1010.0\n"),
             ),
         ),
-        ("the last node first", turned.join("\n")),
+        ("reverse chronological order", backwards.join("\n")),
     ] {
         assert_eq!(document_and_warnings(&job("ibtracs", text.as_bytes(), GULF)), expected, "{what}");
     }
 }
 
 #[test]
-fn alternating_rows_of_storms_are_separated() {
+fn interleaved_storms_are_separated() {
     let rows = |lon: f64, id: &'static str| {
         noaa("", move |time, lat, _, wind, pres| format!("{id},{time},{lat},{lon},{wind},{pres}\n"))
     };
@@ -144,7 +144,7 @@ fn alternating_rows_of_storms_are_separated() {
 }
 
 #[test]
-fn pressures_every_six_hours_are_interpolated() {
+fn six_hourly_pressures_are_interpolated() {
     const HEADER: &str = "SID,ISO_TIME,LAT,LON,WMO_WIND,WMO_PRES";
     let of = |gaps: bool| {
         let text = noaa(HEADER, |time, lat, lon, wind, pres| {
@@ -156,7 +156,11 @@ fn pressures_every_six_hours_are_interpolated() {
     let (whole, gaps) = (document_and_warnings(&of(false)), document_and_warnings(&of(true)));
     // 918 lies between 913 and 923.
     assert_eq!(gaps.0, whole.0);
-    assert_eq!(gaps.1[0], "1 nodes without a central pressure: interpolated (the first in line 3)");
+    assert!(
+        gaps.1[0].starts_with("1 missing central pressure(s) interpolated") && gaps.1[0].contains("line 3"),
+        "{:?}",
+        gaps.1
+    );
     let mut strict = of(true);
     strict.spec["strict"] = json!(true);
     let found = faults(&strict);
@@ -178,7 +182,7 @@ fn missing_pressures_are_estimated_from_winds() {
     let given = document_and_warnings(&job("hurdat2", given.as_bytes(), EXPOSURE.as_bytes())).0;
     assert!(float(&given["aal"]["value"]) > 0.0);
     near(float(&document["aal"]["value"]), float(&given["aal"]["value"]), "aal");
-    assert_eq!(warnings[0], "2 nodes without a central pressure: estimated from their wind (the first in line 2)");
+    assert!(warnings[0].starts_with("2 missing central pressure(s) estimated from wind speed"), "{warnings:?}");
 }
 
 #[test]
@@ -188,19 +192,20 @@ fn invalid_rows_are_skipped_with_a_warning() {
         + "19920824, 1500,  , HU, 25.6 ,  82.2W, 115,  950, -999, -999,\n19920824, 1200,  , HU, 25.6N,  81.2W, 115,  951,\n";
     let (document, warnings) = document_and_warnings(&job("hurdat2", odd.as_bytes(), EXPOSURE.as_bytes()));
     assert_eq!(document, whole.0);
-    assert_eq!(warnings[0], "1 rows that do not read: left out (the first in line 5: `lat` ends with N or S)");
-    assert!(warnings[1].starts_with("1 nodes at the time of another one"), "{warnings:?}");
+    assert!(warnings[0].starts_with("1 malformed row(s) skipped"), "{warnings:?}");
+    assert!(warnings[0].contains("line 5: `lat` must end with N or S"), "{warnings:?}");
+    assert!(warnings[1].starts_with("1 track point(s) skipped because of a duplicate time"), "{warnings:?}");
 }
 
 #[test]
-fn a_storm_that_cannot_be_used_keeps_its_place() {
+fn unusable_storm_keeps_its_track_index() {
     let nothing = "AL011851,            UNNAMED,      2,\n\
         18510825, 0000,  , HU, 25.4N,  79.3W, -99, -999,\n18510825, 0600, L, HU, 25.6N,  80.3W, -99, -999,\n";
     let both = job("hurdat2", format!("{nothing}{ANDREW}").as_bytes(), EXPOSURE.as_bytes());
     let (document, warnings) = document_and_warnings(&both);
     let rows = both.rows(&document);
     assert!(rows.len() == 8 && rows[..4].iter().all(|row| row.loss == 0.0) && rows[4].loss > 0.0);
-    assert!(warnings[0].starts_with("1 storms with neither pressures nor winds"), "{warnings:?}");
+    assert!(warnings[0].starts_with("1 storm(s) assigned zero loss"), "{warnings:?}");
     let alone = faults(&job("hurdat2", nothing.as_bytes(), EXPOSURE.as_bytes()));
     assert_eq!((alone[0].code, alone.len()), ("missing-pressure", 1));
 }
@@ -211,11 +216,12 @@ fn points_without_a_value_are_skipped_with_a_warning() {
     let (document, warnings) = document_and_warnings(&job("csv", TRACKS.as_bytes(), gaps.as_bytes()));
     assert_eq!(document, document_and_warnings(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0);
     let line = EXPOSURE.lines().count() + 1;
-    assert_eq!(warnings[0], format!("3 points without `lat`, `lon` or `value`: left out (the first in line {line})"));
+    assert!(warnings[0].starts_with("3 exposure point(s) skipped"), "{warnings:?}");
+    assert!(warnings[0].contains(&format!("line {line}")), "{warnings:?}");
 }
 
 #[test]
-fn rates_may_come_as_a_blob() {
+fn rates_can_be_a_npy_blob() {
     let tracks = TRACKS.lines().skip(1).filter(|line| line.split(',').nth(1) == Some("0")).count();
     let rates: Vec<f64> = (0..tracks).map(|i| 0.01 + i as f64 / 64.0).collect();
     let mut job = job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes());
