@@ -1,7 +1,7 @@
-"""Principal components by `eofs` and NumPy: of fields that a formula gives, and of the two real files that `eofs` ships.
+"""Reference EOFs from `eofs` and NumPy, for synthetic fields and for the two real files that ship with `eofs`.
 
-Only small derived numbers are written: eigenvalues, some entries of the patterns and series. The fields of the formula are
-made of integers and of + - * / alone, so that other languages get the same doubles.
+Only small derived values are stored: the eigenvalues and a sample of the EOF and PC entries. The synthetic fields use only
+integers and basic arithmetic, so other languages compute the same doubles.
 """
 
 import json
@@ -20,7 +20,7 @@ FILES = pathlib.Path(eofs.__file__).parent / "examples" / "example_data"
 
 
 def field(samples, rows, columns, seed):
-    """Three patterns that drift, an annual-like step, and noise."""
+    """Return three fixed patterns with varying amplitudes, plus noise."""
     out = numpy.empty((samples, rows, columns))
     for s in range(samples):
         for r in range(rows):
@@ -34,7 +34,7 @@ def field(samples, rows, columns, seed):
 
 
 def masked(values):
-    """The same points in every sample."""
+    """Mask the same grid points in every sample."""
     out = values.copy()
     rows, columns = values.shape[1:]
     for r in range(rows):
@@ -45,7 +45,7 @@ def masked(values):
 
 
 def with_gaps(values):
-    """Single samples miss a point here and there."""
+    """Mask scattered grid points in individual samples."""
     out = values.copy()
     for s, r, c in numpy.ndindex(values.shape):
         if (s * 7 + r * 13 + c * 29) % 97 == 0:
@@ -54,12 +54,12 @@ def with_gaps(values):
 
 
 def latitudes(rows):
-    """Descending, both poles left out."""
+    """Return descending latitudes that exclude the poles."""
     return [80.0 - 160.0 * r / (rows - 1) for r in range(rows)]
 
 
 def signed(patterns, series):
-    """Our rule: the largest entry, after rounding to 40 bits, is positive; the first one wins a tie."""
+    """Apply our sign convention: the largest entry, rounded to 40 bits, is positive. Ties go to the first."""
     for k in range(len(patterns)):
         flat = patterns[k].ravel()
         keys = [0 if numpy.isnan(x) else (numpy.abs(x).view(numpy.uint64).item() + (1 << 12)) >> 13 for x in flat]
@@ -70,7 +70,7 @@ def signed(patterns, series):
 
 
 def by_eofs(values, weights, modes, ddof=1):
-    """Values, patterns in weighted space, series, total variance, North's errors, reconstruction."""
+    """Return the eigenvalues, weighted EOFs, PCs, total variance, North's errors and reconstruction."""
     solver = Eof(values, weights=weights, center=True, ddof=ddof)
     patterns = numpy.ma.filled(solver.eofs(neofs=modes), numpy.nan)
     series = numpy.ma.filled(solver.pcs(npcs=modes), numpy.nan)
@@ -88,7 +88,7 @@ def by_eofs(values, weights, modes, ddof=1):
 
 
 def by_numpy(members, weights, modes):
-    """Each member about its own mean: `eofs` has no such choice."""
+    """Center each member on its own mean, which `eofs` does not support."""
     anomalies = numpy.concatenate([m - m.mean(axis=0) for m in members]) * weights
     flat = anomalies.reshape(len(anomalies), -1)
     valid = ~numpy.isnan(flat[0])
@@ -113,18 +113,18 @@ def by_numpy(members, weights, modes):
 
 
 def digits(x):
-    """More digits than are compared, fewer than depend on the machine."""
+    """Round to more digits than the tests compare, but fewer than vary between machines."""
     return float(f"{x:.13g}")
 
 
 def entries(array, count):
-    """About that many entries, by their place in C order; null where masked."""
+    """Return about `count` entries with their C-order indices. Masked entries are null."""
     flat = numpy.asarray(array, dtype=float).ravel()
     step = max(1, len(flat) // count)
     return [[i, None if numpy.isnan(flat[i]) else digits(flat[i])] for i in range(0, len(flat), step)]
 
 
-def told(name, how, result, count):
+def summarize(name, how, result, count):
     row = {"name": name, **how}
     for key in ["eigenvalues", "variance_fraction", "north_error"]:
         row[key] = [digits(x) for x in result[key]]
@@ -150,23 +150,23 @@ def generated():
         weight = {"none": None, "cos_lat": cos, "sqrt_cos_lat": numpy.sqrt(cos)}[weights]
         how = {"members": [samples], "shape": shape, "mask": mask, "weights": weights, "modes": modes, "offset": offset,
                "center": "grand"}
-        rows.append(told(name, how, by_eofs(values, weight, modes), 150))
-    # Centred, a point that one sample misses is missing in all.
+        rows.append(summarize(name, how, by_eofs(values, weight, modes), 150))
+    # After centering, a grid point that is missing in one sample is missing in all.
     samples, shape, modes = 20, (6, 8), 4
     cos = numpy.cos(numpy.deg2rad(latitudes(shape[0])))[:, numpy.newaxis]
     how = {"members": [samples], "shape": shape, "mask": True, "gaps": True, "weights": "sqrt_cos_lat", "modes": modes,
            "offset": 0.0, "center": "grand"}
     values = with_gaps(masked(field(samples, *shape, seed=3)))
-    rows.append(told("points that some samples miss", how, by_eofs(values, numpy.sqrt(cos), modes), 150))
+    rows.append(summarize("points that some samples miss", how, by_eofs(values, numpy.sqrt(cos), modes), 150))
     for center in ["grand", "member"]:
         sizes, shape, modes = [11, 7, 12], (6, 8), 4
-        # Each member has a level of its own, which the grand mean leaves in and the member's mean takes out.
+        # Each member has its own offset, which only per-member centering removes.
         members = [masked(field(n, *shape, seed=10 * i) + 2.0 * i) for i, n in enumerate(sizes)]
         weight = numpy.sqrt(numpy.cos(numpy.deg2rad(latitudes(shape[0]))))[:, numpy.newaxis]
         how = {"members": sizes, "shape": shape, "mask": True, "weights": "sqrt_cos_lat", "modes": modes, "offset": 0.0,
                "center": center}
         result = by_eofs(numpy.concatenate(members), weight, modes) if center == "grand" else by_numpy(members, weight, modes)
-        rows.append(told(f"an ensemble about the {center} mean", how, result, 150))
+        rows.append(summarize(f"an ensemble about the {center} mean", how, result, 150))
     return rows
 
 
@@ -181,12 +181,12 @@ def real():
         weight = numpy.sqrt(numpy.cos(numpy.deg2rad(latitude)).clip(0.0, 1.0))[:, numpy.newaxis]
         how = {"var": var, "weights": weights, "modes": 5, "n": values.shape[0], "p": values[0].size,
                "p_valid": int((~numpy.isnan(values[0])).sum())}
-        rows.append(told(name, how, by_eofs(values, None if weights == "none" else weight, 5), 150))
+        rows.append(summarize(name, how, by_eofs(values, None if weights == "none" else weight, 5), 150))
     return rows
 
 
 def close(found, expected, key=""):
-    """The last bits of LAPACK depend on the machine, so numbers are compared as the Rust tests do."""
+    """Compare with a tolerance, like the Rust tests, because LAPACK's last bits vary between machines."""
     if isinstance(expected, dict):
         return found.keys() == expected.keys() and all(close(found[k], expected[k], k) for k in expected)
     if isinstance(expected, list):

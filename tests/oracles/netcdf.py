@@ -1,8 +1,8 @@
-"""How netCDF4-python reads numbers with all kinds of attributes (`data/netcdf_attributes.json`), and one field saved in all the
-ways that climate files use (`data/netcdf/`, written by netCDF4-python and h5py).
+"""Reference decoding of NetCDF attributes by netCDF4-python (`data/netcdf_attributes.json`), and one field stored in every
+common way (`data/netcdf/`, written by netCDF4-python and h5py).
 
-The values are eighths, so that no packing changes them, and every file must give the same result. With --check the committed
-files are read back by netCDF4-python and compared with the field.
+The values are multiples of 1/8, so packing is exact and every file must produce the same result. With --check, the committed
+files are read back with netCDF4-python and compared with the field.
 """
 
 import itertools
@@ -34,7 +34,7 @@ PACKED = VALUES * 8 - 4
 
 
 def save(name, dtype, values, attributes=None, *, kind="NETCDF4", unlimited=("time",), group="", fill=None, **how):
-    """A file with the field as `t`, its latitudes, and what else such files have."""
+    """Write the field as `t`, along with its coordinates and typical ancillary variables."""
     with netCDF4.Dataset(FOLDER / name, "w", format=kind) as file:
         for dimension, length in [("time", SAMPLES), ("lat", ROWS), ("lon", COLUMNS), ("strlen", 4)]:
             file.createDimension(dimension, None if dimension in unlimited else length)
@@ -54,7 +54,7 @@ def save(name, dtype, values, attributes=None, *, kind="NETCDF4", unlimited=("ti
 
 
 def save_by_h5py(name):
-    """The newest superblock, and a chunk index that the NetCDF library does not write."""
+    """Write a file with the latest superblock version and a chunk index that the NetCDF library never produces."""
     with h5py.File(FOLDER / name, "w", libver="latest") as file:
         file["lat"] = latitudes(ROWS)
         file["lat"].attrs["units"] = "degrees_north"
@@ -67,9 +67,9 @@ def save_by_h5py(name):
 
 
 def numbers(dtype, stored, attributes):
-    """The stored numbers as netCDF4-python gives them, null where they are masked."""
+    """Return the stored values as decoded by netCDF4-python, with null where they are masked."""
     with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        # It says that an attribute is not used.
+        # netCDF4-python warns about the attributes that it ignores.
         warnings.simplefilter("ignore")
         path = pathlib.Path(folder) / "one.nc"
         with netCDF4.Dataset(path, "w", format="NETCDF3_CLASSIC") as file:
@@ -106,7 +106,7 @@ def attribute_cases():
                      {"valid_min": (dtype, 0), "valid_max": (dtype, 2), "valid_range": (dtype, [-2, 99])}]:
             yield dtype, stored[dtype], more
             yield dtype, stored[dtype], {**more, "scale_factor": ("f8", 0.1)}
-            # NumPy refuses the fill value that netCDF4-python has for unsigned bytes.
+            # NumPy rejects netCDF4-python's default fill value for unsigned bytes.
             if dtype[0] == "i" and (dtype != "i1" or "_FillValue" in more):
                 yield dtype, stored[dtype], {**more, "_Unsigned": ("text", "true")}
     for word in ["true", "True", "TRUE", "false", "1"]:
@@ -131,7 +131,7 @@ def main():
     save("float.nc", "f4", stored(VALUES, 1e20), fill=1e20, chunksizes=(5, 3, 4), fletcher32=True, **deflated)
     save("packed.nc", "i2", short, packing, fill=-30000, chunksizes=(1, 5, 7), **deflated)
     save("big_endian.nc", ">i4", stored(PACKED, -(2**31) + 1), packing, endian="big", **deflated)
-    # The numbers above 32767 stand as negative ones.
+    # Values above 32767 are stored as negative numbers.
     large = stored(PACKED + 33000, 40001).astype("u2").view("i2")
     shifted = {"scale_factor": 0.125, "add_offset": 0.5 - 33000 / 8, "_Unsigned": "True"}
     save("unsigned.nc", "i2", large, shifted, fill=numpy.uint16(40001).view("i2"), **deflated)
@@ -153,8 +153,8 @@ def check():
             found = file["model/run/t" if path.name == "group.nc" else "t"][:]
         found = numpy.ma.filled(found.astype("f8"), numpy.nan)
         if not numpy.array_equal(found, VALUES, equal_nan=True):
-            sys.exit(f"{path.name}: netCDF4-python does not read the field from it")
-        print(f"{path.name}: the field")
+            sys.exit(f"{path.name}: netCDF4-python does not decode to the expected field")
+        print(f"{path.name}: ok")
 
 
 if __name__ == "__main__":

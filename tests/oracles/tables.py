@@ -1,4 +1,4 @@
-"""Tables of exposures in several CSV dialects, written by CPython's `csv`, and the totals of their values."""
+"""Exposure tables in several CSV dialects, written by CPython's `csv` module, with their total values."""
 
 import csv
 import io

@@ -1,4 +1,4 @@
-//! Runs a shard of `climate_pca`. The hub calls the same functions of `forge-adapters` to recompute a few values.
+//! The `climate_pca` kernel. The numerical code is in `forge-adapters`, because the hub also uses it to check results.
 
 use crate::host::{Host, Stop};
 use alloc::vec;
@@ -17,15 +17,15 @@ use forge_event::{Digest, ShardIndex};
 /// Runs a shard with [`ReferenceGemm`].
 ///
 /// # Errors
-/// [`Stop`].
+/// See [`run_with`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     run_with(payload, host, &ReferenceGemm)
 }
 
-/// Runs a shard.
+/// Runs a shard with the given matrix multiplication routine.
 ///
 /// # Errors
-/// [`Stop`]: cancelled, invalid payload, or a blob is not available.
+/// Fails if the shard is cancelled, the payload is malformed or a blob is unavailable.
 pub fn run_with(payload: &[u8], host: &mut dyn Host, gemm: &dyn Gemm) -> Result<Vec<u8>, Stop> {
     let Payload { body, shard } = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let (invalid, part) = part(&body, shard, host, gemm)?;
@@ -41,7 +41,7 @@ fn part(
 ) -> Result<(Option<InvalidValue>, Vec<f64>), Stop> {
     let (ensemble, reader) = (&body.ensemble, &mut HostBlobs(host));
     let part = match &body.stage {
-        // The agent converts files itself, because that needs `std`.
+        // Conversion needs `std`, so the agent's executor handles it.
         Stage::Convert { .. } => return Err(Stop::BadPayload),
         Stage::Mean { .. } => match mean::means(reader, ensemble, body.run(shard))? {
             Means::Found(means) => means,
@@ -55,8 +55,8 @@ fn part(
             let packed = doubles(reader, matrix, 0, packed_len(*order))?;
             let matrix = Symmetric { order: *order as usize, packed };
             let pairs = matrix.largest(*modes as usize, &mut || reader.progress(0))?;
-            let sound = pairs.filter(|pairs| certificate::violations(&matrix, pairs) == 0);
-            sound.ok_or_else(|| Stop::failed(NOT_CONVERGED, "the eigenvectors do not pass their own checks"))?.flat()
+            let valid = pairs.filter(|pairs| certificate::violations(&matrix, pairs) == 0);
+            valid.ok_or_else(|| Stop::failed(NOT_CONVERGED, "the computed eigenpairs failed verification"))?.flat()
         }
         Stage::Project { centering, basis, order, modes, pairs, reconstruct, .. } => {
             let pairs = project::read_pairs(reader, pairs, *order, *modes)?;
@@ -69,7 +69,7 @@ fn part(
     Ok((None, part))
 }
 
-/// Reads blobs through the agent.
+/// Reads blobs through the host.
 struct HostBlobs<'a>(&'a mut dyn Host);
 
 impl BlobReader for HostBlobs<'_> {

@@ -68,7 +68,8 @@ pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
 fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {
     let count = tracks.len();
     if spec.strict && tracks.notes.capped > 0 {
-        let detail = format!("central pressure exceeds environmental pressure at {} track point(s)", tracks.notes.capped);
+        let detail =
+            format!("central pressure exceeds environmental pressure at {} track point(s)", tracks.notes.capped);
         faults.add("/spec/tracks", "out-of-range", detail, "fix the file, or turn off `strict`");
     }
     if (count as u64).saturating_mul(spec.cells_per_track()) > CELLS_MAX {
@@ -93,7 +94,8 @@ fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {
     if let Some(dt_h) = spec.dt_h {
         let hours = tracks.each().map(|nodes| nodes.iter().map(|n| n.dt_h).sum::<f64>()).fold(0.0, f64::max);
         if tracks::resampled_count(hours, dt_h) > TRACK_NODES_MAX as f64 {
-            let detail = format!("resampling a {hours:?}-hour track would exceed the limit of {TRACK_NODES_MAX} track points");
+            let detail =
+                format!("resampling a {hours:?}-hour track would exceed the limit of {TRACK_NODES_MAX} track points");
             faults.add(
                 "/spec/dt_h",
                 "out-of-range",

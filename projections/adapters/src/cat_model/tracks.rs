@@ -300,7 +300,8 @@ impl Builder {
         for Storm { line, nodes } in self.storms {
             let mut parsed = sorted_by_time(nodes, &mut self.warnings)?;
             if parsed.len() > TRACK_NODES_MAX {
-                let detail = format!("track has {} track points, which exceeds the limit of {TRACK_NODES_MAX}", parsed.len());
+                let detail =
+                    format!("track has {} track points, which exceeds the limit of {TRACK_NODES_MAX}", parsed.len());
                 return Err(fault(line, "too-many-nodes", &detail));
             }
             gaps::fill(&mut parsed, wind, &mut self.warnings);

@@ -1,6 +1,6 @@
-//! Decodes a NetCDF variable as its attributes describe it: sign, packing, missing values, valid range.
+//! Interprets the NetCDF attributes that affect a variable's values: `_Unsigned`, packing, fill values and valid range.
 //!
-//! Source: NetCDF Users Guide, "Attribute Conventions". Where it leaves a choice, this follows netCDF4-python.
+//! Source: NetCDF Users Guide, "Attribute Conventions". Where it is ambiguous, we follow netCDF4-python.
 
 use super::ensemble::ValueRules;
 use super::netcdf::{AttributeValue, Variable};
@@ -10,19 +10,19 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The format's default fill value for float and double: 0x1.ep+122.
+/// NetCDF's default fill value for `float` and `double`: 0x1.ep+122.
 const FLOAT_FILL: f64 = f64::from_bits(0x479e_0000_0000_0000);
 
-/// How stored numbers become values.
+/// How to turn a variable's stored values into physical values.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Decoding {
     pub number: Number,
     /// `scale_factor` and `add_offset`.
     pub packing: Option<(f64, f64)>,
-    /// Stored numbers that mark missing values.
+    /// Stored values that denote missing data.
     pub missing: Vec<f64>,
     pub rules: ValueRules,
-    /// Attributes that were ignored, and why.
+    /// One message per ignored attribute.
     pub warnings: Vec<String>,
 }
 
@@ -30,11 +30,15 @@ impl Decoding {
     /// Reads the attributes of a variable.
     ///
     /// # Errors
-    /// The variable holds text, or its packing attributes are invalid.
+    /// Fails if the variable is not numeric or its packing attributes are invalid.
     pub fn of(variable: &Variable) -> Result<Decoding, FileFault> {
         let name = shown(&variable.name);
         let Some(number) = variable.kind else {
-            return Err(FileFault::new("not-numeric", format!("`{name}` holds text"), "name a variable of numbers"));
+            return Err(FileFault::new(
+                "not-numeric",
+                format!("`{name}` is a character variable"),
+                "choose a numeric variable",
+            ));
         };
         let unsigned = match number {
             Number::BigI8 => Some(Number::BigU8),
@@ -57,12 +61,12 @@ impl Decoding {
 struct Stored<'a> {
     variable: &'a Variable,
     number: Number,
-    /// `_Unsigned` is set: negative stored numbers are large positive ones.
+    /// Whether `_Unsigned` is set, so that negative stored values stand for large positive ones.
     unsigned: bool,
 }
 
 impl Stored<'_> {
-    /// `value` as a stored number; `None` if the type cannot represent it.
+    /// Converts `value` to the stored type, or returns `None` if it is not representable.
     fn stored(&self, value: f64) -> Option<f64> {
         let bits = 8 * self.number.bytes() as i32;
         let (low, high) = match self.number {
@@ -71,20 +75,20 @@ impl Stored<'_> {
             Number::BigI8 | Number::BigI16 | Number::BigI32 | Number::BigI64 => (-power(bits - 1), power(bits - 1)),
             _ => (0.0, power(bits)),
         };
-        // 2⁶³ and 2⁶⁴ are what the largest integers round to.
+        // The largest 64-bit integers round up to 2⁶³ and 2⁶⁴.
         let fits = value >= low && (value < high || (value == high && bits == 64));
         let whole = fits && value as i128 as f64 == value;
         whole.then_some(if self.unsigned && value < 0.0 { value + power(bits) } else { value })
     }
 
-    /// `_FillValue` or the format's default, and every `missing_value`.
+    /// Returns `_FillValue` (or the default fill value) and every `missing_value`.
     fn missing(&self) -> Vec<f64> {
         let numbers = |name: &str| match self.variable.attribute(name) {
             Some(AttributeValue::Numbers(_, numbers)) if !numbers.is_empty() => Some(numbers.as_slice()),
             _ => None,
         };
         let default = match self.number {
-            // With `_Unsigned`, the default is an ordinary number.
+            // With `_Unsigned`, the default fill value is ordinary data.
             _ if self.unsigned => None,
             Number::BigI8 => Some(-127.0),
             Number::BigI16 => Some(-32767.0),
@@ -108,7 +112,7 @@ impl Stored<'_> {
         missing
     }
 
-    /// Smallest and largest valid number, from `valid_range` or else `valid_min` and `valid_max`.
+    /// Returns `valid_range`, falling back to `valid_min` and `valid_max`.
     fn valid_range(&self, warnings: &mut Vec<String>) -> Option<(f64, f64)> {
         let mut limits = |name: &str, count: usize| -> Option<Vec<f64>> {
             let found = self.variable.attribute(name)?;
@@ -116,7 +120,7 @@ impl Stored<'_> {
                 AttributeValue::Numbers(_, numbers) if numbers.len() == count => numbers.as_slice(),
                 _ => &[],
             };
-            // Accept exact values only. Others refer to unpacked values or another precision.
+            // Limits that are not exactly representable refer to unpacked values or to another precision.
             let exact = |value: &f64| {
                 let signed = Stored { unsigned: false, ..*self }.stored(*value);
                 signed.filter(|stored| stored == value).and_then(|_| self.stored(*value))
@@ -125,7 +129,7 @@ impl Stored<'_> {
             let usable = exact.filter(|exact| exact.len() == count);
             if usable.is_none() {
                 warnings.push(format!(
-                    "`{name}` of `{}` was not applied: it must be {count} number(s) of the variable's own type",
+                    "ignored attribute `{name}` of `{}`: expected {count} value(s) of the variable's type",
                     shown(&self.variable.name)
                 ));
             }
@@ -143,13 +147,13 @@ impl Stored<'_> {
     }
 }
 
-/// 2 to the power of `exponent`, from 0 to 64.
+/// Returns 2^`exponent`, for exponents from 0 to 64.
 fn power(exponent: i32) -> f64 {
     (1u128 << exponent) as f64
 }
 
-/// `scale_factor` and `add_offset`. Results are rounded to single precision where NumPy would: no operand is wider,
-/// and at least one is a float.
+/// Returns `scale_factor` and `add_offset`, and records in `rules` where NumPy would compute in single precision:
+/// when one operand is a `float32` and neither is wider.
 fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Result<Option<(f64, f64)>, FileFault> {
     let number = |name: &str| match variable.attribute(name) {
         None => Ok(None),
@@ -157,8 +161,8 @@ fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Resul
             Ok(Some((*kind, numbers[0])))
         }
         Some(_) => {
-            let detail = format!("`{name}` of `{}` is not one finite number", shown(&variable.name));
-            let fix = "write `scale_factor` and `add_offset` as numbers (with ncatted, or in xarray's encoding)";
+            let detail = format!("`{name}` of `{}` must be a single finite number", shown(&variable.name));
+            let fix = "fix the attribute with `ncatted` or through xarray's `encoding`";
             Err(FileFault::new("bad-packing", detail, fix))
         }
     };
@@ -172,7 +176,7 @@ fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Resul
     let product = match scale {
         None => stored,
         Some((kind, _)) if single(stored, kind) => Number::BigF32,
-        // Factor 1 and offset 0 only change the type.
+        // With scale 1 and offset 0, netCDF4-python only casts to the attribute's type.
         Some((Number::BigF32, _)) if packing == (1.0, 0.0) && offset.is_some() => Number::BigF32,
         Some(_) => Number::BigF64,
     };

@@ -1,24 +1,24 @@
-//! Access to blobs for functions that run on agents and in the hub.
+//! Blob access for the numerical code that the agents and the hub share.
 
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// Reads ranges of blobs.
+/// Reads byte ranges from blobs.
 pub trait BlobReader {
     type Error: From<Fault>;
 
-    /// Fills `buffer` from offset `first` of a blob.
+    /// Fills `buffer` from a blob, starting at offset `first`.
     ///
     /// # Errors
-    /// The blob is not available or too short.
+    /// Fails if the blob is unavailable or too short.
     fn read(&mut self, blob: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Self::Error>;
 
     /// Reports progress. Must be called every few milliseconds.
     ///
     /// # Errors
-    /// The work was cancelled.
+    /// Fails if the shard has been cancelled.
     fn progress(&mut self, cells_done: u64) -> Result<(), Self::Error>;
 }
 
@@ -37,7 +37,7 @@ impl BlobReader for HubBlobs<'_> {
     }
 }
 
-/// Reads `count` little-endian doubles, starting with number `first` of the blob.
+/// Reads `count` little-endian doubles, starting at element `first`.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -47,12 +47,12 @@ pub fn doubles<S: BlobReader>(reader: &mut S, blob: &Digest, first: u64, count: 
     Ok(bytes.chunks_exact(8).map(|b| f64::from_le_bytes(b.try_into().expect("chunks of eight bytes"))).collect())
 }
 
-/// Little-endian encoding with canonical NaNs.
+/// Encodes values as little-endian doubles, with canonical NaNs.
 pub fn bytes_of(values: &[f64]) -> Vec<u8> {
     values.iter().flat_map(|value| canonical(*value).to_le_bytes()).collect()
 }
 
-/// Replaces any NaN by the canonical one.
+/// Replaces any NaN with the canonical NaN.
 pub fn canonical(value: f64) -> f64 {
     if value.is_nan() { f64::from_bits(crate::json::CANONICAL_NAN) } else { value }
 }

@@ -1,8 +1,7 @@
-//! Centering: weights and means of all points, stored as one blob, and anomalies computed with them.
+//! The centering blob, which holds each grid point's weight and time mean, and the anomalies computed from it.
 //!
-//! Shape of the blob (doubles): the weight of each point, then [`Ensemble::means_per_point`] times the mean of each
-//! point. A mean is NaN if the point is missing in all samples, and +∞ if it is missing in some. Both kinds of points
-//! are masked.
+//! The blob is an array of doubles: all weights, followed by [`Ensemble::means_per_point`] arrays of means. A mean is
+//! NaN if the point is missing in every sample and +∞ if it is missing in only some. Either way the point is masked.
 
 use super::blob_reader::{BlobReader, doubles};
 use super::ensemble::Ensemble;
@@ -14,7 +13,7 @@ use core::f64::consts::PI;
 use core::ops::Range;
 use forge_event::Digest;
 
-/// Weight of each point; 1 without weighting.
+/// Returns the area weight of each grid point.
 pub fn weights(weights: Weights, latitudes: Option<&Latitudes>, space: &[u64]) -> Vec<f64> {
     let points = space.iter().product::<u64>() as usize;
     let Some(Latitudes { axis, values }) = latitudes else {
@@ -34,17 +33,17 @@ fn weight(weights: Weights, latitude: f64) -> f64 {
     }
 }
 
-/// Weights and means of consecutive points.
+/// Weights and means for a range of grid points.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PointBlock {
     pub points: Range<u64>,
     pub weights: Vec<f64>,
-    /// By mean, then by point.
+    /// Indexed by member (a single entry for the grand mean), then by point.
     pub means: Vec<Vec<f64>>,
 }
 
 impl PointBlock {
-    /// Reads them from the blob.
+    /// Reads a block from the centering blob.
     ///
     /// # Errors
     /// See [`BlobReader::read`].
@@ -72,17 +71,17 @@ impl PointBlock {
         self.weights.is_empty()
     }
 
-    /// Whether the point at this position in the block is masked.
-    pub fn is_masked(&self, place: usize) -> bool {
-        self.means[0][place].is_nan()
+    /// Whether the point at this offset in the block is masked.
+    pub fn is_masked(&self, index: usize) -> bool {
+        self.means[0][index].is_nan()
     }
 
-    /// The means that this member is centred on.
+    /// Returns the means to subtract from this member.
     pub fn means_of(&self, member: usize) -> &[f64] {
         &self.means[if self.means.len() == 1 { 0 } else { member }]
     }
 
-    /// Anomalies of one sample, RN(RN(x − mean) · weight); zero where masked.
+    /// Computes one sample's weighted anomalies `(x − mean) · weight`, rounding each operation. Masked points are 0.
     ///
     /// # Errors
     /// See [`BlobReader::read`].

@@ -1,13 +1,13 @@
-//! Checks that given values and vectors are the largest eigenpairs of a matrix, without solving for them.
+//! Verifies the leading eigenpairs of a matrix without recomputing them.
 //!
-//! Backward-stable solvers stay a factor of ten below these bounds, and nothing here is random, so correct results
-//! always pass.
+//! The checks are deterministic, and a backward-stable solver stays an order of magnitude inside their bounds, so a
+//! correct result always passes.
 
 use super::eigen::{EigenPairs, Symmetric, dot};
 use alloc::vec::Vec;
 use core::convert::Infallible;
 
-/// A number is not finite.
+/// Some value is not finite.
 pub const NOT_FINITE: u32 = 1;
 /// Eigenvalues are not in descending order, or exceed the trace.
 pub const VALUES: u32 = 2;
@@ -18,12 +18,12 @@ pub const ORTHOGONALITY: u32 = 8;
 /// A larger eigenvalue is missing.
 pub const NOT_LARGEST: u32 = 16;
 
-/// Bounds are this multiple of n · u, with u the unit roundoff.
+/// Error bounds are this multiple of n·u, where u is the unit roundoff.
 const SLACK: f64 = 50.0;
 /// Number of Lanczos steps.
 const STEPS: usize = 32;
 
-/// Error of an eigenvalue due to rounding. Units: those of the matrix.
+/// Returns the rounding error bound for an eigenvalue of `matrix`.
 pub fn tolerance(matrix: &Symmetric) -> f64 {
     SLACK * matrix.order as f64 * (f64::EPSILON / 2.0) * matrix.frobenius()
 }
@@ -33,7 +33,7 @@ pub fn exceeds(value: f64, bound: f64) -> bool {
     value.is_nan() || value > bound
 }
 
-/// A bit for each violated property.
+/// Returns one bit per failed check, or 0 if the eigenpairs are valid.
 pub fn violations(matrix: &Symmetric, pairs: &EigenPairs) -> u32 {
     if pairs.values.iter().chain(pairs.vectors.iter().flatten()).any(|x| !x.is_finite()) {
         return NOT_FINITE;
@@ -42,10 +42,10 @@ pub fn violations(matrix: &Symmetric, pairs: &EigenPairs) -> u32 {
     let unit = SLACK * matrix.order as f64 * (f64::EPSILON / 2.0);
     let tolerance = tolerance(matrix);
     let trace = matrix.diagonal().fold(0.0, |sum, x| sum + x);
-    // The remaining eigenvalues are not negative, except for rounding.
-    let room = tolerance * matrix.order as f64;
+    // The remaining eigenvalues are non-negative, up to rounding.
+    let headroom = tolerance * matrix.order as f64;
     let sum = pairs.values.iter().fold(0.0, |sum, x| sum + x);
-    if !pairs.values.is_sorted_by(|a, b| a >= b) || exceeds(sum, trace + room) {
+    if !pairs.values.is_sorted_by(|a, b| a >= b) || exceeds(sum, trace + headroom) {
         bits |= VALUES;
     }
     for (value, vector) in pairs.values.iter().zip(&pairs.vectors) {
@@ -69,8 +69,10 @@ pub fn violations(matrix: &Symmetric, pairs: &EigenPairs) -> u32 {
     bits
 }
 
-/// Runs Lanczos on the complement of the vectors. Its estimates never exceed the largest eigenvalue there, so an
-/// estimate above the last given value proves that a larger eigenvalue is missing.
+/// Runs Lanczos on the orthogonal complement of the eigenvectors.
+///
+/// Ritz values never exceed the largest eigenvalue there, so one above the last claimed eigenvalue proves that a larger
+/// eigenvalue was skipped.
 fn misses_larger(matrix: &Symmetric, pairs: &EigenPairs, tolerance: f64) -> bool {
     let last = pairs.values.last().copied().unwrap_or(f64::INFINITY);
     // An arbitrary starting vector.
@@ -80,7 +82,7 @@ fn misses_larger(matrix: &Symmetric, pairs: &EigenPairs, tolerance: f64) -> bool
     let mut packed = Vec::new();
     for step in 0..STEPS.min(matrix.order) {
         let before = libm::sqrt(dot(&next, &next));
-        // Twice, because rounding leaves a remainder after the first pass.
+        // Orthogonalize twice to remove the rounding error of the first pass.
         for _ in 0..2 {
             pairs.vectors.iter().chain(&basis).for_each(|v| remove(&mut next, v));
         }

@@ -1,8 +1,8 @@
-//! Members that must be converted before they are read: NetCDF-4 files and arrays in Fortran order.
+//! Converts members that cannot be read in index: NetCDF-4 files and Fortran-order arrays.
 //!
-//! NetCDF-4 files are HDF5, with compressed chunks all over the file. In an additional first stage, agents convert
-//! each to a classic file with the job's variable and its coordinates, as `nccopy -k cdf5 -V` would. The hub never
-//! parses HDF5, because a malicious file could then affect all jobs.
+//! NetCDF-4 is HDF5, with compressed chunks scattered across the file. In an extra first stage, agents extract the
+//! variable and its coordinates into a classic file, like `nccopy -k cdf5 -V`. The hub never parses HDF5, so a malicious
+//! file cannot affect other jobs.
 
 use super::ensemble::Ensemble;
 use super::inputs::Inputs;
@@ -17,30 +17,29 @@ use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault};
 use serde::{Deserialize, Serialize};
 
-/// Most blobs of a converted member.
+/// Maximum number of blobs per converted member.
 pub const PIECES_MAX: usize = 128;
-/// Longest result of a shard. Units: bytes.
+/// Maximum size of a conversion result.
 pub const RESULT_BYTES_MAX: u64 = 8 + PIECES_MAX as u64 * (32 + 10);
-/// First byte of a result; differs from that of a [`ShardResult`](super::stage::ShardResult).
+/// Leading byte that distinguishes a conversion result from a [`ShardResult`](super::stage::ShardResult).
 const FORMAT: u8 = 2;
-/// Signature of HDF5 files. It may come after a user block of 512 bytes, or any power of two times that.
+/// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
 const SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
 const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
-/// Units: bytes.
 const COPIED_BYTES: u64 = 4 << 20;
 
-/// Failure codes caused by the file or the spec, with advice. Another agent would fail as well.
+/// Failures caused by the file or the spec, which another agent would hit too, each with advice for the user.
 pub const PERMANENT: [(&str, &str); 4] = [
     (
         "netcdf-unreadable",
-        "write the file again, deflated or not at all (`ncks -4 -L 1 in.nc out.nc`), and upload it whole",
+        "rewrite the file with deflate or no compression (`ncks -4 -L 1 in.nc out.nc`) and upload it again",
     ),
-    ("not-numeric", "name a variable of numbers"),
-    ("unknown-variable", "name a variable as `ncdump -h` shows it"),
-    ("variable-too-large", "cut the file along time into several members"),
+    ("not-numeric", "choose a numeric variable"),
+    ("unknown-variable", "use a variable name listed by `ncdump -h`"),
+    ("variable-too-large", "split the file along the time axis into several members"),
 ];
 
-/// A member as a classic file: the concatenation of these blobs, with their lengths in bytes.
+/// A member converted to a classic file, stored as a sequence of `(blob, size)` pieces.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConvertedMember {
     format: u8,
@@ -52,18 +51,18 @@ impl ConvertedMember {
         ConvertedMember { format: FORMAT, pieces }
     }
 
-    /// Accepts results of this version only.
+    /// Decodes a conversion result, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<ConvertedMember> {
-        let is_sound =
+        let is_valid =
             |member: &ConvertedMember| member.format == FORMAT && (1..=PIECES_MAX).contains(&member.pieces.len());
-        decode(bytes).filter(is_sound)
+        decode(bytes).filter(is_valid)
     }
 }
 
-/// Whether this is an HDF5 file, as NetCDF-4 files are.
+/// Whether the blob is an HDF5 file, which includes NetCDF-4.
 ///
 /// # Errors
-/// The blob cannot be read.
+/// Fails if the blob cannot be read.
 pub fn is_hdf5(blobs: &dyn Blobs, blob: &Digest) -> Result<bool, Fault> {
     let bytes = blobs.bytes(blob)?;
     let mut found = [0; SIGNATURE.len()];
@@ -80,24 +79,24 @@ pub fn is_hdf5(blobs: &dyn Blobs, blob: &Digest) -> Result<bool, Fault> {
     Ok(false)
 }
 
-/// Describes the members if the hub can read them as they are; `None` if some must be converted.
+/// Describes the members if they can all be read in index, or returns `None` if any needs conversion.
 ///
 /// # Errors
-/// All faults that the headers show.
+/// Returns every error found in the file headers.
 pub fn read_in_place(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<Ensemble>, Vec<SpecFault>> {
     let netcdf = spec.var.is_some();
     if netcdf && spec.members.iter().any(|blob| is_hdf5(blobs, blob) == Ok(true)) {
         return Ok(None);
     }
     let ensemble = Inputs::read(spec, &spec.members, blobs)?.ensemble;
-    let turned = |blob: &Digest| Header::of_blob(blobs, blob).is_ok_and(|header| header.fortran);
-    Ok(Some(ensemble).filter(|_| netcdf || !spec.members.iter().any(turned)))
+    let fortran = |blob: &Digest| Header::of_blob(blobs, blob).is_ok_and(|header| header.fortran);
+    Ok(Some(ensemble).filter(|_| netcdf || !spec.members.iter().any(fortran)))
 }
 
-/// Plans the conversion stage; `None` if no member is a NetCDF-4 file.
+/// Plans the conversion stage, or returns `None` if no member is a NetCDF-4 file.
 ///
 /// # Errors
-/// A blob cannot be read.
+/// Fails if a blob cannot be read.
 pub fn stage(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<PlanBody>, Fault> {
     let Some(var) = &spec.var else { return Ok(None) };
     let mut files = Vec::new();
@@ -110,7 +109,7 @@ pub fn stage(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<PlanBody>, Fault> 
     Ok((!files.is_empty()).then(|| PlanBody::new(ensemble, Stage::Convert { var: var.clone(), files })))
 }
 
-/// Separates the conversion stage, if there was one, from the later stages.
+/// Splits the finished stages into the conversion stage, if any, and the rest.
 pub fn split_conversion<'a>(past: &JobProgress<'a>) -> (Option<&'a FinishedStage<'a>>, &'a [FinishedStage<'a>]) {
     match past.stages {
         [first, later @ ..] if matches!(PlanBody::decode(first.plan).stage, Stage::Convert { .. }) => {
@@ -120,15 +119,15 @@ pub fn split_conversion<'a>(past: &JobProgress<'a>) -> (Option<&'a FinishedStage
     }
 }
 
-/// The members in readable form: unchanged, converted, or rewritten in C order.
+/// Returns a directly readable blob for each member: the original, its conversion, or a C-order copy.
 ///
 /// # Errors
-/// A blob cannot be read or stored.
+/// Fails if a blob cannot be read or stored.
 pub fn members(spec: &Spec, converted: Option<&FinishedStage<'_>>, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
     let mut whole: Vec<(Digest, Digest)> = Vec::new();
     if let Some(done) = converted {
         let Stage::Convert { files, .. } = PlanBody::decode(done.plan).stage else {
-            unreachable!("the stage was found by its kind");
+            unreachable!("`converted` is the conversion stage");
         };
         for ((file, _), part) in files.into_iter().zip(ShardResults::of(done).parts()) {
             let ConvertedMember { pieces, .. } =
@@ -159,7 +158,7 @@ fn join(pieces: &[(Digest, u64)], blobs: &dyn Blobs) -> Result<Digest, Fault> {
     Ok(blobs.put(&mut parts)?.0)
 }
 
-/// Rewrites an array in C order, unless it already is.
+/// Returns a C-order copy of a Fortran-order array, or the blob itself otherwise.
 fn in_c_order(blob: &Digest, blobs: &dyn Blobs) -> Result<Digest, Fault> {
     const BLOCK_BYTES: u64 = 64 << 20;
     let header = Header::of_blob(blobs, blob)?;
@@ -175,13 +174,13 @@ fn in_c_order(blob: &Digest, blobs: &dyn Blobs) -> Result<Digest, Fault> {
         for stored in 0..points {
             blobs.read(blob, header.data_start + (stored * samples + first) * width, &mut column)?;
             // In Fortran order the first axis varies fastest.
-            let (mut rest, mut place) = (stored, 0);
+            let (mut rest, mut index) = (stored, 0);
             for (axis, length) in space.iter().enumerate() {
-                place += rest % length * space[axis + 1..].iter().product::<u64>();
+                index += rest % length * space[axis + 1..].iter().product::<u64>();
                 rest /= length;
             }
             for (row, number) in column.chunks_exact(width as usize).enumerate() {
-                let at = ((row as u64 * points + place) * width) as usize;
+                let at = ((row as u64 * points + index) * width) as usize;
                 rows[at..at + width as usize].copy_from_slice(number);
             }
         }

@@ -1,28 +1,28 @@
-//! Stage 3: the largest eigenvalues of a symmetric matrix, and their vectors.
+//! Stage 3: the leading eigenpairs of a symmetric matrix.
 //!
-//! Householder tridiagonalisation and implicit QL. Plain loops with a fixed order of operations give the same bits on
-//! every machine; LAPACK or a linear algebra crate would not.
+//! Uses Householder tridiagonalization and the implicit QL algorithm. Plain loops with a fixed order of operations are
+//! bit-for-bit reproducible across machines, which LAPACK and the linear algebra crates are not.
 //!
 //! Source: Wilkinson & Reinsch, "Handbook for Automatic Computation", II/1 and II/4.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
-/// Most QL sweeps per eigenvalue. Two are usual.
+/// Maximum number of QL sweeps per eigenvalue. Two is typical.
 const SWEEPS_MAX: u32 = 60;
-/// Operations between two calls of `tick`.
+/// Approximate number of operations between calls to `tick`.
 const TICK: usize = 1 << 20;
 
 /// Eigenvalues in descending order, and unit eigenvectors.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EigenPairs {
     pub values: Vec<f64>,
-    /// By mode, then by entry.
+    /// One vector per mode.
     pub vectors: Vec<Vec<f64>>,
 }
 
 impl EigenPairs {
-    /// Shape: all values, then each vector.
+    /// Returns all eigenvalues followed by each eigenvector.
     pub fn flat(&self) -> Vec<f64> {
         self.values.iter().chain(self.vectors.iter().flatten()).copied().collect()
     }
@@ -30,7 +30,7 @@ impl EigenPairs {
     /// Parses the output of [`EigenPairs::flat`].
     ///
     /// # Panics
-    /// If there are too few numbers.
+    /// Panics if `flat` is too short.
     pub fn of(flat: &[f64], order: usize, modes: usize) -> EigenPairs {
         let (values, vectors) = flat.split_at(modes);
         EigenPairs {
@@ -40,7 +40,7 @@ impl EigenPairs {
     }
 }
 
-/// A symmetric matrix. Shape: the lower triangle, row by row.
+/// A symmetric matrix, stored as its packed lower triangle in row-major order.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Symmetric {
     pub order: usize,
@@ -53,7 +53,7 @@ pub fn packed_len(order: u64) -> u64 {
 }
 
 impl Symmetric {
-    /// A row up to the diagonal.
+    /// Returns a row up to and including the diagonal.
     pub fn row(&self, row: usize) -> &[f64] {
         let start = row * (row + 1) / 2;
         &self.packed[start..start + row + 1]
@@ -67,7 +67,7 @@ impl Symmetric {
     pub fn frobenius(&self) -> f64 {
         let mut sum = 0.0;
         for row in 0..self.order {
-            let (diagonal, others) = self.row(row).split_last().expect("a row holds its diagonal");
+            let (diagonal, others) = self.row(row).split_last().expect("every row has a diagonal entry");
             sum += diagonal * diagonal + 2.0 * dot(others, others);
         }
         libm::sqrt(sum)
@@ -76,14 +76,14 @@ impl Symmetric {
     pub fn times(&self, vector: &[f64]) -> Vec<f64> {
         let mut product = vec![0.0; self.order];
         for row in 0..self.order {
-            let (diagonal, others) = self.row(row).split_last().expect("a row holds its diagonal");
+            let (diagonal, others) = self.row(row).split_last().expect("every row has a diagonal entry");
             product[row] += dot(others, vector) + diagonal * vector[row];
             add_scaled(&mut product[..row], vector[row], others);
         }
         product
     }
 
-    /// Both triangles, row by row.
+    /// Unpacks the matrix into dense row-major storage.
     fn full(&self) -> Vec<f64> {
         let n = self.order;
         let mut full = vec![0.0; n * n];
@@ -96,14 +96,13 @@ impl Symmetric {
         full
     }
 
-    /// The `modes` largest eigenvalues and their vectors; `None` if the iteration does not converge, which happens
-    /// only for matrices with non-finite entries.
+    /// Returns the `modes` leading eigenpairs, or `None` if QL does not converge, which requires non-finite entries.
     ///
     /// # Errors
-    /// The error of `tick`, which is called every few milliseconds.
+    /// Propagates errors from `tick`, which is called every few milliseconds.
     pub fn largest<E>(&self, modes: usize, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<EigenPairs>, E> {
         let mut reduced = Tridiagonal::of(self, tick)?;
-        let Some(rotated) = reduced.diagonalise(tick)? else { return Ok(None) };
+        let Some(rotated) = reduced.diagonalize(tick)? else { return Ok(None) };
         let n = self.order;
         let mut order: Vec<usize> = (0..n).collect();
         order.sort_by(|a, b| reduced.diagonal[*b].total_cmp(&reduced.diagonal[*a]).then(a.cmp(b)));
@@ -113,7 +112,7 @@ impl Symmetric {
         for i in order {
             tick()?;
             let mut vector = rotated[i * n..(i + 1) * n].to_vec();
-            reduced.back(&mut vector);
+            reduced.back_transform(&mut vector);
             let length = libm::sqrt(dot(&vector, &vector));
             vector.iter_mut().for_each(|x| *x /= length);
             vectors.push(vector);
@@ -134,12 +133,12 @@ fn add_scaled(sums: &mut [f64], factor: f64, values: &[f64]) {
     }
 }
 
-/// Q T Qᵀ, where Q is a product of reflections.
+/// The factorization Q T Qᵀ, where T is tridiagonal and Q is a product of Householder reflections.
 struct Tridiagonal {
     diagonal: Vec<f64>,
-    /// Entries below the diagonal; the last one is unused.
-    beside: Vec<f64>,
-    /// Reflection k is 1 − factor · v vᵀ, where v begins at entry k + 1.
+    /// The last entry is unused.
+    subdiagonal: Vec<f64>,
+    /// Reflection k is I − factor · v vᵀ, where v starts at entry k + 1.
     reflections: Vec<(f64, Vec<f64>)>,
 }
 
@@ -147,7 +146,7 @@ impl Tridiagonal {
     fn of<E>(matrix: &Symmetric, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Tridiagonal, E> {
         let n = matrix.order;
         let mut full = matrix.full();
-        let (mut diagonal, mut beside) = (vec![0.0; n], vec![0.0; n]);
+        let (mut diagonal, mut subdiagonal) = (vec![0.0; n], vec![0.0; n]);
         let mut reflections = Vec::new();
         let mut since_tick = 0;
         for k in 0..n {
@@ -158,7 +157,7 @@ impl Tridiagonal {
             let mut v = full[k * n + k + 1..(k + 1) * n].to_vec();
             let rest = dot(&v[1..], &v[1..]);
             if rest == 0.0 {
-                beside[k] = v[0];
+                subdiagonal[k] = v[0];
                 reflections.push((0.0, Vec::new()));
                 continue;
             }
@@ -166,10 +165,10 @@ impl Tridiagonal {
             // Choose the sign that avoids cancellation.
             let alpha = if v[0] > 0.0 { -length } else { length };
             v[0] -= alpha;
-            beside[k] = alpha;
+            subdiagonal[k] = alpha;
             let factor = 2.0 / (v[0] * v[0] + rest);
             let m = v.len();
-            // p = factor · A v, by rows of the symmetric A.
+            // p = factor · A v, accumulated row by row since A is symmetric.
             let mut p = vec![0.0; m];
             for (i, x) in v.iter().enumerate() {
                 add_scaled(&mut p, factor * x, &full[(k + 1 + i) * n + k + 1..(k + 2 + i) * n]);
@@ -191,15 +190,15 @@ impl Tridiagonal {
                 tick()?;
             }
         }
-        Ok(Tridiagonal { diagonal, beside, reflections })
+        Ok(Tridiagonal { diagonal, subdiagonal, reflections })
     }
 
-    /// Turns the diagonal into the eigenvalues. Returns the eigenvectors of T as rows, or `None` without convergence.
-    fn diagonalise<E>(&mut self, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<Vec<f64>>, E> {
+    /// Diagonalizes T in index. Returns its eigenvectors as rows, or `None` if the iteration does not converge.
+    fn diagonalize<E>(&mut self, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<Vec<f64>>, E> {
         let n = self.diagonal.len();
-        let (d, e) = (&mut self.diagonal, &mut self.beside);
-        // Compare with the whole matrix instead of the neighbouring entries: next to values that are pure rounding
-        // error, an entry might never become negligible.
+        let (d, e) = (&mut self.diagonal, &mut self.subdiagonal);
+        // Deflate relative to the matrix norm rather than the neighboring entries. Next to eigenvalues that are pure
+        // rounding noise, an off-diagonal entry might never become negligible.
         let sizes = d.iter().zip(e.iter()).map(|(d, e)| d.abs() + e.abs());
         let negligible = f64::EPSILON * sizes.fold(0.0, f64::max);
         let mut vectors = vec![0.0; n * n];
@@ -261,8 +260,8 @@ impl Tridiagonal {
         Ok(Some(vectors))
     }
 
-    /// Transforms a vector of T into one of the original matrix.
-    fn back(&self, vector: &mut [f64]) {
+    /// Back-transforms an eigenvector of T into one of the original matrix.
+    fn back_transform(&self, vector: &mut [f64]) {
         for (k, (factor, v)) in self.reflections.iter().enumerate().rev() {
             if *factor != 0.0 {
                 let part = &mut vector[k + 1..];
@@ -281,7 +280,7 @@ mod tests {
 
     fn largest(matrix: &Symmetric, modes: usize) -> EigenPairs {
         let pairs = matrix.largest(modes, &mut || Ok::<(), Infallible>(()));
-        pairs.expect("nothing stops it").expect("it settles")
+        pairs.expect("infallible").expect("QL converges")
     }
 
     fn of(order: usize, entry: impl Fn(usize, usize) -> f64) -> Symmetric {
@@ -291,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_matrix_with_known_eigenvalues_is_solved() {
-        // 2 on the diagonal, −1 beside it: the eigenvalues are 2 − 2 cos(kπ/(n+1)).
+        // The second-difference matrix has eigenvalues 2 − 2 cos(kπ/(n+1)).
         for n in [1, 2, 3, 10, 65] {
             let matrix = of(n, |i, j| {
                 if i == j {
@@ -357,9 +356,9 @@ mod tests {
         let mut off = all.clone();
         off.values[2] *= 1.0 + 1e-9;
         assert_ne!(certificate::violations(&matrix, &off), 0);
-        let mut bent = all.clone();
-        bent.vectors[1][7] += 1e-9;
-        assert_ne!(certificate::violations(&matrix, &bent), 0);
+        let mut perturbed = all.clone();
+        perturbed.vectors[1][7] += 1e-9;
+        assert_ne!(certificate::violations(&matrix, &perturbed), 0);
         let mut twice = all;
         twice.vectors[1] = twice.vectors[0].clone();
         twice.values[1] = twice.values[0];
@@ -369,7 +368,7 @@ mod tests {
     #[test]
     fn non_finite_matrices_fail() {
         let matrix = of(5, |i, j| if (i, j) == (3, 1) { f64::NAN } else { 1.0 });
-        let pairs = matrix.largest(2, &mut || Ok::<(), Infallible>(())).expect("nothing stops it");
+        let pairs = matrix.largest(2, &mut || Ok::<(), Infallible>(())).expect("infallible");
         assert!(pairs.is_none_or(|pairs| certificate::violations(&matrix, &pairs) != 0));
     }
 }

@@ -1,4 +1,4 @@
-//! Describes where and how the values of each member are stored, so that agents need not parse file headers.
+//! Describes how each member's values are stored, so that agents do not need to parse file headers.
 
 use super::blob_reader::BlobReader;
 use super::gram::Basis;
@@ -12,41 +12,38 @@ use forge_event::Digest;
 use forge_projections::adapter::Fault;
 use serde::{Deserialize, Serialize};
 
-/// Rarely used decoding rules from a variable's attributes. Plans contain them only if some member has any.
+/// Decoding rules derived from a NetCDF variable's attributes.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
 pub struct ValueRules {
-    /// Stored numbers outside this range are missing.
+    /// Stored values outside this range are missing.
     pub valid: Option<(f64, f64)>,
-    /// Round the product with `scale_factor` to single precision.
+    /// Whether to multiply by `scale_factor` in single precision.
     pub single_product: bool,
-    /// Round the sum with `add_offset` to single precision.
+    /// Whether to add `add_offset` in single precision.
     pub single_sum: bool,
 }
 
-/// Storage of one member.
+/// The storage layout of one member.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Member {
     pub blob: Digest,
     pub samples: u64,
-    /// Offset of the first sample. Units: bytes.
+    /// Byte offset of the first sample.
     pub first: u64,
-    /// Distance between samples. Units: bytes.
+    /// Bytes from one sample to the next.
     pub stride: u64,
     pub number: Number,
-    /// `scale_factor` and `add_offset`: value = RN(RN(stored · scale) + offset).
+    /// `scale_factor` and `add_offset`. Unpacking rounds after both the multiplication and the addition.
     pub packing: Option<(f64, f64)>,
-    /// Stored numbers that mark missing values, in addition to NaN.
+    /// Stored values that denote missing data, in addition to NaN.
     pub missing: Vec<f64>,
-    /// If false, the job accepts only NaN as missing; numbers in `missing` are then read as infinite, which is
-    /// invalid.
+    /// If false, only NaN is missing data. Fill values then read as infinity, which fails the job.
     pub fill_is_missing: bool,
-    /// Encoded after the plan, only if some member has rules.
-    #[serde(skip)]
     pub rules: ValueRules,
 }
 
 impl Member {
-    /// Values of `points` in one sample; NaN where missing. `bytes` is a reusable buffer.
+    /// Reads `points` of one sample into `out`, with NaN for missing values. `bytes` is a scratch buffer.
     ///
     /// # Errors
     /// See [`BlobReader::read`].
@@ -63,7 +60,7 @@ impl Member {
         reader.read(&self.blob, first, bytes)?;
         self.number.decode(bytes, out);
         let marked = if self.fill_is_missing { f64::NAN } else { f64::INFINITY };
-        // Neutral values that preserve even −0.
+        // Adding −0 is the identity, even for −0.
         let (scale, offset) = self.packing.unwrap_or((1.0, -0.0));
         let ValueRules { valid, single_product, single_sum } = self.rules;
         let (low, high) = valid.unwrap_or((f64::NEG_INFINITY, f64::INFINITY));
@@ -77,28 +74,28 @@ impl Member {
     }
 }
 
-/// All members, and their common shape.
+/// The members and their shared grid.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Ensemble {
     pub members: Vec<Member>,
-    /// Lengths of a sample's axes; the last one varies fastest.
+    /// Shape of one sample, in row-major order.
     pub space: Vec<u64>,
-    /// Whether each member has its own mean.
+    /// Whether each member is centered on its own mean.
     pub center_member: bool,
 }
 
 impl Ensemble {
-    /// Number of samples of all members.
+    /// Total number of samples across members.
     pub fn samples(&self) -> u64 {
         self.members.iter().map(|m| m.samples).sum()
     }
 
-    /// Number of points of a sample, including masked ones.
+    /// Number of grid points, including masked ones.
     pub fn points(&self) -> u64 {
         self.space.iter().product()
     }
 
-    /// Length of the axis that matrix entries are sums over, and of the other one.
+    /// Returns the length of the axis that matrix entries sum over, and the length of the other axis.
     pub fn axes(&self, basis: Basis) -> (u64, u64) {
         match basis {
             Basis::Samples => (self.points(), self.samples()),
@@ -106,15 +103,15 @@ impl Ensemble {
         }
     }
 
-    /// Number of means of each point: one, or one per member.
+    /// Number of means per grid point: one, or one per member.
     pub fn means_per_point(&self) -> usize {
         if self.center_member { self.members.len() } else { 1 }
     }
 
-    /// Member, and sample within it, of a sample numbered through all members.
+    /// Maps an ensemble-wide sample index to a member and a sample index within it.
     ///
     /// # Panics
-    /// If there are fewer samples.
+    /// Panics if `sample` is out of range.
     pub fn locate(&self, sample: u64) -> (usize, u64) {
         let mut left = sample;
         for (i, member) in self.members.iter().enumerate() {
@@ -123,7 +120,7 @@ impl Ensemble {
             }
             left -= member.samples;
         }
-        panic!("sample {sample} is past the last one");
+        panic!("sample {sample} is out of range");
     }
 
     /// The blob of each member.
@@ -131,7 +128,7 @@ impl Ensemble {
         self.members.iter().map(|member| member.blob).collect()
     }
 
-    /// Blobs that contain these samples, ascending.
+    /// Returns the blobs that contain these samples, sorted.
     pub fn blobs(&self, samples: &[Range<u64>]) -> Vec<Digest> {
         let mut blobs = Vec::new();
         let mut first = 0;
@@ -147,7 +144,7 @@ impl Ensemble {
         blobs
     }
 
-    /// Values of `points` in one sample; NaN where missing.
+    /// Returns `points` of one sample, with NaN for missing values.
     ///
     /// # Errors
     /// See [`BlobReader::read`].
@@ -163,26 +160,26 @@ impl Ensemble {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum InvalidKind {
     Infinite,
-    /// Beyond [`VALUE_MAX`].
+    /// Exceeds [`VALUE_MAX`] in magnitude.
     TooLarge,
-    /// Missing here but not in all samples. Invalid only if the job is `strict`; never reported by a shard.
+    /// Missing in some samples but not all. Only an error in `strict` jobs, and never reported by a shard.
     MaskDiffers,
 }
 
-/// Largest magnitude for which squares of sums of squares stay finite.
+/// Maximum magnitude of an input value, chosen so that squared sums of squares stay finite.
 pub const VALUE_MAX: f64 = 1e60;
 
-/// An invalid value, ordered by sample and then by point.
+/// The location of an invalid value. Ordered by sample, then by point.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct InvalidValue {
-    /// Numbered through all members.
+    /// Ensemble-wide sample index.
     pub sample: u64,
     pub point: u64,
     pub kind: InvalidKind,
 }
 
 impl InvalidKind {
-    /// Checks a value that is not missing.
+    /// Classifies a value, returning `None` if it is valid or NaN.
     pub fn of(value: f64) -> Option<InvalidKind> {
         if value.is_infinite() {
             Some(InvalidKind::Infinite)
@@ -195,27 +192,29 @@ impl InvalidKind {
 }
 
 impl InvalidValue {
-    /// Position in terms of the member.
+    /// Formats the location as a member, a sample and grid indices.
     pub fn position(&self, ensemble: &Ensemble) -> String {
         let (member, sample) = ensemble.locate(self.sample);
         let space = &ensemble.space;
         let along = |axis: usize| self.point / space[axis + 1..].iter().product::<u64>() % space[axis];
         let point: Vec<u64> = (0..space.len()).map(along).collect();
-        format!("member {member}, sample {sample}, point {point:?}")
+        format!("member {member}, sample {sample}, grid point {point:?}")
     }
 
-    /// Code and explanation.
+    /// Builds the error to report.
     pub fn fault(&self, ensemble: &Ensemble) -> Fault {
-        let place = self.position(ensemble);
+        let index = self.position(ensemble);
         let (code, what) = match self.kind {
             InvalidKind::Infinite => {
-                ("infinite-value", "is infinite, or a fill value that mask \"nan\" would take for data")
+                ("infinite-value", "is infinite or a fill value; to mask NetCDF fill values, set `mask` to `fill`")
             }
-            InvalidKind::TooLarge => ("value-too-large", "is beyond 1e60 in size: is it a fill value?"),
+            InvalidKind::TooLarge => {
+                ("value-too-large", "exceeds 1e60 in magnitude; it may be an undeclared fill value")
+            }
             InvalidKind::MaskDiffers => {
-                ("mask-differs", "is missing, but not in every sample; without `strict` such a point is left out")
+                ("mask-differs", "is missing, but present in other samples; `strict` requires a constant mask")
             }
         };
-        Fault::new(code, format!("{place} {what}"))
+        Fault::new(code, format!("{index} {what}"))
     }
 }

@@ -1,4 +1,4 @@
-//! The fields of a `climate_pca` spec.
+//! Field descriptions for `climate_pca` specs.
 
 use super::spec::{MEMBERS_MAX, MODES_MAX};
 use crate::fields::{Kind, Type, list, optional, required, with_default};
@@ -8,55 +8,55 @@ use serde_json::json;
 pub fn describe() -> Kind {
     Kind {
         name: "climate_pca",
-        summary: "Principal components (EOFs) of gridded climate data over time.",
+        summary: "Empirical orthogonal function (EOF) analysis of gridded climate data.",
         fields: vec![
             required(
                 "members",
                 list(Type::Blob, 1..=MEMBERS_MAX),
-                "The files: members of an ensemble, or parts of one record. All have the same grid.",
+                "Input files: ensemble members, or consecutive parts of one record. All must be on the same grid.",
             ),
             required(
                 "layout",
-                Type::Enum(&["npy", "netcdf3", "netcdf"]),
-                "Format of the files. `netcdf` reads classic NetCDF and NetCDF-4; `netcdf3` is an older name for it.",
+                Type::Enum(&["npy", "netcdf"]),
+                "File format. `netcdf` covers both classic NetCDF and NetCDF-4.",
             ),
-            optional("var", Type::String, "Name of the variable. Required for NetCDF, ignored for `npy`."),
+            optional("var", Type::String, "Variable name. Required for NetCDF, ignored for `npy`."),
             optional(
                 "lat",
                 Type::AnyOf(vec![Type::Enum(&["from_file"]), Type::Blob]),
-                "Latitudes for the weights: from the NetCDF files, or a `.npy` blob in degrees. Required unless `weights` is `none`.",
+                "Latitudes for area weighting: read from the NetCDF files, or a `.npy` blob in degrees. Required unless `weights` is `none`.",
             ),
             required(
                 "weights",
                 Type::Enum(&["sqrt_cos_lat", "cos_lat", "none"]),
-                "Factor of each grid point: the cosine of its latitude, its square root, or 1.",
+                "Area weighting of the anomalies: the square root of the cosine of latitude, the cosine itself, or none.",
             ),
             with_default(
                 "center",
                 Type::Enum(&["grand", "member"]),
                 "grand",
-                "Subtracts the mean of all files together, or of each `member` for itself.",
+                "Compute anomalies from the `grand` mean of all members, or from each `member`'s own mean.",
             ),
             with_default(
                 "ddof",
                 Type::Integer(0..=1_000_000),
                 1,
-                "Delta degrees of freedom: the covariance is divided by n − `ddof`. \
-                 With a mean for each `member`, the divisor is n − `ddof` · number of members.",
+                "Delta degrees of freedom. The covariance divisor is n − `ddof`, \
+                 or n − `ddof` · (number of members) if `center` is `member`.",
             ),
-            required("modes", Type::Integer(1..=MODES_MAX), "Number of principal components."),
+            required("modes", Type::Integer(1..=MODES_MAX), "Number of leading EOFs to compute."),
             required(
                 "mask",
                 Type::Enum(&["nan", "fill"]),
-                "Which values are missing. `nan`: only NaN; a NetCDF file with fill values is refused. \
-                 `fill`: also the fill values of the NetCDF file.",
+                "Which values count as missing. `nan`: only NaN, and NetCDF files that contain fill values are rejected. \
+                 `fill`: NaN and NetCDF fill values.",
             ),
             required(
                 "outputs",
                 list(Type::Enum(&["eigenvalues", "eofs", "pcs", "reconstruction"]), 0..=4),
-                "What the result contains.",
+                "Outputs to compute.",
             ),
-            with_default("strict", Type::Boolean, false, "Rejects files that could only be read with warnings."),
+            with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
         ],
         variants: vec![],
         example: json!({"members": ["blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"],

@@ -1,7 +1,7 @@
 //! Stage 2: tiles of the Gram matrix (samples × samples) or of the scatter matrix (points × points).
 //!
-//! An entry is one sum in ascending order, RN(sum + RN(a · b)). Its bits do not depend on the tiling, and partial
-//! sums are never merged.
+//! Each entry is a single sum in ascending index order, without fused multiply-add. Partial sums are never merged, so
+//! the bits do not depend on the tiling.
 
 use super::blob_reader::{BlobReader, doubles};
 use super::centering::PointBlock;
@@ -15,14 +15,14 @@ use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Rows of a tile that are computed between two progress reports.
+/// Number of tile rows computed between progress reports.
 const ROWS: usize = 32;
-/// Length of the blocks read at a time. Units: terms of the sums.
-const PIECE: u64 = 1024;
-/// Points read at a time to find the mask.
+/// Number of summation terms read at a time.
+const BLOCK_TERMS: u64 = 1024;
+/// Number of means read at a time when scanning the mask.
 const MASK_POINTS: u64 = 1 << 16;
 
-/// Which matrix is decomposed: the smaller one.
+/// Which matrix to decompose. The planner picks the smaller one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Basis {
     /// Gram matrix: entry (s, t) sums over points.
@@ -31,7 +31,7 @@ pub enum Basis {
     Points,
 }
 
-/// Points that are not masked, ascending.
+/// Returns the unmasked grid points in ascending order.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -40,10 +40,10 @@ pub fn valid_points<S: BlobReader>(
     centering: &Digest,
     ensemble: &Ensemble,
 ) -> Result<Vec<u64>, S::Error> {
-    places(reader, centering, ensemble, f64::is_finite)
+    points_where(reader, centering, ensemble, f64::is_finite)
 }
 
-/// Points that are left out because some samples miss them, ascending.
+/// Returns the grid points that are missing in some samples but not all, in ascending order.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -52,20 +52,20 @@ pub fn gap_points<S: BlobReader>(
     centering: &Digest,
     ensemble: &Ensemble,
 ) -> Result<Vec<u64>, S::Error> {
-    places(reader, centering, ensemble, f64::is_infinite)
+    points_where(reader, centering, ensemble, f64::is_infinite)
 }
 
-/// Points whose mean satisfies `such`.
-fn places<S: BlobReader>(
+/// Returns the grid points whose mean satisfies `predicate`.
+fn points_where<S: BlobReader>(
     reader: &mut S,
     centering: &Digest,
     ensemble: &Ensemble,
-    such: fn(f64) -> bool,
+    predicate: fn(f64) -> bool,
 ) -> Result<Vec<u64>, S::Error> {
     let (all, mut found) = (ensemble.points(), Vec::new());
     for start in (0..all).step_by(MASK_POINTS as usize) {
         let means = doubles(reader, centering, all + start, MASK_POINTS.min(all - start))?;
-        found.extend((start..).zip(means).filter(|(_, mean)| such(*mean)).map(|(point, _)| point));
+        found.extend((start..).zip(means).filter(|(_, mean)| predicate(*mean)).map(|(point, _)| point));
     }
     Ok(found)
 }
@@ -86,7 +86,7 @@ pub fn tile<S: BlobReader>(
     let (height, width) = ((rows.end - rows.start) as usize, (columns.end - columns.start) as usize);
     let mut sums = vec![0.0; height * width];
     let cells = (height * width) as u64;
-    pieces(reader, ensemble, centering, basis, rows, columns, cells, &mut |reader, lines, terms, done| {
+    for_each_block(reader, ensemble, centering, basis, rows, columns, cells, &mut |reader, lines, terms, done| {
         let (left, right) = lines.split_at(height * terms);
         let right = transposed(right, terms);
         for (left, sums) in left.chunks(ROWS * terms).zip(sums.chunks_mut(ROWS * width)) {
@@ -98,8 +98,9 @@ pub fn tile<S: BlobReader>(
     Ok(sums)
 }
 
-/// Freivalds' check: whether `tile` times a vector of signs equals the product of its factors with that vector,
-/// within the rounding bound. Always detects a single entry that is off by more.
+/// Runs Freivalds' check: compares `tile · signs` with the product of the tile's factors and `signs`.
+///
+/// A single entry that is off by more than the rounding bound is always detected.
 ///
 /// Source: R. Freivalds, "Probabilistic machines can use less running time", 1977.
 ///
@@ -116,7 +117,7 @@ pub fn is_product<S: BlobReader>(
 ) -> Result<bool, S::Error> {
     let height = (rows.end - rows.start) as usize;
     let (mut products, mut sizes, mut count) = (vec![0.0; height], vec![0.0; height], 0);
-    pieces(reader, ensemble, centering, basis, rows, columns, 0, &mut |_, lines, terms, _| {
+    for_each_block(reader, ensemble, centering, basis, rows, columns, 0, &mut |_, lines, terms, _| {
         let (left, right) = lines.split_at(height * terms);
         let (mut signed, mut sized) = (vec![0.0; terms], vec![0.0; terms]);
         for (column, sign) in right.chunks_exact(terms).zip(signs) {
@@ -130,8 +131,7 @@ pub fn is_product<S: BlobReader>(
         count += terms;
         Ok(())
     })?;
-    // Rounding error of each side is at most (terms + columns) · u times the sum of magnitudes; `tiny` covers
-    // underflow.
+    // Each side's rounding error is at most (terms + columns)·u times the sum of magnitudes. `tiny` covers underflow.
     let slack = 4.0 * (count + signs.len() + 8) as f64 * f64::EPSILON;
     let tiny = (count * signs.len()) as f64 * f64::MIN_POSITIVE;
     let rows = tile.chunks_exact(signs.len()).zip(products.iter().zip(&sizes));
@@ -142,11 +142,11 @@ pub fn is_product<S: BlobReader>(
     Ok(!off.into_iter().any(|off| off))
 }
 
-/// Receives a block: lines (rows, then columns) by terms, number of terms, cells done so far.
-type Take<'a, S> = &'a mut dyn FnMut(&mut S, &[f64], usize, u64) -> Result<(), <S as BlobReader>::Error>;
+/// Receives a block's anomalies (one line per tile row, then per column), its term count and the cells done so far.
+type BlockHandler<'a, S> = &'a mut dyn FnMut(&mut S, &[f64], usize, u64) -> Result<(), <S as BlobReader>::Error>;
 
-/// Calls `take` with the anomalies of a tile's rows and columns, in ascending blocks of [`PIECE`] terms.
-fn pieces<S: BlobReader>(
+/// Calls `on_block` with the anomalies for a tile's rows and columns, in ascending blocks of [`BLOCK_TERMS`] terms.
+fn for_each_block<S: BlobReader>(
     reader: &mut S,
     ensemble: &Ensemble,
     centering: &Digest,
@@ -154,11 +154,12 @@ fn pieces<S: BlobReader>(
     rows: Range<u64>,
     columns: Range<u64>,
     cells: u64,
-    take: Take<'_, S>,
+    on_block: BlockHandler<'_, S>,
 ) -> Result<(), S::Error> {
     let (mut lines, mut bytes) = (Vec::new(), Vec::new());
     let (all, _) = ensemble.axes(basis);
-    let starts = (0..all).step_by(PIECE as usize).map(|start| (start..all.min(start + PIECE), cells * start / all));
+    let starts =
+        (0..all).step_by(BLOCK_TERMS as usize).map(|start| (start..all.min(start + BLOCK_TERMS), cells * start / all));
     match basis {
         Basis::Samples => {
             let chosen: Vec<u64> = rows.chain(columns).collect();
@@ -170,7 +171,7 @@ fn pieces<S: BlobReader>(
                     reader.progress(done)?;
                     block.anomalies(reader, ensemble, *sample, &mut bytes, line)?;
                 }
-                take(reader, &lines, terms, done)?;
+                on_block(reader, &lines, terms, done)?;
             }
         }
         Basis::Points => {
@@ -190,7 +191,7 @@ fn pieces<S: BlobReader>(
                         lines[line * terms + term] = row[(point - low) as usize];
                     }
                 }
-                take(reader, &lines, terms, done)?;
+                on_block(reader, &lines, terms, done)?;
             }
         }
     }

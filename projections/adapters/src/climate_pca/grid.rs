@@ -1,6 +1,7 @@
-//! Where the cells of a pattern lie on earth, for those who draw maps.
+//! Grid coordinates for plotting EOF maps.
 //!
-//! The plan of the last stage records it, because the only readable copy of a NetCDF-4 member is deleted when the job ends.
+//! They are stored in the last stage's plan, because the readable copy of a NetCDF-4 member is deleted with the job's
+//! intermediate blobs.
 
 use super::ensemble::Ensemble;
 use super::inputs::{Inputs, latitudes_in, longitudes_in};
@@ -9,10 +10,10 @@ use alloc::vec::Vec;
 use forge_projections::adapter::Blobs;
 use serde::{Deserialize, Serialize};
 
-/// Most coordinates of an axis that are kept. No map needs more.
+/// Maximum number of coordinates stored per axis, which is enough for any map.
 pub const CELLS_MAX: usize = 360;
 
-/// The shape of a sample, and the coordinates that its file names.
+/// The shape of a sample and, if known, its coordinates.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Grid {
     pub shape: Vec<u64>,
@@ -20,18 +21,18 @@ pub struct Grid {
     pub longitudes: Option<Coordinates>,
 }
 
-/// The centres of the cells along one axis of a sample.
+/// Grid cell centers along one axis.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Coordinates {
     pub axis: usize,
-    /// `degrees` has the cells 0, `step`, 2 × `step`, and so on.
+    /// Subsampling stride: `degrees` covers cells 0, `step`, 2 × `step`, and so on.
     pub step: usize,
-    /// Units: degrees north or east.
+    /// Degrees north or east.
     pub degrees: Vec<f32>,
 }
 
 impl Coordinates {
-    /// `None` if a value is not finite.
+    /// Subsamples an axis, or returns `None` if a coordinate is not finite.
     pub fn new(axis: usize, all: &[f64]) -> Option<Coordinates> {
         let step = all.len().div_ceil(CELLS_MAX).max(1);
         let degrees: Vec<f32> = all.iter().step_by(step).map(|degrees| *degrees as f32).collect();
@@ -40,7 +41,7 @@ impl Coordinates {
 }
 
 impl Grid {
-    /// Reads the coordinates of the first member. Those that cannot be read are left out: the numbers do not depend on them.
+    /// Reads the first member's coordinates. Unreadable ones are omitted, since they only affect plots.
     pub fn read(spec: &Spec, ensemble: &Ensemble, blobs: &dyn Blobs) -> Grid {
         let first = &ensemble.members[0].blob;
         let of_weights = Inputs::read(spec, &ensemble.blobs_in_order(), blobs).ok().and_then(|inputs| inputs.latitudes);

@@ -1,4 +1,4 @@
-//! Reads the headers of all members, checks that they fit together, and describes them as an [`Ensemble`].
+//! Reads the members' headers, checks that they are consistent, and builds an [`Ensemble`].
 
 use super::attributes::Decoding;
 use super::blob_reader::HubBlobs;
@@ -14,24 +14,23 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, SpecFault};
 
-/// Most points of a sample, including masked ones.
+/// Maximum number of grid points, including masked ones.
 pub const POINTS_MAX: u64 = 1 << 26;
-/// Most samples of all members.
+/// Maximum number of samples across all members.
 pub const SAMPLES_MAX: u64 = 1 << 32;
 const SPACE_AXES_MAX: usize = 3;
-/// Most numbers that mark missing values, in all members. Every plan lists them.
+/// Maximum number of fill and missing values across all members. Every plan lists them.
 const MISSING_MAX: usize = 2048;
-/// Latitudes and longitudes within this distance count as equal, and latitudes may exceed ±90 by it, because some files store
-/// rounded values. Units: degrees.
+/// Tolerance for comparing coordinates and for latitudes beyond ±90, because some files store rounded values.
 const ROUNDING_DEGREES: f64 = 1e-3;
-/// Compared without regard to case.
+/// CF units for latitude, matched case-insensitively.
 const LATITUDE_UNITS: [&str; 6] = ["degrees_north", "degree_north", "degree_n", "degrees_n", "degreen", "degreesn"];
 
-/// The axis of a sample along which latitude varies, and its values.
+/// The latitude axis of a sample and its coordinates.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Latitudes {
     pub axis: usize,
-    /// Units: degrees north.
+    /// Degrees north.
     pub values: Vec<f64>,
 }
 
@@ -41,28 +40,28 @@ pub struct Inputs {
     pub ensemble: Ensemble,
     /// `None` without weighting.
     pub latitudes: Option<Latitudes>,
-    /// Attributes that were ignored.
+    /// One message per ignored attribute.
     pub warnings: Vec<String>,
 }
 
-/// What one member's header says.
+/// The parsed header of one member.
 struct MemberHeader {
     member: Member,
     space: Vec<u64>,
     latitudes: Option<Latitudes>,
-    /// Of the last axis, if the file has them. Units: degrees east.
+    /// Coordinates of the last axis in degrees east, if the file has them.
     longitudes: Option<Vec<f64>>,
     warnings: Vec<String>,
 }
 
 impl Inputs {
-    /// Reads all headers. `members` are those of the spec, or their converted files.
+    /// Reads the headers of `members`, which are the spec's members or their conversions.
     ///
     /// # Errors
-    /// All faults, each with a pointer to the spec field that names the blob.
+    /// Returns every error, each pointing at the spec field that refers to the blob.
     pub fn read(spec: &Spec, members: &[Digest], blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let mut reads: Vec<MemberHeader> = Vec::new();
+        let mut headers: Vec<MemberHeader> = Vec::new();
         let mut warnings: Vec<String> = Vec::new();
         for (i, blob) in members.iter().enumerate() {
             let pointer = format!("/spec/members/{i}");
@@ -71,7 +70,7 @@ impl Inputs {
                 Some(var) => read_netcdf(spec, blobs, blob, var, &pointer, &mut faults),
             };
             let Some(mut read) = read else { continue };
-            if let Some(first) = reads.first() {
+            if let Some(first) = headers.first() {
                 check_same_grid(first, &read, &pointer, &mut faults);
             }
             for warning in core::mem::take(&mut read.warnings) {
@@ -80,29 +79,29 @@ impl Inputs {
                         &*pointer,
                         "attribute-not-applied",
                         &*warning,
-                        "mend or remove it, or set `strict` to false",
+                        "fix or remove the attribute, or turn off `strict`",
                     );
                 } else if !warnings.contains(&warning) {
                     warnings.push(warning);
                 }
             }
-            reads.push(read);
+            headers.push(read);
         }
         if !faults.is_empty() {
             return Err(faults.into_vec());
         }
-        let mut latitudes = reads[0].latitudes.take();
-        let space = reads[0].space.clone();
+        let mut latitudes = headers[0].latitudes.take();
+        let space = headers[0].space.clone();
         if let Some(Latitude::Blob(blob)) = spec.lat {
             latitudes = read_latitudes(blobs, &blob, &space, latitudes.map(|l| l.axis), &mut faults);
         }
         if let Some(latitudes) = &latitudes {
             check_latitudes(latitudes, &mut faults);
         }
-        let members: Vec<Member> = reads.into_iter().map(|r| r.member).collect();
+        let members: Vec<Member> = headers.into_iter().map(|r| r.member).collect();
         if members.iter().map(|member| member.missing.len()).sum::<usize>() > MISSING_MAX {
-            let detail = format!("the members mark missing values by more than {MISSING_MAX} numbers in all");
-            faults.add("/spec/members", "too-many-fill-values", detail, "mark them by one `_FillValue`");
+            let detail = format!("the members declare more than {MISSING_MAX} fill and missing values in total");
+            faults.add("/spec/members", "too-many-fill-values", detail, "use a single `_FillValue` per file");
         }
         let ensemble = Ensemble { members, space, center_member: spec.center == Center::Member };
         check_counts(spec, &ensemble, &mut faults);
@@ -110,7 +109,7 @@ impl Inputs {
     }
 }
 
-/// Latitudes of a variable in a NetCDF file; `None` if it has none or the file cannot be read.
+/// Returns a NetCDF variable's latitudes, or `None` if it has none or the file is unreadable.
 pub fn latitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<Latitudes> {
     let header = Header::read(blobs, blob).ok()?;
     let axes = space_dimensions(&header, header.variable(variable)?);
@@ -120,14 +119,14 @@ pub fn latitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<
     Some(Latitudes { axis, values: values(blobs, &list, count).ok()? })
 }
 
-/// The axis of a sample along which longitude varies, and its values, as [`latitudes_in`]. Units: degrees east.
+/// Like [`latitudes_in`], for the longitude axis and its coordinates in degrees east.
 pub fn longitudes_in(blobs: &dyn Blobs, blob: &Digest, variable: &str) -> Option<(usize, Vec<f64>)> {
     let header = Header::read(blobs, blob).ok()?;
     let axes = space_dimensions(&header, header.variable(variable)?);
     axes.into_iter().enumerate().find_map(|(axis, of)| Some((axis, longitudes_of(blobs, blob, &header, of)?)))
 }
 
-/// The dimension of each axis of a sample: all but the first, without those of length 1.
+/// Returns the spatial dimensions: all but the first, after dropping singleton dimensions.
 fn space_dimensions(header: &Header, variable: &Variable) -> Vec<usize> {
     let all = variable.dimensions.iter().copied().zip(header.shape(variable));
     let kept = all.filter(|(dimension, length)| *length != 1 || header.dimensions[*dimension].record);
@@ -146,33 +145,33 @@ fn longitudes_of(blobs: &dyn Blobs, blob: &Digest, header: &Header, dimension: u
     values(blobs, &list, count).ok()
 }
 
-/// Adds faults if the numbers of samples and points do not allow the requested modes.
+/// Checks the sample and grid point counts against the limits and the spec.
 fn check_counts(spec: &Spec, ensemble: &Ensemble, faults: &mut Faults) {
     let (n, p) = (ensemble.samples(), ensemble.points());
     if p > POINTS_MAX || n > SAMPLES_MAX {
-        let detail = format!("{n} samples of {p} points are too many: at most {SAMPLES_MAX} and {POINTS_MAX}");
-        faults.add("/spec/members", "too-large", detail, "take a coarser grid or a region");
+        let detail = format!("got {n} samples and {p} grid points; the limits are {SAMPLES_MAX} and {POINTS_MAX}");
+        faults.add("/spec/members", "too-large", detail, "use a coarser grid or a smaller region");
         return;
     }
     if n < 2 {
-        let detail = format!("{n} sample has no variance: there must be at least 2");
+        let detail = format!("at least 2 samples are required, got {n}");
         faults.add("/spec/members", "too-few-samples", detail, "add samples or members");
         return;
     }
     if spec.divisor(n).is_none() {
         let detail =
-            format!("{n} samples leave no degree of freedom for ddof {} and {} mean(s)", spec.ddof, spec.means());
-        faults.add("/spec/ddof", "out-of-range", detail, "take a smaller ddof, or more samples");
+            format!("{n} samples leave no degrees of freedom with `ddof` {} and {} mean(s)", spec.ddof, spec.means());
+        faults.add("/spec/ddof", "out-of-range", detail, "lower `ddof`, or add samples");
     }
     check_modes(spec, n, p, faults);
 }
 
-/// Adds a fault if there are fewer modes than requested.
+/// Checks that the data can support the requested number of modes.
 pub fn check_modes(spec: &Spec, samples: u64, points: u64, faults: &mut Faults) {
     let most = samples.saturating_sub(spec.means()).min(points);
     if spec.modes > most {
         let detail = format!(
-            "{samples} samples about {} mean(s) at {points} points have at most {most} modes, {} are asked for",
+            "{samples} samples, {} mean(s) and {points} grid points allow at most {most} modes, but {} were requested",
             spec.means(),
             spec.modes
         );
@@ -180,20 +179,25 @@ pub fn check_modes(spec: &Spec, samples: u64, points: u64, faults: &mut Faults) 
     }
 }
 
-/// Adds a fault if a member has another shape or other latitudes than the first.
+/// Checks that a member has the same shape and coordinates as the first one.
 fn check_same_grid(first: &MemberHeader, read: &MemberHeader, pointer: &str, faults: &mut Faults) {
     if first.space != read.space {
-        let detail = format!("a sample here has shape {:?}, in member 0 it has {:?}", read.space, first.space);
-        faults.add(pointer, "shape-differs", detail, "put all members on one grid");
+        let detail = format!("grid shape {:?} does not match member 0's {:?}", read.space, first.space);
+        faults.add(pointer, "shape-differs", detail, "regrid the members to a common grid");
     } else if !same_latitudes(first.latitudes.as_ref(), read.latitudes.as_ref()) {
-        faults.add(pointer, "lat-differs", "the latitudes are not those of member 0", "put all members on one grid");
+        faults.add(
+            pointer,
+            "lat-differs",
+            "the latitudes do not match member 0",
+            "regrid the members to a common grid",
+        );
     } else if !same_longitudes(first.longitudes.as_deref(), read.longitudes.as_deref()) {
-        let fix = "put all members on one grid, from 0 to 360 or from -180 to 180 degrees";
-        faults.add(pointer, "lon-differs", "the longitudes are not those of member 0", fix);
+        let fix = "use the same grid and longitude convention (0 to 360, or -180 to 180) for all members";
+        faults.add(pointer, "lon-differs", "the longitudes do not match member 0", fix);
     }
 }
 
-/// Whether nothing says that the longitudes differ.
+/// Whether the longitudes match, or are unknown for either member.
 fn same_longitudes(a: Option<&[f64]>, b: Option<&[f64]>) -> bool {
     a.zip(b).is_none_or(|(a, b)| are_near(a, b))
 }
@@ -212,14 +216,14 @@ fn same_latitudes(a: Option<&Latitudes>, b: Option<&Latitudes>) -> bool {
 fn read_npy(blobs: &dyn Blobs, blob: &Digest, pointer: &str, faults: &mut Faults) -> Option<MemberHeader> {
     let header = npy_header(blobs, blob, pointer, faults)?;
     if !(2..=3).contains(&header.shape.len()) || header.shape.contains(&0) {
-        let detail = format!("the array has shape {:?}; a member is (n, p) or (n, lat, lon)", header.shape);
-        faults.add(pointer, "wrong-rank", detail, "reshape it: samples first, then space");
+        let detail = format!("expected shape (time, point) or (time, lat, lon), got {:?}", header.shape);
+        faults.add(pointer, "wrong-rank", detail, "reshape the array so that samples are the first axis");
         return None;
     }
     let space = header.shape[1..].to_vec();
     let stride = space.iter().product::<u64>() * header.number.bytes();
     let member = array(blob, &header, header.shape[0], stride);
-    // Latitude varies along the first axis of space.
+    // For `.npy` members, latitude is assumed to be the first spatial axis.
     Some(MemberHeader { member, space, latitudes: None, longitudes: None, warnings: Vec::new() })
 }
 
@@ -251,13 +255,13 @@ fn read_latitudes(
     let header = npy_header(blobs, blob, "/spec/lat", faults)?;
     let axis = axis.unwrap_or(0);
     if header.shape.len() != 1 {
-        let detail = format!("latitudes are a list, this array has shape {:?}", header.shape);
-        faults.add("/spec/lat", "wrong-rank", detail, "give one latitude a row of the grid");
+        let detail = format!("expected a 1-D array of latitudes, got shape {:?}", header.shape);
+        faults.add("/spec/lat", "wrong-rank", detail, "provide one latitude per grid row");
         return None;
     }
     if header.shape[0] != space[axis] {
-        let detail = format!("there are {} latitudes; a sample has shape {space:?}", header.shape[0]);
-        faults.add("/spec/lat", "lat-length", detail, &format!("give {} latitudes", space[axis]));
+        let detail = format!("got {} latitudes for a grid of shape {space:?}", header.shape[0]);
+        faults.add("/spec/lat", "lat-length", detail, &format!("provide {} latitudes", space[axis]));
         return None;
     }
     match values(blobs, &array(blob, &header, 1, 0), header.shape[0]) {
@@ -269,7 +273,7 @@ fn read_latitudes(
     }
 }
 
-/// All numbers of a one-dimensional variable.
+/// Reads a one-dimensional variable.
 fn values(blobs: &dyn Blobs, list: &Member, count: u64) -> Result<Vec<f64>, FileFault> {
     let mut values = vec![0.0; count as usize];
     list.read(&mut HubBlobs(blobs), 0, 0..count, &mut Vec::new(), &mut values)?;
@@ -278,8 +282,9 @@ fn values(blobs: &dyn Blobs, list: &Member, count: u64) -> Result<Vec<f64>, File
 
 fn check_latitudes(latitudes: &Latitudes, faults: &mut Faults) {
     if let Some(i) = latitudes.values.iter().position(|lat| lat.is_nan() || lat.abs() > 90.0 + ROUNDING_DEGREES) {
-        let detail = format!("latitude {i} is {:?}; it must be from -90 to 90 degrees", latitudes.values[i]);
-        faults.add("/spec/lat", "lat-out-of-range", detail, "give latitudes in degrees north");
+        let detail =
+            format!("the latitude at index {i} is {:?}; it must be between -90 and 90 degrees", latitudes.values[i]);
+        faults.add("/spec/lat", "lat-out-of-range", detail, "provide latitudes in degrees north");
     }
 }
 
@@ -296,7 +301,7 @@ fn read_netcdf(
         let names: Vec<&str> = header.variables.iter().map(|v| v.name.as_str()).take(20).collect();
         let fix = match nearest(var, &names) {
             Some(near) => format!("did you mean `{near}`?"),
-            None => format!("the variables are: {}", shown_names(&names)),
+            None => format!("available variables: {}", shown_names(&names)),
         };
         let detail = format!("`{pointer}` has no variable `{}`", shown(var));
         faults.add("/spec/var", "unknown-variable", detail, &fix);
@@ -317,7 +322,7 @@ fn read_variable(
     variable: &Variable,
 ) -> Result<MemberHeader, FileFault> {
     let shape = header.shape(variable);
-    // Ignore axes of length 1, except the record axis, which counts samples.
+    // Drop singleton dimensions, except for the record dimension, which counts samples.
     let kept: Vec<usize> =
         (0..shape.len()).filter(|i| shape[*i] != 1 || header.dimensions[variable.dimensions[*i]].record).collect();
     let wrong_rank = |what: &str| {
@@ -325,24 +330,24 @@ fn read_variable(
         FileFault::new(
             "wrong-rank",
             detail,
-            "a variable is (time, lat, lon) or (time, point); axes of length 1 are dropped",
+            "use a variable with dimensions (time, lat, lon) or (time, point); singleton dimensions are ignored",
         )
     };
     if !(2..=1 + SPACE_AXES_MAX).contains(&kept.len()) {
-        return Err(wrong_rank("samples and 1 to 3 axes of space are wanted"));
+        return Err(wrong_rank("expected a sample dimension and 1 to 3 spatial dimensions"));
     }
     if shape.contains(&0) {
-        return Err(wrong_rank("it has no entry"));
+        return Err(wrong_rank("it is empty"));
     }
     let is_latitude = |i: usize| latitude_variable(header, variable.dimensions[i]).is_some();
     if is_latitude(kept[0]) {
-        return Err(wrong_rank("its first axis is latitude, where samples are wanted"));
+        return Err(wrong_rank("the first dimension is latitude, but must be time"));
     }
     let is_time = |i: usize| is_time_axis(header, variable.dimensions[i]);
     if !is_time(kept[0]) && kept[1..].iter().any(|i| is_time(*i)) {
         let first = shown(&header.dimensions[variable.dimensions[kept[0]]].name);
         return Err(wrong_rank(&format!(
-            "its first axis is `{first}`, and time is a later one; put time first, and an ensemble's members into files of their own"
+            "the first dimension is `{first}`, not time; move time first, and store each ensemble member in its own file"
         )));
     }
     let samples = shape[kept[0]];
@@ -352,18 +357,18 @@ fn read_variable(
     let latitudes = match (spec.lat, axis) {
         (None, _) => None,
         (Some(Latitude::FromFile), Some(k)) => {
-            let place = variable.dimensions[kept[k]];
-            let list = latitude_variable(header, place).expect("the axis was found by its latitudes");
-            let count = header.dimensions[place].length;
+            let index = variable.dimensions[kept[k]];
+            let list = latitude_variable(header, index).expect("this is the latitude axis");
+            let count = header.dimensions[index].length;
             let (list, _) = to_member(spec.mask == Mask::Fill, header, list, blob, 1, count)?;
             Some(Latitudes { axis: k - 1, values: values(blobs, &list, count)? })
         }
         (Some(Latitude::FromFile), None) => {
-            let detail = format!("no axis of `{}` has latitudes in the file", shown(&variable.name));
-            let fix = "name a .npy blob of latitudes in `lat`, or set `weights` to \"none\"";
+            let detail = format!("`{}` has no latitude coordinate", shown(&variable.name));
+            let fix = "set `lat` to a `.npy` blob of latitudes, or set `weights` to `none`";
             return Err(FileFault::new("no-latitude", detail, fix));
         }
-        // The blob has the values; the file only tells the axis. Default: the first axis of space.
+        // The values come from the blob. The file only identifies the axis, which defaults to the first spatial one.
         (Some(Latitude::Blob(_)), axis) => Some(Latitudes { axis: axis.map_or(0, |k| k - 1), values: Vec::new() }),
     };
     Ok(MemberHeader {
@@ -375,7 +380,7 @@ fn read_variable(
     })
 }
 
-/// Whether a dimension is time, by its name or the units of its coordinates, such as `days since 1900-01-01`.
+/// Whether a dimension is time, judging by its name or by units such as `days since 1900-01-01`.
 fn is_time_axis(header: &Header, dimension: usize) -> bool {
     let is_named =
         ["time", "t", "date"].iter().any(|name| name.eq_ignore_ascii_case(&header.dimensions[dimension].name));
@@ -383,20 +388,20 @@ fn is_time_axis(header: &Header, dimension: usize) -> bool {
     is_named || header.variables.iter().any(|v| v.dimensions == [dimension] && counts_from(v))
 }
 
-/// The latitudes along a dimension: its coordinate variable, or another variable along it with latitude attributes.
+/// Finds a dimension's latitudes: its coordinate variable, or an auxiliary coordinate that looks like latitude.
 fn latitude_variable(header: &Header, dimension: usize) -> Option<&Variable> {
     let name = header.dimensions[dimension].name.as_str();
     let lists = || header.variables.iter().filter(|v| v.dimensions == [dimension] && v.kind.is_some());
-    let says = |v: &&Variable| {
+    let has_cf_metadata = |v: &&Variable| {
         let is_unit = |units: &str| LATITUDE_UNITS.iter().any(|known| known.eq_ignore_ascii_case(units));
         v.text("units").is_some_and(is_unit) || v.text("standard_name") == Some("latitude")
     };
     let named = |v: &&Variable| v.name.eq_ignore_ascii_case("lat") || v.name.eq_ignore_ascii_case("latitude");
-    let own = lists().find(|v| v.name == name).filter(|v| says(v) || named(v));
-    own.or_else(|| lists().find(says)).or_else(|| lists().find(named))
+    let own = lists().find(|v| v.name == name).filter(|v| has_cf_metadata(v) || named(v));
+    own.or_else(|| lists().find(has_cf_metadata)).or_else(|| lists().find(named))
 }
 
-/// Describes a variable as a member. Also returns warnings about its attributes.
+/// Describes a variable as a member, and returns any warnings about its attributes.
 fn to_member(
     fill_is_missing: bool,
     header: &Header,

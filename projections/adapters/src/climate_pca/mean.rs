@@ -1,4 +1,4 @@
-//! Stage 1: the exact mean of each point over all samples, rounded once, and the mask.
+//! Stage 1: the correctly rounded time mean of each grid point, and the mask.
 
 use super::blob_reader::BlobReader;
 use super::ensemble::{Ensemble, InvalidKind, InvalidValue};
@@ -7,25 +7,24 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Points read at a time when the hub scans for invalid values.
+/// Number of grid points read at a time when the hub scans for invalid values.
 const SCAN_POINTS: u64 = 1 << 16;
 
-/// Samples added to the sums at a time.
+/// Number of samples accumulated at a time.
 const SUMMED_ROWS: usize = 64;
-/// Largest exponent range of values that are added as one integer: 53 bits, this range and the count fit into 127
-/// bits.
+/// Maximum exponent spread for summing in one `i128`, which must also hold 53 significand bits and the carries.
 const SPAN_MAX: u32 = 64;
 
 /// Result of stage 1 for a range of points.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Means {
-    /// By mean, then by point. NaN if the point is missing in all samples, +∞ if it is missing in some.
+    /// Indexed by member, then by point. NaN if the point is missing in every sample, +∞ if in only some.
     Found(Vec<f64>),
-    /// The first invalid value, with its position.
+    /// The location and value of the first invalid input.
     Invalid(InvalidValue, f64),
 }
 
-/// Means of `points`.
+/// Computes the means of `points`.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -33,7 +32,7 @@ pub fn means<S: BlobReader>(reader: &mut S, ensemble: &Ensemble, points: Range<u
     let count = (points.end - points.start) as usize;
     let (mut rows, mut bytes) = (Vec::new(), Vec::new());
     let mut sums = vec![Sum::default(); count];
-    // Number of samples that miss each point.
+    // Per point, the number of samples in which it is missing.
     let mut gaps = vec![0u64; count];
     let mut means = Vec::with_capacity(count * ensemble.means_per_point());
     let (all, mut sample, mut summed) = (ensemble.samples(), 0, 0);
@@ -44,20 +43,20 @@ pub fn means<S: BlobReader>(reader: &mut S, ensemble: &Ensemble, points: Range<u
             for (local, row) in (start..end).zip(rows.chunks_exact_mut(count)) {
                 reader.progress(count as u64 * sample / all)?;
                 member.read(reader, local, points.clone(), &mut bytes, row)?;
-                for (place, (value, gaps)) in row.iter().zip(&mut gaps).enumerate() {
+                for (index, (value, gaps)) in row.iter().zip(&mut gaps).enumerate() {
                     *gaps += u64::from(value.is_nan());
                     if let Some(kind) = InvalidKind::of(*value) {
                         return Ok(Means::Invalid(
-                            InvalidValue { sample, point: points.start + place as u64, kind },
+                            InvalidValue { sample, point: points.start + index as u64, kind },
                             *value,
                         ));
                     }
                 }
                 sample += 1;
             }
-            // Point by point, so that the sum stays in the cache.
-            for (place, sum) in sums.iter_mut().enumerate().filter(|(place, _)| gaps[*place] == 0) {
-                add_column(sum, rows[place..].iter().step_by(count).copied());
+            // Sum one point at a time so that its accumulator stays in cache.
+            for (index, sum) in sums.iter_mut().enumerate().filter(|(index, _)| gaps[*index] == 0) {
+                add_column(sum, rows[index..].iter().step_by(count).copied());
             }
             summed += end - start;
         }
@@ -75,7 +74,7 @@ pub fn means<S: BlobReader>(reader: &mut S, ensemble: &Ensemble, points: Range<u
     Ok(Means::Found(means))
 }
 
-/// Adds a column of values, as one integer if their exponents are close enough.
+/// Adds a column of values, using integer arithmetic if their exponents are close enough.
 fn add_column(sum: &mut Sum, values: impl Iterator<Item = f64> + Clone) {
     let terms = values.map(decompose).filter(|(_, size, _)| *size != 0);
     let (low, high) = terms.clone().fold((u32::MAX, 0), |(low, high), (.., bit)| (low.min(bit), high.max(bit)));
@@ -95,15 +94,15 @@ fn add_column(sum: &mut Sum, values: impl Iterator<Item = f64> + Clone) {
 /// Result of [`scan`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scan {
-    /// Number of points that no sample misses.
+    /// Number of grid points that are present in every sample.
     pub valid: u64,
     /// The first invalid value.
     pub invalid: Option<InvalidValue>,
-    /// The first point that some samples miss.
+    /// The first grid point that is missing in only some samples.
     pub gap: Option<u64>,
 }
 
-/// Reads every value without computing anything.
+/// Scans every value for invalid and missing data.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -125,12 +124,12 @@ pub fn scan<S: BlobReader>(reader: &mut S, ensemble: &Ensemble) -> Result<Scan, 
         }
         scan.valid += gaps.iter().filter(|gaps| **gaps == 0).count() as u64;
         let gap = gaps.iter().position(|gaps| (1..samples).contains(gaps));
-        scan.gap = scan.gap.or(gap.map(|place| start + place as u64));
+        scan.gap = scan.gap.or(gap.map(|index| start + index as u64));
     }
     Ok(scan)
 }
 
-/// The first sample that misses `point`, which some samples do.
+/// Finds the first sample in which `point` is missing. There must be one.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -142,7 +141,7 @@ pub fn first_gap<S: BlobReader>(reader: &mut S, ensemble: &Ensemble, point: u64)
     Ok(InvalidValue { sample, point, kind: InvalidKind::MaskDiffers })
 }
 
-/// Whether the reported value is really there, and invalid in the reported way.
+/// Confirms an agent's report of an invalid value against the input.
 ///
 /// # Errors
 /// See [`BlobReader::read`].

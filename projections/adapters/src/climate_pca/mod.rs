@@ -1,4 +1,6 @@
-//! `climate_pca`: principal components (EOFs) of gridded climate data, for one model run or an ensemble.
+//! The `climate_pca` kind: EOF analysis of gridded climate data from a single run or an ensemble.
+//!
+//! A *sample* is one time step of one member, and a *point* is one grid point.
 
 pub mod attributes;
 pub mod blob_reader;
@@ -41,11 +43,10 @@ use serde_json::Value;
 use spec::{Output, Spec};
 use stage::{Payload, PlanBody, SHARD_RESULT_BYTES_MAX, ShardResult, Stage};
 
-/// Members up to this total size are scanned for invalid values when the job is submitted; larger ones in the first
-/// stage. Units: bytes.
+/// Inputs up to this total size are scanned for invalid values at submission. Larger ones are checked in stage 1.
 pub const SCAN_BYTES_MAX: u64 = 256 << 20;
 
-/// The workload family `climate_pca`.
+/// Adapter for the `climate_pca` kind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClimatePca;
 
@@ -65,8 +66,13 @@ impl Adapter for ClimatePca {
         if let Some(read) = &read
             && document::bytes_max(read) > INLINE_BYTES_MAX as u64
         {
-            let detail = format!("the result document could pass {INLINE_BYTES_MAX} bytes");
-            faults.add("/spec/modes", "too-large-inline", detail, "ask for fewer modes, or for no reconstruction");
+            let detail = format!("the result document could exceed {INLINE_BYTES_MAX} bytes");
+            faults.add(
+                "/spec/modes",
+                "too-large-inline",
+                detail,
+                "request fewer modes, or remove `reconstruction` from `outputs`",
+            );
         }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
@@ -123,8 +129,8 @@ impl Adapter for ClimatePca {
     fn advice(&self, code: &str) -> &'static str {
         match code {
             stage::NOT_CONVERGED => {
-                "the eigenvectors cannot be told apart to the precision that is asked for; ask for fewer `modes`, or \
-                 look for values of very different size in the members"
+                "the eigensolver did not reach the required accuracy; request fewer `modes`, or check the members for \
+                 values of very different magnitude"
             }
             _ => convert::PERMANENT
                 .iter()

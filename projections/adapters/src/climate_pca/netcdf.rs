@@ -1,7 +1,6 @@
-//! Parses the header of a classic NetCDF file (CDF-1, CDF-2, CDF-5): dimensions, variables, and the positions of
-//! their data.
+//! Parses the header of a classic NetCDF file (CDF-1, CDF-2 or CDF-5): dimensions, variables and data offsets.
 //!
-//! Source: NetCDF Users Guide, "NetCDF Classic Format Specification"; CDF-5 by PnetCDF's.
+//! Source: NetCDF Users Guide, "NetCDF Classic Format Specification"; PnetCDF, "CDF-5 file format specification".
 
 use crate::faults::FileFault;
 use crate::number::Number;
@@ -12,9 +11,8 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::Blobs;
 
-/// Units: bytes.
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
-/// The header is read in blocks of this length. Units: bytes.
+/// Block size for reading the header.
 const PIECE_BYTES: u64 = 16 * 1024;
 
 pub const TAG_DIMENSION: u32 = 10;
@@ -22,12 +20,12 @@ pub const TAG_VARIABLE: u32 = 11;
 pub const TAG_ATTRIBUTE: u32 = 12;
 
 fn malformed(what: &str) -> FileFault {
-    let detail = format!("the header is not that of a classic NetCDF file: {what}");
-    FileFault::new("netcdf-malformed", detail, "write the file again, with `nccopy in.nc out.nc`")
+    let detail = format!("malformed NetCDF header: {what}");
+    FileFault::new("netcdf-malformed", detail, "rewrite the file with `nccopy in.nc out.nc`")
 }
 
 fn truncated() -> FileFault {
-    FileFault::new("netcdf-truncated", "the file ends before its numbers do", "upload the file again, whole")
+    FileFault::new("netcdf-truncated", "the NetCDF file is truncated", "upload the complete file")
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,14 +33,14 @@ pub struct Dimension {
     pub name: String,
     /// For the record dimension, the number of records in the file.
     pub length: u64,
-    /// The record (unlimited) dimension. Its variables are stored interleaved.
+    /// Whether this is the record (unlimited) dimension, whose variables are stored interleaved.
     pub record: bool,
 }
 
-/// The type of a variable or attribute; `None` for text.
+/// The type of a variable or attribute, or `None` for `char`.
 pub type Kind = Option<Number>;
 
-/// Types in the order of the format's codes, from 1. The last five exist in CDF-5 only.
+/// Types in `nc_type` order, starting at 1. The last five exist only in CDF-5.
 const KINDS: [Kind; 11] = [
     Some(Number::BigI8),
     None,
@@ -57,9 +55,9 @@ const KINDS: [Kind; 11] = [
     Some(Number::BigU64),
 ];
 
-/// The format's code of a type.
+/// Returns the `nc_type` code of a type.
 pub fn code_of(kind: Kind) -> u32 {
-    KINDS.iter().position(|other| *other == kind).expect("a type of the format") as u32 + 1
+    KINDS.iter().position(|other| *other == kind).expect("a NetCDF type") as u32 + 1
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -74,7 +72,7 @@ pub struct Variable {
     /// Indices into [`Header::dimensions`].
     pub dimensions: Vec<usize>,
     pub kind: Kind,
-    /// Offset of the data. Units: bytes.
+    /// Byte offset of the data.
     pub begin: u64,
     pub attributes: Vec<(String, AttributeValue)>,
 }
@@ -84,7 +82,7 @@ impl Variable {
         self.attributes.iter().find(|(n, _)| n == name).map(|(_, text)| text)
     }
 
-    /// Value of a text attribute, trimmed.
+    /// Returns a text attribute, trimmed.
     pub fn text(&self, name: &str) -> Option<&str> {
         match self.attribute(name) {
             Some(AttributeValue::Text(words)) => Some(words.trim()),
@@ -97,17 +95,16 @@ impl Variable {
 pub struct Header {
     pub dimensions: Vec<Dimension>,
     pub variables: Vec<Variable>,
-    /// Distance between records. Units: bytes.
+    /// Stride between records.
     pub record_bytes: u64,
-    /// Length of the file. Units: bytes.
     pub file_bytes: u64,
 }
 
 impl Header {
-    /// Parses the header of a blob, and checks that the file contains all data it describes.
+    /// Parses a blob's header and checks that all the data it describes is present.
     ///
     /// # Errors
-    /// Another format, malformed, truncated, or the blob cannot be read.
+    /// Fails if the blob is unreadable, not classic NetCDF, malformed or truncated.
     pub fn read(blobs: &dyn Blobs, blob: &Digest) -> Result<Header, FileFault> {
         let mut cursor =
             HeaderReader { blobs, blob, bytes: Vec::new(), at: 0, version: 1, file_bytes: blobs.bytes(blob)? };
@@ -125,7 +122,7 @@ impl Header {
         let variables = cursor.list(TAG_VARIABLE, |c| c.variable(count))?;
         let file_bytes = cursor.file_bytes;
         let mut header = Header { dimensions, variables, record_bytes: 0, file_bytes };
-        header.place_records(records)?;
+        header.layout_records(records)?;
         header.check_ends()?;
         Ok(header)
     }
@@ -143,19 +140,19 @@ impl Header {
         variable.dimensions.iter().map(|d| self.dimensions[*d].length).collect()
     }
 
-    /// Length of a variable, or of one record of it, without padding. Units: bytes.
+    /// Returns the unpadded size of a fixed-size variable, or of one record of a record variable.
     fn part_bytes(&self, variable: &Variable) -> Option<u64> {
         let axes = variable.dimensions.iter().map(|d| &self.dimensions[*d]).filter(|d| !d.record);
         axes.map(|d| d.length).try_fold(variable.kind.map_or(1, Number::bytes), u64::checked_mul)
     }
 
-    /// Determines the length and the number of records.
-    fn place_records(&mut self, records: Option<u64>) -> Result<(), FileFault> {
-        let too_large = || malformed("a variable is larger than can be addressed");
+    /// Computes the record size and count.
+    fn layout_records(&mut self, records: Option<u64>) -> Result<(), FileFault> {
+        let too_large = || malformed("variable size overflows");
         let mut sizes = Vec::new();
         for variable in &self.variables {
             if variable.dimensions.iter().skip(1).any(|d| self.dimensions[*d].record) {
-                return Err(malformed("the record dimension is not a variable's first one"));
+                return Err(malformed("the record dimension must be a variable's first dimension"));
             }
             if self.has_records(variable) {
                 sizes.push(self.part_bytes(variable).ok_or_else(too_large)?);
@@ -173,8 +170,8 @@ impl Header {
             records
         } else {
             let begins = self.variables.iter().filter(|v| self.has_records(v)).map(|v| v.begin);
-            let room = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
-            room.checked_div(self.record_bytes).unwrap_or(0)
+            let headroom = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
+            headroom.checked_div(self.record_bytes).unwrap_or(0)
         };
         self.dimensions.iter_mut().filter(|d| d.record).for_each(|d| d.length = count);
         Ok(())
@@ -197,7 +194,7 @@ impl Header {
     }
 }
 
-/// Reads fields one after the other, and fetches more of the blob when needed.
+/// A cursor over the header that fetches more of the blob on demand.
 struct HeaderReader<'a> {
     blobs: &'a dyn Blobs,
     blob: &'a Digest,
@@ -213,8 +210,8 @@ impl HeaderReader<'_> {
         let end = self.at.checked_add(count).filter(|end| *end as u64 <= self.file_bytes);
         let end = end.ok_or_else(truncated)?;
         if end as u64 > HEADER_BYTES_MAX {
-            let detail = format!("the header is longer than {HEADER_BYTES_MAX} bytes");
-            return Err(FileFault::new("netcdf-header-too-long", detail, "drop attributes that are not needed"));
+            let detail = format!("the header exceeds {HEADER_BYTES_MAX} bytes");
+            return Err(FileFault::new("netcdf-header-too-long", detail, "remove unneeded attributes"));
         }
         while self.bytes.len() < end {
             let known = self.bytes.len() as u64;
@@ -227,49 +224,49 @@ impl HeaderReader<'_> {
         Ok(taken)
     }
 
-    fn word(&mut self) -> Result<u32, FileFault> {
+    fn u32(&mut self) -> Result<u32, FileFault> {
         let bytes = self.take(4)?.try_into().expect("four bytes were taken");
         Ok(u32::from_be_bytes(bytes))
     }
 
-    fn wide(&mut self) -> Result<u64, FileFault> {
-        Ok(u64::from(self.word()?) << 32 | u64::from(self.word()?))
+    fn u64(&mut self) -> Result<u64, FileFault> {
+        Ok(u64::from(self.u32()?) << 32 | u64::from(self.u32()?))
     }
 
     fn count(&mut self) -> Result<u64, FileFault> {
-        if self.version == 5 { self.wide() } else { Ok(self.word()?.into()) }
+        if self.version == 5 { self.u64() } else { Ok(self.u32()?.into()) }
     }
 
-    /// Number of records; `None` if the file was never closed.
+    /// Reads the record count, or `None` if it is `STREAMING` because the file was never closed.
     fn records(&mut self) -> Result<Option<u64>, FileFault> {
         let unknown = if self.version == 5 { u64::MAX } else { u32::MAX.into() };
         Ok(Some(self.count()?).filter(|count| *count != unknown))
     }
 
     fn magic(&mut self) -> Result<u8, FileFault> {
-        let fix = "write it as NetCDF, with xarray's to_netcdf, `cdo -f nc4 copy` or `nccopy`";
-        let not = |detail: &str| FileFault::new("not-netcdf3", detail, fix);
-        match self.take(4).map_err(|_| not("the file is too short to be NetCDF"))? {
+        let fix = "convert it to NetCDF with xarray's `to_netcdf`, `cdo -f nc4 copy` or `nccopy`";
+        let not_netcdf = |detail: &str| FileFault::new("not-netcdf", detail, fix);
+        match self.take(4).map_err(|_| not_netcdf("the file is too short to be NetCDF"))? {
             [b'C', b'D', b'F', version @ (1 | 2 | 5)] => Ok(*version),
-            b"GRIB" => Err(not("this is a GRIB file")),
-            _ => Err(not("this is not a NetCDF file: it begins neither as classic nor as NetCDF-4 ones do")),
+            b"GRIB" => Err(not_netcdf("expected NetCDF, found GRIB")),
+            _ => Err(not_netcdf("not a classic NetCDF or NetCDF-4 file")),
         }
     }
 
-    /// A list with its tag and count, or an absent list.
+    /// Reads a tagged list, which may be `ABSENT`.
     fn list<T>(
         &mut self,
         tag: u32,
         mut item: impl FnMut(&mut Self) -> Result<T, FileFault>,
     ) -> Result<Vec<T>, FileFault> {
-        let (found, count) = (self.word()?, self.count()?);
+        let (found, count) = (self.u32()?, self.count()?);
         if (found, count) == (0, 0) {
             return Ok(Vec::new());
         }
         if found != tag {
-            return Err(malformed("a list has another tag than it should"));
+            return Err(malformed("unexpected list tag"));
         }
-        // Do not reserve memory: the count may be wrong.
+        // The count is untrusted, so do not preallocate.
         let mut items = Vec::new();
         for _ in 0..count {
             items.push(item(self)?);
@@ -291,8 +288,8 @@ impl HeaderReader<'_> {
     }
 
     fn kind(&mut self) -> Result<Kind, FileFault> {
-        let code = self.word()? as usize;
-        KINDS.get(code.wrapping_sub(1)).copied().ok_or_else(|| malformed("an unknown type"))
+        let code = self.u32()? as usize;
+        KINDS.get(code.wrapping_sub(1)).copied().ok_or_else(|| malformed("unknown data type"))
     }
 
     fn attribute(&mut self) -> Result<(String, AttributeValue), FileFault> {
@@ -314,19 +311,19 @@ impl HeaderReader<'_> {
     fn variable(&mut self, dimensions: usize) -> Result<Variable, FileFault> {
         let name = self.name()?;
         let count = self.count()?;
-        let mut places = Vec::new();
+        let mut ids = Vec::new();
         for _ in 0..count {
-            let place = self.count()?;
-            if place >= dimensions as u64 {
-                return Err(malformed("a variable names a dimension that is not there"));
+            let index = self.count()?;
+            if index >= dimensions as u64 {
+                return Err(malformed("a variable refers to an undefined dimension"));
             }
-            places.push(place as usize);
+            ids.push(index as usize);
         }
         let attributes = self.list(TAG_ATTRIBUTE, HeaderReader::attribute)?;
         let kind = self.kind()?;
-        // The stored size overflows for large variables; it is computed from the shape instead.
+        // Skip `vsize`, which overflows for large variables. We compute the size from the shape instead.
         self.count()?;
-        let begin = if self.version == 1 { self.word()?.into() } else { self.wide()? };
-        Ok(Variable { name, dimensions: places, kind, begin, attributes })
+        let begin = if self.version == 1 { self.u32()?.into() } else { self.u64()? };
+        Ok(Variable { name, dimensions: ids, kind, begin, attributes })
     }
 }

@@ -1,6 +1,6 @@
-//! Plans the stages: means, matrix, eigenpairs, projection. Each uses blobs stored by the one before.
+//! Plans the four stages: means, covariance matrix, eigenpairs and projection. Each reads the previous one's blobs.
 //!
-//! A cell is one output number: a mean, a matrix entry, or a value at a point.
+//! A cell is one output value: a mean, a matrix entry, or a value at a grid point.
 
 use super::blob_reader::{HubBlobs, bytes_of, doubles};
 use super::centering;
@@ -23,23 +23,23 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, SpecFault};
 use forge_projections::price::ShardCosts;
 
-/// Largest order of the matrix that is decomposed.
+/// Maximum order of the matrix to decompose.
 pub const ORDER_MAX: u64 = 4096;
-/// Most points of a shard. Each needs an exact sum of half a kilobyte.
+/// Maximum number of grid points per shard. Each needs a 0.5 KiB exact accumulator.
 const BLOCK_MAX: u64 = 16_384;
-/// Most shards of the first stage.
+/// Maximum number of shards in the first stage.
 const BLOCKS_MAX: u64 = 4096;
-/// Longest side of a tile.
+/// Maximum tile side length.
 const EDGE_MAX: u64 = 256;
-/// Most tiles along a side of the matrix.
+/// Maximum number of tiles along one side of the matrix.
 const TILES_MAX: u64 = 64;
-/// Longest result of a shard. Units: doubles.
+/// Maximum number of doubles in a shard's result.
 const PART_LEN_MAX: u64 = 1 << 23;
 
 /// Plans the next stage.
 ///
 /// # Errors
-/// The inputs or earlier results do not allow it.
+/// Fails if the inputs or the previous stage's results are unusable.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(past.spec);
     if past.stages.is_empty()
@@ -53,7 +53,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
         [done] => gram(&spec, done, hints, blobs)?,
         [_, done] => eigen(&spec, done, blobs)?,
         [_, _, done] => project(&spec, done, hints, blobs)?,
-        _ => unreachable!("the stage after this one is not planned"),
+        _ => unreachable!("projection is the last stage"),
     };
     let last =
         matches!(body.stage, Stage::Project { .. }) || (matches!(body.stage, Stage::Eigen { .. }) && !spec.projects());
@@ -64,7 +64,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     Ok(Plan { shard_count: body.shards(), body: bytes, last })
 }
 
-/// Estimated time of a shard. Units: nanoseconds.
+/// Estimates the run time of a shard.
 pub fn shard_cost_ns(body: &PlanBody) -> u64 {
     match &body.stage {
         Stage::Gram { basis, edge, .. } => edge * edge * body.ensemble.axes(*basis).0,
@@ -79,7 +79,7 @@ pub fn shard_cost_ns(body: &PlanBody) -> u64 {
     }
 }
 
-/// Cost of each shard.
+/// Estimates the cost of each shard.
 pub fn costs(body: &PlanBody) -> ShardCosts {
     match &body.stage {
         Stage::Gram { basis, order, edge, .. } => {
@@ -97,7 +97,7 @@ pub fn costs(body: &PlanBody) -> ShardCosts {
     }
 }
 
-/// Number of cells, cells per shard, and time per cell, for stages whose cells all take the same time.
+/// Returns the cell count, cells per shard and time per cell of a stage whose cells all cost the same.
 fn equal_cells(body: &PlanBody) -> (u64, u64, u64) {
     match &body.stage {
         Stage::Mean { block } => (body.ensemble.points(), *block, body.ensemble.samples() * MEAN_NS),
@@ -106,14 +106,14 @@ fn equal_cells(body: &PlanBody) -> (u64, u64, u64) {
             let (cells, length) = body.ensemble.axes(*basis);
             (cells, *block, projection_ns(length, *modes, *reconstruct))
         }
-        Stage::Gram { .. } | Stage::Convert { .. } => unreachable!("their shards differ"),
+        Stage::Gram { .. } | Stage::Convert { .. } => unreachable!("these stages have unequal shards"),
     }
 }
 
-/// Time to convert a compressed byte of a NetCDF-4 file.
+/// Conversion time per compressed byte of a NetCDF-4 file.
 const CONVERTED_BYTE_NS: u64 = 20;
 
-/// Time to add one number to an exact sum.
+/// Time to add one value to an exact sum.
 const MEAN_NS: u64 = 12;
 
 /// Cost of one point over `length` samples, or of one sample over `length` points.
@@ -122,7 +122,8 @@ fn projection_ns(length: u64, modes: u64, reconstruct: bool) -> u64 {
 }
 
 fn first_fault(faults: Vec<SpecFault>) -> Fault {
-    let SpecFault { pointer, code, detail, fix } = faults.into_iter().next().expect("faults are at least one");
+    let SpecFault { pointer, code, detail, fix } =
+        faults.into_iter().next().expect("a rejection has at least one fault");
     Fault::new(code, fix.map_or_else(|| format!("{pointer}: {detail}"), |fix| format!("{pointer}: {detail}; {fix}")))
 }
 
@@ -134,26 +135,25 @@ fn means(spec: &Spec, members: &[Digest], hints: PlanHints, blobs: &dyn Blobs) -
     Ok(PlanBody::new(ensemble, Stage::Mean { block }))
 }
 
-/// Results of a finished stage, shard 0 first.
+/// Decodes a finished stage's results, in shard order.
 pub fn results(done: &FinishedStage<'_>) -> Vec<ShardResult> {
     let decode = |part: &[u8]| ShardResult::decode(part).expect("stored results passed their checks");
     ShardResults::of(done).parts().map(decode).collect()
 }
 
-/// Fails if the valid points do not allow the requested modes.
+/// Checks the number of unmasked grid points against the limits and the requested modes.
 pub fn check_valid(spec: &Spec, ensemble: &Ensemble, valid: u64) -> Result<(), Vec<SpecFault>> {
     let mut faults = Faults::default();
     let samples = ensemble.samples();
     if valid == 0 {
-        let detail = "no point is there in every sample";
-        let fix = "check `mask` and the files' fill values, and leave out samples that are missing everywhere";
+        let detail = "every grid point is missing in at least one sample";
+        let fix = "check `mask` and the fill values, and remove samples that are entirely missing";
         faults.add("/spec/members", "all-masked", detail, fix);
     } else if samples.min(valid) > ORDER_MAX {
         let detail = format!(
-            "{samples} samples at {valid} points: one of both must be at most {ORDER_MAX} (a randomised \
-             decomposition is not part of this version)"
+            "got {samples} samples and {valid} unmasked grid points, but one of the two must be at most {ORDER_MAX}"
         );
-        faults.add("/spec/members", "too-large", detail, "take fewer samples, a coarser grid or a region");
+        faults.add("/spec/members", "too-large", detail, "use fewer samples, a coarser grid or a smaller region");
     } else {
         check_modes(spec, samples, valid, &mut faults);
     }
@@ -178,8 +178,8 @@ fn gram(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blo
             let means = doubles(&mut HubBlobs(blobs), &result.blob, group * count, count)?;
             if group == 0 {
                 valid += means.iter().filter(|mean| mean.is_finite()).count() as u64;
-                let place = means.iter().position(|mean| mean.is_infinite());
-                gap = gap.or(place.map(|place| run.start + place as u64));
+                let index = means.iter().position(|mean| mean.is_infinite());
+                gap = gap.or(index.map(|index| run.start + index as u64));
             }
             Ok(bytes_of(&means))
         }),
@@ -201,7 +201,7 @@ fn gram(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blo
 fn eigen(spec: &Spec, done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
     let before = PlanBody::decode(done.plan);
     let Stage::Gram { centering, basis, order, edge } = before.stage else {
-        unreachable!("the second stage is the matrix");
+        unreachable!("the second stage computes the matrix");
     };
     let matrix = assemble(&results(done), order, edge, blobs)?;
     bounded_by_diagonal(&matrix, before.ensemble.axes(basis).0)?;
@@ -229,18 +229,17 @@ fn assemble(results: &[ShardResult], order: u64, edge: u64, blobs: &dyn Blobs) -
     Ok(Symmetric { order: order as usize, packed })
 }
 
-/// Checks every entry against its diagonal entries (Cauchy-Schwarz). No tile has all of these, so only the whole
-/// matrix can be checked.
+/// Checks the Cauchy-Schwarz bound on every entry. This needs the whole diagonal, so it cannot be done per tile.
 fn bounded_by_diagonal(matrix: &Symmetric, terms: u64) -> Result<(), Fault> {
     let diagonal: Vec<f64> = matrix.diagonal().collect();
-    // Rounding error of a sum is at most its length times u; `tiny` covers underflow.
+    // The relative rounding error of a sum is at most its length times u. `tiny` covers underflow.
     let slack = 1.0 + 4.0 * (terms as f64 + 8.0) * f64::EPSILON;
     let tiny = terms as f64 * f64::MIN_POSITIVE;
     for row in 0..matrix.order {
         for (column, entry) in matrix.row(row).iter().enumerate() {
             let bound = libm::sqrt(diagonal[row]) * libm::sqrt(diagonal[column]) * slack + tiny;
             if certificate::exceeds(entry.abs(), bound) {
-                let detail = format!("entry ({row}, {column}) of the matrix is larger than its diagonal allows");
+                let detail = format!("covariance entry ({row}, {column}) violates the Cauchy-Schwarz bound");
                 return Err(Fault::new("matrix-inconsistent", detail));
             }
         }
@@ -248,21 +247,21 @@ fn bounded_by_diagonal(matrix: &Symmetric, terms: u64) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Eigenpairs found by the third stage.
+/// Reads the eigenpairs that the third stage computed.
 ///
 /// # Errors
-/// `rank-deficient` if an eigenvalue is not above the rounding error.
+/// Fails with `rank-deficient` if a requested eigenvalue is indistinguishable from rounding error.
 pub fn pairs(done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(PlanBody, EigenPairs, Digest), Fault> {
     let body = PlanBody::decode(done.plan);
     let Stage::Eigen { order, modes, eigenvalue_min, .. } = body.stage else {
-        unreachable!("the third stage is the eigenvectors");
+        unreachable!("the third stage computes the eigenpairs");
     };
     let blob = results(done)[0].blob;
     let flat = doubles(&mut HubBlobs(blobs), &blob, 0, body.result_len(0))?;
     let pairs = EigenPairs::of(&flat, order as usize, modes as usize);
     let rank = pairs.values.iter().filter(|value| **value > eigenvalue_min).count();
     if rank < pairs.values.len() {
-        let detail = format!("the members have {rank} modes above rounding, {modes} are asked for");
+        let detail = format!("the anomalies have numerical rank {rank}, but {modes} modes were requested");
         return Err(Fault::new("rank-deficient", detail));
     }
     Ok((body, pairs, blob))
@@ -271,7 +270,7 @@ pub fn pairs(done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(PlanBody, E
 fn project(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
     let (before, _, pairs) = pairs(done, blobs)?;
     let Stage::Eigen { centering, basis, order, modes, .. } = before.stage else {
-        unreachable!("the third stage is the eigenvectors");
+        unreachable!("the third stage computes the eigenpairs");
     };
     let ensemble = before.ensemble;
     let (all, length) = ensemble.axes(basis);
@@ -285,21 +284,21 @@ fn project(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn 
 /// Scans small inputs for invalid values before the job is accepted.
 ///
 /// # Errors
-/// All faults.
+/// Fails if a value is invalid or the mask leaves too few or too many grid points.
 pub fn check_contents(spec: &Spec, ensemble: &Ensemble, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
     let mut faults = Faults::default();
     match mean::scan(&mut HubBlobs(blobs), ensemble) {
-        Err(fault) => faults.add("/spec/members", fault.code, fault.detail, "upload the files again, whole"),
+        Err(fault) => faults.add("/spec/members", fault.code, fault.detail, "upload the complete files"),
         Ok(mean::Scan { invalid: Some(invalid), .. }) => {
             let (member, _) = ensemble.locate(invalid.sample);
             let fault = invalid.fault(ensemble);
-            let fix = "mark what is missing by NaN or the fill value";
+            let fix = "mark missing data with NaN or a declared fill value";
             faults.add(format!("/spec/members/{member}"), fault.code, fault.detail, fix);
         }
         Ok(mean::Scan { gap: Some(point), .. }) if spec.strict => {
             let gap = mean::first_gap(&mut HubBlobs(blobs), ensemble, point);
             let fault = gap.map_or_else(|fault| fault, |gap| gap.fault(ensemble));
-            let fix = "set `strict` to false to leave such points out";
+            let fix = "turn off `strict` to mask these grid points";
             faults.add("/spec/members", fault.code, fault.detail, fix);
         }
         Ok(mean::Scan { valid, .. }) => return check_valid(spec, ensemble, valid),

@@ -1,8 +1,8 @@
-//! Stage 4: patterns, time series and reconstructions from the eigenvectors.
+//! Stage 4: computes EOFs, principal components (PCs) and reconstructions from the eigenvectors.
 //!
-//! For [`Basis::Samples`](super::gram::Basis), an eigenvector u gives the pattern v = Yᵀu / √g and the series √g · u.
-//! For `Basis::Points`, it is the pattern itself, and the series is Y v. Sums run in ascending order, so they do not
-//! depend on the shards.
+//! Let Y be the weighted anomalies. With [`Basis::Samples`](super::gram::Basis), an eigenpair (g, u) yields the EOF
+//! v = Yᵀu / √g and the PC √g · u. With `Basis::Points`, the eigenvector is the EOF v and the PC is Y v. Sums run in
+//! ascending order, so they do not depend on the sharding.
 
 use super::blob_reader::{BlobReader, doubles};
 use super::centering::PointBlock;
@@ -14,10 +14,10 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
 
-/// Computes a range of points for `Basis::Samples`.
+/// Projects a range of grid points, for `Basis::Samples`.
 ///
-/// Shape: patterns by mode and point, then (if `reconstruct`) reconstructed values by sample and point; NaN where
-/// masked.
+/// Returns the EOFs as `[mode][point]`, followed by the reconstruction as `[sample][point]` if requested. Masked
+/// points are NaN.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -31,49 +31,49 @@ pub fn points<S: BlobReader>(
 ) -> Result<Vec<f64>, S::Error> {
     let block = PointBlock::read(reader, centering, ensemble, points)?;
     let (width, modes) = (block.len(), pairs.values.len());
-    let mut patterns = vec![0.0; modes * width];
+    let mut eofs = vec![0.0; modes * width];
     let (mut row, mut bytes) = (vec![0.0; width], Vec::new());
     let all = ensemble.samples();
     for sample in 0..all {
         reader.progress(width as u64 * sample / all)?;
         block.anomalies(reader, ensemble, sample, &mut bytes, &mut row)?;
-        for (sums, u) in patterns.chunks_exact_mut(width).zip(&pairs.vectors) {
+        for (sums, u) in eofs.chunks_exact_mut(width).zip(&pairs.vectors) {
             let factor = u[sample as usize];
             sums.iter_mut().zip(&row).for_each(|(sum, y)| *sum += y * factor);
         }
     }
-    for (pattern, value) in patterns.chunks_exact_mut(width).zip(&pairs.values) {
+    for (eof, value) in eofs.chunks_exact_mut(width).zip(&pairs.values) {
         let root = libm::sqrt(*value);
-        for (place, entry) in pattern.iter_mut().enumerate() {
-            *entry = if block.is_masked(place) { f64::NAN } else { *entry / root };
+        for (index, entry) in eof.iter_mut().enumerate() {
+            *entry = if block.is_masked(index) { f64::NAN } else { *entry / root };
         }
     }
     if !reconstruct {
-        return Ok(patterns);
+        return Ok(eofs);
     }
     let mut out = Vec::with_capacity((modes + all as usize) * width);
-    out.extend_from_slice(&patterns);
+    out.extend_from_slice(&eofs);
     for sample in 0..all {
         reader.progress(width as u64)?;
         let (member, _) = ensemble.locate(sample);
         row.fill(0.0);
-        for (k, pattern) in patterns.chunks_exact(width).enumerate() {
+        for (k, eof) in eofs.chunks_exact(width).enumerate() {
             let factor = series(pairs, k, sample);
-            row.iter_mut().zip(pattern).for_each(|(sum, v)| *sum += factor * v);
+            row.iter_mut().zip(eof).for_each(|(sum, v)| *sum += factor * v);
         }
-        out.extend(row.iter().enumerate().map(|(place, sum)| reconstructed(&block, member, place, *sum)));
+        out.extend(row.iter().enumerate().map(|(index, sum)| reconstructed(&block, member, index, *sum)));
     }
     Ok(out)
 }
 
-/// The series of a mode at one sample, for `Basis::Samples`.
+/// Returns a mode's PC at one sample, for `Basis::Samples`.
 pub fn series(pairs: &EigenPairs, mode: usize, sample: u64) -> f64 {
     libm::sqrt(pairs.values[mode]) * pairs.vectors[mode][sample as usize]
 }
 
-/// Computes a range of samples for `Basis::Points`.
+/// Projects a range of samples, for `Basis::Points`.
 ///
-/// Shape: series by sample and mode, then (if `reconstruct`) reconstructed values by sample and point.
+/// Returns the PCs as `[sample][mode]`, followed by the reconstruction as `[sample][point]` if requested.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
@@ -90,24 +90,24 @@ pub fn samples<S: BlobReader>(
     let modes = pairs.values.len();
     let (mut row, mut bytes) = (vec![0.0; block.len()], Vec::new());
     let (mut out, mut fields) = (Vec::new(), Vec::new());
-    // By point, then by mode.
-    let patterns: Vec<f64> = (0..valid.len()).flat_map(|i| pairs.vectors.iter().map(move |v| v[i])).collect();
+    // Transposed to `[point][mode]`.
+    let eofs: Vec<f64> = (0..valid.len()).flat_map(|i| pairs.vectors.iter().map(move |v| v[i])).collect();
     for (done, sample) in (0..).zip(samples) {
         reader.progress(done)?;
         block.anomalies(reader, ensemble, sample, &mut bytes, &mut row)?;
         let mut series = vec![0.0; modes];
-        for (point, pattern) in valid.iter().zip(patterns.chunks_exact(modes)) {
+        for (point, eof) in valid.iter().zip(eofs.chunks_exact(modes)) {
             let y = row[*point as usize];
-            series.iter_mut().zip(pattern).for_each(|(sum, v)| *sum += y * v);
+            series.iter_mut().zip(eof).for_each(|(sum, v)| *sum += y * v);
         }
         if reconstruct {
             let (member, _) = ensemble.locate(sample);
             let start = fields.len();
             fields.resize(start + block.len(), f64::NAN);
-            for (point, pattern) in valid.iter().zip(patterns.chunks_exact(modes)) {
-                let place = *point as usize;
-                let sum = series.iter().zip(pattern).fold(0.0, |sum, (factor, v)| sum + factor * v);
-                fields[start + place] = reconstructed(&block, member, place, sum);
+            for (point, eof) in valid.iter().zip(eofs.chunks_exact(modes)) {
+                let index = *point as usize;
+                let sum = series.iter().zip(eof).fold(0.0, |sum, (factor, v)| sum + factor * v);
+                fields[start + index] = reconstructed(&block, member, index, sum);
             }
         }
         out.extend(series);
@@ -116,12 +116,12 @@ pub fn samples<S: BlobReader>(
     Ok(out)
 }
 
-/// mean + sum / weight, where `sum` is Σ series · pattern. Only the mean if the weight is zero; NaN if masked.
-fn reconstructed(block: &PointBlock, member: usize, place: usize, sum: f64) -> f64 {
-    if block.is_masked(place) {
+/// Returns `mean + sum / weight`, where `sum` is Σ PC · EOF. A zero weight yields the mean, and a masked point NaN.
+fn reconstructed(block: &PointBlock, member: usize, index: usize, sum: f64) -> f64 {
+    if block.is_masked(index) {
         return f64::NAN;
     }
-    let (mean, weight) = (block.means_of(member)[place], block.weights[place]);
+    let (mean, weight) = (block.means_of(member)[index], block.weights[index]);
     if weight == 0.0 { mean } else { mean + sum / weight }
 }
 

@@ -1,4 +1,4 @@
-//! The job spec.
+//! The spec of a `climate_pca` job.
 
 use super::fields::describe;
 use crate::faults::Faults;
@@ -9,11 +9,11 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Every plan and payload lists all members.
+/// Maximum number of members. Every plan and payload lists them all.
 pub const MEMBERS_MAX: usize = 512;
-/// The result document lists all modes.
+/// Maximum number of modes. The result document lists them all.
 pub const MODES_MAX: u64 = 256;
-/// Longest variable name. Units: bytes.
+/// Maximum length of a variable name.
 pub const NAME_BYTES_MAX: usize = 255;
 
 /// File format of the members.
@@ -21,8 +21,6 @@ pub const NAME_BYTES_MAX: usize = 255;
 #[serde(rename_all = "lowercase")]
 pub enum Layout {
     Npy,
-    /// A deprecated synonym of `Netcdf`.
-    Netcdf3,
     /// Classic or NetCDF-4.
     Netcdf,
 }
@@ -45,17 +43,17 @@ pub enum Weights {
     None,
 }
 
-/// What the members are centred on.
+/// The mean that anomalies are taken from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Center {
     /// The mean of all members.
     Grand,
-    /// Each member on its own mean.
+    /// Each member's own mean.
     Member,
 }
 
-/// What marks missing values.
+/// Which values count as missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mask {
@@ -73,24 +71,23 @@ pub enum Output {
     Reconstruction,
 }
 
-/// A valid spec, in the order of its canonical JSON.
+/// A validated spec. Field order defines the canonical JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Spec {
     pub members: Vec<Digest>,
     pub layout: Layout,
-    /// The variable in NetCDF files; `None` for arrays.
+    /// The NetCDF variable, or `None` for `.npy` files.
     pub var: Option<String>,
-    /// `None` without weights.
+    /// `None` if `weights` is `None`.
     pub lat: Option<Latitude>,
     pub weights: Weights,
     pub center: Center,
     pub ddof: u64,
     pub modes: u64,
     pub mask: Mask,
-    /// Ascending.
+    /// Sorted.
     pub outputs: Vec<Output>,
-    /// Whether points that some samples miss, and ignored attributes, are faults instead of warnings.
-    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    /// Whether a time-varying mask and ignored attributes are errors instead of warnings.
     pub strict: bool,
 }
 
@@ -99,7 +96,7 @@ impl Spec {
         self.outputs.contains(&output)
     }
 
-    /// Whether outputs other than eigenvalues are requested, which need a fourth stage.
+    /// Whether any output needs the projection stage.
     pub fn projects(&self) -> bool {
         self.outputs.iter().any(|output| *output != Output::Eigenvalues)
     }
@@ -109,12 +106,12 @@ impl Spec {
         if self.center == Center::Member { self.members.len() as u64 } else { 1 }
     }
 
-    /// Divisor of the variance; `None` unless positive.
+    /// Returns the covariance divisor, or `None` if it is not positive.
     pub fn divisor(&self, samples: u64) -> Option<u64> {
         samples.checked_sub(self.ddof.checked_mul(self.means())?).filter(|divisor| *divisor > 0)
     }
 
-    /// Input blobs, ascending, without duplicates.
+    /// Returns the input blobs, sorted and deduplicated.
     pub fn inputs(&self) -> Vec<Digest> {
         let mut inputs = self.members.clone();
         if let Some(Latitude::Blob(digest)) = self.lat {
@@ -125,7 +122,7 @@ impl Spec {
         inputs
     }
 
-    /// Reads a spec sent by a client.
+    /// Parses and validates a submitted spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let mut spec: Spec = describe().read(value, faults)?;
         let npy = spec.layout == Layout::Npy;
@@ -134,8 +131,8 @@ impl Spec {
         match &spec.var {
             None if !npy => faults.missing("/spec/var", "\"sst\""),
             Some(name) if !(1..=NAME_BYTES_MAX).contains(&name.len()) => {
-                let detail = format!("a variable's name has from 1 to {NAME_BYTES_MAX} bytes, this has {}", name.len());
-                faults.add("/spec/var", "out-of-range", detail, "write it as `ncdump -h` shows it");
+                let detail = format!("the variable name must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
+                faults.add("/spec/var", "out-of-range", detail, "use a variable name listed by `ncdump -h`");
             }
             _ => {}
         }
@@ -144,18 +141,23 @@ impl Spec {
                 faults.missing("/spec/lat", if npy { "\"blake3:…\"" } else { "\"from_file\"" });
             }
             Some(Latitude::FromFile) if npy => {
-                let detail = "a .npy file has no latitudes in it";
-                faults.add("/spec/lat", "not-applicable", detail, "name a .npy blob of latitudes in degrees");
+                let detail = "`.npy` files have no coordinates";
+                faults.add("/spec/lat", "not-applicable", detail, "set `lat` to a `.npy` blob of latitudes in degrees");
             }
             _ => {}
         }
         if npy && spec.mask == Mask::Fill {
-            let detail = "a .npy file has no fill value, so only NaN can mark what is missing";
-            faults.add("/spec/mask", "not-applicable", detail, "use \"nan\"");
+            let detail = "`.npy` files have no fill value";
+            faults.add("/spec/mask", "not-applicable", detail, "set `mask` to `nan`");
         }
         for (i, output) in spec.outputs.iter().enumerate() {
             if spec.outputs[..i].contains(output) {
-                faults.add(format!("/spec/outputs/{i}"), "duplicate", "this output stands twice", "leave one out");
+                faults.add(
+                    format!("/spec/outputs/{i}"),
+                    "duplicate",
+                    "this output is listed twice",
+                    "remove the duplicate",
+                );
             }
         }
         spec.outputs.sort_unstable();

@@ -1,6 +1,6 @@
-//! Data of each stage: plans, payloads sent to agents, and results.
+//! Plans, payloads and results for each stage.
 
-use super::ensemble::{Ensemble, InvalidValue, ValueRules};
+use super::ensemble::{Ensemble, InvalidValue};
 use super::gram::Basis;
 use super::grid::Grid;
 use crate::encoding::{decode, encode};
@@ -11,40 +11,36 @@ use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Version of plans, payloads and results.
+/// Format version of plans, payloads and results.
 pub const FORMAT: u8 = 1;
-/// Version of plans and payloads that end with the [`ValueRules`] of each member.
-const FORMAT_WITH_RULES: u8 = 2;
-/// Longest result. Units: bytes.
+/// Maximum size of an encoded [`ShardResult`].
 pub const SHARD_RESULT_BYTES_MAX: u64 = 64;
 
-/// Failure code if the eigenvectors fail their own checks. Every machine would compute the same ones.
+/// Failure code for eigenpairs that fail their own certificate. The solver is deterministic, so retrying cannot help.
 pub const NOT_CONVERGED: &str = "not-converged";
 
-/// A stage. Its shards compute disjoint parts.
+/// The parameters of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// Means and mask. A shard covers `block` points.
+    /// Converts NetCDF-4 members to classic files, if there are any. One shard per `(file, size)` entry.
+    Convert { var: String, files: Vec<(Digest, u64)> },
+    /// Computes the means and the mask. A shard covers `block` grid points.
     Mean { block: u64 },
-    /// Lower triangle of the matrix. A shard is a tile of `edge` × `edge` entries.
+    /// Computes the lower triangle of the matrix. A shard is a tile of `edge` × `edge` entries.
     Gram { centering: Digest, basis: Basis, order: u64, edge: u64 },
-    /// The largest eigenpairs. One shard.
+    /// Computes the leading eigenpairs, in a single shard.
     Eigen {
         centering: Digest,
         basis: Basis,
         order: u64,
         modes: u64,
         matrix: Digest,
-        /// Sum of the diagonal.
         trace: f64,
-        /// Smaller eigenvalues cannot be distinguished from rounding errors.
+        /// Smaller eigenvalues are indistinguishable from rounding error.
         eigenvalue_min: f64,
     },
-    /// Patterns, series and reconstructions. A shard covers `block` points, or `block` samples for [`Basis::Points`].
+    /// Computes EOFs, PCs and reconstructions. A shard covers `block` points, or `block` samples for [`Basis::Points`].
     Project { centering: Digest, basis: Basis, order: u64, modes: u64, pairs: Digest, block: u64, reconstruct: bool },
-    /// Only with NetCDF-4 members, before all other stages: conversion to classic files. One shard per file, with its
-    /// length in bytes.
-    Convert { var: String, files: Vec<(Digest, u64)> },
 }
 
 impl Stage {
@@ -58,7 +54,7 @@ impl Stage {
         }
     }
 
-    /// `dual` for a matrix of samples, `primal` for a matrix of points; `None` if not yet known.
+    /// Returns `dual` for a samples × samples matrix, `primal` for points × points, or `None` if not yet decided.
     pub fn route(&self) -> Option<&'static str> {
         match self {
             Stage::Mean { .. } | Stage::Convert { .. } => None,
@@ -89,71 +85,40 @@ pub struct Payload {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
     pub format: u8,
-    /// First stage only: the first invalid value. `blob` then holds just this value.
+    /// In the mean stage, the first invalid input value. If set, `blob` holds only that value.
     pub invalid: Option<InvalidValue>,
-    /// The computed numbers as little-endian doubles.
+    /// The computed values, as little-endian doubles.
     pub blob: Digest,
 }
 
 impl PlanBody {
     pub fn new(ensemble: Ensemble, stage: Stage) -> PlanBody {
-        let plain = ensemble.members.iter().all(|member| member.rules == ValueRules::default());
-        PlanBody { format: if plain { FORMAT } else { FORMAT_WITH_RULES }, ensemble, stage }
+        PlanBody { format: FORMAT, ensemble, stage }
     }
 
+    /// Encodes a plan without a grid.
     pub fn encode(&self) -> Vec<u8> {
-        self.with_rules(encode(self))
+        encode(&(self, None::<Grid>))
     }
 
-    /// As [`PlanBody::encode`], followed by the grid if it has coordinates and a plan has room for them. Payloads do not have the grid.
+    /// Encodes a plan with its grid, unless that would exceed the inline size limit.
     pub fn encode_with_grid(&self, grid: &Grid) -> Vec<u8> {
-        let both = [self.encode(), encode(grid)].concat();
-        let has_coordinates = grid.latitudes.is_some() || grid.longitudes.is_some();
-        if has_coordinates && both.len() <= INLINE_BYTES_MAX { both } else { self.encode() }
+        let bytes = encode(&(self, Some(grid)));
+        if bytes.len() <= INLINE_BYTES_MAX { bytes } else { self.encode() }
     }
 
-    /// Decodes the output of [`PlanBody::encode`] or [`PlanBody::encode_with_grid`].
+    /// Decodes a plan, ignoring its grid.
     ///
     /// # Panics
-    /// On any other input.
+    /// Panics if the plan is malformed.
     pub fn decode(bytes: &[u8]) -> PlanBody {
-        PlanBody::split(bytes).0
+        PlanBody::decode_with_grid(bytes).0
     }
 
-    /// As [`PlanBody::decode`], and the grid if the plan has one.
+    /// Like [`PlanBody::decode`], but also returns the grid if the plan has one.
     pub fn decode_with_grid(bytes: &[u8]) -> (PlanBody, Option<Grid>) {
-        let (body, rest) = PlanBody::split(bytes);
-        (body, decode(rest))
-    }
-
-    fn split(bytes: &[u8]) -> (PlanBody, &[u8]) {
-        let (mut body, rest) = postcard::take_from_bytes::<PlanBody>(bytes).expect("the body of a plan");
-        let rest = body.take_rules(rest).expect("a plan of this version");
-        (body, rest)
-    }
-
-    /// Appends the members' value rules, if there are any.
-    fn with_rules(&self, mut bytes: Vec<u8>) -> Vec<u8> {
-        if self.format == FORMAT_WITH_RULES {
-            let rules: Vec<ValueRules> = self.ensemble.members.iter().map(|member| member.rules).collect();
-            bytes.extend(encode(&rules));
-        }
-        bytes
-    }
-
-    /// Decodes the value rules after a plan; gives the bytes behind them, or `None` if they are invalid.
-    fn take_rules<'b>(&mut self, rest: &'b [u8]) -> Option<&'b [u8]> {
-        match self.format {
-            FORMAT => Some(rest),
-            FORMAT_WITH_RULES => match postcard::take_from_bytes::<Vec<ValueRules>>(rest) {
-                Ok((rules, rest)) if rules.len() == self.ensemble.members.len() => {
-                    self.ensemble.members.iter_mut().zip(rules).for_each(|(member, rules)| member.rules = rules);
-                    Some(rest)
-                }
-                _ => None,
-            },
-            _ => None,
-        }
+        let plan = postcard::from_bytes::<(PlanBody, Option<Grid>)>(bytes).ok();
+        plan.filter(|(body, _)| body.format == FORMAT).expect("a well-formed climate_pca plan")
     }
 
     /// Number of shards.
@@ -167,7 +132,7 @@ impl PlanBody {
         }
     }
 
-    /// The points or samples of a shard in the first or last stage; empty for too large indices.
+    /// Returns the points or samples that a mean or projection shard covers. Empty if `shard` is out of range.
     pub fn run(&self, shard: ShardIndex) -> Range<u64> {
         let (block, all) = match &self.stage {
             Stage::Mean { block } => (*block, self.ensemble.points()),
@@ -178,7 +143,7 @@ impl PlanBody {
         start..all.min(start + block)
     }
 
-    /// Blobs that a shard reads, ascending.
+    /// Returns the blobs that a shard reads, sorted.
     pub fn blobs(&self, shard: ShardIndex) -> Vec<Digest> {
         let all = 0..self.ensemble.samples();
         let (samples, mut blobs) = match &self.stage {
@@ -201,7 +166,7 @@ impl PlanBody {
         blobs
     }
 
-    /// Length of a shard's result. Units: doubles.
+    /// Returns the number of doubles in a shard's result.
     pub fn result_len(&self, shard: ShardIndex) -> u64 {
         let run = self.run(shard);
         let length = run.end - run.start;
@@ -221,7 +186,7 @@ impl PlanBody {
     }
 }
 
-/// Rows and columns of a tile. Tiles of the lower triangle are numbered row by row.
+/// Returns a tile's rows and columns. Tiles are numbered in row-major order over the lower triangle.
 pub fn tile_of(shard: ShardIndex, order: u64, edge: u64) -> (Range<u64>, Range<u64>) {
     let (mut row, mut column) = (0, u64::from(shard));
     while column > row {
@@ -234,18 +199,17 @@ pub fn tile_of(shard: ShardIndex, order: u64, edge: u64) -> (Range<u64>, Range<u
 
 impl Payload {
     pub fn encode(&self) -> Vec<u8> {
-        self.body.with_rules(encode(self))
+        encode(self)
     }
 
-    /// Decodes a payload of this version.
+    /// Decodes a payload, or returns `None` if it is malformed or has another format version.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
-        let (mut payload, rest) = postcard::take_from_bytes::<Payload>(bytes).ok()?;
-        payload.body.take_rules(rest)?.is_empty().then_some(payload)
+        decode(bytes).filter(|payload: &Payload| payload.body.format == FORMAT)
     }
 }
 
 impl ShardResult {
-    /// Accepts results of this version only.
+    /// Decodes a result, or returns `None` if it is malformed or has another format version.
     pub fn decode(bytes: &[u8]) -> Option<ShardResult> {
         decode(bytes).filter(|result: &ShardResult| result.format == FORMAT)
     }

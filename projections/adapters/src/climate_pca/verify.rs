@@ -1,4 +1,4 @@
-//! Checks of results: first their encoding, then the numbers in the blob, some of which are recomputed.
+//! Result checks: the encoding first, then the values in the blob, a random sample of which is recomputed.
 
 use super::blob_reader::{HubBlobs, canonical, doubles};
 use super::convert::ConvertedMember;
@@ -16,27 +16,27 @@ use forge_projections::adapter::{Blobs, Fault};
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The position of the reported invalid value is impossible.
-pub const CHECK_PLACE: u32 = 1 << 1;
+/// The reported invalid value is outside the shard.
+pub const CHECK_POSITION: u32 = 1 << 1;
 /// The blob has the wrong length.
 pub const CHECK_LENGTH: u32 = 1 << 8;
-/// A number is not finite where it must be, or is a NaN other than the canonical one.
+/// A value is unexpectedly non-finite, or is a non-canonical NaN.
 pub const CHECK_FINITE: u32 = 1 << 9;
-/// A diagonal tile is not symmetric, or an entry is larger than its diagonal entries allow.
+/// A diagonal tile is not symmetric or violates the Cauchy-Schwarz bound.
 pub const CHECK_SYMMETRIC: u32 = 1 << 10;
-/// A recomputed number has other bits.
+/// A recomputed value does not match bit for bit.
 pub const CHECK_RECOMPUTED: u32 = 1 << 11;
 /// The value reported as invalid is valid.
-pub const CHECK_NOT_WRONG: u32 = 1 << 12;
+pub const CHECK_FALSE_REPORT: u32 = 1 << 12;
 /// Freivalds' check failed.
 pub const CHECK_PRODUCT: u32 = 1 << 13;
-/// Position of the first bit of [`certificate`].
+/// Left shift applied to the bits from [`certificate`].
 pub const CHECK_CERTIFICATE_SHIFT: u32 = 16;
 
-/// Random positions recomputed per result.
+/// Number of random positions recomputed per result.
 const DRAWS: u64 = 4;
 
-/// Checks that need no blobs.
+/// Runs the checks that need no blobs.
 pub fn check_result(body: &PlanBody, shard: ShardIndex, result: &[u8]) -> u32 {
     if matches!(body.stage, Stage::Convert { .. }) {
         return if ConvertedMember::decode(result).is_some() { 0 } else { CHECK_FORM };
@@ -46,16 +46,16 @@ pub fn check_result(body: &PlanBody, shard: ShardIndex, result: &[u8]) -> u32 {
         None => 0,
         Some(invalid) => {
             let (run, stage) = (body.run(shard), matches!(body.stage, Stage::Mean { .. }));
-            let there = run.contains(&invalid.point) && invalid.sample < body.ensemble.samples();
-            if stage && there && invalid.kind != InvalidKind::MaskDiffers { 0 } else { CHECK_PLACE }
+            let in_shard = run.contains(&invalid.point) && invalid.sample < body.ensemble.samples();
+            if stage && in_shard && invalid.kind != InvalidKind::MaskDiffers { 0 } else { CHECK_POSITION }
         }
     }
 }
 
-/// Checks that read blobs.
+/// Runs the checks that read blobs.
 ///
 /// # Errors
-/// A blob cannot be read.
+/// Fails if a blob cannot be read.
 pub fn check_blobs(body: &PlanBody, shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     if matches!(body.stage, Stage::Convert { .. }) {
         return check_pieces(result, blobs);
@@ -71,7 +71,7 @@ pub fn check_blobs(body: &PlanBody, shard: ShardIndex, result: &[u8], blobs: &dy
         return Ok(CHECK_FINITE);
     }
     if let Some(invalid) = result.invalid {
-        return Ok(if mean::is_confirmed(reader, ensemble, &invalid, part[0])? { 0 } else { CHECK_NOT_WRONG });
+        return Ok(if mean::is_confirmed(reader, ensemble, &invalid, part[0])? { 0 } else { CHECK_FALSE_REPORT });
     }
     let mut rng = CheckRng::new(&result.blob, shard.into(), 0);
     match &body.stage {
@@ -105,7 +105,7 @@ pub fn check_blobs(body: &PlanBody, shard: ShardIndex, result: &[u8], blobs: &dy
     }
 }
 
-/// Checks only the lengths. The hub does not read HDF5, so audits must compare the contents.
+/// Checks only the sizes. The hub does not parse HDF5, so only a spot check can verify the contents.
 fn check_pieces(result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let ConvertedMember { pieces, .. } = ConvertedMember::decode(result).expect("check_result accepted it");
     for (blob, bytes) in pieces {
@@ -116,7 +116,7 @@ fn check_pieces(result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     Ok(0)
 }
 
-/// A random position below `count`. Odd draws prefer positions that are not NaN.
+/// Picks a random position below `count`. Odd-numbered draws skip ahead to a value that is not NaN.
 fn pick(rng: &mut CheckRng, draw: u64, part: &[f64], count: u64) -> u64 {
     let first = rng.next_below(count as usize) as u64;
     let mut from_there = (first..count).chain(0..first);
@@ -139,22 +139,22 @@ fn check_means(
     let run = body.run(shard);
     let count = run.end - run.start;
     let mask = &part[..count as usize];
-    let left_out = |x: f64| x.is_nan() || x == f64::INFINITY;
+    let is_masked = |x: f64| x.is_nan() || x == f64::INFINITY;
     let agrees = |group: &[f64]| {
-        group.iter().zip(mask).all(|(x, first)| x.is_nan() == first.is_nan() && left_out(*x) == left_out(*first))
+        group.iter().zip(mask).all(|(x, first)| x.is_nan() == first.is_nan() && is_masked(*x) == is_masked(*first))
     };
-    let sized = part.iter().all(|x| left_out(*x) || x.abs() <= VALUE_MAX);
+    let sized = part.iter().all(|x| is_masked(*x) || x.abs() <= VALUE_MAX);
     let mut bits = if sized && part.chunks_exact(count as usize).all(agrees) { 0 } else { CHECK_FINITE };
-    // A point reported as incomplete is ignored by all later stages, so always check one of these.
+    // Later stages ignore points reported as partly missing, so always recompute one of them.
     let first = rng.next_below(count as usize) as u64;
     let gap = (first..count).chain(0..first).find(|at| part[*at as usize].is_infinite());
-    for place in (0..DRAWS).map(|draw| pick(rng, draw, part, count)).chain(gap) {
-        let point = run.start + place;
+    for index in (0..DRAWS).map(|draw| pick(rng, draw, part, count)).chain(gap) {
+        let point = run.start + index;
         match mean::means(&mut HubBlobs(blobs), &body.ensemble, point..point + 1)? {
             Means::Invalid(..) => bits |= CHECK_RECOMPUTED,
             Means::Found(means) => {
                 let groups = (0..).zip(means);
-                bits |= groups.fold(0, |bits, (group, mean)| bits | differs(part, group * count + place, mean));
+                bits |= groups.fold(0, |bits, (group, mean)| bits | differs(part, group * count + index, mean));
             }
         }
     }
@@ -166,13 +166,13 @@ fn check_tile(part: &[f64], width: usize, diagonal: bool) -> u32 {
         return CHECK_FINITE;
     }
     let entry = |row: usize, column: usize| part[row * width + column];
-    let sound = |row: usize, column: usize| {
+    let valid = |row: usize, column: usize| {
         let bound = libm::sqrt(entry(row, row)) * libm::sqrt(entry(column, column));
         // The slack is far above the rounding error of long sums.
         entry(row, column).to_bits() == entry(column, row).to_bits()
             && entry(row, column).abs() <= bound * (1.0 + 1e-6) + f64::MIN_POSITIVE * 1e9
     };
-    let all = !diagonal || (0..width).all(|row| entry(row, row) >= 0.0 && (0..row).all(|column| sound(row, column)));
+    let all = !diagonal || (0..width).all(|row| entry(row, row) >= 0.0 && (0..row).all(|column| valid(row, column)));
     if all { 0 } else { CHECK_SYMMETRIC }
 }
 
@@ -192,21 +192,21 @@ fn check_projection(
     let count = run.end - run.start;
     let mut bits = if part.iter().any(|x| x.is_infinite()) { CHECK_FINITE } else { 0 };
     for draw in 0..DRAWS {
-        let place = pick(rng, draw, part, count);
-        let one = run.start + place..run.start + place + 1;
+        let index = pick(rng, draw, part, count);
+        let one = run.start + index..run.start + index + 1;
         let (found, at): (Vec<f64>, Vec<u64>) = match basis {
-            // Each mode's value at the point, then each sample's.
+            // The point's EOF loadings, then its reconstructed values.
             Basis::Samples => {
                 let column = project::points(reader, ensemble, centering, &pairs, one, *reconstruct)?;
-                let at = (0..column.len() as u64).map(|row| row * count + place).collect();
+                let at = (0..column.len() as u64).map(|row| row * count + index).collect();
                 (column, at)
             }
-            // The sample's series, then its values by point.
+            // The sample's PCs, then its reconstructed field.
             Basis::Points => {
                 let row = project::samples(reader, ensemble, centering, &pairs, one, *reconstruct)?;
                 let values = row.len() as u64 - modes;
-                let series = place * modes..(place + 1) * modes;
-                let at = series.chain((0..values).map(|i| count * modes + place * values + i)).collect();
+                let series = index * modes..(index + 1) * modes;
+                let at = series.chain((0..values).map(|i| count * modes + index * values + i)).collect();
                 (row, at)
             }
         };

@@ -1,4 +1,4 @@
-//! `climate_pca`.
+//! Invalid and unusual `climate_pca` specs and input files.
 
 use super::files::*;
 use super::{Cases, with};
@@ -20,7 +20,7 @@ pub fn add(cases: &mut Cases) {
     arrays(cases, &good);
     numbers(cases, &good);
     let file = netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
-    let mut good = with(&with(&good, "/layout", json!("netcdf3")), "/var", json!("t"));
+    let mut good = with(&with(&good, "/layout", json!("netcdf")), "/var", json!("t"));
     (good["lat"], good["mask"]) = (json!("from_file"), json!("fill"));
     good["members"] = json!([cases.keep(&file)]);
     files(cases, &good, &file);
@@ -34,7 +34,7 @@ fn specs(cases: &mut Cases, good: &Value) {
         of.fields("missing fields", [(at, json!(null), "", "missing-field")]);
     }
     of.fields(
-        "fields of another type, or that nothing is known of",
+        "mistyped or unknown fields and values",
         [
             ("/weights", json!("cos_lap"), "", "unknown-value"),
             ("/layout", json!("zarr"), "", "unknown-value"),
@@ -60,35 +60,35 @@ fn specs(cases: &mut Cases, good: &Value) {
         ],
     );
     of.shard_cells(0, "out-of-range");
-    let netcdf = with(&with(good, "/layout", json!("netcdf3")), "/lat", json!("from_file"));
+    let netcdf = with(&with(good, "/layout", json!("netcdf")), "/lat", json!("from_file"));
     of.spec("a NetCDF file without a variable", netcdf.clone(), "/var", "missing-field");
-    of.spec("a variable's name of no length", with(&netcdf, "/var", json!("")), "/var", "out-of-range");
+    of.spec("empty variable name", with(&netcdf, "/var", json!("")), "/var", "out-of-range");
     let mut large = with(good, "/members", json!(vec![good["members"][0].clone(); 512]));
     (large["modes"], large["outputs"]) = (json!(256), json!(["reconstruction"]));
-    of.spec("a document that would not be inline", large, "/modes", "too-large-inline");
+    of.spec("result document too large", large, "/modes", "too-large-inline");
 }
 
 fn arrays(cases: &mut Cases, good: &Value) {
     let missing = json!([format!("{}", Digest::of(b"not uploaded"))]);
-    cases.of(KIND, good).fields("a blob that is not there", [("/members", missing, "/0", "blob-missing")]);
+    cases.of(KIND, good).fields("missing blob", [("/members", missing, "/0", "blob-missing")]);
     let whole = npy(&[8, 4, 5], &field(8, 4, 5, 1));
     let rows = [
-        ("no array", b"PK\x03\x04 and so on".to_vec(), "not-npy"),
-        ("an array cut short", whole[..900].to_vec(), "npy-length"),
-        ("another number of axes", npy(&[160], &field(8, 4, 5, 1)), "wrong-rank"),
-        ("another number of axes", npy(&[8, 2, 2, 5], &field(8, 4, 5, 1)), "wrong-rank"),
-        ("an axis of no length", npy(&[8, 0, 5], &[]), "wrong-rank"),
+        ("not an array", b"PK\x03\x04 and so on".to_vec(), "not-npy"),
+        ("truncated array", whole[..900].to_vec(), "npy-length"),
+        ("wrong rank", npy(&[160], &field(8, 4, 5, 1)), "wrong-rank"),
+        ("wrong rank", npy(&[8, 2, 2, 5], &field(8, 4, 5, 1)), "wrong-rank"),
+        ("empty axis", npy(&[8, 0, 5], &[]), "wrong-rank"),
     ];
     for (what, bytes, code) in rows {
         let member = cases.keep(&bytes);
         cases.of(KIND, good).fields(what, [("/members", json!([member]), "/0", code)]);
     }
     let rows = [
-        ("latitudes that do not fit the grid", npy(&[5], &latitudes(5)), "lat-length"),
-        ("latitudes that do not fit the grid", npy(&[4, 5], &[0.0; 20]), "wrong-rank"),
-        ("latitudes that are none", npy(&[4], &[0.0, 1.0, 90.01, 2.0]), "lat-out-of-range"),
-        ("latitudes that are none", npy(&[4], &[0.0, f64::NAN, 1.0, 2.0]), "lat-out-of-range"),
-        ("latitudes that are none", b"hello".to_vec(), "not-npy"),
+        ("latitudes do not match the grid", npy(&[5], &latitudes(5)), "lat-length"),
+        ("latitudes do not match the grid", npy(&[4, 5], &[0.0; 20]), "wrong-rank"),
+        ("invalid latitudes", npy(&[4], &[0.0, 1.0, 90.01, 2.0]), "lat-out-of-range"),
+        ("invalid latitudes", npy(&[4], &[0.0, f64::NAN, 1.0, 2.0]), "lat-out-of-range"),
+        ("invalid latitudes", b"hello".to_vec(), "not-npy"),
     ];
     for (what, bytes, code) in rows {
         let lat = cases.keep(&bytes);
@@ -97,17 +97,17 @@ fn arrays(cases: &mut Cases, good: &Value) {
     let first = good["members"][0].clone();
     let hole = masked(field(8, 4, 5, 2), 4, 5, f64::NAN);
     let rows = [
-        ("members of several shapes", npy(&[8, 4, 6], &field(8, 4, 6, 2)), "shape-differs"),
-        ("members of several shapes", npy(&[8, 20], &field(8, 4, 5, 2)), "shape-differs"),
+        ("members with different shapes", npy(&[8, 4, 6], &field(8, 4, 6, 2)), "shape-differs"),
+        ("members with different shapes", npy(&[8, 20], &field(8, 4, 5, 2)), "shape-differs"),
     ];
     for (what, bytes, code) in rows {
         let second = cases.keep(&bytes);
         cases.of(KIND, good).fields(what, [("/members", json!([first, second]), "/1", code)]);
     }
     let members = json!([first, cases.keep(&npy(&[8, 4, 5], &hole))]);
-    cases.of(KIND, good).taken("a mask that is not constant over all members", "/members", members.clone());
+    cases.of(KIND, good).taken("mask varies between members", "/members", members.clone());
     let strict = with(good, "/strict", json!(true));
-    let what = "a mask that is not constant over all members, in a strict job";
+    let what = "mask varies between members, in a strict job";
     cases.of(KIND, &strict).fields(what, [("/members", members, "", "mask-differs")]);
 }
 
@@ -119,9 +119,9 @@ fn numbers(cases: &mut Cases, good: &Value) {
         values
     };
     let rows = [
-        ("numbers that are none", other(47, f64::INFINITY), "/0", "infinite-value"),
-        ("numbers beyond any field", other(47, -1e61), "/0", "value-too-large"),
-        ("nothing but missing numbers", vec![f64::NAN; 160], "", "all-masked"),
+        ("infinite values", other(47, f64::INFINITY), "/0", "infinite-value"),
+        ("huge values", other(47, -1e61), "/0", "value-too-large"),
+        ("all values missing", vec![f64::NAN; 160], "", "all-masked"),
     ];
     for (what, values, within, code) in rows {
         let member = kept(cases, &[8, 4, 5], &values);
@@ -131,7 +131,7 @@ fn numbers(cases: &mut Cases, good: &Value) {
     let mut few = values;
     few.chunks_exact_mut(20).for_each(|sample| sample[2..].fill(f64::NAN));
     let few = kept(cases, &[8, 4, 5], &few);
-    let what = "more modes than there can be";
+    let what = "too many modes";
     cases.of(KIND, good).spec(what, with(good, "/members", json!([few])), "/modes", "out-of-range");
     let members = |cases: &Cases, count: u64| json!([kept(cases, &[count, 4, 5], &field(count, 4, 5, 1))]);
     let (one, three, five) = (members(cases, 1), members(cases, 3), members(cases, 5));
@@ -139,10 +139,10 @@ fn numbers(cases: &mut Cases, good: &Value) {
     of.fields("one sample", [("/members", one, "", "too-few-samples")]);
     of.spec(what, with(good, "/members", three), "/modes", "out-of-range");
     let free = with(&with(good, "/members", five), "/ddof", json!(5));
-    of.spec("no degree of freedom", free, "/ddof", "out-of-range");
+    of.spec("no degrees of freedom", free, "/ddof", "out-of-range");
     let pair: Vec<Value> = [1, 2].map(|seed| kept(cases, &[2, 4, 5], &field(2, 4, 5, seed))).to_vec();
     let mut each = with(good, "/members", json!(pair));
-    cases.of(KIND, &each).taken("members of two samples, about one mean", "/center", json!("grand"));
+    cases.of(KIND, &each).taken("two-sample members with a grand mean", "/center", json!("grand"));
     each["center"] = json!("member");
     cases.of(KIND, good).spec(what, each, "/modes", "out-of-range");
 }
@@ -150,11 +150,11 @@ fn numbers(cases: &mut Cases, good: &Value) {
 fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
     let rows = [
         ("CDF-5 without a header", b"CDF\x05\0\0\0\0".to_vec(), "netcdf-truncated"),
-        ("no NetCDF", b"GRIB".to_vec(), "not-netcdf3"),
-        ("no NetCDF", b"CD".to_vec(), "not-netcdf3"),
-        ("no NetCDF", npy(&[8, 4, 5], &field(8, 4, 5, 1)), "not-netcdf3"),
-        ("a file cut in its header", whole[..100].to_vec(), "netcdf-truncated"),
-        ("a file cut in its numbers", whole[..whole.len() - 9].to_vec(), "netcdf-truncated"),
+        ("not NetCDF", b"GRIB".to_vec(), "not-netcdf"),
+        ("not NetCDF", b"CD".to_vec(), "not-netcdf"),
+        ("not NetCDF", npy(&[8, 4, 5], &field(8, 4, 5, 1)), "not-netcdf"),
+        ("truncated header", whole[..100].to_vec(), "netcdf-truncated"),
+        ("truncated data", whole[..whole.len() - 9].to_vec(), "netcdf-truncated"),
     ];
     for (what, bytes, code) in rows {
         let member = cases.keep(&bytes);
@@ -167,26 +167,26 @@ fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
     let exact = Variable::new("latitude", &[1], DOUBLE, latitudes(4));
     let exact = cases.keep(&netcdf(false, GRID, 0, &[exact, variable(&[0, 1, 2], FLOAT)]));
     let both = json!([good["members"][0], exact]);
-    cases.of(KIND, good).taken("latitudes that differ by their precision", "/members", both);
+    cases.of(KIND, good).taken("latitudes that differ only in precision", "/members", both);
 }
 
 fn variables(cases: &mut Cases, good: &Value) {
     let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
-    let endless = variable(&[0, 1, 2], SHORT).number("scale_factor", DOUBLE, f64::INFINITY);
+    let infinite = variable(&[0, 1, 2], SHORT).number("scale_factor", DOUBLE, f64::INFINITY);
     let beyond = Variable::new("lat", &[1], FLOAT, vec![0.0, 30.0, 60.0, 95.0]).text("units", "degrees_north");
     let words = variable(&[0, 1, 2], SHORT).text("scale_factor", "0.01");
     let rows = [
-        ("a variable that is not there", vec![north(), other], "/var", "unknown-variable"),
-        ("a variable that is not there", vec![north()], "/var", "unknown-variable"),
-        ("another number of axes", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong-rank"),
-        ("another number of axes", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong-rank"),
-        ("another number of axes", vec![north(), variable(&[1, 2], FLOAT)], "/members/0", "wrong-rank"),
-        ("another number of axes", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong-rank"),
-        ("a variable of text", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not-numeric"),
+        ("unknown variable", vec![north(), other], "/var", "unknown-variable"),
+        ("unknown variable", vec![north()], "/var", "unknown-variable"),
+        ("wrong rank", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong-rank"),
+        ("wrong rank", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong-rank"),
+        ("wrong rank", vec![north(), variable(&[1, 2], FLOAT)], "/members/0", "wrong-rank"),
+        ("wrong rank", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong-rank"),
+        ("character variable", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not-numeric"),
         ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/members/0", "no-latitude"),
-        ("a scale in words", vec![north(), words], "/members/0", "bad-packing"),
-        ("packed without a scale", vec![north(), endless], "/members/0", "bad-packing"),
-        ("latitudes that are none", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat-out-of-range"),
+        ("non-numeric scale_factor", vec![north(), words], "/members/0", "bad-packing"),
+        ("infinite scale_factor", vec![north(), infinite], "/members/0", "bad-packing"),
+        ("invalid latitudes", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat-out-of-range"),
     ];
     for (what, variables, at, code) in rows {
         let member = cases.keep(&netcdf(false, GRID, 0, &variables));
@@ -194,11 +194,11 @@ fn variables(cases: &mut Cases, good: &Value) {
     }
     let loose = variable(&[0, 1, 2], SHORT).number("valid_min", DOUBLE, -0.5);
     let member = cases.keep(&netcdf(false, GRID, 0, &[north(), loose]));
-    cases.of(KIND, good).taken("a limit that no stored number has", "/members", json!([member]));
+    cases.of(KIND, good).taken("unrepresentable valid_min", "/members", json!([member]));
     let strict = with(good, "/strict", json!(true));
-    let what = "a limit that no stored number has, in a strict job";
+    let what = "unrepresentable valid_min, in a strict job";
     cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "/0", "attribute-not-applied")]);
-    // A fill value is no data, whatever the mask.
+    // A fill value is never treated as data, whatever `mask` has_cf_metadata.
     let mut values = field(8, 4, 5, 1);
     values.iter_mut().skip(3).step_by(20).for_each(|x| *x = 1e20);
     let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);
@@ -206,5 +206,5 @@ fn variables(cases: &mut Cases, good: &Value) {
     let filled = with(good, "/members", json!([member]));
     cases.of(KIND, &filled).taken("missing_value alone, without _FillValue", "/mask", json!("fill"));
     let spec = with(&filled, "/mask", json!("nan"));
-    cases.of(KIND, good).spec("fill values taken for data", spec, "/members/0", "infinite-value");
+    cases.of(KIND, good).spec("fill values with mask nan", spec, "/members/0", "infinite-value");
 }

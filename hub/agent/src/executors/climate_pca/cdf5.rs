@@ -1,4 +1,4 @@
-//! Writes the beginning of a CDF-5 file: everything except the data of the last, large variable.
+//! Writes the start of a CDF-5 file: everything except the data of the last, large variable.
 //!
 //! Source: PnetCDF, "CDF-5 file format specification".
 
@@ -7,12 +7,11 @@ use forge_adapters::climate_pca::netcdf::{
 };
 use forge_adapters::number::Number;
 
-/// The file up to the data of the last variable, which follow big-endian and without padding. `before` holds the data
-/// of the other variables.
+/// Returns the header and the coordinate data. `before` holds the data of every variable but the last.
 ///
-/// Shape: only the last variable may have a record dimension.
+/// The caller appends the last variable's data, big-endian and unpadded. Only that variable may be a record variable.
 pub fn begin(dimensions: &[Dimension], variables: &[Variable], before: &[Vec<u8>]) -> Vec<u8> {
-    assert_eq!(before.len() + 1, variables.len(), "all variables but the last have their numbers here");
+    assert_eq!(before.len() + 1, variables.len(), "expected data for every variable but the last");
     let mut at = header(dimensions, variables, &[]).len() as u64;
     let mut begins = Vec::with_capacity(variables.len());
     for numbers in before {
@@ -30,44 +29,44 @@ pub fn begin(dimensions: &[Dimension], variables: &[Variable], before: &[Vec<u8>
 fn header(dimensions: &[Dimension], variables: &[Variable], begins: &[u64]) -> Vec<u8> {
     let mut out = Vec::from(*b"CDF\x05");
     let records = dimensions.iter().find(|dimension| dimension.record).map_or(0, |dimension| dimension.length);
-    wide(&mut out, records);
+    write_u64(&mut out, records);
     tag(&mut out, TAG_DIMENSION, dimensions.len());
     for dimension in dimensions {
         text(&mut out, &dimension.name);
-        wide(&mut out, if dimension.record { 0 } else { dimension.length });
+        write_u64(&mut out, if dimension.record { 0 } else { dimension.length });
     }
     tag(&mut out, TAG_ATTRIBUTE, 0);
     tag(&mut out, TAG_VARIABLE, variables.len());
-    for (place, variable) in variables.iter().enumerate() {
+    for (index, variable) in variables.iter().enumerate() {
         text(&mut out, &variable.name);
-        wide(&mut out, variable.dimensions.len() as u64);
-        variable.dimensions.iter().for_each(|dimension| wide(&mut out, *dimension as u64));
+        write_u64(&mut out, variable.dimensions.len() as u64);
+        variable.dimensions.iter().for_each(|dimension| write_u64(&mut out, *dimension as u64));
         tag(&mut out, TAG_ATTRIBUTE, variable.attributes.len());
         for (name, value) in &variable.attributes {
             text(&mut out, name);
             attribute(&mut out, value);
         }
         out.extend(code_of(variable.kind).to_be_bytes());
-        // Length of one record if there is a record dimension, otherwise of the whole variable.
+        // `vsize`: the size of one record for a record variable, otherwise of the whole variable.
         let lengths = variable.dimensions.iter().map(|d| &dimensions[*d]).filter(|d| !d.record).map(|d| d.length);
-        wide(&mut out, (lengths.product::<u64>() * variable.kind.map_or(1, Number::bytes)).next_multiple_of(4));
-        wide(&mut out, begins.get(place).copied().unwrap_or(0));
+        write_u64(&mut out, (lengths.product::<u64>() * variable.kind.map_or(1, Number::bytes)).next_multiple_of(4));
+        write_u64(&mut out, begins.get(index).copied().unwrap_or(0));
     }
     out
 }
 
-fn wide(out: &mut Vec<u8>, number: u64) {
+fn write_u64(out: &mut Vec<u8>, number: u64) {
     out.extend(number.to_be_bytes());
 }
 
-/// Tag and count of a list. Both are 0 for an empty list.
+/// Writes a list's tag and count. Both are 0 for an empty list.
 fn tag(out: &mut Vec<u8>, tag: u32, count: usize) {
     out.extend(if count == 0 { 0 } else { tag }.to_be_bytes());
-    wide(out, count as u64);
+    write_u64(out, count as u64);
 }
 
 fn text(out: &mut Vec<u8>, text: &str) {
-    wide(out, text.len() as u64);
+    write_u64(out, text.len() as u64);
     padded(out, text.as_bytes());
 }
 
@@ -84,7 +83,7 @@ fn attribute(out: &mut Vec<u8>, value: &AttributeValue) {
         }
         AttributeValue::Numbers(kind, numbers) => {
             out.extend(code_of(Some(*kind)).to_be_bytes());
-            wide(out, numbers.len() as u64);
+            write_u64(out, numbers.len() as u64);
             let bytes: Vec<u8> = numbers.iter().flat_map(|number| kind.encode(*number)).collect();
             padded(out, &bytes);
         }

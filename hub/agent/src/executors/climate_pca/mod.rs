@@ -1,4 +1,4 @@
-//! `climate_pca`: the kernel, and the conversion of NetCDF-4 files to classic ones, which needs `std`.
+//! Executor for the `climate_pca` kind: runs the kernel, and converts NetCDF-4 files to classic ones, which needs `std`.
 
 mod cdf5;
 mod netcdf4;
@@ -18,15 +18,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Interval of progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
-/// Give up on a file if the reader asks for nothing for this long.
+/// Give up on a file if the reader thread is silent for this long.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 
 /// Runs a shard.
 ///
 /// # Errors
-/// [`Stop`].
+/// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let Some(Payload { body, shard }) = Payload::decode(payload) else { return Err(Stop::BadPayload) };
     let Stage::Convert { var, files } = body.stage else {
@@ -36,35 +35,35 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     Ok(encode(&ConvertedMember::new(converted(file, var, host)?)))
 }
 
-/// Requests of the thread that reads the file.
+/// A request from the reader thread.
 enum ReaderMessage {
     Read {
         first: u64,
         count: usize,
         reply: SyncSender<Vec<u8>>,
     },
-    /// Stores the next part of the classic file.
+    /// Stores the next piece of the classic file.
     Keep(Vec<u8>),
     Done(Result<(), Fault>),
 }
 
-/// Converts a file; returns the blobs of the classic file with their lengths in bytes.
+/// Converts a file and returns the `(blob, size)` pieces of the classic file.
 ///
-/// The reader runs in its own thread, because the library needs a `'static` source, and a panic caused by a damaged
-/// file then ends only that thread.
+/// The reader runs on its own thread, because the library needs a `'static` source and so that a panic on a corrupt
+/// file takes down only that thread.
 fn converted(file: &Digest, var: String, host: &mut dyn Host) -> Result<Vec<(Digest, u64)>, Stop> {
     let bytes = host.blobs().bytes(file)?;
     let (sender, requests) = sync_channel(0);
     let reader = move || {
         let source = sender.clone();
         let read = move |first, count| {
-            let (reply, answer) = sync_channel(1);
+            let (reply, response) = sync_channel(1);
             source.send(ReaderMessage::Read { first, count, reply }).ok()?;
-            answer.recv().ok()
+            response.recv().ok()
         };
         let mut keep = |piece| sender.send(ReaderMessage::Keep(piece)).is_ok();
         let done = netcdf4::convert(bytes, Arc::new(read), &var, &mut keep);
-        // The receiver may be gone.
+        // The receiver is gone if the shard was cancelled.
         let _ = sender.send(ReaderMessage::Done(done));
     };
     let thread = thread::Builder::new().name("netcdf4".into()).spawn(reader);
@@ -72,7 +71,7 @@ fn converted(file: &Digest, var: String, host: &mut dyn Host) -> Result<Vec<(Dig
     serve(file, &requests, host)
 }
 
-/// Answers the reader's requests until it is done.
+/// Serves the reader's requests until it finishes.
 fn serve(file: &Digest, requests: &Receiver<ReaderMessage>, host: &mut dyn Host) -> Result<Vec<(Digest, u64)>, Stop> {
     let mut pieces = Vec::new();
     let mut last_message = Instant::now();
@@ -81,14 +80,16 @@ fn serve(file: &Digest, requests: &Receiver<ReaderMessage>, host: &mut dyn Host)
         let message = match requests.recv_timeout(PROGRESS_INTERVAL) {
             Ok(message) => message,
             Err(RecvTimeoutError::Timeout) if last_message.elapsed() < IDLE_MAX => continue,
-            Err(RecvTimeoutError::Timeout) => return Err(unreadable("reading it does not come to an end").into()),
-            Err(RecvTimeoutError::Disconnected) => return Err(unreadable("its structure is damaged").into()),
+            Err(RecvTimeoutError::Timeout) => return Err(unreadable("the reader timed out").into()),
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err(unreadable("the reader crashed; the file may be corrupt").into());
+            }
         };
         match message {
             ReaderMessage::Read { first, count, reply } => {
                 let mut buffer = vec![0; count];
                 host.read(file, first, &mut buffer)?;
-                // A reader that has given up reports it with its next message.
+                // If the reader has given up, its next message has_cf_metadata why.
                 let _ = reply.send(buffer);
             }
             ReaderMessage::Keep(piece) => pieces.push((host.put(&piece)?, piece.len() as u64)),

@@ -1,7 +1,7 @@
-//! Converts a variable of a NetCDF-4 file to a classic file.
+//! Extracts one variable of a NetCDF-4 file into a classic file.
 //!
-//! Uses `netcdf-reader`, which did not panic, hang or use much memory on 200,000 damaged files. `hdf5-pure` did
-//! panic, and lacks NetCDF's dimensions and groups.
+//! Uses `netcdf-reader`, which survived 200,000 corrupted files without a panic, a hang or excessive memory use.
+//! `hdf5-pure` panicked on them, and does not understand NetCDF dimensions and groups.
 
 use super::cdf5;
 use forge_adapters::climate_pca::convert::PIECES_MAX;
@@ -19,26 +19,26 @@ use std::fmt::Display;
 use std::io::{self, Read as _};
 use std::sync::Arc;
 
-/// Cache for metadata. Units: bytes; blocks.
+/// Block size and block count of the metadata cache.
 const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCKS_MAX: usize = 64;
-/// Cache for decompressed chunks, because a chunk may span many samples.
+/// Limits of the decompressed chunk cache. One chunk may span many samples.
 const CHUNKS_BYTES_MAX: usize = 256 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
-/// Longest decompressed chunk. Units: bytes.
+/// Maximum size of a decompressed chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
-/// HDF5's filter number of Zstandard.
+/// HDF5 filter ID of Zstandard.
 const ZSTANDARD: u16 = 32015;
-/// Target length of a stored part. Units: bytes.
+/// Target size of an output piece.
 const PIECE_BYTES: u64 = 32 << 20;
-/// Longest stored part, which is held in memory twice. Units: bytes.
+/// Maximum size of an output piece, which is held in memory twice.
 const PIECE_BYTES_MAX: u64 = 256 << 20;
-/// Longest coordinate variable. Units: entries.
+/// Maximum length of a coordinate variable.
 const COORDINATES_MAX: u64 = 1 << 20;
-/// Variables listed in the error message for an unknown name.
+/// Maximum number of names listed in an `unknown-variable` error.
 const NAMES_MAX: usize = 20;
 
-/// Attributes to copy: those that change values, and those that identify latitudes.
+/// The attributes to copy: those that affect values and those that identify coordinates.
 const ATTRIBUTES: [&str; 10] = [
     "_FillValue",
     "_Unsigned",
@@ -52,37 +52,37 @@ const ATTRIBUTES: [&str; 10] = [
     "valid_range",
 ];
 
-/// Reads a number of bytes at an offset; `None` if the request is no longer answered.
+/// Reads `(offset, length)` from the file, or returns `None` if the shard has stopped.
 pub type Read = dyn Fn(u64, usize) -> Option<Vec<u8>> + Send + Sync;
 
-/// The error for files that the library cannot read.
+/// Builds the error for a file that the library cannot read.
 pub fn unreadable(why: impl Display) -> Fault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
-    Fault::new("netcdf-unreadable", format!("the NetCDF-4 file cannot be read: {why}"))
+    Fault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"))
 }
 
-/// Converts a file, and passes the parts of the classic file to `keep`, which returns false to stop.
+/// Converts a file, passing each piece of the classic file to `keep`, which returns false to stop early.
 ///
 /// # Errors
-/// The file is damaged or unsupported, or the variable does not exist or is too large.
+/// Fails if the file is corrupt or unsupported, or if the variable is missing or too large.
 pub fn convert(bytes: u64, read: Arc<Read>, path: &str, keep: &mut dyn FnMut(Vec<u8>) -> bool) -> Result<(), Fault> {
     let file = open(bytes, &read).map_err(unreadable)?;
     let root = file.root_group().map_err(unreadable)?;
     let variable = root.variable(path).ok_or_else(|| unknown(root, path))?;
     let mut dimensions: Vec<Dimension> = Vec::new();
-    for (place, dimension) in variable.dimensions().iter().enumerate() {
+    for (index, dimension) in variable.dimensions().iter().enumerate() {
         // Classic files have at most one unlimited dimension, the first.
-        let record = place == 0 && dimension.is_unlimited;
+        let record = index == 0 && dimension.is_unlimited;
         dimensions.push(Dimension { name: dimension.name.clone(), length: dimension.size, record });
     }
     if dimensions.iter().any(|dimension| dimension.length == 0) {
-        return Err(unreadable(format!("`{}` has no entry", shown(path))));
+        return Err(unreadable(format!("`{}` is empty", shown(path))));
     }
     let (mut variables, mut before) = (Vec::new(), Vec::new());
-    for (parents, coordinate, place) in coordinate_variables(root, path, variable) {
-        let all = 0..dimensions[place].length;
+    for (parents, coordinate, index) in coordinate_variables(root, path, variable) {
+        let all = 0..dimensions[index].length;
         before.push(numbers(&file, &format!("{parents}{}", coordinate.name), coordinate, all)?);
-        variables.push(classic_variable(&coordinate.name, coordinate, vec![place])?);
+        variables.push(classic_variable(&coordinate.name, coordinate, vec![index])?);
     }
     variables.push(classic_variable(path, variable, (0..dimensions.len()).collect())?);
     let mut piece = cdf5::begin(&dimensions, &variables, &before);
@@ -97,11 +97,11 @@ pub fn convert(bytes: u64, read: Arc<Read>, path: &str, keep: &mut dyn FnMut(Vec
     Ok(())
 }
 
-/// Opens a file. Falls back to lenient parsing for HDF5 files that do not quite follow NetCDF-4.
+/// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4.
 fn open(bytes: u64, read: &Arc<Read>) -> Result<NcFile, Error> {
     let open = |metadata_mode| -> Result<NcFile, Error> {
         let read = Arc::clone(read);
-        let gone = || io::Error::other("the file cannot be read any longer");
+        let gone = || io::Error::other("the shard has stopped");
         let ranges = RangeRequestStorage::new(bytes, move |first, count| Ok(read(first, count).ok_or_else(gone)?));
         let options = NcOpenOptions {
             chunk_cache_bytes: CHUNKS_BYTES_MAX,
@@ -120,7 +120,7 @@ fn open(bytes: u64, read: &Arc<Read>) -> Result<NcFile, Error> {
     open(NcMetadataMode::Strict).or_else(|error| open(NcMetadataMode::Lossy).map_err(|_| error))
 }
 
-/// The library's decompressors, and Zstandard.
+/// Returns the library's filters plus Zstandard.
 fn filters() -> FilterRegistry {
     let mut filters = FilterRegistry::new();
     let zstandard = |bytes: &[u8]| -> io::Result<Vec<u8>> {
@@ -133,7 +133,7 @@ fn filters() -> FilterRegistry {
     filters
 }
 
-/// Error for an unknown variable, with a suggestion.
+/// Builds the error for an unknown variable, with a suggestion.
 fn unknown(root: &NcGroup, path: &str) -> Fault {
     let mut names = Vec::new();
     let mut groups = vec![(String::new(), root)];
@@ -142,20 +142,21 @@ fn unknown(root: &NcGroup, path: &str) -> Fault {
         groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
     }
     let known: Vec<&str> = names.iter().map(String::as_str).collect();
-    // Prefer the same name in a group to a similar name.
+    // Prefer an exact match in a subgroup over a similar name.
     let in_group = known.iter().find(|name| name.rsplit('/').next() == Some(path));
     let hint = match in_group.copied().or_else(|| nearest(path, &known)) {
         Some(near) => format!("did you mean `{}`?", shown(near)),
         None => {
             let names: Vec<String> = known.iter().take(NAMES_MAX).map(|name| shown(name)).collect();
-            format!("the variables are: {}", names.join(", "))
+            format!("available variables: {}", names.join(", "))
         }
     };
     Fault::new("unknown-variable", format!("the file has no variable `{}`; {hint}", shown(path)))
 }
 
-/// Coordinate variables of the variable's axes, from its own group and the groups around it: path of the group,
-/// variable, index of the axis. Skips an unlimited axis, which counts samples.
+/// Finds the coordinate variables of a variable's axes in its own and enclosing groups.
+///
+/// Returns `(group path, coordinate, axis index)`. An unlimited first axis is skipped, since it counts samples.
 fn coordinate_variables<'f>(
     root: &'f NcGroup,
     path: &str,
@@ -164,13 +165,13 @@ fn coordinate_variables<'f>(
     let mut groups = vec![(String::new(), root)];
     let parents = path.trim_matches('/').rsplit_once('/').map_or("", |(parents, _)| parents);
     for name in parents.split('/').filter(|name| !name.is_empty()) {
-        let (prefix, group) = groups.last().expect("the root is there");
+        let (prefix, group) = groups.last().expect("the list starts with the root");
         let Some(child) = group.groups.iter().find(|child| child.name == name) else { break };
         groups.push((format!("{prefix}{name}/"), child));
     }
     let mut found = Vec::new();
     let axes = variable.dimensions().iter().enumerate();
-    for (place, axis) in axes.filter(|(place, axis)| *place > 0 || !axis.is_unlimited) {
+    for (index, axis) in axes.filter(|(index, axis)| *index > 0 || !axis.is_unlimited) {
         let along = |list: &&NcVariable| {
             let [only] = list.dimensions() else { return false };
             kind(list.dtype()).is_some()
@@ -179,13 +180,13 @@ fn coordinate_variables<'f>(
                 && only.size <= COORDINATES_MAX
         };
         for (parents, group) in groups.iter().rev() {
-            found.extend(group.variables.iter().filter(along).map(|list| (parents.clone(), list, place)));
+            found.extend(group.variables.iter().filter(along).map(|list| (parents.clone(), list, index)));
         }
     }
     found
 }
 
-/// The type of numbers; `None` for others.
+/// Maps a NetCDF type to a number format, or `None` if it is not numeric.
 fn kind(dtype: &NcType) -> Option<Number> {
     Some(match dtype {
         NcType::Byte => Number::BigI8,
@@ -206,7 +207,7 @@ fn kind(dtype: &NcType) -> Option<Number> {
 fn classic_variable(name: &str, variable: &NcVariable, dimensions: Vec<usize>) -> Result<Variable, Fault> {
     let kind = kind(variable.dtype());
     if kind.is_none() {
-        return Err(Fault::new("not-numeric", format!("`{}` does not hold numbers", shown(name))));
+        return Err(Fault::new("not-numeric", format!("`{}` is not numeric", shown(name))));
     }
     let wanted = variable.attributes().iter().filter(|attribute| ATTRIBUTES.contains(&attribute.name.as_str()));
     let attributes =
@@ -214,7 +215,7 @@ fn classic_variable(name: &str, variable: &NcVariable, dimensions: Vec<usize>) -
     Ok(Variable { name: name.into(), dimensions, kind, begin: 0, attributes })
 }
 
-/// Converts an attribute; `None` if classic files do not support its type.
+/// Converts an attribute, or returns `None` if classic files do not support its type.
 fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
     let kind = match value {
         NcAttrValue::Chars(words) => return Some(AttributeValue::Text(words.clone())),
@@ -234,21 +235,22 @@ fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
     Some(AttributeValue::Numbers(kind, value.as_f64_vec()?))
 }
 
-/// Ranges of samples that are read at a time.
+/// Splits the samples into ranges that are read one at a time.
 fn runs(path: &str, dimensions: &[Dimension], number_bytes: u64) -> Result<Vec<std::ops::Range<u64>>, Fault> {
     let samples = dimensions.first().map_or(1, |dimension| dimension.length);
     let mut space = dimensions.iter().skip(1).map(|dimension| dimension.length);
     let sample = space.try_fold(number_bytes, u64::checked_mul).unwrap_or(u64::MAX);
-    // Limits the number of parts to [`PIECES_MAX`].
+    // Keep the number of pieces within `PIECES_MAX`.
     let run = (PIECE_BYTES / sample).max(samples.div_ceil(PIECES_MAX as u64 - 1)).max(1);
     if run.saturating_mul(sample) > PIECE_BYTES_MAX {
-        let detail = format!("`{}` has {samples} samples of {sample} bytes, too many for one member", shown(path));
+        let detail =
+            format!("`{}` has {samples} samples of {sample} bytes, which is too large for one member", shown(path));
         return Err(Fault::new("variable-too-large", detail));
     }
     Ok((0..samples).step_by(run as usize).map(|first| first..samples.min(first + run)).collect())
 }
 
-/// Big-endian data of a range along the first axis.
+/// Reads a range along the first axis as big-endian bytes.
 fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Range<u64>) -> Result<Vec<u8>, Fault> {
     let all = NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 };
     let mut selections = vec![all; variable.ndim()];
@@ -276,6 +278,6 @@ fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Rang
         NcType::UInt => read!(u32),
         NcType::Int64 => read!(i64),
         NcType::UInt64 => read!(u64),
-        _ => return Err(Fault::new("not-numeric", format!("`{}` does not hold numbers", shown(path)))),
+        _ => return Err(Fault::new("not-numeric", format!("`{}` is not numeric", shown(path)))),
     })
 }

@@ -1,4 +1,4 @@
-//! Messages for invalid inputs, and damaged files.
+//! Error messages for invalid inputs and corrupt files.
 
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
@@ -14,11 +14,11 @@ fn good(blobs: &MemoryBlobs) -> Value {
         "outputs": ["eofs"]})
 }
 
-/// Faults of a spec, or else of its inputs.
+/// Validates a spec and then its inputs, returning the canonical spec.
 fn faults(blobs: &MemoryBlobs, spec: &Value) -> Result<String, Vec<SpecFault>> {
     let checked = ClimatePca.check_spec(spec, None)?;
     ClimatePca.check_inputs(&checked.spec, blobs)?;
-    Ok(String::from_utf8(checked.spec).expect("canonical JSON is text"))
+    Ok(String::from_utf8(checked.spec).expect("canonical JSON is UTF-8"))
 }
 
 fn first(blobs: &MemoryBlobs, spec: &Value) -> (String, &'static str, String) {
@@ -26,7 +26,7 @@ fn first(blobs: &MemoryBlobs, spec: &Value) -> (String, &'static str, String) {
     (faults[0].pointer.clone(), faults[0].code, faults[0].fix.clone().unwrap_or_default())
 }
 
-/// The fault after changing one field of a valid spec.
+/// Returns the first error after changing one field of a valid spec.
 fn changed(field: &str, value: Value) -> (String, &'static str, String) {
     let blobs = MemoryBlobs::default();
     let mut spec = good(&blobs);
@@ -43,7 +43,7 @@ fn expect(found: (String, &'static str, String), pointer: &str, code: &str) -> S
     found.2
 }
 
-/// The fault of a member with these bytes; `more` are further spec fields.
+/// Returns the first error for a member with these bytes. `more` overrides spec fields.
 fn member(bytes: &[u8], more: Value) -> (String, &'static str, String) {
     let blobs = MemoryBlobs::default();
     let mut spec = good(&blobs);
@@ -54,7 +54,7 @@ fn member(bytes: &[u8], more: Value) -> (String, &'static str, String) {
     first(&blobs, &spec)
 }
 
-const NETCDF: &str = r#"{"layout":"netcdf3","var":"t","lat":"from_file","mask":"fill"}"#;
+const NETCDF: &str = r#"{"layout":"netcdf","var":"t","lat":"from_file","mask":"fill"}"#;
 
 fn netcdf_member(bytes: &[u8]) -> (String, &'static str, String) {
     member(bytes, serde_json::from_str(NETCDF).expect("JSON"))
@@ -64,14 +64,14 @@ fn netcdf_member(bytes: &[u8]) -> (String, &'static str, String) {
 fn valid_specs_are_accepted_and_canonical() {
     let blobs = MemoryBlobs::default();
     let spec = good(&blobs);
-    let canonical = faults(&blobs, &spec).expect("no fault");
-    let (member, lat) = (spec["members"][0].as_str().expect("text"), spec["lat"].as_str().expect("text"));
+    let canonical = faults(&blobs, &spec).expect("valid spec");
+    let (member, lat) = (spec["members"][0].as_str().expect("a string"), spec["lat"].as_str().expect("a string"));
     let expected = format!(
         "{{\"members\":[\"{member}\"],\"layout\":\"npy\",\"var\":null,\"lat\":\"{lat}\",\"weights\":\"sqrt_cos_lat\",\
-         \"center\":\"grand\",\"ddof\":1,\"modes\":3,\"mask\":\"nan\",\"outputs\":[\"eofs\"]}}"
+         \"center\":\"grand\",\"ddof\":1,\"modes\":3,\"mask\":\"nan\",\"outputs\":[\"eofs\"],\"strict\":false}}"
     );
     assert_eq!(canonical, expected);
-    let inputs = ClimatePca.check_spec(&spec, None).expect("no fault").inputs;
+    let inputs = ClimatePca.check_spec(&spec, None).expect("valid spec").inputs;
     assert_eq!(inputs.len(), 2);
     let mut spec: Value = serde_json::from_str(NETCDF).expect("JSON");
     for (key, value) in good(&blobs).as_object().expect("an object") {
@@ -87,7 +87,7 @@ fn latitudes_are_read_from_the_file() {
     let blobs = MemoryBlobs::default();
     let keep = |bytes: Vec<u8>| blobs.keep(&bytes);
     let file = keep(netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT)]));
-    let found = latitudes_in(&blobs, &file, "t").expect("they are there");
+    let found = latitudes_in(&blobs, &file, "t").expect("the file has latitudes");
     let stored: Vec<f64> = latitudes(4).iter().map(|lat| f64::from(*lat as f32)).collect();
     assert_eq!((found.axis, found.values), (0, stored));
     assert_eq!(latitudes_in(&blobs, &file, "no such"), None);
@@ -105,7 +105,7 @@ fn latitudes_are_read_from_the_file() {
     }
     let silent = keep(netcdf(false, GRID, 0, &[variable(&[0, 1, 2], FLOAT)]));
     assert_eq!(latitudes_in(&blobs, &silent, "t"), None);
-    assert_eq!(latitudes_in(&blobs, &keep(b"no file of this kind".to_vec()), "t"), None);
+    assert_eq!(latitudes_in(&blobs, &keep(b"not a NetCDF file".to_vec()), "t"), None);
 }
 
 #[test]
@@ -116,20 +116,20 @@ fn faults_come_with_advice() {
     }
     let near = expect(changed("weights", json!("cos_lap")), "/spec/weights", "unknown-value");
     assert_eq!(near, "did you mean `cos_lat`?");
-    let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", "not-netcdf3");
+    let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", "not-netcdf");
     assert!(fix.contains("cdo -f nc4 copy"), "{fix}");
     let with = |variables: &[Variable]| netcdf_member(&netcdf(false, GRID, 0, variables));
     let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
     assert_eq!(expect(with(&[north(), other]), "/spec/var", "unknown-variable"), "did you mean `tt`?");
-    assert_eq!(expect(with(&[north()]), "/spec/var", "unknown-variable"), "the variables are: lat");
+    assert_eq!(expect(with(&[north()]), "/spec/var", "unknown-variable"), "available variables: lat");
     let few = member(&npy(&[3, 4, 5], &field(3, 4, 5, 1)), json!({}));
     assert_eq!(expect(few, "/spec/modes", "out-of-range"), "the nearest allowed value is 2");
 }
 
 #[test]
-fn grids_that_would_give_wrong_numbers_are_rejected() {
-    let turned = netcdf(false, &[("lon", 5), ("lat", 4), ("time", 8)], 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
-    expect(netcdf_member(&turned), "/spec/members/0", "wrong-rank");
+fn transposed_and_mismatched_grids_are_rejected() {
+    let transposed = netcdf(false, &[("lon", 5), ("lat", 4), ("time", 8)], 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
+    expect(netcdf_member(&transposed), "/spec/members/0", "wrong-rank");
     let blobs = MemoryBlobs::default();
     let from = |west: f64| {
         let longitudes = Variable::new("lon", &[2], DOUBLE, (0..5).map(|i| west + f64::from(i)).collect::<Vec<f64>>());
@@ -152,7 +152,7 @@ fn inputs_at_the_limits_are_accepted() {
     let mut spec = good(&blobs);
     spec["members"] = json!(vec![spec["members"][0].clone(); 512]);
     spec["modes"] = json!(256);
-    assert!(ClimatePca.check_spec(&spec, None).is_ok(), "256 modes alone are inline");
+    assert!(ClimatePca.check_spec(&spec, None).is_ok(), "256 modes fit without a reconstruction");
     (spec["outputs"], spec["modes"]) = (json!(["reconstruction"]), json!(3));
     assert!(ClimatePca.check_spec(&spec, None).is_ok());
     // Three points remain for three modes.
@@ -194,7 +194,7 @@ fn random_headers_never_panic() {
 }
 
 #[test]
-fn many_samples_of_many_points_are_rejected() {
+fn matrix_above_the_order_limit_is_rejected() {
     let n = 4097;
     let values = vec![0.5f64; n * n];
     let bytes = npy_f32(&[n as u64, n as u64], &values);

@@ -1,4 +1,4 @@
-//! The document does not depend on the number of shards, nor on how the input values are stored.
+//! The result does not depend on the sharding or on how the input values are stored.
 
 use super::files::*;
 use super::{array, bench};
@@ -12,7 +12,7 @@ fn document(blobs: &MemoryBlobs, spec: Value, groupings: &[Option<u64>]) -> Valu
     serde_json::from_slice(&document).expect("a document is JSON")
 }
 
-/// A spec for arrays; fields of `more` override the defaults.
+/// Builds a spec for `.npy` members. `more` overrides fields.
 fn spec(members: &[String], lat: &str, more: Value) -> Value {
     let mut spec = json!({"members": members, "layout": "npy", "lat": lat, "weights": "sqrt_cos_lat", "modes": 3,
         "mask": "nan", "outputs": ["eigenvalues", "eofs", "pcs", "reconstruction"]});
@@ -68,16 +68,16 @@ fn outputs_not_requested_are_null() {
     let text = bench(&blobs, spec(std::slice::from_ref(&member), "", alone), &GROUPINGS).check();
     let document: Value = serde_json::from_slice(&text).expect("a document is JSON");
     assert_eq!(document["eigenvalues"].as_array().map(Vec::len), Some(3));
-    let text = String::from_utf8(text).expect("a document is text");
+    let text = String::from_utf8(text).expect("a document is UTF-8");
     assert!(text.starts_with(r#"{"kind":"climate_pca","format":1,"n":9,"p":20,"p_valid":20,"eigenvalues":[{"value":"#));
     assert!(text.ends_with(r#","eofs":null,"pcs":null,"reconstruction":null}"#));
     let order = ["eigenvalues", "variance_fraction", "north_error", "total_variance", "degenerate", "eofs"];
-    assert!(order.map(|field| text.find(&format!("\"{field}\":"))).is_sorted(), "fields stand in the contract's order");
+    assert!(order.map(|field| text.find(&format!("\"{field}\":"))).is_sorted(), "fields are in the documented order");
 }
 
-/// Integers, big-endian floats and Fortran order give the same values.
+/// Covers integers, big-endian floats and Fortran order.
 #[test]
-fn equal_arrays_of_any_type_give_the_same_result() {
+fn the_result_does_not_depend_on_the_dtype() {
     let blobs = MemoryBlobs::default();
     let (n, rows, columns) = (9usize, 3usize, 4usize);
     let values: Vec<f64> = field(9, 3, 4, 2).into_iter().map(|x| (x * 100.0).round()).collect();
@@ -89,24 +89,23 @@ fn equal_arrays_of_any_type_give_the_same_result() {
         let start = [&b"\x93NUMPY\x01\x00"[..], &(text.len() as u16).to_le_bytes(), text.as_bytes()].concat();
         blobs.keep(&[start, entries].concat()).to_string()
     };
-    let (mut turned, count) = (vec![0.0; values.len()], n * rows);
+    let (mut fortran, count) = (vec![0.0; values.len()], n * rows);
     for (at, value) in values.iter().enumerate() {
         let (sample, row, column) = (at / (rows * columns), at / columns % rows, at % columns);
-        turned[sample + row * n + column * count] = *value;
+        fortran[sample + row * n + column * count] = *value;
     }
     for member in [
         file("<i2", "False", values.iter().flat_map(|x| (*x as i16).to_le_bytes()).collect()),
         file(">i8", "False", values.iter().flat_map(|x| (*x as i64).to_be_bytes()).collect()),
         file(">f4", "False", values.iter().flat_map(|x| (*x as f32).to_be_bytes()).collect()),
-        file("<f8", "True", turned.iter().flat_map(|x| x.to_le_bytes()).collect()),
-        file("<i4", "True", turned.iter().flat_map(|x| (*x as i32).to_le_bytes()).collect()),
+        file("<f8", "True", fortran.iter().flat_map(|x| x.to_le_bytes()).collect()),
+        file("<i4", "True", fortran.iter().flat_map(|x| (*x as i32).to_le_bytes()).collect()),
     ] {
         let found = bench(&blobs, spec(&[member], &lat, json!({})), &[None]).check();
         assert_eq!(String::from_utf8(found), String::from_utf8(expected.clone()));
     }
 }
 
-/// The same values in different encodings.
 #[test]
 fn the_result_does_not_depend_on_the_file_format() {
     let blobs = MemoryBlobs::default();
@@ -150,7 +149,7 @@ fn the_result_does_not_depend_on_the_file_format() {
             0,
             &[Variable::new("t", &[3, 0, 1, 2], FLOAT, with(-999.0)).number("_FillValue", FLOAT, -999.0), latitude(1)],
         ),
-        // Missing values are marked only by the format's default fill value, or by NaN.
+        // Missing data is marked only by the default fill value or by NaN.
         netcdf(false, fixed, 0, &[latitude(1), Variable::new("t", &[0, 1, 2], FLOAT, with(9.969209968386869e36))]),
         netcdf(false, fixed, 0, &[latitude(1), Variable::new("t", &[0, 1, 2], DOUBLE, with(f64::NAN))]),
         // Packed as an integer: 8 x − 4.
@@ -181,7 +180,7 @@ fn the_result_does_not_depend_on_the_file_format() {
     ];
     for (i, file) in files.iter().enumerate() {
         let member = blobs.keep(file).to_string();
-        let how = json!({"layout": "netcdf3", "var": "t", "mask": "fill"});
+        let how = json!({"layout": "netcdf", "var": "t", "mask": "fill"});
         for lat in [lat_blob.as_str(), "from_file"] {
             let found = bench(&blobs, spec(std::slice::from_ref(&member), lat, how.clone()), &[None]).check();
             // Latitudes stored as floats are inexact; those in the blob are exact.
@@ -193,7 +192,7 @@ fn the_result_does_not_depend_on_the_file_format() {
 }
 
 #[test]
-fn an_unclosed_file_has_as_many_records_as_fit() {
+fn streaming_record_count_is_derived_from_the_file_size() {
     let blobs = MemoryBlobs::default();
     let values = field(10, 4, 4, 1);
     let file = |n: usize| {
@@ -202,7 +201,7 @@ fn an_unclosed_file_has_as_many_records_as_fit() {
     };
     let mut streaming = file(10);
     streaming[4..8].copy_from_slice(&u32::MAX.to_be_bytes());
-    let how = json!({"layout": "netcdf3", "var": "t", "weights": "none", "lat": null});
+    let how = json!({"layout": "netcdf", "var": "t", "weights": "none", "lat": null});
     let run = |bytes: &[u8]| bench(&blobs, spec(&[blobs.keep(bytes).to_string()], "", how.clone()), &[None]).check();
     assert_eq!(run(&streaming), run(&file(10)));
 }

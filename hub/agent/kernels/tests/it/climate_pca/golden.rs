@@ -1,7 +1,7 @@
-//! Frozen encodings: plans, payloads, results, accumulators and the document of one job. Append only.
+//! Golden encodings of one job's plans, payloads, results, accumulators and result document.
 
 use super::bench;
-use super::damage::stages;
+use super::checks::stages;
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::ensemble::{Ensemble, Member, ValueRules};
@@ -16,13 +16,13 @@ use forge_projections::adapter::Adapter;
 use serde_json::json;
 
 #[test]
-fn encodings_do_not_change() {
+fn encodings_match_the_golden_file() {
     let blobs = MemoryBlobs::default();
     let halves = [1.0, 2.0, 4.5, 8.0, 2.5, 3.0, -1.0, 0.0, 7.0, 7.5, -2.0, 1.0];
     let member = blobs.keep(&npy(&[4, 3], &halves)).to_string();
     let spec = json!({"members": [member], "layout": "npy", "weights": "none", "modes": 2, "mask": "nan",
         "outputs": ["eofs", "pcs", "reconstruction"]});
-    let checked = ClimatePca.check_spec(&spec, None).expect("a good spec").spec;
+    let checked = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
     let mut found = String::new();
     for (plan, results) in stages(&blobs, &checked, 2) {
         let mut accumulator = ClimatePca.new_accumulator(&checked, &plan.body);
@@ -33,15 +33,15 @@ fn encodings_do_not_change() {
             found.push('\n');
         }
     }
-    let document = bench(&blobs, spec, &[None]).job(Some(2), false).expect("the job ends well");
-    found += &String::from_utf8(document).expect("a document is text");
+    let document = bench(&blobs, spec, &[None]).job(Some(2), false).expect("the job succeeds");
+    found += &String::from_utf8(document).expect("a document is UTF-8");
     found.push('\n');
     let golden = include_str!("../../golden/climate_pca.txt");
-    assert_eq!(found, golden, "the frozen bytes changed; found:\n{found}");
+    assert_eq!(found, golden, "golden file mismatch; got:\n{found}");
 }
 
 #[test]
-fn the_longest_plan_and_payload_are_inline() {
+fn largest_plan_and_payload_fit_inline() {
     let member = Member {
         blob: Digest([255; 32]),
         samples: 1 << 32,

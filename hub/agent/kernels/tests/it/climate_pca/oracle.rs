@@ -1,4 +1,4 @@
-//! Compares results with those of `eofs` and NumPy (`tests/oracles/climate_pca.py`).
+//! Compares results with `eofs` and NumPy (`tests/oracles/climate_pca.py`).
 
 use super::files::*;
 use super::{array, bench};
@@ -14,7 +14,7 @@ fn number(value: &Value) -> f64 {
     value.as_f64().expect("a number")
 }
 
-/// Eigenvalues must agree to 1e-9 of the largest, everything else to `slack` of its own scale.
+/// Eigenvalues must agree to 1e-9 relative to the largest, and arrays to `slack` relative to their own maximum.
 fn check(name: &str, row: &Value, document: &Value, blobs: &MemoryBlobs, slack: f64) {
     let first = number(&row["eigenvalues"][0]);
     for field in ["eigenvalues", "variance_fraction", "north_error"] {
@@ -42,7 +42,7 @@ fn check(name: &str, row: &Value, document: &Value, blobs: &MemoryBlobs, slack: 
         let entries = row[field].as_array().expect("entries");
         let size = entries.iter().filter_map(|e| e[1].as_f64()).fold(0.0, |most: f64, x| most.max(x.abs()));
         for entry in entries {
-            let found = values[entry[0].as_u64().expect("a place") as usize];
+            let found = values[entry[0].as_u64().expect("an index") as usize];
             match entry[1].as_f64() {
                 None => assert!(found.is_nan(), "{name}: {field} {entry}: {found}"),
                 Some(expected) => {
@@ -70,9 +70,9 @@ fn results_agree_with_eofs_and_numpy() {
                 let values: Vec<f64> = field(n, rows, columns, seed).into_iter().map(|x| x + offset).collect();
                 let mut values = if row["mask"] == true { masked(values, rows, columns, f64::NAN) } else { values };
                 if row["gaps"] == true {
-                    let place = |at: u64| [at / (rows * columns), at / columns % rows, at % columns];
+                    let index = |at: u64| [at / (rows * columns), at / columns % rows, at % columns];
                     let gap = |[s, r, c]: [u64; 3]| (s * 7 + r * 13 + c * 29).is_multiple_of(97);
-                    (0..).zip(&mut values).filter(|(at, _)| gap(place(*at))).for_each(|(_, x)| *x = f64::NAN);
+                    (0..).zip(&mut values).filter(|(at, _)| gap(index(*at))).for_each(|(_, x)| *x = f64::NAN);
                 }
                 blobs.keep(&npy(&[n, rows, columns], &values)).to_string()
             })
@@ -80,24 +80,26 @@ fn results_agree_with_eofs_and_numpy() {
         let lat = blobs.keep(&npy(&[rows], &latitudes(rows))).to_string();
         let spec = json!({"members": members, "layout": "npy", "lat": lat, "weights": row["weights"], "modes": row["modes"],
             "center": row["center"], "mask": "nan", "outputs": ["eofs", "pcs", "reconstruction"]});
-        let document = bench(&blobs, spec, &[None]).job(Some(100), false).expect("the job ends well");
+        let document = bench(&blobs, spec, &[None]).job(Some(100), false).expect("the job succeeds");
         let document = serde_json::from_slice(&document).expect("JSON");
         check(name, row, &document, &blobs, 1e-7);
     }
 }
 
-/// Their licence does not allow copying the input files into this repository.
+/// The input files' license does not allow committing them to this repository.
 #[test]
 fn real_fields_agree_with_eofs() {
-    let Some(folder) = std::env::var_os("FORGE_EOFS_DATA") else {
-        println!("SKIPPED: set FORGE_EOFS_DATA to the folder of hgt_djf.nc and sst_ndjfm_anom.nc (PyPI: eofs 2.0.0)");
+    let Some(dir) = std::env::var_os("FORGE_EOFS_DATA") else {
+        println!(
+            "SKIPPED: set FORGE_EOFS_DATA to the directory containing hgt_djf.nc and sst_ndjfm_anom.nc (PyPI: eofs 2.0.0)"
+        );
         return;
     };
     for row in committed()["real"].as_array().expect("rows") {
         let name = row["name"].as_str().expect("a name");
         let blobs = MemoryBlobs::default();
-        let bytes = std::fs::read(std::path::Path::new(&folder).join(name)).expect("the file is in the folder");
-        let spec = json!({"members": [blobs.keep(&bytes).to_string()], "layout": "netcdf3", "var": row["var"],
+        let bytes = std::fs::read(std::path::Path::new(&dir).join(name)).expect("the file exists");
+        let spec = json!({"members": [blobs.keep(&bytes).to_string()], "layout": "netcdf", "var": row["var"],
             "lat": "from_file", "weights": row["weights"], "modes": row["modes"], "mask": "fill",
             "outputs": ["eofs", "pcs", "reconstruction"]});
         let document = bench(&blobs, spec, &[None, Some(50), Some(301), Some(10_000)]).check();
