@@ -9,7 +9,7 @@ use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 pub use forge_projections::jobs::JobState;
 
@@ -292,6 +292,26 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
 }
 
 pub(crate) const ALL_BUSY: &str = "All matching agents are busy";
+
+/// The query parameters that select jobs.
+#[derive(Clone, PartialEq, Default, Debug, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct JobFilterParams {
+    /// Comma-separated states.
+    pub state: Option<String>,
+    pub kind: Option<String>,
+    pub name: Option<String>,
+    pub name_prefix: Option<String>,
+    pub created_after: Option<String>,
+    pub created_before: Option<String>,
+    /// A job ID, a label such as `team=ocean`, a spec value such as `european`, or part of a name, kind or label.
+    pub search: Option<String>,
+    /// Only jobs whose label NAME has this value.
+    #[param(rename = "label.NAME")]
+    pub label: Option<String>,
+    /// Only jobs submitted with this API key: a key ID, or `self`.
+    pub key: Option<String>,
+}
 
 /// The jobs that are waiting for one reason.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]

@@ -1,13 +1,25 @@
 //! Pagination with opaque page tokens (AIP-158).
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 /// Default and maximum page size.
 pub const LIMIT_DEFAULT: usize = 50;
 pub const LIMIT_MAX: usize = 500;
 /// Length of a [`token`].
 pub const TOKEN_CHARS: usize = 32;
+
+/// The query parameters of a paginated list.
+#[derive(Clone, PartialEq, Default, Debug, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PageParams {
+    /// Maximum number of items. Default: 50.
+    pub limit: Option<u32>,
+    /// `next_page_token` from the previous page, which must have used the same filters.
+    pub page_token: Option<String>,
+    /// Sort order.
+    pub order: Option<String>,
+}
 
 /// One page of a list.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]

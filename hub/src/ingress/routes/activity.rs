@@ -1,12 +1,12 @@
-//! What happened in the last hour.
+//! Throughput during the last hour.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use forge_api::activity::{Activity, Minute};
 use forge_event::Scope;
 
-/// Counts finished shards and jobs by minute in the last hour: the project's, or with `?all=true` those of the cluster.
-#[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query)),
+/// Returns per-minute counts of completed shards and jobs for the last hour.
+#[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`")),
     responses((status = 200, body = Activity)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);

@@ -7,24 +7,24 @@ use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use forge_api::Problem;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
+use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, EnrolmentRequest, ReasonRequest, TrustLevelRequest};
-use forge_api::{Problem, page::Page};
 use forge_event::*;
 use forge_projections::Rejection;
 use forge_projections::agents::AgentState;
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};
 use forge_protocol::token::{Token, TokenKind};
-
 use std::collections::BTreeMap;
 
 /// Lists agents.
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
-    params(("state" = Option<String>, Query, description = "States, separated by commas"), ("provider" = Option<String>, Query),
+    params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
-        ("slow" = Option<bool>, Query, description = "`true`: connected agents that take at least twice the usual time of their class"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+        ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
+        PageParams),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "provider", "trust_level", "class", "region", "slow"], false)?;
@@ -32,7 +32,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
     let trust_levels = request.parameter_list_of("trust_level", &TrustLevel::ALL.map(TrustLevel::name))?;
     let (class, region) = (request.parameter("class"), request.parameter("region"));
-    let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "it is true or false"))?;
+    let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
     request
         .respond(|world| {
             let agents = paging.in_order(world.agents.agents.iter()).filter(|(id, _)| paging.includes(id.0));
@@ -49,7 +49,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         .await
 }
 
-/// Counts agents by state, by standing, and by region and class.
+/// Counts agents by state, trust level, region and CPU class.
 #[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
     responses((status = 200, body = AgentSummary)), security(("key" = ["agents:admin"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
@@ -84,7 +84,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
         .await
 }
 
-/// Shows an agent.
+/// Returns an agent.
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
     responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -95,7 +95,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         .await
 }
 
-/// Creates a one-time token that enrols one agent.
+/// Creates a one-time enrolment token for an agent.
 #[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
     request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"])))]
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
@@ -116,7 +116,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     Ok(request.created(&committed, None, &enrolment))
 }
 
-/// A one-time token with the addresses of the cluster's nodes, and when it expires.
+/// Creates a one-time token that carries the addresses of the cluster's nodes. Returns it with its expiry time.
 pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timestamp) {
     let address = |addresses: &Addresses| match kind {
         TokenKind::Agent => addresses.agents.clone(),
@@ -131,7 +131,9 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
     (token, at.max(hub.clock().now()).after(ttl))
 }
 
-/// Drains an agent: it finishes its shards and gets no new ones.
+/// Drains an agent.
+///
+/// The agent finishes its current shards and receives no new ones.
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -155,18 +157,17 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     changed(&request, agent, replayed)
 }
 
-/// The response to a request that changed an agent.
+/// Responds with the agent's state after a change.
 fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
     let read = request.hub().read(|w| (w.head.events, w.agents.agents.get(&agent).map(|a| Agent::of(agent, a, w))));
-    let shown = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
-    let mut response = response::with_log_index(response::json(StatusCode::OK, &shown), EventIndex(read.0));
-    if replayed {
-        response::set_header(response.headers_mut(), response::REPLAYED, "true");
-    }
-    Ok(response)
+    let body = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
+    let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(read.0));
+    Ok(response::mark_replayed(response, replayed))
 }
 
-/// Sandboxes an agent: it gets one shard at a time, and all its results are computed again.
+/// Quarantines an agent.
+///
+/// The agent is limited to one shard at a time, and every result is spot-checked.
 #[utoipa::path(post, path = "/v1/agents/{id}/quarantine", operation_id = "quarantineAgent", tag = "agents",
     params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
@@ -174,7 +175,7 @@ pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body)
     change_trust_level(&request, &id, body, TrustLevel::Quarantined).await
 }
 
-/// Releases an agent from the quarantine. It is then treated as a new one.
+/// Releases an agent from quarantine and puts it on probation.
 #[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
     params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
@@ -182,7 +183,9 @@ pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) ->
     change_trust_level(&request, &id, body, TrustLevel::Probation).await
 }
 
-/// Removes an agent for good: its session ends, and it may not return.
+/// Removes an agent permanently.
+///
+/// The agent is disconnected and cannot reconnect.
 #[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
     params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]

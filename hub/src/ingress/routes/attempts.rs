@@ -1,4 +1,4 @@
-//! Past attempts at shards. The state holds only live ones, so they are read from the log.
+//! Reconstructs the attempts of shards from the log, because the state holds only those still running.
 
 use crate::ingress::response::{ApiError, history_problem};
 use crate::ingress::state::RestState;
@@ -8,12 +8,12 @@ use forge_event::*;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 
-/// Most events read for one request. Of longer jobs the oldest attempts are left out.
+/// Maximum number of events scanned per request. For longer jobs, the oldest attempts are omitted.
 const EVENTS_MAX: u64 = 4_000_000;
-/// How many events after a job's end are read: leases may be revoked after it.
+/// Number of events scanned after a job finishes, because its leases can be revoked later.
 const AFTER_END_MAX: u64 = 100_000;
 
-/// The attempts at some shards of a job.
+/// The attempts of a range of a job's shards.
 pub struct Attempts {
     job: JobId,
     shards: Run,
@@ -21,14 +21,14 @@ pub struct Attempts {
     pending_since: Vec<(Run, Timestamp)>,
     planned: Option<Run>,
     requeued: BTreeMap<ShardIndex, Timestamp>,
-    /// Oldest first, with the time when each started.
+    /// Oldest first, each with its start time.
     attempts: BTreeMap<ShardIndex, Vec<(Timestamp, Attempt)>>,
-    /// False if older attempts were left out.
+    /// False if the oldest attempts were omitted.
     pub complete: bool,
 }
 
 impl Attempts {
-    /// Reads the log from the job's submission to `upto`.
+    /// Scans the log from the job's submission to `upto`.
     ///
     /// # Errors
     /// If history cannot be read.
@@ -64,7 +64,7 @@ impl Attempts {
             if ended.is_some_and(|ended| ended <= batch.last()) && !attempts.has_running() {
                 break;
             }
-            // Other requests share this thread.
+            // Avoid starving other requests on this thread.
             tokio::task::yield_now().await;
         }
         Ok(attempts)
@@ -89,7 +89,6 @@ impl Attempts {
                         role: e.role,
                         agent: e.agent.to_string(),
                         queued: queued.map(|at| at.to_string()),
-
                         started: at.to_string(),
                         finished: None,
                         outcome: None,
@@ -125,7 +124,7 @@ impl Attempts {
                 for shard in self.within(&e.shards) {
                     self.requeued.insert(shard, at);
                     if e.reason == RequeueReason::Recalled {
-                        // The event does not say which attempt was accepted.
+                        // The event does not identify the accepted attempt.
                         let attempts = self.attempts.get_mut(&shard).into_iter().flatten().map(|(_, attempt)| attempt);
                         for attempt in
                             attempts.filter(|a| a.outcome == Some(AttemptOutcome::Accepted) && a.role.is_work())
@@ -151,13 +150,13 @@ impl Attempts {
         self.attempts.get_mut(&shard)?.iter_mut().find(|(_, attempt)| attempt.n == number)
     }
 
-    /// The part of `shards` that lies in `self.shards`.
+    /// Returns the intersection of `shards` and `self.shards`.
     fn within(&self, shards: &Runs) -> Vec<ShardIndex> {
         let intersection = |run: &Run| run.first.max(self.shards.first)..=run.last.min(self.shards.last);
         shards.0.iter().flat_map(intersection).collect()
     }
 
-    /// When a shard became pending last.
+    /// Returns when the shard was last queued.
     fn queued(&self, shard: ShardIndex) -> Option<Timestamp> {
         let planned = self.pending_since.iter().find(|(run, _)| run.first <= shard && shard <= run.last);
         self.requeued.get(&shard).copied().or(planned.map(|(_, at)| *at))
@@ -181,7 +180,7 @@ impl Attempts {
         }
     }
 
-    /// A shard's attempts, oldest first.
+    /// Returns a shard's attempts, oldest first.
     pub fn of(&self, shard: ShardIndex) -> Vec<Attempt> {
         self.attempts.get(&shard).into_iter().flatten().map(|(_, attempt)| attempt.clone()).collect()
     }
@@ -191,11 +190,11 @@ fn seconds(from: Timestamp, to: Timestamp) -> f64 {
     to.since(from).0 as f64 / 1000.0
 }
 
-/// Where to start reading, so that at most [`EVENTS_MAX`] events up to `end` are read.
+/// Returns the index to start from so that at most [`EVENTS_MAX`] events up to `end` are scanned.
 fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
     let mut left = EVENTS_MAX;
-    for stretch in rest.hub.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
-        let (first, last) = (*stretch.start(), end.min(*stretch.end()));
+    for range in rest.hub.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
+        let (first, last) = (*range.start(), end.min(*range.end()));
         match left.checked_sub((last + 1).saturating_sub(first)) {
             Some(rest) => left = rest,
             None => return last + 1 - left,

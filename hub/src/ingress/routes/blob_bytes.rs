@@ -1,4 +1,4 @@
-//! Upload and download of a blob's bytes: streamed, hashed on the way, resumable, by range.
+//! Streaming blob transfers: resumable uploads that are hashed as they arrive, and range downloads.
 
 use super::blobs::digest_in;
 use crate::handle::Hub;
@@ -26,17 +26,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
-/// RFC 9530: digests of this response's bytes, and of the whole blob.
+/// RFC 9530 digests of the response body and of the whole blob.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
 const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
-/// `1`: the client accepts a redirect to the object store.
+/// Set to `1` by clients that accept a redirect to the object store.
 const DIRECT: HeaderName = HeaderName::from_static("forge-direct");
-/// Lifetime of such a redirect. It is short because the store does not learn when the API key is revoked.
+/// Lifetime of a redirect URL. Kept short because revoking the API key does not invalidate it.
 const DIRECT_TTL: Duration = Duration::from_secs(60);
-/// An upload is interrupted after this time without data. It can be resumed.
+/// Idle timeout of an upload, which can then be resumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request for a blob, authorised by an API key or a signed URL.
+/// A blob request, authorised by an API key or a signed URL.
 pub struct BlobRequest {
     hub: Hub,
     method: Method,
@@ -73,15 +73,15 @@ impl FromRequestParts<RestState> for BlobRequest {
 }
 
 impl BlobRequest {
-    /// The blob's length, if this node knows that the caller's project has it.
+    /// Returns the blob's size if, according to this node's state, the caller's project has it.
     fn known_length(&self, digest: &Digest) -> Option<u64> {
         let job = self.grant.as_ref().and_then(|grant| grant.job);
         let known = self.hub.read(|w| w.projects.blobs.get(self.project, digest).copied());
-        // Intermediate blobs of a job are visible to its agents only.
+        // A job's intermediate blobs are visible only to its agents.
         known.filter(|blob| blob.job.is_none() || blob.job == job).map(|blob| blob.bytes)
     }
 
-    /// The blob's length; `None` if the caller's project does not have it.
+    /// Returns the blob's size, or `None` if the caller's project does not have it.
     async fn length(&self, digest: &Digest) -> Result<Option<u64>, ApiError> {
         if let Some(bytes) = self.known_length(digest) {
             return Ok(Some(bytes));
@@ -90,17 +90,17 @@ impl BlobRequest {
         Ok(self.known_length(digest))
     }
 
-    /// Partial uploads are kept per owner.
+    /// The namespace of the caller's partial uploads.
     fn owner(&self) -> String {
         self.project.to_string()
     }
 
-    /// True for a signed URL, which allows the upload of one blob of a given length.
+    /// Whether the request uses a signed URL for uploading one blob of a fixed size.
     fn is_signed_put(&self) -> bool {
         self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Put)
     }
 
-    /// True for a signed URL with which an agent uploads what its shards produce.
+    /// Whether the request uses a signed URL that lets an agent upload its shards' outputs.
     fn is_from_agent(&self) -> bool {
         self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Keep)
     }
@@ -112,42 +112,44 @@ impl BlobRequest {
     fn byte_count(&self, name: HeaderName) -> Result<Option<u64>, ApiError> {
         let Some(value) = self.headers.get(&name) else { return Ok(None) };
         let number = value.to_str().ok().and_then(|text| text.parse().ok());
-        Ok(Some(number.ok_or_else(|| Problem::bad_parameter(name.as_str(), "it is a number of bytes"))?))
+        Ok(Some(number.ok_or_else(|| Problem::bad_parameter(name.as_str(), "expected a number of bytes"))?))
     }
 }
 
 fn blob_error(error: BlobError) -> ApiError {
     match error {
         BlobError::Missing { digest, silent: 0 } => {
-            Problem::not_found(format!("copy of blob {digest} on any node")).into()
+            Problem::new(Code::NotFound, format!("no node has a copy of blob {digest}")).into()
         }
         BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
         BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
         BlobError::Record(error) => ApiError::from(error),
-        BlobError::NoFolder => Problem::new(Code::NotSupported, "this node keeps no blobs").into(),
+        BlobError::NoFolder => Problem::new(Code::NotSupported, "this node has no blob storage").into(),
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if is_shortage(&error) => {
-            tracing::warn!(%error, "no descriptor or memory for a blob");
-            Problem::new(Code::Overloaded, "the node has as many files open as it may; try again").into()
+            tracing::warn!(%error, "out of file descriptors or memory during blob I/O");
+            Problem::new(Code::Overloaded, "the node is out of file descriptors or memory; try again").into()
         }
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) => {
-            tracing::error!(%error, "the disk of the blobs");
+            tracing::error!(%error, "blob disk I/O failed");
             let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
             let code = if is_full { Code::StorageDegraded } else { Code::Internal };
-            Problem::new(code, format!("the node's disk did not take or give the blob: {error}")).into()
+            Problem::new(code, format!("blob disk I/O failed: {error}")).into()
         }
         BlobError::Store(error) => {
-            let why = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            tracing::error!(%error, why, "the object store of the blobs");
+            let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            tracing::error!(%error, cause, "object store request failed");
             Problem::new(Code::BlobStoreUnavailable, error.to_string()).into()
         }
     }
 }
 
-/// Uploads a blob. `Upload-Offset` resumes an interrupted upload. If the project has the blob already, the body is not read.
+/// Uploads a blob with a known digest.
+///
+/// Use `Upload-Offset` to resume an interrupted upload. The body is not read if the project already has the blob.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header)),
     request_body(content = String, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The project has it already", body = StoredBlob), (status = 201, body = StoredBlob)),
+    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
     let digest = digest_in(&digest)?;
@@ -155,10 +157,10 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     let length = request.byte_count(header::CONTENT_LENGTH)?;
     let folder = request.hub.blobs().map_err(blob_error)?.clone();
     let recorded = request.length(&digest).await?;
-    // An agent sends a blob of its job even if another agent did: then its result is a check, and it must not learn that.
+    // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if let Some(bytes) = recorded.filter(|_| !request.is_from_agent() && !folder.is_lost(&digest)) {
         match request.hub.check_blob_readable(digest).await {
-            // The log names the blob but its bytes are lost: accept them again.
+            // The blob is recorded but its data is lost, so accept the upload again.
             Err(BlobError::Missing { .. }) => {}
             other => return other.map(|()| stored(&request, StatusCode::OK, digest, bytes)).map_err(blob_error),
         }
@@ -174,10 +176,12 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     Ok(stored(&request, StatusCode::CREATED, digest, bytes))
 }
 
-/// Uploads a blob whose digest the client does not know. It cannot be resumed.
+/// Uploads a blob and returns its digest.
+///
+/// This kind of upload cannot be resumed.
 #[utoipa::path(post, path = "/v1/blobs", operation_id = "createBlob", tag = "blobs",
     request_body(content = String, content_type = "application/octet-stream"),
-    responses((status = 200, description = "The project has it already", body = StoredBlob), (status = 201, body = StoredBlob)),
+    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     let folder = request.hub.blobs().map_err(blob_error)?.clone();
@@ -185,13 +189,13 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     check_upload_count(&request, &folder)?;
     let name = Digest(request.hub.clock().random());
     let mut length = 0;
-    let most = most_bytes(&request);
-    let parts = limited_parts(body, &mut length, most);
+    let bytes_max = upload_bytes_max(&request);
+    let parts = limited_parts(body, &mut length, bytes_max);
     let received = blobs::receive_unnamed(&folder, &request.owner(), name, parts).await;
     let (digest, bytes) = received.map_err(|error| match error {
         UploadError::Io(error) => blob_error(error.into()),
-        _ if length > most => Problem::new(Code::PayloadTooLarge, format!("more than {most} bytes")).into(),
-        _ => Problem::new(Code::InvalidRequest, "the body was cut; nothing was kept of it").into(),
+        _ if length > bytes_max => too_large(bytes_max),
+        _ => Problem::new(Code::InvalidRequest, "the upload was interrupted; nothing was stored").into(),
     })?;
     let is_known = request.length(&digest).await?.is_some();
     let blob = BlobRecorded { project: request.project, digest, bytes, job: None };
@@ -200,13 +204,13 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
 }
 
 /// # Errors
-/// 429 while the project has as many uploads on this node as it may.
+/// 429 if the project has reached its limit of concurrent uploads on this node.
 fn check_upload_count(request: &BlobRequest, folder: &Folder) -> Result<(), ApiError> {
-    let most = request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, Project::uploads_max));
-    if folder.uploads(&request.owner()) < most as usize {
+    let bytes_max = request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, Project::uploads_max));
+    if folder.uploads(&request.owner()) < bytes_max as usize {
         return Ok(());
     }
-    let detail = format!("the project may have {most} uploads under way on a node; try again when one is done");
+    let detail = format!("the project has reached its limit of {bytes_max} concurrent uploads per node; try again");
     Err(Problem::new(Code::RateLimited, detail).into())
 }
 
@@ -215,9 +219,9 @@ fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64)
     response::with_log_index(response::json(status, &StoredBlob { digest: digest.to_string(), bytes }), applied)
 }
 
-/// An upload starts at 0 or where the last one was interrupted.
+/// An upload must start at 0 or where the previous one was interrupted.
 fn check_offset(request: &BlobRequest, folder: &Folder, digest: &Digest, from: u64) -> Result<(), ApiError> {
-    // While another upload of the blob runs, its offset changes: [`receive`] reports that upload instead.
+    // The offset is still moving during a concurrent upload of the same blob, which `receive` reports instead.
     if from == 0 || folder.is_busy(&request.owner(), digest) {
         return Ok(());
     }
@@ -226,20 +230,24 @@ fn check_offset(request: &BlobRequest, folder: &Folder, digest: &Digest, from: u
 }
 
 fn offset_mismatch(at: u64) -> ApiError {
-    let detail = format!("the upload stands at byte {at}; go on with Upload-Offset: {at}, or begin anew at 0");
+    let detail = format!("the upload is at byte {at}; resume with Upload-Offset: {at}, or restart from 0");
     Problem::new(Code::OffsetMismatch, detail).with("upload_offset", at).into()
 }
 
-/// The error for a body whose length is not the one that the URL was signed for.
+fn too_large(bytes_max: u64) -> ApiError {
+    Problem::new(Code::PayloadTooLarge, format!("the upload exceeds the limit of {bytes_max} bytes")).into()
+}
+
+/// The error for a body whose size differs from the size in the signed URL.
 fn length_mismatch(signed: u64) -> ApiError {
-    let detail = format!("the URL is for {signed} bytes, the body has another number; nothing was kept of it");
+    let detail = format!("the body is not the {signed} bytes that the URL was signed for; nothing was stored");
     Problem::new(Code::DigestMismatch, detail).into()
 }
 
-/// Checks the announced length against the limits, before any bytes are read. A known blob takes no more room.
+/// Checks the declared size against the limits before reading the body. An existing blob needs no additional quota.
 fn check_length(request: &BlobRequest, from: u64, length: Option<u64>, is_known: bool) -> Result<(), ApiError> {
     let whole = length.map(|length| length.saturating_add(from));
-    let most = match &request.grant {
+    let bytes_max = match &request.grant {
         Some(grant) if grant.operation == Operation::Put => {
             if whole.is_some_and(|whole| whole != grant.bytes) {
                 return Err(length_mismatch(grant.bytes));
@@ -249,28 +257,31 @@ fn check_length(request: &BlobRequest, from: u64, length: Option<u64>, is_known:
         Some(grant) => grant.bytes,
         None => BLOB_BYTES_MAX,
     };
-    if whole.unwrap_or(from) > most {
-        let detail = format!("the blob has {} bytes, at most {most} are taken here", whole.unwrap_or(from));
+    if whole.unwrap_or(from) > bytes_max {
+        let detail = format!("the blob is {} bytes, which exceeds the limit of {bytes_max}", whole.unwrap_or(from));
         return Err(Problem::new(Code::PayloadTooLarge, detail).into());
     }
     // The leader checks the quota again when the blob is recorded.
-    let room = |w: &World| w.projects.projects.get(&request.project).map(|p| (p.blob_bytes, p.blob_bytes_max()));
-    let (taken, limit) = request.hub.read(room).unwrap_or_default();
-    if !is_known && taken.saturating_add(whole.unwrap_or(from)) > limit {
-        let detail = format!("project {} keeps {taken} bytes of blobs; its limit is {limit}", request.project);
+    let usage = |w: &World| w.projects.projects.get(&request.project).map(|p| (p.blob_bytes, p.blob_bytes_max()));
+    let (used, limit) = request.hub.read(usage).unwrap_or_default();
+    if !is_known && used.saturating_add(whole.unwrap_or(from)) > limit {
+        let detail = format!(
+            "the blob would exceed the quota of project {}: {used} of {limit} bytes are in use",
+            request.project
+        );
         return Err(Problem::new(Code::QuotaExceeded, detail).into());
     }
     Ok(())
 }
 
-/// What the project has room for, at most [`BLOB_BYTES_MAX`].
-fn most_bytes(request: &BlobRequest) -> u64 {
-    let room = |project: &Project| project.blob_bytes_max().saturating_sub(project.blob_bytes);
-    request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, room)).min(BLOB_BYTES_MAX)
+/// Returns the project's remaining blob quota, capped at [`BLOB_BYTES_MAX`].
+fn upload_bytes_max(request: &BlobRequest) -> u64 {
+    let remaining = |project: &Project| project.blob_bytes_max().saturating_sub(project.blob_bytes);
+    request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, remaining)).min(BLOB_BYTES_MAX)
 }
 
-/// A body's bytes, cut if none come for a while, or once they pass `most`. Adds up their `length`.
-fn limited_parts(body: Body, length: &mut u64, most: u64) -> impl Stream<Item = Result<Bytes, UploadError>> {
+/// Streams the body, failing on an idle timeout or once it exceeds `bytes_max` bytes. Adds the bytes read to `length`.
+fn limited_parts(body: Body, length: &mut u64, bytes_max: u64) -> impl Stream<Item = Result<Bytes, UploadError>> {
     let parts = futures::stream::try_unfold(body.into_data_stream(), |mut body| async move {
         match tokio::time::timeout(CHUNK_TIMEOUT, body.next()).await {
             Ok(Some(Ok(part))) => Ok(Some((part, body))),
@@ -280,11 +291,11 @@ fn limited_parts(body: Body, length: &mut u64, most: u64) -> impl Stream<Item = 
     });
     parts.map(move |part| {
         *length += part.as_ref().map_or(0, |bytes| bytes.len() as u64);
-        if *length > most { Err(UploadError::Cut) } else { part }
+        if *length > bytes_max { Err(UploadError::Cut) } else { part }
     })
 }
 
-/// Stores the body; returns the blob's length. `recorded`: its length, if the project has it already.
+/// Stores the body and returns the blob's size. `recorded` is the size if the project already has the blob.
 async fn receive(
     request: &BlobRequest,
     folder: &Arc<Folder>,
@@ -293,42 +304,45 @@ async fn receive(
     body: Body,
 ) -> Result<u64, ApiError> {
     let granted = request.grant.as_ref().map(|grant| grant.bytes);
-    // A body need not say its length, and a URL may be signed for more than the project has room for.
-    let most = recorded.unwrap_or_else(|| granted.unwrap_or(BLOB_BYTES_MAX).min(most_bytes(request)));
+    // The body may have no Content-Length, and a signed URL may allow more than the remaining quota.
+    let bytes_max = recorded.unwrap_or_else(|| granted.unwrap_or(BLOB_BYTES_MAX).min(upload_bytes_max(request)));
     let mut length = from;
-    let parts = limited_parts(body, &mut length, most);
+    let parts = limited_parts(body, &mut length, bytes_max);
     match blobs::receive(folder, &request.owner(), digest, from, parts).await {
         Ok(bytes) => Ok(bytes),
-        Err(UploadError::Cut) if length > most => {
+        Err(UploadError::Cut) if length > bytes_max => {
             folder.discard_upload(&request.owner(), &digest).map_err(|error| blob_error(error.into()))?;
-            let too_large = || Problem::new(Code::PayloadTooLarge, format!("more than {most} bytes")).into();
-            Err(if request.is_signed_put() && granted == Some(most) { length_mismatch(most) } else { too_large() })
+            Err(if request.is_signed_put() && granted == Some(bytes_max) {
+                length_mismatch(bytes_max)
+            } else {
+                too_large(bytes_max)
+            })
         }
         Err(UploadError::Cut) => {
             let at = folder.uploaded(&request.owner(), &digest);
-            let detail = format!("the body was cut; go on with Upload-Offset: {at}");
+            let detail = format!("the upload was interrupted; resume with Upload-Offset: {at}");
             Err(Problem::new(Code::InvalidRequest, detail).into())
         }
         Err(UploadError::Mismatch { found }) => {
-            let detail = format!("the bytes hash to {found}, the path says {digest}; nothing was kept");
+            let detail = format!("checksum mismatch: expected {digest}, got {found}; nothing was stored");
             Err(Problem::new(Code::DigestMismatch, detail).into())
         }
         Err(UploadError::Offset { at }) => Err(offset_mismatch(at)),
         Err(UploadError::Busy) => {
-            Err(Problem::new(Code::RateLimited, "another upload of this blob is under way; try again").into())
+            Err(Problem::new(Code::RateLimited, "another upload of this blob is in progress; try again").into())
         }
         Err(UploadError::Io(error)) => Err(blob_error(error.into())),
     }
 }
 
-/// Downloads a blob or a range of it.
+/// Downloads a blob or a byte range of it.
 #[utoipa::path(get, path = "/v1/blobs/{digest}", operation_id = "getBlob", tag = "blobs",
     params(("digest" = String, Path), ("Range" = Option<String>, Header), ("Forge-Direct" = Option<String>, Header)),
-    responses((status = 200, description = "The bytes", content_type = "application/octet-stream"),
-        (status = 206, description = "The asked range", content_type = "application/octet-stream"),
+    responses((status = 200, description = "The blob's contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 304, description = "Not modified"),
-        (status = 416, description = "The blob has no such bytes"),
-        (status = 307, description = "With `Forge-Direct: 1`: the whole blob, at the object store")),
+        (status = 416, description = "The range is outside the blob"),
+        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`")),
     security(("key" = ["blobs"])))]
 pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
@@ -343,7 +357,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         return Ok(missing);
     };
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| g.operation != Operation::Get) {
-        return Err(Problem::new(Code::BadSignature, "the URL is for another method").into());
+        return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
     }
     let bound = request.grant.as_ref().and_then(|grant| grant.range);
     let asked = response::asked_range(&request.headers);
@@ -354,7 +368,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     };
     let within = |(first, last): (u64, u64)| bound.is_none_or(|(from, to)| from <= first && last <= to);
     if range.is_some_and(|range| !within(range)) {
-        return Err(Problem::new(Code::BadSignature, "the URL is for another range").into());
+        return Err(Problem::new(Code::BadSignature, "the URL was signed for a different range").into());
     }
     let etag = format!("\"{digest}\"");
     if response::etag_matches(&request.headers, &etag) {
@@ -391,7 +405,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     Ok(with_cache_headers(response, &etag))
 }
 
-/// Clients may cache a blob for ever: the bytes of a digest never change.
+/// Blobs are content-addressed, so clients can cache them indefinitely.
 fn with_cache_headers(mut response: Response, etag: &str) -> Response {
     response::set_header(response.headers_mut(), header::ETAG, etag);
     let forever = HeaderValue::from_static("private, max-age=31536000, immutable");
@@ -399,18 +413,18 @@ fn with_cache_headers(mut response: Response, etag: &str) -> Response {
     response
 }
 
-/// The digest in the form of RFC 9530.
+/// Formats a digest as an RFC 9530 field value.
 fn digest_field(digest: &Digest) -> String {
     format!("blake3=:{}:", BASE64_STANDARD.encode(digest.0))
 }
 
-/// A redirect to the blob in the object store; `None` without one.
+/// Returns a redirect to the blob in the object store, or `None` if the node has to serve the blob itself.
 async fn redirect_to_store(hub: &Hub, digest: &Digest) -> Option<Response> {
     let bucket = hub.bucket()?;
     let url = match bucket.signed_url(digest, DIRECT_TTL).await {
         Ok(url) => url,
         Err(error) => {
-            tracing::warn!(%error, "nothing can be signed for the object store; the bytes pass here");
+            tracing::warn!(%error, "failed to sign an object store URL; proxying the download");
             return None;
         }
     };
@@ -425,13 +439,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_that_a_silent_node_may_have_is_not_missing() {
+    fn blob_is_not_reported_missing_while_a_node_is_unreachable() {
         let code = |silent| blob_error(BlobError::Missing { digest: Digest([1; 32]), silent }).0.code;
         assert_eq!((code(0), code(1)), (Code::NotFound, Code::BlobStoreUnavailable));
     }
 
     #[test]
-    fn a_digest_is_written_as_a_byte_sequence() {
+    fn digest_header_is_a_structured_field_byte_sequence() {
         let zeros = format!("blake3=:{}=:", "A".repeat(43));
         assert_eq!(digest_field(&Digest([0; 32])), zeros);
         let counted: [u8; 32] = std::array::from_fn(|at| at as u8);

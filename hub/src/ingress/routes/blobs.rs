@@ -1,4 +1,4 @@
-//! Which blobs a project has, and signed URLs for them.
+//! Blob lookups and signed URLs.
 
 use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
@@ -10,8 +10,8 @@ use forge_api::blob::{self, ExistsRequest, MissingBlobs, SignRequest, SignedOper
 use forge_api::{Code, Problem};
 use forge_event::{Digest, EventIndex};
 
-/// Lists which of the given blobs the project does not have.
-#[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "existBlobs", tag = "blobs", request_body = ExistsRequest,
+/// Returns which of the given blobs the project does not have.
+#[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "findMissingBlobs", tag = "blobs", request_body = ExistsRequest,
     responses((status = 200, body = MissingBlobs)), security(("key" = ["blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
@@ -27,7 +27,7 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
         .await
 }
 
-/// Signs a URL that allows one operation on one blob.
+/// Creates a signed URL for one operation on one blob.
 #[utoipa::path(post, path = "/v1/blobs/sign", operation_id = "signBlob", tag = "blobs", request_body = SignRequest,
     responses((status = 200, body = SignedUrl)), security(("key" = ["blobs"])))]
 pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
@@ -45,12 +45,12 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
         (SignedOperation::Get { .. }, None) => return Err(Problem::not_found(format!("blob {digest}")).into()),
     };
     if range.is_some_and(|(_, last)| last >= bytes) {
-        let detail = format!("the blob ends at byte {bytes}");
+        let detail = format!("the range exceeds the blob's size of {bytes} bytes");
         return Err(Problem::fields(vec![forge_projections::FieldFault {
             pointer: "/range".into(),
             code: "out-of-range".into(),
             detail,
-            fix: Some(format!("end at byte {} at the latest", bytes.saturating_sub(1))),
+            fix: Some(format!("end the range at or before byte {}", bytes.saturating_sub(1))),
         }])
         .into());
     }
@@ -68,12 +68,12 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     Ok(fresh.mark(response::with_log_index(response::json(StatusCode::OK, &signed), EventIndex(index))))
 }
 
-/// True if no node has the blob's bytes any more. It can be uploaded again.
+/// Whether every copy of the blob is lost, in which case it can be uploaded again.
 fn is_lost(hub: &Hub, digest: &Digest) -> bool {
     hub.blobs().is_ok_and(|folder| folder.is_lost(digest))
 }
 
-/// The URL under which the caller reached this node.
+/// Returns the base URL that the caller used to reach this node.
 fn base(request: &ApiRequest) -> String {
     let scheme = if request.hub().serves_tls() { "https" } else { "http" };
     let named = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
@@ -84,13 +84,13 @@ fn base(request: &ApiRequest) -> String {
     format!("{scheme}://{}", named.map_or_else(advertised, String::from))
 }
 
-/// The digest in a path.
+/// Parses the digest in a path.
 ///
 /// # Errors
-/// 400 if it is none.
+/// 400 if it is malformed.
 pub fn digest_in(path: &str) -> Result<Digest, Problem> {
     path.parse().map_err(|_| {
-        let detail = "a blob is named `blake3:` and 64 lower-case hex digits";
+        let detail = "invalid blob digest; expected `blake3:` followed by 64 lowercase hex digits";
         Problem::new(Code::InvalidRequest, detail)
     })
 }

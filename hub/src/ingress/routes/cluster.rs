@@ -1,4 +1,4 @@
-//! The cluster: status, members, leader.
+//! Cluster status, membership and leadership.
 
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
 use crate::handle::Hub;
@@ -19,14 +19,14 @@ use forge_protocol::token::TokenKind;
 use futures::future::join_all;
 use serde_json::Value;
 
-/// A member without a heartbeat response for longer is lost. Units: ms.
+/// A member that has not responded to heartbeats for this long is reported as lost.
 const HEARD_MS_MAX: u64 = 2000;
-/// A node that is further behind lags, and is not ready. Units: Raft entries.
+/// A node that is more than this many Raft entries behind is lagging and not ready.
 pub const LAG_MAX: u64 = 1000;
 
-/// Shows the cluster as this node sees it.
+/// Returns the status of the cluster as seen by this node.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
-    params(("consistency" = Option<String>, Query, description = "`local`: this node's view, also without a leader")),
+    params(("consistency" = Option<String>, Query, description = "Use `local` to get a response even if there is no leader")),
     responses((status = 200, body = Cluster)), security(("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let hub = request.hub();
@@ -39,7 +39,7 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
     let status = hub.log().status();
     let leader = hub.working_leader();
     let view = View { hub, own, seen, status: &status, leader };
-    // A removed node is listed until the cluster can do without its vote: before, it must not be stopped.
+    // A removed node stays listed while the cluster needs its vote, because it is not yet safe to stop.
     let votes = |id| status.members.iter().any(|m| m.node == id && m.voter);
     let listed = world.cluster.nodes.iter().filter(|(id, node)| !node.removed || votes(**id));
     let members: Vec<Member> = listed.map(|(id, node)| view.member(*id, node)).collect();
@@ -54,7 +54,6 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
         term: hub.term(),
         committed: world.head.events,
         applied: world.head.events,
-
         members,
         quorum: Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) },
         changing: status.changing,
@@ -74,7 +73,7 @@ fn damage(hub: &Hub, status: &Status) -> Option<Damage> {
 struct View<'v> {
     hub: &'v Hub,
     own: &'v NodeInfo,
-    /// What the leader knows about them.
+    /// The leader's view of the members.
     seen: Option<&'v [MemberStatus]>,
     status: &'v Status,
     leader: Option<NodeId>,
@@ -99,7 +98,7 @@ impl View<'_> {
             Some(seen) if seen.heard_ms.is_none() && self.leader != Some(id) => MemberState::Unknown,
             Some(seen) if seen.lag.is_some_and(|lag| lag > LAG_MAX) => MemberState::Lagging,
             Some(_) => MemberState::Healthy,
-            // Without a leader, the nodes that answer this one are reachable.
+            // Without a leader, fall back to whether this node can reach the member.
             None if peer.is_some() => MemberState::Healthy,
             None if self.hub.peer_statuses().had_time_to_poll() => MemberState::Lost,
             None => MemberState::Unknown,
@@ -124,7 +123,7 @@ impl View<'_> {
     }
 }
 
-/// Creates a one-time token that admits one node.
+/// Creates a one-time join token for a node.
 #[utoipa::path(post, path = "/v1/cluster/members", operation_id = "inviteNode", tag = "cluster", request_body = InviteRequest,
     responses((status = 201, body = NodeInvite)), security(("key" = ["cluster:admin"])))]
 pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
@@ -144,7 +143,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Removes a node from the cluster permanently.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
-    params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Even if no quorum is left")),
+    params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum")),
     responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["cluster:admin"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
@@ -165,7 +164,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// # Errors
-/// 409 if without this node fewer than a majority of the voters would answer.
+/// 409 if fewer than a majority of the remaining voters are reachable.
 async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError> {
     let hub = request.hub();
     let voters = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
@@ -176,9 +175,9 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
     let others: Vec<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
     if others.is_empty() {
         let in_reserve = hub.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
-        let detail = format!("{node} is the only voter, and no other node runs and has caught up");
-        let refused = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
-        return if in_reserve { Ok(()) } else { Err(refused.into()) };
+        let detail = format!("{node} is the only voter, and no other node is running and caught up");
+        let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
+        return if in_reserve { Ok(()) } else { Err(rejected.into()) };
     }
     let asked = others.iter().map(async |other| {
         *other == hub.node() || request_node_info(hub.transport(), hub.clock(), *other).await.is_ok()
@@ -189,11 +188,11 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
         return Ok(());
     }
     let left = others.len();
-    let detail = format!("without {node}, {healthy} of {left} voters would answer; {needed} are needed");
-    Err(Problem::new(Code::QuorumAtRisk, detail).with_fix("bring another node back, or add one, first").into())
+    let detail = format!("without {node}, only {healthy} of {left} voters would be reachable; {needed} are required");
+    Err(Problem::new(Code::QuorumAtRisk, detail).with_fix("restore or add another node first").into())
 }
 
-/// Makes another node the leader.
+/// Transfers leadership to another node.
 #[utoipa::path(post, path = "/v1/cluster/leader/transfer", operation_id = "transferLeader", tag = "cluster",
     request_body = TransferRequest, responses((status = 200, body = Leadership)),
     security(("key" = ["cluster:admin"])))]
@@ -209,9 +208,11 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
         let mut role = hub.log().role();
         let leads = tokio::time::timeout_at(request.deadline, role.wait_for(|r| r.leader == Some(node))).await;
         if !matches!(leads, Ok(Ok(_))) {
-            return Err(
-                Problem::new(Code::OutcomeUnknown, format!("{node} has not taken over yet; read the status")).into()
-            );
+            return Err(Problem::new(
+                Code::OutcomeUnknown,
+                format!("{node} has not taken over yet; check the cluster status"),
+            )
+            .into());
         }
     }
     Ok(response::json(StatusCode::OK, &Leadership { leader: node.to_string(), term: hub.term() }))
@@ -219,14 +220,13 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
 
 fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
     match error {
-        TransferError::NoLeader => Problem::new(Code::NoLeader, "no leader is known; try again"),
-        TransferError::NotAVoter => {
-            Problem::new(Code::InvalidTransition, format!("transfer: {node} does not vote (yet)"))
-        }
-        TransferError::Busy => Problem::new(Code::InvalidTransition, "the members are being changed; try again"),
+        TransferError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
+        TransferError::NotAVoter => Problem::new(Code::InvalidTransition, format!("transfer: {node} is not a voter")),
+        TransferError::Busy => Problem::new(Code::InvalidTransition, "a membership change is in progress; try again"),
         TransferError::Refused { why } => Problem::new(Code::InvalidTransition, why),
-        TransferError::Unknown => {
-            Problem::new(Code::OutcomeUnknown, "the leader was asked to hand over and did not answer; read the status")
-        }
+        TransferError::Unknown => Problem::new(
+            Code::OutcomeUnknown,
+            "the leader did not respond to the transfer request; check the cluster status",
+        ),
     }
 }

@@ -1,4 +1,4 @@
-//! How a job's estimate became more exact with every result.
+//! Recomputes a job's running estimate from the results in the log.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
@@ -14,10 +14,12 @@ use futures::StreamExt;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Most events read for one request. The estimates of longer jobs end there.
+/// Maximum number of events scanned per request. For longer jobs, the series is truncated.
 const EVENTS_MAX: u64 = 200_000;
 
-/// Shows estimates from the first 1, 2, 4, … results of a job, up to all it has. Only kinds that estimate a number have them.
+/// Returns a job's running estimate after 1, 2, 4, … results.
+///
+/// The series is empty for job kinds that have no running estimate.
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -29,21 +31,21 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), upto)))
 }
 
-/// An attempt at a shard.
+/// Identifies one attempt of one shard.
 type Attempt = (AttemptNumber, ShardIndex);
 
-/// The results of a job's only stage, in the order in which they were accepted.
+/// Accumulates the results of a single-stage job in order of acceptance.
 struct Folded {
     accumulator: Box<dyn Accumulator>,
     shard_count: u64,
-    /// The accepted attempt at each shard.
+    /// The accepted attempt of each shard.
     accepted: HashMap<ShardIndex, AttemptNumber>,
-    /// Accepted results that were taken back later, for example because their agent had given wrong ones. Known from an earlier
-    /// reading of the same events: the accumulator cannot forget a result.
+    /// Accepted results that were later withdrawn, for example by a recall. An accumulator cannot remove a result, so
+    /// these come from a first pass over the same events and are skipped.
     known_withdrawn: HashSet<Attempt>,
-    /// Those of them that `known_withdrawn` lacks.
+    /// Withdrawn results that this pass found and that are not in `known_withdrawn`.
     withdrawn: HashSet<Attempt>,
-    /// Results that are not accepted yet.
+    /// Results that have been received but not yet accepted.
     received: HashMap<Attempt, Arc<[u8]>>,
     estimates: Vec<Estimate>,
 }
@@ -77,19 +79,19 @@ impl Folded {
                 break;
             }
             for (_, event) in batch.events() {
-                // Kinds whose accumulator gives no estimate are not read to their end.
+                // Stop early if the kind has no running estimate.
                 if !self.apply(job, event) {
                     return Ok(self);
                 }
             }
-            // Other requests share this thread.
+            // Avoid starving other requests on this thread.
             tokio::task::yield_now().await;
         }
         self.estimate();
         Ok(self)
     }
 
-    /// False if there is no estimate.
+    /// Returns false if the accumulator has no estimate.
     fn apply(&mut self, job: JobId, event: &Event) -> bool {
         match event {
             Event::ResultReceived(e) if e.job == job => {
@@ -127,7 +129,7 @@ impl Folded {
         true
     }
 
-    /// Adds what all results so far give. False if that is no estimate.
+    /// Records the estimate for the results so far. Returns false if the accumulator has none.
     fn estimate(&mut self) -> bool {
         let is_new = self.estimates.last().is_none_or(|last| last.shards < self.shard_count);
         if self.shard_count == 0 || !is_new {

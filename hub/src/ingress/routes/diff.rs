@@ -1,4 +1,4 @@
-//! What changed between two moments of the log.
+//! Compares the states at two points in the log.
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
@@ -12,20 +12,23 @@ use forge_event::*;
 use forge_projections::World;
 use tokio::sync::Semaphore;
 
-/// Comparisons that a node makes at once.
+/// Limits the number of concurrent diffs on a node.
 static COMPARISONS: Semaphore = Semaphore::const_new(2);
 
-/// Lists what changed between two moments: jobs and credits of the project, or of the whole cluster with `audit:read`.
-#[utoipa::path(get, path = "/v1/diff", operation_id = "compareMoments", tag = "log",
-    params(("from" = String, Query, description = "The index of an event, a day, or a time (RFC 3339)"),
-        ("to" = Option<String>, Query, description = "As `from`; by default now"),
-        ("subject" = Option<String>, Query, description = "Id of a project, job, provider or agent"),
+/// Lists the changes between two points in the log.
+///
+/// Covers the project's jobs and credits, or the whole cluster with `audit:read`.
+#[utoipa::path(get, path = "/v1/diff", operation_id = "getDiff", tag = "log",
+    params(("from" = String, Query, description = "A log index, date or RFC 3339 timestamp"),
+        ("to" = Option<String>, Query, description = "Same format as `from`. Default: now"),
+        ("subject" = Option<String>, Query, description = "ID of a project, job, provider or agent"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, body = Diff)), security(("key" = ["jobs:read"]), ("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &["from", "to", "subject"], false)?;
     let from = request.parse_parameter("from", moment)?;
-    let from = from.ok_or_else(|| Problem::bad_parameter("from", "name an event or a time"))?;
+    let from =
+        from.ok_or_else(|| Problem::bad_parameter("from", "required; expected a log index, date or timestamp"))?;
     let to = request.parse_parameter("to", moment)?;
     // The log may have grown since the first page.
     let to = paging.moment.map(|index| past::Moment::Event(EventIndex(index))).or(to);
@@ -40,20 +43,21 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         None => view.read(|world| std::sync::Arc::new(world.clone())),
     };
     if before.head.events > after.head.events {
-        return Err(Problem::bad_parameter("from", "it is later than `to`").into());
+        return Err(Problem::bad_parameter("from", "must not be later than `to`").into());
     }
     paging.moment = Some(after.head.events);
     let (sees_agents, subject) = (request.may_see_agents(), request.parameter("subject").map(String::from));
     let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
-    // A late page takes long, because all changes before it are found again. A comparison goes on if nobody waits any more.
-    let batch = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    // Later pages are slow because all earlier changes are recomputed. The task outlives a client that disconnects,
+    // so it owns the permit.
+    let permit = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     let compare = move || {
-        let _batch = batch;
+        let _permit = permit;
         let subjects = subjects(&to, &from, project, sees_agents);
         let subjects = subjects.filter(|one| subject.as_ref().is_none_or(|subject| one.id() == *subject));
         let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.adapters()));
-        // Neither moment changes between pages, so the place of a change in the list is its key.
-        let changes = (1..).zip(changes).filter(|(place, _)| paging.includes(*place));
+        // Both states are fixed across pages, so a change's position in the list is a stable key.
+        let changes = (1..).zip(changes).filter(|(position, _)| paging.includes(*position));
         paging.page_of(changes, to.head.events)
     };
     let page = tokio::task::spawn_blocking(compare).await;
@@ -70,7 +74,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &diff), EventIndex(after.head.events))))
 }
 
-/// What may have changed since `before`: projects, then jobs with the latest first, providers and agents.
+/// Lists the subjects that may have changed since `before`: projects, jobs (newest first), providers, then agents.
 fn subjects<'w>(
     after: &'w World,
     before: &'w World,

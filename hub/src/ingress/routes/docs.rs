@@ -1,4 +1,4 @@
-//! The OpenAPI description, and the documentation of the problem codes.
+//! The OpenAPI description and the documentation pages of the problem codes.
 
 use super::{schemas, values};
 use crate::ingress::middleware::truncated;
@@ -10,16 +10,17 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
+use forge_api::fingerprint::IDEMPOTENCY_KEY_BYTES_MAX;
 use forge_api::problem::{ErrorIndex, ErrorPage};
 use forge_api::{Code, Problem};
 use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
 
-/// Reads without a past: they show connections, files or a range of the log.
-const WITHOUT_PAST: [&str; 4] = ["/v1/activity", "/v1/cluster", "/v1/blobs/{digest}", "/v1/log/export"];
+/// Reads that do not accept `at`, because they are not derived from the state at one log index.
+const WITHOUT_AT: [&str; 4] = ["/v1/activity", "/v1/cluster", "/v1/blobs/{digest}", "/v1/log/export"];
 
-/// The description that utoipa derives from the handlers, with the schemas of all job specs, and the problems that every request
-/// with a key may meet.
+/// Completes the description that utoipa derives from the handlers with everything that applies to many operations:
+/// common parameters, error responses, constraints on values, and the schemas of each job kind.
 pub fn description(derived: &OpenApi) -> Value {
     let mut description = serde_json::to_value(derived).expect("the description is JSON");
     description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
@@ -31,13 +32,16 @@ pub fn description(derived: &OpenApi) -> Value {
     let schemas = description["components"]["schemas"].take();
     for (path, item) in description["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
-            if method == "get" && path.starts_with("/v1/") && !WITHOUT_PAST.contains(&path.as_str()) {
-                add_moment(&mut operation["parameters"]);
+            for parameter in common_parameters(method, path) {
+                let parameters =
+                    operation.as_object_mut().map(|fields| fields.entry("parameters").or_insert(json!([])));
+                parameters.and_then(Value::as_array_mut).expect("parameters are a list").push(parameter);
             }
             values::describe_parameters(path, operation);
-            describe_responses(operation);
+            describe_responses(operation, &schemas);
             if operation["requestBody"].is_object() {
                 operation["requestBody"]["required"] = needs_body(method, &operation["requestBody"], &schemas).into();
+                mark_binary(&mut operation["requestBody"]);
             }
         }
     }
@@ -45,40 +49,65 @@ pub fn description(derived: &OpenApi) -> Value {
     description
 }
 
-/// Adds the parameter `at`.
-fn add_moment(parameters: &mut Value) {
-    if parameters.is_null() {
-        *parameters = json!([]);
+/// Returns the parameters that the ingress layer handles on behalf of an operation.
+fn common_parameters(method: &str, path: &str) -> Vec<Value> {
+    let is_read = method == "get";
+    // These writes bypass the idempotency table: they are idempotent anyway or record nothing.
+    let ignores_key = path.starts_with("/v1/blobs") || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
+    let mut parameters = Vec::new();
+    if is_read && path.starts_with("/v1/") && !WITHOUT_AT.contains(&path) {
+        let description = "Read the state as of a log index, date or RFC 3339 timestamp";
+        parameters.push(json!({"name": "at", "in": "query", "description": description, "schema": {"type": "string"}}));
     }
-    let description = "The answer as it was then: the index of an event, a day, or a time (RFC 3339)";
-    let at = json!({"name": "at", "in": "query", "description": description, "required": false, "schema": {"type": ["string", "null"]}});
-    parameters.as_array_mut().into_iter().for_each(|parameters| parameters.push(at.clone()));
+    if !is_read && !ignores_key {
+        let description = "A unique value for this request. A retry with the same key within 24 hours is applied at \
+                           most once and returns the original response.";
+        let schema = json!({"type": "string", "pattern": format!("^[!-~]{{1,{IDEMPOTENCY_KEY_BYTES_MAX}}}$")});
+        parameters
+            .push(json!({"name": "Idempotency-Key", "in": "header", "description": description, "schema": schema}));
+    }
+    parameters
 }
 
-fn describe_responses(operation: &mut Value) {
+/// Adds the error responses. A response without its own description uses that of its schema.
+fn describe_responses(operation: &mut Value, schemas: &Value) {
     let responses = &mut operation["responses"];
+    for response in responses.as_object_mut().into_iter().flat_map(|responses| responses.values_mut()) {
+        if response["description"].as_str().is_none_or(str::is_empty) {
+            response["description"] = body_schema(response, schemas)["description"].clone();
+        }
+        mark_binary(response);
+    }
     let problem = json!({"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}});
-    for (range, description) in [("4XX", "The request is refused"), ("5XX", "The node cannot answer now")] {
+    for (range, description) in [("4XX", "The request was rejected"), ("5XX", "The node could not serve the request")] {
         responses[range] = json!({"description": description, "content": problem});
     }
-    if responses["200"].is_object() && responses["200"]["content"].is_null() {
-        responses["200"]["content"] = json!({"application/json": {"schema": {"type": "object"}}});
+}
+
+/// Declares raw content as binary, so that generated clients do not treat it as text.
+fn mark_binary(body: &mut Value) {
+    if let Some(content) = body.pointer_mut("/content/application~1octet-stream") {
+        *content = json!({"schema": {"type": "string", "format": "binary"}});
     }
 }
 
-/// Whether a request must have a body. An absent one counts as `{}`, except for PUT, or as a blob without bytes.
+/// Resolves the schema of a request's or response's JSON content. Returns null if it has none.
+fn body_schema<'s>(body: &'s Value, schemas: &'s Value) -> &'s Value {
+    let schema = &body["content"]["application/json"]["schema"];
+    schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()).map_or(schema, |name| &schemas[name])
+}
+
+/// Whether a request requires a body. A missing body counts as an empty blob or, except for PUT, as `{}`.
 fn needs_body(method: &str, body: &Value, schemas: &Value) -> bool {
-    let Some(content) = body["content"].get("application/json") else { return false };
-    let schema = &content["schema"];
-    let name = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
-    method == "put" || !schemas[name]["required"].is_null() || !schemas[name]["oneOf"].is_null()
+    let schema = body_schema(body, schemas);
+    !schema.is_null() && (method == "put" || !schema["required"].is_null() || !schema["oneOf"].is_null())
 }
 
 pub fn pretty(description: &Value) -> String {
     serde_json::to_string_pretty(description).expect("the description is JSON")
 }
 
-/// `/openapi.json`.
+/// Serves `/openapi.json`.
 pub fn serve_description(description: &Value) -> Router<RestState> {
     let text = Bytes::from(pretty(description));
     let show = move || async move { response::with_type(StatusCode::OK, "application/json", text) };
@@ -94,9 +123,9 @@ pub async fn errors() -> Response {
     response::json(StatusCode::OK, &ErrorIndex { data: Code::ALL.iter().map(page).collect() })
 }
 
-/// Explains a problem code.
+/// Returns the documentation of a problem code.
 #[utoipa::path(get, path = "/docs/errors/{code}", operation_id = "getErrorPage", tag = "docs", params(("code" = String, Path)),
-    responses((status = 200, description = "Markdown", content_type = "text/markdown")), security(()))]
+    responses((status = 200, description = "The page in Markdown", body = String, content_type = "text/markdown")), security(()))]
 pub async fn error(Path(code): Path<String>) -> ApiResult {
     let known = Code::named(&code).ok_or_else(|| Problem::not_found(format!("problem code {}", truncated(&code))))?;
     Ok(response::with_type(StatusCode::OK, "text/markdown; charset=utf-8", known.document()))
@@ -108,31 +137,33 @@ mod tests {
     use crate::ingress::openapi;
 
     #[test]
-    fn the_checked_in_description_is_the_generated_one() {
+    fn checked_in_description_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
         let text = pretty(&openapi()) + "\n";
         if std::env::var_os("UPDATE_OPENAPI").is_some() {
             std::fs::write(path, &text).expect("writes");
         }
         let known = std::fs::read_to_string(path).unwrap_or_default();
-        assert!(text == known, "the API changed: run the test again with UPDATE_OPENAPI=1 and look at the difference");
+        assert!(text == known, "openapi.json is stale; rerun with UPDATE_OPENAPI=1 and review the diff");
     }
 
     #[test]
-    fn every_operation_has_an_id_a_summary_and_a_scope() {
+    fn every_operation_is_fully_described() {
         let description = openapi();
         let mut ids = std::collections::BTreeSet::new();
         for (path, item) in description["paths"].as_object().expect("paths") {
             for (method, operation) in item.as_object().expect("operations") {
                 let name = format!("{method} {path}");
                 let id = operation["operationId"].as_str().unwrap_or_else(|| panic!("{name} has no id"));
-                assert!(ids.insert(id.to_string()), "{id} stands twice");
+                assert!(ids.insert(id.to_string()), "duplicate operation ID {id}");
                 assert!(operation["summary"].as_str().is_some_and(|s| s.len() > 8), "{name} has no summary");
-                assert!(operation["security"].is_array(), "{name} does not say which scope it needs");
+                assert!(operation["security"].is_array(), "{name} declares no security requirement");
                 let with_key = operation["security"][0].get("key").is_some();
-                assert_eq!(with_key, path.starts_with("/v1/"), "{name}: exactly /v1 needs a key");
-                let problems = operation["responses"].get("4XX").is_some();
-                assert!(problems || !with_key, "{name} does not name its problems");
+                assert_eq!(with_key, path.starts_with("/v1/"), "{name}: only /v1 needs a key");
+                for (status, response) in operation["responses"].as_object().expect("responses") {
+                    let is_described = response["description"].as_str().is_some_and(|text| !text.is_empty());
+                    assert!(is_described, "response {status} of {name} has no description");
+                }
             }
         }
     }

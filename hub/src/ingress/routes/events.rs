@@ -1,4 +1,4 @@
-//! Events: a page of history, or a stream (SSE).
+//! Events, as pages or as server-sent event streams.
 
 use super::stream::{self, EventFilter, EventStream};
 use crate::ingress::request::ApiRequest;
@@ -11,6 +11,7 @@ use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use forge_adapters::faults::nearest;
 use forge_api::event::{CloudEvent, type_fits};
+use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::*;
 use serde_json::Value;
@@ -18,12 +19,14 @@ use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// Lists a job's events, or streams them (`Accept: text/event-stream`): past ones first, then new ones.
+/// Lists or streams a job's events.
+///
+/// With `Accept: text/event-stream`, sends past events followed by new ones as they occur.
 #[utoipa::path(get, path = "/v1/jobs/{id}/events", operation_id = "listJobEvents", tag = "events",
-    params(("id" = String, Path), ("type" = Option<String>, Query, description = "Names, `*` for any ending"),
-        ("after" = Option<u64>, Query),
-        ("until" = Option<String>, Query, description = "`terminal`: the stream ends with the job"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    params(("id" = String, Path), ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
+        ("after" = Option<u64>, Query, description = "Only events after this log index"),
+        ("until" = Option<String>, Query, description = "Close the stream when the job finishes"),
+        PageParams),
     responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
     security(("key" = ["jobs:read"])))]
@@ -38,11 +41,11 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     respond(request, view, filter, start).await
 }
 
-/// Lists or streams the events of the key's project; of the whole cluster with `audit:read`.
+/// Lists or streams the project's events, or those of the whole cluster with `audit:read`.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
     params(("subject" = Option<String>, Query), ("type" = Option<String>, Query), ("after" = Option<u64>, Query),
-        ("until" = Option<String>, Query, description = "`terminal`, with a job as `subject`: the stream ends with the job"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+        ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
+        PageParams),
     responses((status = 200, content((page::Page<CloudEvent> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
     security(("key" = ["audit:read"]), ("key" = ["jobs:read"])))]
@@ -67,16 +70,18 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     respond(request, view, EventFilter { job, types, project, subject, sees_spot_checks }, start).await
 }
 
-/// `?type=`, if each item matches at least one event type.
+/// Returns `?type=` after checking that each of its patterns matches an event type.
 fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
     let words = request.parameter_list("type").unwrap_or_default();
     let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_fits(word, name));
     match words.iter().find(is_unknown) {
         Some(other) => {
             let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
-            let problem = Problem::bad_parameter("type", format!("no event is called `{other}`"));
+            let problem = Problem::bad_parameter("type", format!("unknown event type `{other}`"));
             let near = nearest(other, &names).map(|near| format!("did you mean `{near}`?"));
-            Err(problem.with_fix(near.unwrap_or_else(|| "write a name such as job.submitted, or job.*".into())).into())
+            Err(problem
+                .with_fix(near.unwrap_or_else(|| "use a type such as job.submitted, or a prefix such as job.*".into()))
+                .into())
         }
         None => Ok(request.parameter("type").map(String::from)),
     }
@@ -86,16 +91,16 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let until_terminal = match request.parameter("until") {
         None => false,
         Some("terminal") => true,
-        Some(_) => return Err(Problem::bad_parameter("until", "it is terminal").into()),
+        Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
     };
     let accept = request.headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     if accept.contains("text/event-stream") {
         if view.is_past() {
-            return Err(Problem::bad_parameter("at", "a stream goes on from now: use `after`, or ask for JSON").into());
+            return Err(Problem::bad_parameter("at", "not supported for streams; use `after`, or request JSON").into());
         }
         return follow(&request, filter, start, until_terminal);
     }
-    // The state that tells what the caller may see is that of `as_of_index`.
+    // Visibility is decided by the state at `as_of_index`.
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
     let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
@@ -125,10 +130,10 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
 }
 
 fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {
-    // A client that reconnects repeats its first URL: `Last-Event-ID` is newer than `after`.
+    // A reconnecting client repeats its original URL, so `Last-Event-ID` takes precedence over `after`.
     let resumed = request.headers.get("last-event-id").and_then(|v| v.to_str().ok());
     let resumed = resumed.map(str::parse::<u64>).transpose();
-    let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "it is an index"))?.map(EventIndex);
+    let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "expected a log index"))?.map(EventIndex);
     let after = match resumed {
         Some(index) => index.max(start),
         None => after(request)?.map_or(start, |after| after.max(start)),

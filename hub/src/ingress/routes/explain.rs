@@ -1,4 +1,4 @@
-//! Explanations of why a job, shard or agent waits.
+//! Explanations of why a job, shard or agent is in its current state.
 
 use super::stream::{self, EventFilter};
 use crate::ingress::request::ApiRequest;
@@ -12,10 +12,10 @@ use forge_api::explain::{Explanation, LastFailure};
 use forge_event::*;
 use forge_projections::World;
 
-/// A shard's last failure is looked for among this many latest failures of its job.
+/// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
 
-/// Explains what a job waits for.
+/// Explains a job's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", operation_id = "explainJob", tag = "explain", params(("id" = String, Path)),
     responses((status = 200, body = Explanation)), security(("key" = ["jobs:read"])))]
 pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -27,7 +27,7 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     .await
 }
 
-/// Explains why a shard is not running.
+/// Explains a shard's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/shards/{id}/explain", operation_id = "explainShard", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
     security(("key" = ["jobs:read"])))]
@@ -39,7 +39,7 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     explained(&request, shard.job, Some(shard.shard), explain).await
 }
 
-/// An explanation of a job or one of its shards, with the log of the last failed attempt.
+/// Responds with the explanation of a job or shard, including the output of its last failed attempt.
 async fn explained(
     request: &ApiRequest,
     job: JobId,
@@ -49,7 +49,7 @@ async fn explained(
     let view = request.view().await?.fixed();
     let (index, failed, mut explanation) = view.find(|world| {
         let failed = request.job(world, &job.to_string()).map(|(_, known)| known.failed_attempt_count > 0);
-        // A job of another project gives the same problem as one that does not exist.
+        // A job in another project must be indistinguishable from one that does not exist.
         let missing =
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
         Ok((EventIndex(world.head.events), failed.map_err(missing)?, explain(world)?))
@@ -60,7 +60,7 @@ async fn explained(
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &explanation), index)))
 }
 
-/// The log of the last failed attempt at a job, or at one of its shards.
+/// Finds the last failed attempt of a job or of one of its shards.
 async fn last_failure(
     request: &ApiRequest,
     view: &View,
@@ -80,7 +80,7 @@ async fn last_failure(
     }))
 }
 
-/// Explains why an agent has no work.
+/// Explains why an agent is or is not receiving work.
 #[utoipa::path(get, path = "/v1/agents/{id}/explain", operation_id = "explainAgent", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
     security(("key" = ["agents:admin"])))]

@@ -1,4 +1,4 @@
-//! Health, metrics and version. These paths need no API key, but with one there are more metrics.
+//! Health probes, metrics and version. None of them requires an API key, but a key unlocks additional metrics.
 
 use super::cluster::LAG_MAX;
 use crate::ingress::query;
@@ -14,15 +14,18 @@ use forge_api::cluster::{Health, Version};
 use forge_projections::decide::RULES_VERSION;
 use std::collections::BTreeMap;
 
-/// Tells that the process is alive.
+/// Reports that the process is alive.
 #[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "health", responses((status = 200, description = "The process is alive", body = Health)), security(()))]
 pub async fn livez() -> Response {
     response::json(StatusCode::OK, &Health { ok: true, checks: BTreeMap::new() })
 }
 
-/// Tells whether the node can serve: it knows the leader, has caught up, and can write to its disk.
+/// Reports whether the node is ready to serve requests.
+///
+/// A node is ready if it knows the leader, has caught up, can write to its disk and is not shutting down.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
-    params(("verbose" = Option<String>, Query, description = "Allowed for probes that send it: the checks are always listed"), ("role" = Option<String>, Query, description = "`leader`: only the leader is ready")),
+    params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),
+        ("role" = Option<String>, Query, description = "Report ready only on the leader")),
     responses((status = 200, description = "The node is ready", body = Health), (status = 503, description = "The node is not ready", body = Health)), security(()))]
 pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let query = query::read(&parts.uri, rest.operations.find(&parts))?;
@@ -37,8 +40,8 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];
     match query.iter().find(|(name, _)| name == "role") {
-        Some((_, role)) if role == "leader" => checks.push(("leads", leader == Some(hub.node()))),
-        Some(_) => return Err(Problem::bad_parameter("role", "it is leader").into()),
+        Some((_, role)) if role == "leader" => checks.push(("is_leader", leader == Some(hub.node()))),
+        Some(_) => return Err(Problem::bad_parameter("role", "expected `leader`").into()),
         None => {}
     }
     let ok = checks.iter().all(|(_, passed)| *passed);
@@ -47,21 +50,21 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     Ok(response::json(status, &Health { ok, checks }))
 }
 
-/// Returns this node's metrics. Those of jobs, agents and credits need a key.
+/// Returns this node's metrics. Job, agent and credit metrics require an API key.
 #[utoipa::path(get, path = "/metrics", operation_id = "metrics", tag = "health",
-    responses((status = 200, description = "OpenMetrics text", content_type = "application/openmetrics-text")),
+    responses((status = 200, description = "Metrics in the OpenMetrics text format", body = String, content_type = "application/openmetrics-text")),
     security((), ("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
 pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResult {
     let has_key = parts.headers.contains_key(header::AUTHORIZATION);
     if has_key {
-        // A key that may not see the cluster is refused: nobody would notice which metrics are missing.
+        // Reject a key with insufficient scope rather than silently omitting metrics.
         ApiRequest::from_request_parts(&mut parts, &rest).await?;
     }
     let text = if has_key { rest.hub.metrics_text().await } else { rest.hub.open_metrics_text().await };
     Ok(response::with_type(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text))
 }
 
-/// Shows the version of the node and of its scheduling policy.
+/// Returns the node's software version and rules version.
 #[utoipa::path(get, path = "/version", operation_id = "version", tag = "health", responses((status = 200, body = Version)), security(()))]
 pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;

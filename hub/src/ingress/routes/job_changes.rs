@@ -1,4 +1,4 @@
-//! What clients do with a job after its submission: change, pause, resume, cancel and retry it.
+//! Operations on a submitted job: update, pause, resume, cancel and retry.
 
 use super::jobs::{explained, is_final, submit_fact};
 use super::plan::check_inputs;
@@ -14,17 +14,17 @@ use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
 use forge_api::{Code, Problem, submit};
 use forge_event::*;
-use forge_projections::jobs::{Job as Known, JobState};
+use forge_projections::jobs::{Job as JobRecord, JobState};
 use forge_projections::{FieldFault, Rejection, World};
 use serde_json::Value;
 use std::time::Duration;
 
-/// How long a cancel request waits for the job to end.
+/// How long a cancel request waits for the job to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Changes the name, labels, priority or limits of an open job.
+/// Updates the name, labels, priority or limits of an active job.
 ///
-/// A new priority orders the waiting shards at once. Limits count from the job's submission.
+/// A new priority applies to queued shards immediately. Limits are measured from the job's submission.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", operation_id = "changeJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -32,9 +32,9 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     apply(&request, &id, &body, None, |job| change::read(&body, &job.submitted)).await
 }
 
-/// Pauses a job: no further shard is started, and the running ones are finished.
+/// Pauses a job.
 ///
-/// The job keeps its credits reserved, and its deadline does not move.
+/// Running shards finish, but no new ones start. The job's credits stay reserved, and its deadline is not extended.
 #[utoipa::path(post, path = "/v1/jobs/{id}/pause", operation_id = "pauseJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn pause(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -54,13 +54,13 @@ async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) ->
     apply(request, id, &body, reason, |_| Ok(vec![JobChange::Paused(paused)])).await
 }
 
-/// Records the changes that `read` finds, and responds with the job.
+/// Commits the changes returned by `read` and responds with the job.
 async fn apply(
     request: &ApiRequest,
     id: &str,
     body: &Value,
     reason: Option<String>,
-    read: impl FnOnce(&Known) -> Result<Vec<JobChange>, Vec<FieldFault>>,
+    read: impl FnOnce(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
 ) -> ApiResult {
     request.wait_for_consistency().await?;
     let mut replayed = request.earlier_commit(body)?.is_some();
@@ -68,7 +68,7 @@ async fn apply(
         let (job, known) = request.job(world, id)?;
         let mut changes = read(known).map_err(Problem::fields)?;
         let is_paused = world.is_paused(job);
-        // The leader refuses any change of a job that is over.
+        // Drop a redundant pause or resume, unless the job has finished: the leader must reject that.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
         Ok::<_, Problem>((job, Job::etag(job, known), changes))
     })?;
@@ -79,7 +79,7 @@ async fn apply(
         }
     }
     let adapters = request.hub().adapters();
-    let shown = |known: &Known, world: &World| {
+    let shown = |known: &JobRecord, world: &World| {
         (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, adapters))
     };
     let found = request.hub().read(|world| world.jobs.jobs.get(&job).map(|known| shown(known, world)));
@@ -89,9 +89,10 @@ async fn apply(
     Ok(mark_replayed(response, replayed))
 }
 
-/// Submits a failed, cancelled or recalled job again, as a new one.
+/// Resubmits a failed, cancelled or recalled job as a new job.
 ///
-/// The new job has the label `retry-of` with the id of the old one. The body may change its name, labels, priority and limits.
+/// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority and
+/// limits.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ChangeRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -104,7 +105,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             world.added.verification.of_succeeded.get(&job).is_some_and(|spot_checks| spot_checks.recalled.is_some());
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
-                format!("{job} is {}; only a failed, cancelled or recalled job is retried", known.state.name());
+                format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let again = change::retry(&body, job, &known.submitted).map_err(Problem::fields)?;
@@ -117,7 +118,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
 }
 
-/// Cancels a job. Responds when the job has ended.
+/// Cancels a job and waits for it to stop.
 #[utoipa::path(post, path = "/v1/jobs/{id}/cancel", operation_id = "cancelJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -133,15 +134,19 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     if !state.is_final() {
         match request.commit(&body, JobCancelRequested { job, reason }).await {
             Ok(committed) => replayed = committed.replayed,
-            // The job ended before the cancellation was committed. Its final state decides about the response.
-            Err(refused) if refused.0.code == Code::InvalidTransition => {
+            // The job finished before the cancellation was committed, so its final state determines the response.
+            Err(rejected) if rejected.0.code == Code::InvalidTransition => {
                 request.barrier().await?;
             }
-            Err(refused) => return Err(refused),
+            Err(rejected) => return Err(rejected),
         }
         let wait = LongPoll { timeout: DurationMs(CANCEL_TIMEOUT.as_millis() as u64), since: None };
         if !wait.until(&request, |w| is_final(w, job)).await {
-            return Err(Problem::new(Code::OutcomeUnknown, "the job was asked to stop and has not stopped yet").into());
+            return Err(Problem::new(
+                Code::OutcomeUnknown,
+                "cancellation was requested, but the job has not stopped yet",
+            )
+            .into());
         }
     }
     Ok(mark_replayed(cancelled(&request, job)?, replayed))
@@ -149,7 +154,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
     let adapters = request.hub().adapters();
-    let shown = |j: &Known, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
+    let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
     let read = |w: &World| w.jobs.jobs.get(&id).map(|j| shown(j, w));
     let Some((index, state, ended, job)) = request.hub().read(read) else {
         return Err(Problem::not_found(format!("job {id}")).into());

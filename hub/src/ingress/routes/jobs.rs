@@ -1,4 +1,4 @@
-//! Jobs.
+//! Submitting, listing and reading jobs.
 
 use super::plan::{check_inputs, planned};
 use crate::ingress::long_poll::LongPoll;
@@ -9,23 +9,24 @@ use crate::ingress::trace_context;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::job::{Job, JobSummary, WaitOutcome, WaitingCounts};
+use forge_api::job::{Job, JobFilterParams, JobSummary, WaitOutcome, WaitingCounts};
+use forge_api::page::{Page, PageParams};
 use forge_api::submit::{self, JobRequest};
-use forge_api::{Code, Problem, page::Page, text};
+use forge_api::{Code, Problem, text};
 use forge_event::*;
-use forge_projections::jobs::{Job as Known, JobState};
+use forge_projections::jobs::{Job as JobRecord, JobState};
 use forge_projections::{Adapters, Committed, World};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Submits a job.
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
-    params(("wait" = Option<String>, Query, description = "Answer when the job ends, after 60s at the latest"),
-        ("until" = Option<String>, Query, description = "terminal")), responses((status = 201, body = Job)),
+    params(("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish"),
+        ("until" = Option<String>, Query, description = "What to wait for")), responses((status = 201, body = Job)),
     security(("key" = ["jobs:write"])))]
 pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
-    // Reject early, before the body is read, what the leader would reject anyway. A repeated request gets the first response.
+    // Shed load before reading the body. Not with an Idempotency-Key, because a retry must get the original response.
     if !request.headers.contains_key("idempotency-key") {
         request.hub().read(|w| w.check_job_limits(project, 0, true))?;
     }
@@ -40,7 +41,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     {
         let digest = Digest::of(&planned(&request, &submission).await?.body).to_string();
         if !digest.trim_start_matches("blake3:").starts_with(expected.as_str()) {
-            let detail = format!("expected the plan blake3:{expected}, it is now {digest}");
+            let detail = format!("expected plan blake3:{expected}, but the plan is now {digest}");
             let problem = Problem::new(Code::PlanChanged, detail);
             return Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest).into());
         }
@@ -57,8 +58,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response)
 }
 
-/// Commits a submission, and gives the job as it was at that time. A repeated request gets the same job again, whatever was
-/// changed since.
+/// Commits a submission and returns the job as submitted. A retry gets the same job, regardless of later changes.
 pub async fn submit_fact(
     request: &ApiRequest,
     body: &Value,
@@ -73,7 +73,7 @@ pub async fn submit_fact(
         request.hub().read(|w| {
             let Some(first) = w.jobs.jobs.get(&id) else { return };
             created_at = first.created_at;
-            // The body is the same, but each try may have a span of its own.
+            // A retry has the same body but may carry a different span ID.
             trace_context::copy(&first.submitted.labels, &mut fact.labels);
         });
     }
@@ -89,13 +89,13 @@ fn with_meta(job: &Job, in_time: bool) -> Job {
     Job { meta: Some(WaitOutcome { timed_out: !in_time }), ..job.clone() }
 }
 
-/// The jobs that a request asks for.
+/// The filter parameters of a job list or summary.
 struct JobFilter<'r> {
     states: Option<Vec<&'r str>>,
     kind: Option<&'r str>,
     name: Option<&'r str>,
     name_prefix: Option<&'r str>,
-    /// In lower case.
+    /// Lowercased.
     search: Option<String>,
     key: Option<KeyId>,
     labels: Vec<(&'r str, &'r str)>,
@@ -117,7 +117,7 @@ impl<'r> JobFilter<'r> {
             search: request.parameter("search").map(str::to_lowercase),
             key: request.parse_parameter("key", |text| match text {
                 "self" => Ok(request.key),
-                id => id.parse::<KeyId>().map_err(|_| "it is the id of an API key, such as k9, or self"),
+                id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
             })?,
             labels: request.parameters_with_prefix("label.").collect(),
             created_after: request.parse_parameter("created_after", text::time)?,
@@ -125,18 +125,18 @@ impl<'r> JobFilter<'r> {
         })
     }
 
-    /// Whether only jobs that are not over match.
+    /// Whether the filter matches only active jobs.
     fn wants_open(&self) -> bool {
         let is_final = |name: &&str| JobState::ALL.into_iter().any(|state| state.is_final() && state.name() == *name);
         self.states.as_ref().is_some_and(|states| !states.iter().any(is_final))
     }
 
-    /// Whether a job was submitted too early, and with it all jobs before it.
-    fn is_past(&self, job: &Known) -> bool {
+    /// Whether this job, and therefore every earlier one, is too old to match.
+    fn is_past(&self, job: &JobRecord) -> bool {
         self.created_after.is_some_and(|time| job.created_at <= time)
     }
 
-    fn matches(&self, id: JobId, job: &Known, world: &World) -> bool {
+    fn matches(&self, id: JobId, job: &JobRecord, world: &World) -> bool {
         let fact = &job.submitted;
         let has =
             |(name, value): &(&str, &str)| fact.labels.iter().any(|(n, v)| (n.as_str(), v.as_str()) == (*name, *value));
@@ -152,7 +152,8 @@ impl<'r> JobFilter<'r> {
     }
 }
 
-/// Whether a text is a job's id, a label such as `team=ocean`, a word that is a value in its spec, or a part of its name, its kind or a label.
+/// Whether `text` is the job's ID, one of its labels (`team=ocean`) or a string value in its spec, or a substring of
+/// its name, kind or a label.
 fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
     let has = |field: &str| field.to_lowercase().contains(text);
     let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
@@ -165,22 +166,16 @@ fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
 
 /// Lists jobs, newest first.
 #[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
-    params(("state" = Option<String>, Query, description = "States, separated by commas"), ("kind" = Option<String>, Query),
-        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query, description = "Beginning of the name"),
-        ("created_after" = Option<String>, Query), ("created_before" = Option<String>, Query),
-        ("search" = Option<String>, Query, description = "An id, a label such as `team=ocean`, a value in the spec such as `european`, or a part of the name, the kind or a label"),
-        ("label.NAME" = Option<String>, Query, description = "The label NAME has this value"),
-        ("key" = Option<String>, Query, description = "Id of an API key, or `self`: jobs submitted with it"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    params(JobFilterParams, PageParams),
     responses((status = 200, body = Page<Job>)), security(("key" = ["jobs:read"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
     let filter = JobFilter::parse(&request)?;
     let adapters = request.hub().adapters();
-    // The log goes on while many jobs are searched.
+    // Search a fixed view so that a long scan does not block the log.
     request.view().await?.fixed().respond(|world| {
-        let shown = |(id, job): (JobId, &Known)| {
+        let shown = |(id, job): (JobId, &JobRecord)| {
             filter.matches(id, job, world).then(|| (id.0, Job::of(id, job, world, adapters)))
         };
         if !paging.descending {
@@ -195,14 +190,14 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     })
 }
 
-/// A project's jobs that may match the filter, from the one before `before` on. Most jobs are over and old, so they end with the last one
-/// that can match.
+/// Iterates over a project's jobs older than `before`, newest first. Most jobs are old and finished, so iteration
+/// stops as soon as no remaining job can match the filter.
 fn newest_first<'w>(
     world: &'w World,
     project: ProjectId,
     before: Option<JobId>,
     filter: &JobFilter,
-) -> impl Iterator<Item = (JobId, &'w Known)> {
+) -> impl Iterator<Item = (JobId, &'w JobRecord)> {
     let mut open_left = match world.projects.projects.get(&project) {
         Some(project) if filter.wants_open() && before.is_none() => project.open_count,
         _ => u64::MAX,
@@ -216,12 +211,9 @@ fn newest_first<'w>(
     })
 }
 
-/// Counts jobs by state, by kind, and by the reason why they wait, and adds up their cost. Takes the filters of the list.
+/// Counts jobs by state, kind and waiting reason, and totals their cost.
 #[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
-    params(("state" = Option<String>, Query), ("kind" = Option<String>, Query), ("name" = Option<String>, Query),
-        ("name_prefix" = Option<String>, Query), ("search" = Option<String>, Query), ("key" = Option<String>, Query),
-        ("label.NAME" = Option<String>, Query),
-        ("created_after" = Option<String>, Query), ("created_before" = Option<String>, Query)),
+    params(JobFilterParams),
     responses((status = 200, body = JobSummary)), security(("key" = ["jobs:read"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
@@ -242,7 +234,6 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
                 counts.shards += job.queued_count();
             }
         }
-
         Ok(JobSummary {
             total,
             by_state: states,
@@ -254,10 +245,11 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     })
 }
 
-/// Shows a job. With `wait`, responds when it has changed or ended.
+/// Returns a job, optionally waiting for it to change or finish.
 #[utoipa::path(get, path = "/v1/jobs/{id}", operation_id = "getJob", tag = "jobs",
-    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "At most 60s; not together with `at`"),
-        ("until" = Option<String>, Query, description = "terminal"), ("since" = Option<u64>, Query)),
+    params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish. Cannot be combined with `at`"),
+        ("until" = Option<String>, Query, description = "What to wait for"),
+        ("since" = Option<u64>, Query, description = "With `wait`, respond on any change after this log index")),
     responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
@@ -266,7 +258,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut in_time = true;
     if let Some(wait) = wait {
         if view.is_past() {
-            return Err(Problem::bad_parameter("wait", "the past does not change: leave out `wait` or `at`").into());
+            return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
         let changed = |w: &World| match wait.since {
             Some(since) => w.jobs.jobs.get(&number).is_some_and(|j| j.updated.0 > since),
@@ -276,7 +268,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.recheck_key()?;
     }
     let adapters = request.hub().adapters();
-    let shown = |n: JobId, j: &Known, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
+    let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
     let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j), shown(n, j, w)));
     let (index, etag, job) = view.find(read)?;
     let body = || match wait {
@@ -290,8 +282,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, EventIndex(index))))
 }
 
-/// A job whose waiting reason comes from the scheduler's explanation, which is more exact than [`Job::of`].
-pub fn explained(id: JobId, known: &Known, world: &World, adapters: &dyn Adapters) -> Job {
+/// Like [`Job::of`], but with the more precise waiting reason from the scheduler's explanation.
+pub fn explained(id: JobId, known: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
     let mut job = Job::of(id, known, world, adapters);
     if let (Some(reason), Some(why)) = (&mut job.waiting_reason, world.explain_job(id, false)) {
         reason.code = why.reason;

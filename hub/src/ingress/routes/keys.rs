@@ -1,4 +1,4 @@
-//! API keys. A key's secret is generated here and returned once; the log has only its digest.
+//! API keys. A key's secret is generated here and returned once; the log stores only its digest.
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
@@ -6,9 +6,10 @@ use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use forge_api::page::{Page, PageParams};
 use forge_api::project::{Key, KeyState, NewKey};
 use forge_api::requests::{self, KeyRequest};
-use forge_api::{Code, Problem, key, page::Page};
+use forge_api::{Code, Problem, key};
 use forge_event::*;
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ fn missing(id: &str) -> Problem {
     Problem::not_found(format!("key {id}"))
 }
 
-/// Creates a key. Its secret is returned only here.
+/// Creates an API key. The secret is returned only in this response.
 #[utoipa::path(post, path = "/v1/keys", operation_id = "createKey", tag = "keys", request_body = KeyRequest,
     responses((status = 201, body = NewKey)), security(("key" = ["cluster:admin"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
@@ -37,11 +38,11 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     Ok(request.created(&committed, Some(format!("/v1/keys/{id}")), &created))
 }
 
-/// Lists keys, without their secrets.
+/// Lists API keys.
 #[utoipa::path(get, path = "/v1/keys", operation_id = "listKeys", tag = "keys",
     params(("project" = Option<String>, Query), ("label" = Option<String>, Query),
-        ("state" = Option<String>, Query, description = "active, expired or revoked, separated by commas"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+        ("state" = Option<String>, Query, description = "Comma-separated states"),
+        PageParams),
     responses((status = 200, body = Page<Key>)), security(("key" = ["cluster:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
@@ -60,7 +61,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     })
 }
 
-/// Shows a key, without its secret. Every key may read itself.
+/// Returns an API key, without its secret. Any key can read itself.
 #[utoipa::path(get, path = "/v1/keys/{id}", operation_id = "getKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = [])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -76,7 +77,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     })
 }
 
-/// Revokes a key permanently.
+/// Revokes an API key permanently.
 #[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revokeKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = ["cluster:admin"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -86,7 +87,7 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let revoked = revoked.ok_or_else(|| missing(&id))?;
     if !revoked {
         match request.commit(&Value::Null, KeyRevoked { key: number }).await {
-            Err(refused) if refused.0.code == Code::InvalidTransition => request.barrier().await?,
+            Err(rejected) if rejected.0.code == Code::InvalidTransition => request.barrier().await?,
             other => drop(other?),
         }
     }

@@ -1,18 +1,18 @@
-//! The ledger: balances and their sum.
+//! Account balances and the trial balance.
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use forge_api::ledger::{AccountBalance, TrialBalance};
-use forge_api::{page::Page, text};
+use forge_api::page::{Page, PageParams};
+use forge_api::text;
 use forge_event::{ProjectId, Scope};
 use forge_projections::World;
 use forge_projections::accounting::Account;
 
-/// Lists balances that are not zero: the project's, or with `?all=true` those of the whole cluster.
+/// Lists accounts with a non-zero balance.
 #[utoipa::path(get, path = "/v1/ledger/accounts", operation_id = "listAccounts", tag = "ledger",
-    params(("all" = Option<bool>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
-        ("order" = Option<String>, Query)), responses((status = 200, body = Page<AccountBalance>)),
+    params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`"), PageParams), responses((status = 200, body = Page<AccountBalance>)),
     security(("key" = ["ledger:read"])))]
 pub async fn accounts(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["all"], false)?;
@@ -26,7 +26,7 @@ pub async fn accounts(request: ApiRequest) -> ApiResult {
             let own = |account: &Account| project.is_none_or(|p| belongs(*account, p, world));
             let mut balances: Vec<(Account, i128)> =
                 world.accounting.balances.iter().filter(|(a, _)| own(a)).map(|(a, b)| (*a, *b)).collect();
-            // The project's available credits are listed even if they are zero.
+            // Always list the project's available credits, even if they are zero.
             if let Some(available) = project.map(Account::ProjectAvailable)
                 && let Err(position) = balances.binary_search_by_key(&available, |(account, _)| *account)
             {
@@ -42,7 +42,7 @@ pub async fn accounts(request: ApiRequest) -> ApiResult {
         .await
 }
 
-/// The account's key for page tokens. It stays the same when other accounts appear or disappear.
+/// Returns a pagination key that stays stable when other accounts appear or disappear.
 fn page_key(account: Account) -> u64 {
     let (kind, id) = match account {
         Account::ProjectAvailable(project) => (0, project.0),
@@ -66,15 +66,15 @@ pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
     }
 }
 
-/// Adds up all accounts. The sum is zero.
+/// Returns the sum of all accounts, which is always zero.
 #[utoipa::path(get, path = "/v1/ledger/trial-balance", operation_id = "getTrialBalance", tag = "ledger",
     responses((status = 200, body = TrialBalance)), security(("key" = ["ledger:read"])))]
 pub async fn trial_balance(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
-            let books = &world.accounting;
-            let sum = text::signed_credits(books.sum());
-            Ok(TrialBalance { sum, accounts: books.balances.len(), as_of_index: world.head.events })
+            let ledger = &world.accounting;
+            let sum = text::signed_credits(ledger.sum());
+            Ok(TrialBalance { sum, accounts: ledger.balances.len(), as_of_index: world.head.events })
         })
         .await
 }

@@ -1,4 +1,4 @@
-//! The replicated log: entries, export, and the digest of the state.
+//! Reading and exporting the replicated log, and the state digest.
 
 use super::replay::{self, Replay, ReplayEnd};
 use crate::ingress::pagination::PageRequest;
@@ -9,20 +9,20 @@ use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use forge_api::cluster::StateDigest;
 use forge_api::event::LogEntry;
-use forge_api::{Code, Problem, page::Page};
+use forge_api::page::{Page, PageParams};
+use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::ReadError;
 use forge_projections::World;
 use forge_projections::export::Exported;
 
-fn not_there(index: impl std::fmt::Display) -> Problem {
+fn event_not_found(index: impl std::fmt::Display) -> Problem {
     Problem::not_found(format!("event {index}"))
 }
 
-/// Lists the log's events, with the hash chain's digests.
+/// Lists log entries with their hash chain digests.
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
-    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), ("limit" = Option<u32>, Query),
-        ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), PageParams),
     responses((status = 200, body = Page<LogEntry>)), security(("key" = ["audit:read"])))]
 pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], false)?;
@@ -41,21 +41,21 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), end)))
 }
 
-/// Shows one event, with the hash chain's digests before and after its turn.
+/// Returns one log entry with the hash chain digests before and after its batch.
 #[utoipa::path(get, path = "/v1/log/{index}", operation_id = "getLogEntry", tag = "log", params(("index" = u64, Path)),
     responses((status = 200, body = LogEntry)), security(("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
-    let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| not_there(&index))?;
+    let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| event_not_found(&index))?;
     let view = request.view().await?;
     let end = view.index();
     if number > end.0 {
-        return Err(not_there(number).into());
+        return Err(event_not_found(number).into());
     }
-    let entry = entries(&request, number, number).await?.pop().ok_or_else(|| not_there(number))?;
+    let entry = entries(&request, number, number).await?.pop().ok_or_else(|| event_not_found(number))?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &entry), end)))
 }
 
-/// The events `from..=to`.
+/// Replays the events `from..=to`.
 async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntry>, ApiError> {
     let mut data = Vec::new();
     if from > to {
@@ -73,11 +73,11 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
     Ok(data)
 }
 
-/// Exports the log, so that it can be verified and replayed elsewhere. Answered by this node alone.
+/// Exports this node's copy of the log for offline verification and replay.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
-    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of a turn"),
-        ("format" = Option<String>, Query, description = "forge or ndjson")),
-    responses((status = 200, description = "The archive, or a line for each event",
+    params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
+        ("format" = Option<String>, Query, description = "Default: `forge`, the binary archive format")),
+    responses((status = 200, description = "A binary archive, or one JSON line per event",
         content((String = "application/octet-stream"), (String = "application/x-ndjson")))),
     security(("key" = ["audit:read"])))]
 pub async fn export(request: ApiRequest) -> ApiResult {
@@ -92,9 +92,11 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     let from = EventIndex(index("from")?.unwrap_or(1));
     let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);
     if from > to {
-        return Err(Problem::not_found(format!("event from {from} to {to}; the log ends at {end}")).into());
+        return Err(
+            Problem::new(Code::NotFound, format!("no events from {from} to {to}; the log ends at {end}")).into()
+        );
     }
-    // Check for damage first: once the response has started, it could only be cut.
+    // Check for damage up front: once the response has started, an error can only truncate it.
     let damaged = request.hub().log().status().damaged;
     if let Some((first, last)) = damaged.into_iter().find(|(first, last)| *first <= to && from <= *last) {
         return Err(history_problem(&ReadError::Damaged { first, last }).into());
@@ -105,21 +107,23 @@ pub async fn export(request: ApiRequest) -> ApiResult {
             Body::from_stream(request.hub().log().export(request.hub().cluster(), from, to)),
         ),
         Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, from, to).await?),
-        Some(_) => return Err(Problem::bad_parameter("format", "it is forge or ndjson").into()),
+        Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
     let mut response = response::with_type(StatusCode::OK, kind, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     Ok(fresh.mark(response::with_log_index(response, end)))
 }
 
-/// Shows the digest of this node's state. Nodes at the same index have the same digest.
+/// Returns the digest of this node's state. All nodes have the same digest at the same index.
 #[utoipa::path(get, path = "/v1/state/digest", operation_id = "getStateDigest", tag = "log",
     responses((status = 200, body = StateDigest)), security(("key" = ["audit:read"]), ("key" = ["cluster:admin"])))]
 pub async fn digest(request: ApiRequest) -> ApiResult {
     let view = request.wait_for_index().await?.at_moment_of(&request).await?;
     let world = view.read(World::clone);
-    // Hashing takes time in proportion to what changed since the last digest, so it runs outside the async runtime.
-    let taken = tokio::task::spawn_blocking(move || world.state_digest()).await;
-    let taken = taken.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &taken), taken.index)))
+    // Hashing time is proportional to what changed since the last digest, so keep it off the async workers.
+    let state = tokio::task::spawn_blocking(move || world.state_digest()).await;
+    let state = state.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    let parts = state.parts.iter().map(|(part, digest)| (part.to_string(), digest.to_string())).collect();
+    let body = StateDigest { index: state.index.0, digest: state.digest.to_string(), parts };
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), state.index)))
 }

@@ -48,7 +48,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
     let info = InfoBuilder::new()
         .title("Forge Hub")
         .version("1")
-        .description(Some("Submit jobs, follow them, and read everything that was decided about them."));
+        .description(Some("Submit and monitor jobs, manage agents and projects, and audit the event log."));
     let mut description = OpenApiBuilder::new().info(info.build()).build();
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some("An API key: `fk_…`"));
     let components = description.components.get_or_insert_with(Default::default);
@@ -87,7 +87,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(payouts::request))
         .routes(routes!(payouts::list))
         .routes(routes!(payouts::confirm))
-        .routes(routes!(payouts::refuse))
+        .routes(routes!(payouts::reject))
         .routes(routes!(agents::list))
         .routes(routes!(agents::summary))
         .routes(routes!(agents::show))

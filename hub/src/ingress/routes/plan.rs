@@ -1,4 +1,4 @@
-//! Plans: into how many shards a job would be cut, how long it would take, and what it would cost.
+//! Dry runs that estimate a job's shard count, duration and cost.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, ApiResult};
@@ -20,17 +20,17 @@ use forge_projections::price::Price;
 use forge_projections::verification::ordered_checks_percent;
 use tokio::sync::Semaphore;
 
-/// Limits how many submissions and plans a node reads the inputs of at once.
+/// Limits how many requests on a node read job inputs concurrently.
 static READERS: Semaphore = Semaphore::const_new(8);
 
-/// Most rejected agents that a plan lists.
+/// Maximum number of rejected agents listed in a plan.
 const REJECTED_MAX: usize = 100;
-/// What a job takes besides its shards: planning, admission and reduction. Units: ms.
+/// Fixed overhead of a job: planning, admission and reduction.
 const OVERHEAD_MS: u64 = 500;
-/// Estimate of the 95th percentile, as a multiple of the median: slower machines, some retries.
+/// Ratio of p95 to p50, which allows for slower machines and a few retries.
 const P95_FACTOR: u64 = 2;
 
-/// Plans a job without submitting it.
+/// Estimates a job's size, cost and duration without submitting it.
 #[utoipa::path(post, path = "/v1/plans", operation_id = "planJob", tag = "jobs", request_body = JobRequest,
     responses((status = 200, body = Plan)), security(("key" = ["jobs:read"]), ("key" = ["jobs:write"])))]
 pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
@@ -42,26 +42,26 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
     request.respond(|world| plan_body(&request, world, &submission, &first)).await
 }
 
-/// The plan of a submission's first stage, made by the same code that plans submitted jobs. Reads the job's inputs.
+/// Plans a submission's first stage with the same code as for a submitted job. Reads the job's inputs.
 ///
 /// # Errors
-/// 422 if the inputs cannot be used.
+/// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
     let slots = request.hub().read(|w| w.slots_for(&submission.fact.requirements));
     with_adapter(request, submission, move |adapter, fact, view| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
         adapter.plan(&JobProgress::new(&fact.spec), hints, view).map_err(|Fault { code, detail, .. }| {
-            let fix = Some("change the spec, or the inputs that it names".into());
+            let fix = Some("correct the spec or its input files".into());
             vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
         })
     })
     .await
 }
 
-/// Checks the blobs that a submission names, before anything is committed.
+/// Validates a submission's input blobs before anything is committed.
 ///
 /// # Errors
-/// 422 with every fault, at the field that names the blob.
+/// 422 with every error, each pointing at the field that refers to the blob.
 pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Result<(), ApiError> {
     if submission.fact.inputs.is_empty() {
         return Ok(());
@@ -71,7 +71,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     with_adapter(request, submission, |adapter, fact, view| adapter.check_inputs(&fact.spec, view)).await
 }
 
-/// Lets a submission's family work on a thread where it may read blobs.
+/// Runs `work` with the submission's adapter on a blocking thread, where it can read blobs.
 async fn with_adapter<T: Send + 'static>(
     request: &ApiRequest,
     submission: &Submission,
@@ -79,14 +79,14 @@ async fn with_adapter<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let (hub, fact) = (request.hub().clone(), submission.fact.clone());
     let runtime = tokio::runtime::Handle::current();
-    // The work goes on if the client gives up, so it holds the permit itself.
-    let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, "no more inputs are read"))?;
+    // The task outlives a client that disconnects, so it owns the permit.
+    let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     let work = move || {
         let _permit = permit;
         let adapter = hub.adapters().adapter(&fact.kind, fact.adapter_version);
-        let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+        let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
         work(adapter, &fact, &View { hub: &hub, runtime, job: None }).map_err(|faults| {
-            // That the object store does not answer is no fault of the submission.
+            // An unreachable object store is not the client's fault.
             match faults.iter().find(|fault| fault.code == UNREADABLE && hub.bucket().is_some()) {
                 Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
                 None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
@@ -94,13 +94,13 @@ async fn with_adapter<T: Send + 'static>(
         })
     };
     let done = tokio::task::spawn_blocking(work).await;
-    Ok(done.map_err(|_| Problem::new(Code::Internal, "reading the inputs ran into a bug"))??)
+    Ok(done.map_err(|_| Problem::new(Code::Internal, "internal error while reading the inputs"))??)
 }
 
 fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan: &FirstStage) -> Result<Plan, Problem> {
     let fact = &submission.fact;
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
-    let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "the family is gone"))?;
+    let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     world.can_verify(fact, request.hub().adapters())?;
     let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
     let slots = world.slots_for(&fact.requirements);
@@ -118,17 +118,16 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         warnings.push("no connected agent matches the requirements".to_string());
     }
     if measured.is_none() && !matching.is_empty() {
-        let warning = "no such job has run here yet: the times are those of a fast machine with nothing else to do";
+        let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
     }
     if !plan.last {
-        warnings
-            .push("further stages follow from what this one finds; shards, credits and times are of the first".into());
+        warnings.push("this job has several stages; the estimates cover only the first".into());
     }
     if available < cost as i128 {
         let available = text::signed_credits(available);
         warnings.push(format!(
-            "the job needs {} credits; the project has {available} available; `forge project credits` adds some",
+            "the job needs {} credits, but the project has {available}; add more with `forge project credits`",
             Credits(cost)
         ));
     }
@@ -160,8 +159,7 @@ fn seconds(ns: u64) -> SecondsEstimate {
     SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(P95_FACTOR) as f64 / 1e9 }
 }
 
-/// Estimated time from submission to result, if each slot computes one shard at a time. `shards` counts those that are computed
-/// again as well.
+/// Estimates the time from submission to result, assuming one shard per slot at a time. `shards` includes spot checks.
 fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
     let rounds = shards.div_ceil(u64::from(Some(slots).filter(|slots| *slots > 0)?));
     let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
@@ -171,12 +169,12 @@ fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
 }
 
 fn rejected(world: &World, required: &Requirements, names: bool) -> Vec<RejectedAgent> {
-    let refused = world.agents.agents.iter().filter_map(|(id, agent)| Some((id, mismatch(world, agent, required)?)));
+    let rejected = world.agents.agents.iter().filter_map(|(id, agent)| Some((id, mismatch(world, agent, required)?)));
     let named = |(id, code): (&AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
-    refused.take(REJECTED_MAX).map(named).collect()
+    rejected.take(REJECTED_MAX).map(named).collect()
 }
 
-/// The first reason why an agent cannot run the job's shards.
+/// Returns the first reason why an agent cannot run the job's shards.
 fn mismatch(world: &World, agent: &Agent, required: &Requirements) -> Option<Mismatch> {
     let Some(session) = &agent.session else { return Some(Mismatch::Offline) };
     if session.draining {
@@ -206,8 +204,8 @@ mod tests {
 
     #[test]
     fn more_slots_need_fewer_rounds() {
-        let spans = eta(9, 4, 1_000_000_000).expect("there are slots");
-        assert_eq!((spans.p50.as_str(), spans.p95.as_str()), ("3500ms", "6500ms"));
+        let estimate = eta(9, 4, 1_000_000_000).expect("there are slots");
+        assert_eq!((estimate.p50.as_str(), estimate.p95.as_str()), ("3500ms", "6500ms"));
         assert_eq!(eta(9, 0, 1), None);
         assert!(eta(u64::MAX, 1, u64::MAX).is_some());
     }

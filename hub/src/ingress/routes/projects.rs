@@ -1,4 +1,4 @@
-//! Projects and their credits.
+//! Projects, their quotas and their credits.
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
@@ -6,19 +6,20 @@ use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
+use forge_api::Problem;
 use forge_api::ledger::Transfer;
+use forge_api::page::{Page, PageParams};
 use forge_api::project::{self as api, Project};
 use forge_api::requests::{self, CreditsRequest, ProjectRequest, QuotaRequest};
-use forge_api::{Problem, page::Page};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::projects::Project as Known;
+use forge_projections::projects::Project as ProjectRecord;
 
-/// The id, if the caller may see the project.
+/// Parses a project ID, returning 404 if the caller is not allowed to see the project.
 fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
     let number: Option<ProjectId> = id.parse().ok();
-    let may = number.filter(|p| request.has_scope(Scope::ClusterAdmin) || request.key_project == Some(*p));
-    may.ok_or_else(|| Problem::not_found(format!("project {id}")))
+    let visible = number.filter(|p| request.has_scope(Scope::ClusterAdmin) || request.key_project == Some(*p));
+    visible.ok_or_else(|| Problem::not_found(format!("project {id}")))
 }
 
 /// Creates a project.
@@ -29,15 +30,14 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let fact = requests::project(&body)?;
     let committed = request.commit(&body, fact.clone()).await?;
     let id = ProjectId::from_event(committed.index);
-    // The project as it was created, so that a repeated request gets the same response.
-    let project = Project::of(id, &Known::of(&fact, committed.index), &World::default(), 0);
+    // Respond with the project as created, so that a retry gets the same response.
+    let project = Project::of(id, &ProjectRecord::of(&fact, committed.index), &World::default(), 0);
     Ok(request.created(&committed, Some(format!("/v1/projects/{id}")), &project))
 }
 
-/// Lists the projects the key may see.
+/// Lists the projects visible to the API key.
 #[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
-    params(("name" = Option<String>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
-        ("order" = Option<String>, Query)), responses((status = 200, body = Page<Project>)), security(("key" = [])))]
+    params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = [])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["name"], false)?;
     let name = request.parameter("name");
@@ -54,7 +54,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         .await
 }
 
-/// Shows a project.
+/// Returns a project.
 #[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path)),
     responses((status = 200, body = Project)), security(("key" = [])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -70,7 +70,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         .await
 }
 
-/// Shows a project's quota and what is used of it.
+/// Returns a project's quota and usage.
 #[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path)),
     responses((status = 200, body = api::Quota)), security(("key" = [])))]
 pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -83,13 +83,13 @@ pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, index)))
 }
 
-/// A project's quota, and the event that set it.
+/// Returns a project's quota and the index of the event that set it.
 fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Problem> {
     let project = world.projects.projects.get(&id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
     Ok((project.quota_set, api::Quota::of(id, project, world)))
 }
 
-/// Sets a project's quota. With `If-Match`, only if nobody has changed it meanwhile.
+/// Replaces a project's quota. Send `If-Match` to guard against concurrent changes.
 #[utoipa::path(put, path = "/v1/projects/{id}/quota", operation_id = "setQuota", tag = "projects",
     params(("id" = String, Path), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
     responses((status = 200, body = api::Quota)), security(("key" = ["cluster:admin"])))]
@@ -103,7 +103,7 @@ pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) 
     if request.earlier_commit(&body)?.is_none() {
         request.check_if_match(&api::Quota::etag(number, set))?;
     }
-    // The leader compares again when it commits, so that no other change can come in between.
+    // The leader repeats the comparison at commit time, which makes the update atomic.
     let replaces = request.headers.contains_key(header::IF_MATCH).then_some(set);
     let committed = request.commit(&body, QuotaSet { replaces, ..quota }).await?;
     let (set, quota) = request.hub().read(|world| quota_of(world, number))?;

@@ -1,13 +1,14 @@
-//! Providers: the owners of agents, who are paid for what these compute.
+//! Providers, who own agents and are paid for their work.
 
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use axum::body::Body;
 use axum::extract::Path;
+use forge_api::Problem;
 use forge_api::agent::Provider;
+use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, ProviderRequest};
-use forge_api::{Problem, page::Page};
 use forge_event::*;
 
 /// Creates a provider.
@@ -33,8 +34,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Lists providers.
 #[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "agents",
-    params(("name" = Option<String>, Query), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query),
-        ("order" = Option<String>, Query)), responses((status = 200, body = Page<Provider>)),
+    params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Provider>)),
     security(("key" = ["agents:admin"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["name"], false)?;
@@ -48,7 +48,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         .await
 }
 
-/// Shows a provider and its earnings.
+/// Returns a provider and its earnings.
 #[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "agents", params(("id" = String, Path)),
     responses((status = 200, body = Provider)), security(("key" = ["agents:admin"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -1,4 +1,4 @@
-//! Replays a part of the log, for details that only a replay knows: an event's cause, sequence number and ledger entries.
+//! Replays part of the log to recover what it does not store: causes, sequence numbers and ledger entries.
 
 use crate::handle::Hub;
 use crate::ingress::response::{ApiError, history_problem};
@@ -18,15 +18,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// An NDJSON export is sent in chunks of about this size. Units: bytes.
+/// Approximate chunk size of an NDJSON export.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The last turn of a replay.
+/// The last batch of a replay.
 #[derive(Clone, Copy)]
 pub enum ReplayEnd {
-    /// The turn that holds this event.
+    /// The batch that contains this event.
     Including(EventIndex),
-    /// The last turn that ends at or before this event.
+    /// The last batch that ends at or before this event.
     NotPast(EventIndex),
 }
 
@@ -45,7 +45,7 @@ impl ReplayEnd {
     }
 }
 
-/// One replay.
+/// A replay in progress.
 pub struct Replay {
     world: World,
     exporter: Exporter,
@@ -55,10 +55,10 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Starts a replay that renders the events from `from` on.
+    /// Starts a replay that renders the events from `from` onwards.
     ///
     /// # Errors
-    /// If this node cannot read these events, or cannot give the state before them now.
+    /// If this node cannot read the events or cannot currently rebuild the state that precedes them.
     pub async fn new(hub: &Hub, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
         let mut batches = hub.log().read(from).peekable();
         let before = match Pin::new(&mut batches).peek().await {
@@ -74,7 +74,7 @@ impl Replay {
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
     }
 
-    /// Applies the next turn and returns it; `None` behind the last.
+    /// Applies and returns the next batch, or returns `None` at the end.
     async fn next_batch(&mut self) -> Option<Result<EventBatch, ReadError>> {
         let read = match self.batches.next().await? {
             Ok(read) if self.end.is_before(&read.batch) => return None,
@@ -82,12 +82,12 @@ impl Replay {
             Err(error) => return Some(Err(error)),
         };
         self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters());
-        // Other requests share this thread.
+        // Avoid starving other requests on this thread.
         tokio::task::yield_now().await;
         Some(Ok(read.batch))
     }
 
-    /// Replays to the end. Calls `each` with the rendered events of a turn, and with the hash chain's heads before and after it.
+    /// Replays to the end, calling `each` with every batch's rendered events and the log head before and after it.
     ///
     /// # Errors
     /// If history cannot be read.
@@ -103,12 +103,12 @@ impl Replay {
     }
 }
 
-/// The events `from..=to` as NDJSON: one event per line, then a trailer. `to` is rounded down to the end of a turn.
+/// Streams the events `from..=to` as NDJSON, followed by a trailer line. `to` is rounded down to the end of a batch.
 ///
 /// # Errors
-/// As [`Replay::new`], or if too many exports run already.
+/// As for [`Replay::new`], or if too many exports are already running.
 pub async fn ndjson(rest: &RestState, from: EventIndex, to: EventIndex) -> Result<Body, ApiError> {
-    let full = |_| Problem::new(Code::Overloaded, "the node writes as many exports as it may; try again");
+    let full = |_| Problem::new(Code::Overloaded, "the node has reached its limit of concurrent exports; try again");
     let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
     let replay = Replay::new(&rest.hub, from, ReplayEnd::NotPast(to)).await?;
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
@@ -121,7 +121,7 @@ fn chunks(
 ) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
     futures::stream::unfold(Some((rest, replay, export)), |open| async move {
         let (rest, mut replay, export) = open?;
-        // Not held between two chunks, because the client may read slowly.
+        // Released between chunks, because the client may read slowly.
         let _permit = rest.permit_long_read().await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {

@@ -1,4 +1,4 @@
-//! A job's result document, byte for byte.
+//! Serves a job's result document byte for byte.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
@@ -10,10 +10,10 @@ use forge_projections::World;
 use forge_projections::jobs::JobState;
 use std::sync::Arc;
 
-/// The log index it was read at, its digest, and its bytes.
+/// The log index of the read, the document's digest, and the document.
 type Document = (u64, Digest, Arc<[u8]>);
 
-/// Returns the result of a succeeded job.
+/// Returns the result document of a successful job.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
     params(("id" = String, Path), ("version" = Option<u32>, Query)),
     responses((status = 200, description = "The canonical result document", content_type = "application/json"),
@@ -42,7 +42,7 @@ fn document(world: &World, request: &ApiRequest, id: &str, version: Option<u32>)
     if version.is_some_and(|v| v != result.version) {
         return Err(Problem::not_found(format!("version {} of the result of {number}", version.unwrap_or_default())));
     }
-    let missing = || Problem::new(Code::NotSupported, "the log has only the digest of this result");
+    let missing = || Problem::new(Code::NotSupported, "the log stores only the digest of this result");
     let bytes = result.document.clone().ok_or_else(missing)?;
     Ok((world.head.events, result.digest, bytes))
 }

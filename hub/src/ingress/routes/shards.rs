@@ -1,4 +1,4 @@
-//! The shards of a job, and the attempts at them.
+//! A job's shards and their attempts.
 
 use super::attempts::Attempts;
 use crate::ingress::pagination::PageRequest;
@@ -7,17 +7,18 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
+use forge_api::Problem;
+use forge_api::page::{Page, PageParams};
 use forge_api::shard::{Shard, ShardState};
-use forge_api::{Problem, page::Page};
 use forge_event::{EventIndex, Run, ShardId};
 
-/// Shards that a page with a filter looks at. A job may have 2³², of which few may match.
+/// Maximum number of shards scanned for one filtered page. A job can have 2³² shards, few of which may match.
 const SCAN_MAX: u64 = 20_000;
 
-/// Lists the shards of a job that are planned so far.
+/// Lists the shards of a job that have been planned so far.
 #[utoipa::path(get, path = "/v1/jobs/{id}/shards", operation_id = "listShards", tag = "jobs",
-    params(("id" = String, Path), ("state" = Option<String>, Query, description = "States, separated by commas"),
-        ("begun" = Option<bool>, Query, description = "`true`: only shards with an attempt, also if it failed"), ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query), ("order" = Option<String>, Query)),
+    params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
+        ("begun" = Option<bool>, Query, description = "Only shards with at least one attempt"), PageParams),
     responses((status = 200, body = Page<Shard>)), security(("key" = ["jobs:read"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
@@ -26,9 +27,9 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.fixed();
     let (job, count, ended, upto) = view
         .find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, job.ended, EventIndex(w.head.events))))?;
-    // Without a filter, one shard more than the page has tells whether there is a next page.
+    // Without a filter, one extra shard is enough to tell whether there is a next page.
     let window_length = if states.is_some() || begun { SCAN_MAX } else { paging.limit as u64 + 1 };
-    // Page tokens hold shard numbers that start at 1, so that "after 0" is the first page.
+    // Page keys are one-based shard numbers, so that "after 0" selects the first page.
     let (first, last) = paging.window(1, count, window_length);
     if first > last {
         let empty: Page<Shard> = Page { data: Vec::new(), next_page_token: None, as_of_index: upto.0 };
@@ -56,7 +57,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), upto)))
 }
 
-/// Shows a shard with all its attempts.
+/// Returns a shard with all its attempts.
 #[utoipa::path(get, path = "/v1/shards/{id}", operation_id = "getShard", tag = "jobs", params(("id" = String, Path)),
     responses((status = 200, body = Shard)), security(("key" = ["jobs:read"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -72,7 +73,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), upto)))
 }
 
-/// The attempts at one shard up to the returned index.
+/// Returns a shard's attempts and the log index up to which they were read.
 async fn attempts_at(request: &ApiRequest, view: &View, shard: ShardId) -> Result<(Attempts, EventIndex), ApiError> {
     let missing = || Problem::not_found(format!("shard {shard}"));
     let (ended, upto) = view.find(|w| {
@@ -84,15 +85,15 @@ async fn attempts_at(request: &ApiRequest, view: &View, shard: ShardId) -> Resul
     Ok((Attempts::read(&request.rest, shard.job, window, ended, upto).await?, upto))
 }
 
-/// Returns the error output of a failed attempt; empty if it did not fail.
+/// Returns an attempt's error output, which is empty unless the attempt failed.
 #[utoipa::path(get, path = "/v1/shards/{id}/attempts/{n}/log", operation_id = "getAttemptLog", tag = "jobs",
-    params(("id" = String, Path), ("n" = u16, Path, description = "Of the attempt, from 1")),
-    responses((status = 200, description = "At most 4 KiB of text", content_type = "text/plain"),
-        (status = 206, description = "The bytes that `Range` asks for", content_type = "text/plain"),
-        (status = 416, description = "The log has no such bytes")),
+    params(("id" = String, Path), ("n" = u16, Path, description = "Attempt number, starting at 1")),
+    responses((status = 200, description = "Up to 4 KiB of text", body = String, content_type = "text/plain"),
+        (status = 206, description = "The requested range", body = String, content_type = "text/plain"),
+        (status = 416, description = "The range is outside the output")),
     security(("key" = ["jobs:read"])))]
 pub async fn log(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
-    let missing = || Problem::not_found(format!("attempt {n} at shard {id}"));
+    let missing = || Problem::not_found(format!("attempt {n} of shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
     let view = request.view().await?.fixed();
     let (attempts, upto) = attempts_at(&request, &view, shard).await?;

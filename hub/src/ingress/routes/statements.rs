@@ -1,4 +1,4 @@
-//! The history of an account of the ledger.
+//! Ledger entries and statements of one account.
 
 use super::ledger::belongs;
 use super::stream::{self, EventFilter};
@@ -16,13 +16,13 @@ use forge_projections::World;
 use forge_projections::accounting::Account;
 use forge_projections::export::Exported;
 
-/// Events that are read at once.
+/// Number of events read from the log at a time.
 const EVENTS_MAX: usize = 1000;
 const STATEMENT_ENTRIES_MAX: usize = 10_000;
 
-/// Lists the changes of an account, latest first.
+/// Lists an account's entries, newest first.
 #[utoipa::path(get, path = "/v1/ledger/accounts/{id}/entries", operation_id = "listAccountEntries", tag = "ledger",
-    params(("id" = String, Path, description = "As `GET /v1/ledger/accounts` lists it: `project:p3:available`"),
+    params(("id" = String, Path, description = "Account name as returned by `GET /v1/ledger/accounts`, such as `project:p3:available`"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["ledger:read"])))]
 pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -41,11 +41,11 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), head)))
 }
 
-/// Shows the balance of an account at two times, and every change between them.
+/// Returns an account statement for a period: opening balance, entries and closing balance.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits"),
-        ("from" = Option<String>, Query, description = "A time, or a day such as `2026-12-01`. Default: the account's first change"),
-        ("to" = Option<String>, Query, description = "The first time that no longer counts. Default: now"),
+        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry"),
+        ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("format" = Option<String>, Query, description = "`json` or `csv`")),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
     security(("key" = ["ledger:read"])))]
@@ -76,8 +76,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
             }
         }
         if entries.len() > STATEMENT_ENTRIES_MAX {
-            let detail = format!("the account has more than {STATEMENT_ENTRIES_MAX} changes in this time");
-            return Err(Problem::bad_parameter("from", detail).with_fix("ask for a shorter time").into());
+            let detail = format!("the account has more than {STATEMENT_ENTRIES_MAX} entries in this period");
+            return Err(Problem::bad_parameter("from", detail).with_fix("request a shorter period").into());
         }
     }
     entries.reverse();
@@ -97,20 +97,20 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, head)))
 }
 
-/// The account with this id.
+/// Parses an account name.
 ///
 /// # Errors
-/// 404 if there is none that the caller may see.
+/// 404 if it is malformed or the caller is not allowed to see the account.
 fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiError> {
     let missing = || Problem::not_found(format!("account {id}"));
     let account: Account = id.parse().map_err(|_| missing())?;
     let sees_all = request.has_scope(Scope::ClusterAdmin) || request.has_scope(Scope::AuditRead);
     let project = request.requested_project()?.or(request.key_project);
-    let may = |world: &World| sees_all || project.is_some_and(|project| belongs(account, project, world));
-    Ok(view.find(|world| if may(world) { Ok(account) } else { Err(missing()) })?)
+    let is_visible = |world: &World| sees_all || project.is_some_and(|project| belongs(account, project, world));
+    Ok(view.find(|world| if is_visible(world) { Ok(account) } else { Err(missing()) })?)
 }
 
-/// What one event changed about an account.
+/// The effect of one event on an account.
 struct Change {
     index: EventIndex,
     at: Timestamp,
@@ -149,7 +149,7 @@ impl Change {
     }
 }
 
-/// Reads the changes of an account from the log, backwards.
+/// Reads an account's changes from the log, newest first.
 struct History<'r> {
     request: &'r ApiRequest,
     view: &'r View,
@@ -174,7 +174,7 @@ impl<'r> History<'r> {
             Account::EquityIssued => "credits.issued,payout.confirmed",
             _ => "credit.*,payout.confirmed",
         };
-        // Checks that a client ordered are paid by the job. A payment tells that one ended, but not of which shard.
+        // The job pays for the verification it requested. A payment reveals that a spot check finished, but not its shard.
         let filter = EventFilter { job, types: Some(types.into()), project, subject: None, sees_spot_checks: true };
         History { request, view, account: account.to_string(), filter, upto: Some(upto) }
     }
@@ -183,7 +183,7 @@ impl<'r> History<'r> {
         self.upto.is_some()
     }
 
-    /// The next changes, latest first. There may be none among the events read.
+    /// Returns the next changes, newest first. The result can be empty even if more follow.
     async fn next(&mut self) -> Result<Vec<Change>, ApiError> {
         let Some(upto) = self.upto else { return Ok(Vec::new()) };
         let rest = &self.request.rest;

@@ -1,4 +1,4 @@
-//! Pages and streams of events, read from the log: first history, then live events, without a gap.
+//! Pages and streams of events. A stream sends history and then live events, without gaps.
 
 use super::replay::{Replay, ReplayEnd};
 use crate::ingress::request::ApiRequest;
@@ -22,32 +22,32 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::time::Instant;
 
-/// When a client should reconnect: usually, and after `bye`, which asks it to.
+/// SSE reconnection delays: by default, and after a `bye` event.
 const RETRY: Duration = Duration::from_millis(2000);
 const RETRY_BYE: Duration = Duration::from_millis(250);
 
-/// [`page_back`] reads the log in windows. The first one is enough if most events match. Each window is read from the start of
-/// its archive file, so they grow quickly, up to the length of a file.
+/// [`page_back`] reads the log in growing windows. The first suffices if most events match. Each window is read from
+/// the start of its archive segment, so windows grow quickly, up to the size of a segment.
 const BACK_EVENTS_MIN: u64 = 128;
 const BACK_EVENTS_MAX: u64 = 65_536;
 const BACK_GROWTH: u64 = 8;
 
-/// The events that a caller asks for and may see.
+/// Selects the events that a caller requested and is allowed to see.
 #[derive(Clone)]
 pub struct EventFilter {
     pub job: Option<JobId>,
-    /// As in `?type=`: names, and beginnings with `*`.
+    /// In the format of `?type=`.
     pub types: Option<String>,
-    /// `None`: all projects, for auditors.
+    /// `None` selects all projects, for auditors.
     pub project: Option<ProjectId>,
     /// A subject that is not a job.
     pub subject: Option<String>,
-    /// Whether the caller may know which results of an open job are computed again.
+    /// Whether the caller is allowed to see the spot checks of active jobs.
     pub sees_spot_checks: bool,
 }
 
-/// Whether an event tells which results of an open job are computed again, or what came of it. Later attempts at a shard are mostly
-/// such checks, so all of them are hidden until the job ends.
+/// Whether an event reveals a spot check of an active job, or its outcome. Most attempts after the first are spot
+/// checks, so all of them are hidden until the job finishes.
 fn reveals_spot_check(event: &Event, world: &World) -> bool {
     let job = match event {
         Event::SpotCheckChosen(e) => e.job,
@@ -66,7 +66,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         Event::LeaseRevoked(e) if e.attempt > 1 => e.job,
         Event::ShardReportedFailed(e) if e.attempt > 1 => e.job,
         Event::AttemptLogged(e) if e.attempt > 1 => e.job,
-        // No `_`, so that the compiler asks about new events.
+        // No wildcard, so that adding an event type forces a decision here.
         Event::ShardAssigned(_)
         | Event::ResultReceived(_)
         | Event::ResultAccepted(_)
@@ -136,7 +136,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
 }
 
 impl EventFilter {
-    /// The matching events of a turn that come after `after`, without what only a replay knows.
+    /// Renders a batch's matching events after `after`, omitting the fields that require a replay.
     fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Vec<Exported> {
         let takes = |index: EventIndex, event: &Event| {
             let fits = index > after && self.types.as_ref().is_none_or(|t| type_fits(t, event.name()));
@@ -159,7 +159,7 @@ impl EventFilter {
         })
     }
 
-    /// The matching events of a turn that come after `after`.
+    /// Renders a batch's matching events after `after`.
     ///
     /// # Errors
     /// If history cannot be read.
@@ -171,7 +171,7 @@ impl EventFilter {
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
         let mut shown = self.without_replay(view, batch, after);
-        // Only a replay knows the ledger entries of these events.
+        // The ledger entries of these events require a replay.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
             let replay = Replay::new(&rest.hub, first, ReplayEnd::Including(batch.last())).await?;
@@ -187,7 +187,7 @@ impl EventFilter {
         Ok(shown)
     }
 
-    /// The same filter for the index of history, which skips segments without matching events.
+    /// Converts the filter to a history index query, which skips segments without matching events.
     fn search(&self) -> Search {
         let subject = self.subject.clone().map(IndexKey::Subject);
         let terms = [self.job.map(IndexKey::Job), self.project.map(IndexKey::Project), subject];
@@ -201,7 +201,7 @@ impl EventFilter {
         }
     }
 
-    /// True if the filter is for one job, which ends in this turn.
+    /// Whether the filter selects a single job and that job finishes in this batch.
     fn ends_in(&self, batch: &EventBatch) -> bool {
         let ends = |(index, event): (EventIndex, &Event)| {
             let is_end = matches!(event, Event::JobSucceeded(_) | Event::JobFailed(_) | Event::JobCancelled(_));
@@ -211,12 +211,12 @@ impl EventFilter {
     }
 }
 
-/// The name of the cluster in CloudEvents.
+/// Returns the CloudEvents `source` of this cluster.
 pub fn source(rest: &RestState) -> String {
     format!("/clusters/{}", rest.hub.cluster().hex())
 }
 
-/// The first `limit` events after `after` that match, and the index of the last one if there are more.
+/// Returns the first `limit` matching events after `after`, and the index of the last one if more follow.
 ///
 /// # Errors
 /// If history cannot be read.
@@ -238,7 +238,7 @@ pub async fn page(
         if batch.first() > end {
             break;
         }
-        // An exported log has no index: all of it is read, and other requests share this thread.
+        // An exported log has no index and is scanned in full, so avoid starving other requests on this thread.
         tokio::task::consume_budget().await;
         events.extend(filter.of_batch(rest, view, &batch, after).await?);
         if events.len() > limit {
@@ -253,7 +253,8 @@ pub async fn page(
     Ok((events, None))
 }
 
-/// The last `limit` matching events from after `after` to `upto`, latest first, and the index of the last one if there are more.
+/// Returns the last `limit` matching events in `(after, upto]`, newest first, and the index of the last one returned
+/// if more follow.
 ///
 /// # Errors
 /// If history cannot be read.
@@ -267,8 +268,8 @@ pub async fn page_back(
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
     let mut events = Vec::new();
     let mut length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
-    for stretch in rest.hub.event_ranges(after, filter.search()).rev() {
-        let (before, mut upto) = (EventIndex(stretch.start() - 1), upto.min(EventIndex(*stretch.end())));
+    for range in rest.hub.event_ranges(after, filter.search()).rev() {
+        let (before, mut upto) = (EventIndex(range.start() - 1), upto.min(EventIndex(*range.end())));
         while upto > before && events.len() <= limit {
             let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
             let mut window = Vec::new();
@@ -295,21 +296,21 @@ pub async fn page_back(
     Ok((events, last))
 }
 
-/// One client's stream. Invariant: it yields every matching event after the start exactly once, in order.
+/// One client's event stream. It yields every matching event after its start exactly once, in order.
 pub struct EventStream {
     rest: RestState,
     filter: EventFilter,
-    /// The caller's API key. The stream ends when the key is revoked or expires.
+    /// The caller's API key. The stream closes when the key is revoked or expires.
     key: KeyId,
     expires_at: Instant,
-    /// Events up to here have been sent, or do not match.
+    /// Every event up to this index has been sent or filtered out.
     cursor: EventIndex,
     until_terminal: bool,
-    /// While the stream catches up: the turns to read, and the index of the last one.
+    /// While catching up: the batches left to read, and the index of their last event.
     history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
     /// Held while `history` is read.
     reads: Option<[OwnedSemaphorePermit; 2]>,
-    /// Whose concurrency limits apply.
+    /// The project whose concurrency limits apply.
     project: Option<ProjectId>,
     live: Receiver<Arc<CommittedBatch>>,
     ready: VecDeque<Frame>,
@@ -318,10 +319,10 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// A stream of the events after `after`.
+    /// Opens a stream of the events after `after`.
     ///
     /// # Errors
-    /// 429 if the project has too many streams, 503 if the node has.
+    /// 429 if the project has too many open streams, 503 if the node does.
     pub fn new(
         request: &ApiRequest,
         filter: EventFilter,
@@ -333,7 +334,7 @@ impl EventStream {
         let permits = [rest.concurrency.acquire_in_project(project)?, rest.concurrency.acquire_at_node()?];
         rest.hub.metrics().sse_clients.inc();
         let mut stream = EventStream {
-            // Subscribe before reading history: turns committed meanwhile arrive twice, and the cursor skips the second copy.
+            // Subscribe before reading history. Batches committed in between arrive twice, and the cursor drops the duplicate.
             live: rest.hub.subscribe(),
             rest: rest.clone(),
             filter,
@@ -352,7 +353,7 @@ impl EventStream {
         Ok(stream)
     }
 
-    /// Reads history from the cursor on: at the start, and whenever the client was too slow for the live events.
+    /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.
     fn catch_up(&mut self) {
         // The history reader may skip the event that revoked the key.
         let read =
@@ -373,7 +374,7 @@ impl EventStream {
         self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
     }
 
-    /// The server-sent events.
+    /// Converts the stream to server-sent events.
     pub fn frames(self) -> impl futures::Stream<Item = Result<Frame, Infallible>> + Send {
         futures::stream::unfold(self, |mut stream| async move { stream.next().await.map(|frame| (Ok(frame), stream)) })
     }
@@ -409,7 +410,7 @@ impl EventStream {
             match history.next().await {
                 Some(Ok(read)) => self.take(&read.batch).await,
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "an event stream stops: history cannot be read");
+                    tracing::warn!(%error, "closing event stream: failed to read history");
                     self.bye();
                 }
                 None => {
@@ -445,13 +446,13 @@ impl EventStream {
         }
     }
 
-    /// Ends the stream because its job has ended.
+    /// Closes the stream because its job has finished.
     fn end(&mut self) {
         self.ready.push_back(Frame::default().event("end").data(format!("{{\"index\":{}}}", self.cursor)));
         self.has_ended = true;
     }
 
-    /// Ends the stream early; the client may reconnect.
+    /// Closes the stream early and invites the client to reconnect.
     fn bye(&mut self) {
         self.ready
             .push_back(Frame::default().event("bye").retry(RETRY_BYE).data(format!("{{\"index\":{}}}", self.cursor)));

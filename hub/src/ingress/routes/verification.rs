@@ -1,4 +1,4 @@
-//! The settings for checks of results.
+//! Verification settings.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
@@ -6,14 +6,14 @@ use crate::ingress::view::View;
 use axum::body::Body;
 use forge_api::verification::{self, Settings, SettingsPatch};
 
-/// Shows how often results are checked, and how soon agents gain and lose trust.
+/// Returns the verification settings: spot check rates and trust thresholds.
 #[utoipa::path(get, path = "/v1/verification", operation_id = "getVerification", tag = "agents",
     responses((status = 200, body = Settings)), security(("key" = ["agents:admin"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     respond(request.view().await?)
 }
 
-/// Changes some of these settings. They apply at once, also to running jobs.
+/// Updates verification settings. Changes apply immediately, including to running jobs.
 #[utoipa::path(patch, path = "/v1/verification", operation_id = "changeVerification", tag = "agents",
     request_body = SettingsPatch, responses((status = 200, body = Settings)), security(("key" = ["cluster:admin"])))]
 pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
