@@ -1,14 +1,15 @@
-"""What a schema cannot say, for schemathesis."""
+"""Schemathesis hooks for constraints that a schema cannot express."""
 
 import functools
 import itertools
 import os
+import uuid
 
 import requests
 import schemathesis
 from schemathesis.core.parameters import ParameterLocation
 
-# Fields whose faults depend on other fields, or on what the hub has: objects, blobs, agents.
+# Fields whose validity depends on other fields or on the hub's state (objects, blobs, agents).
 RELATED = {
     "submitJob": ("#/spec", "#/shard_cells", "#/verify"),
     "planJob": ("#/spec", "#/shard_cells", "#/verify"),
@@ -21,12 +22,12 @@ RELATED = {
 
 URL = os.environ["FORGE_URL"]
 HEADERS = {"Authorization": f"Bearer {os.environ['FORGE_KEY']}"}
-# Chooses every other request.
-turns = itertools.cycle((True, False))
+# Selects every other request.
+alternate = itertools.cycle((True, False))
 
 
 def oldest(collection, field="id"):
-    """The first object of a list; check.sh made one for most."""
+    """Returns a field of the oldest object in a list. check.sh seeds most lists."""
     joiner = "&" if "?" in collection else "?"
     found = requests.get(f"{URL}/v1/{collection}{joiner}order=asc&limit=1", headers=HEADERS, timeout=10)
     found.raise_for_status()
@@ -35,7 +36,7 @@ def oldest(collection, field="id"):
 
 @functools.cache
 def known_parameters(method, path):
-    """Path parameters of something that exists."""
+    """Returns path parameters that refer to an existing object."""
     collection = path.split("/")[2]
     if collection == "blobs":
         return {"digest": requests.post(f"{URL}/v1/blobs", data=b"a blob", headers=HEADERS, timeout=10).json()["digest"]}
@@ -52,11 +53,11 @@ def known_parameters(method, path):
 
 @schemathesis.hook
 def before_call(ctx, case, kwargs):
-    """Every other request is about something that exists. Page tokens are good only for the list that gave them, and the run's own
-    key must live. Nothing waits for long."""
+    """Points every other request at an existing object, drops page tokens (which are bound to their list), avoids reusing
+    idempotency keys, shortens long polls, and keeps the run's own API key from being revoked."""
     operation = case.operation.definition.raw.get("operationId")
     path = case.meta and case.meta.components.get(ParameterLocation.PATH)
-    if path and path.mode.is_positive and next(turns):
+    if path and path.mode.is_positive and next(alternate):
         known = known_parameters(case.operation.method.lower(), case.operation.path)
         case.path_parameters.update({name: value for name, value in known.items() if name in case.path_parameters})
     if case.query and case.meta and case.meta.generation.mode.is_positive:
@@ -65,26 +66,28 @@ def before_call(ctx, case, kwargs):
         case.query.pop("page_token", None)
         if "wait" in case.query:
             case.query["wait"] = "10ms"
-            case.query.pop("at", None)  # The description says in words that these exclude each other.
+            case.query.pop("at", None)  # Mutually exclusive with `wait`, which the schema cannot express.
+    if case.headers and "Idempotency-Key" in case.headers and case.meta and case.meta.generation.mode.is_positive:
+        case.headers["Idempotency-Key"] = str(uuid.uuid4())
     if operation == "revokeKey":
         case.path_parameters["id"] = "k1"
 
 
 @schemathesis.hook
 def after_call(ctx, case, response):
-    """Cancels new jobs: a project may have so many open ones."""
+    """Cancels new jobs to stay below the project's limit of active jobs."""
     if response.status_code == 201 and case.operation.definition.raw.get("operationId") in ("submitJob", "retryJob"):
         url = f"{URL}/v1/jobs/{response.json()['id']}/cancel"
         cancelled = requests.post(url, headers=HEADERS, timeout=10)
-        if cancelled.status_code != 409:  # It has failed already, for example because of its deadline.
+        if cancelled.status_code != 409:  # The job has already failed, for example by missing its deadline.
             cancelled.raise_for_status()
 
 
 @schemathesis.check
-def refusals_are_described(ctx, response, case):
-    """A request that fits the description is refused only for faults of related fields."""
+def rejections_are_described(ctx, response, case):
+    """A request that matches the description may be rejected only because of a field in RELATED."""
     if response.status_code != 422 or not case.meta or not case.meta.generation.mode.is_positive:
         return
     operation = case.operation.definition.raw.get("operationId")
     faults = [fault for fault in response.json()["errors"] if not fault["pointer"].startswith(RELATED.get(operation, ()))]
-    assert not faults, f"the description allows what the hub refuses: {faults}"
+    assert not faults, f"the description allows a request that the hub rejects: {faults}"
