@@ -200,7 +200,7 @@ impl From<Rejection> for Problem {
         let detail = rejection.to_string();
         match rejection {
             Rejection::Invalid(faults) => Problem::fields(faults),
-            Rejection::NotFound(_) => Problem::new(Code::NotFound, detail),
+            Rejection::NotFound(what) => Problem::not_found(what),
             Rejection::InvalidTransition { .. } => Problem::new(Code::InvalidTransition, detail),
             Rejection::IdempotencyKeyReuse { first } => {
                 Problem::new(Code::IdempotencyKeyReuse, detail).with("first_index", first.0)

@@ -155,7 +155,7 @@ fn gpus_are_counted() {
     scene.deliver(0, job);
     assert_eq!((count(&scene, job), count(&scene, never)), (1, 0), "the next shard follows");
     let why = scene.hub.leader.explain_job(never, false).unwrap();
-    assert_eq!(why.headline, "Waiting: no connected agent has gpu=a100:4");
+    assert_eq!(why.headline, "No connected agent matches gpu=a100:4");
 }
 
 #[test]

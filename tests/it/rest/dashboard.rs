@@ -203,7 +203,7 @@ async fn only_forms_of_the_hub_itself_have_an_effect() {
     let linked = nobody.send(Method::GET, "/jobs", &[("sec-fetch-site", "cross-site")], "").await;
     assert!(linked.status == 200 && linked.text.contains("http-equiv=\"refresh\""), "{}", linked.text);
     let wrong = nobody.send(Method::POST, "/login", &[("sec-fetch-site", "same-origin")], "key=fk_wrong").await;
-    assert!(wrong.status == 401 && wrong.text.contains("an API key looks like"), "{}", wrong.text);
+    assert!(wrong.status == 401 && wrong.text.contains("malformed API key"), "{}", wrong.text);
 }
 
 /// The hub reads such a file only in a converted copy, which is gone when the job ends.
