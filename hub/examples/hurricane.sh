@@ -1,5 +1,6 @@
 #!/bin/sh
-# Estimates losses in Florida from variations of hurricane Andrew, 1992. The track is from NOAA (public domain), the values are made up.
+# Estimates Florida losses from perturbed tracks of Hurricane Andrew (1992).
+# The track is from NOAA (public domain); the exposure values are fictitious.
 set -eu
 cat > andrew.csv << 'T'
 track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Multiplies two matrices of doubles from .npy files.
+# Multiplies two float64 matrices stored as .npy files.
 set -eu
 a=${1:-} b=${2:-}
 if [ -z "$a" ]; then

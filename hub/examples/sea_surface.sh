@@ -1,5 +1,5 @@
 #!/bin/sh
-# Finds patterns in the surface temperature of the Pacific, November to March.
+# Computes EOFs of Pacific sea surface temperature anomalies (November to March).
 set -eu
 if [ ! -f sst_ndjfm_anom.nc ]; then
     python3 -m pip download --quiet --no-deps --dest . eofs==2.0.0

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Transcodes a video to FFV1 and PCM in a mov file, with exactly the same frames and samples.
+# Losslessly transcodes a video to FFV1 and PCM in a MOV container.
 set -eu
 video=${1:-}
 if [ -z "$video" ]; then
@@ -13,7 +13,7 @@ forge job result "$id"
 forge job result "$id" --save transcode > /dev/null
 mv transcode/output transcoded.mov
 echo transcoded.mov
-# A picture with six frames of the video, and below them the same frames of the output.
+# A contact sheet: six input frames above the matching output frames.
 frames=$(forge job result "$id" -o json | sed -E 's/.*"frames":([0-9]+).*/\1/')
 pick="select=not(mod(n\\,$(((frames + 5) / 6)))),scale=240:-2,tile=6x1:padding=4:color=white"
 ffmpeg -nostdin -v error -y -i "$video" -i transcoded.mov \

@@ -73,7 +73,7 @@ impl LocalCluster {
 
     /// A path that nothing uses yet.
     pub fn new_folder(&mut self) -> PathBuf {
-        self.cluster.new_folder("other")
+        self.cluster.new_directory("other")
     }
 
     /// A client of the first node that runs, with the admin key.
@@ -93,7 +93,7 @@ impl LocalCluster {
 
     /// The data folder of a node.
     pub fn folder_of(&self, node: &str) -> &str {
-        expect_ok(self.cluster.node(node)).folder.to_str().expect("temporary folders have UTF-8 names")
+        expect_ok(self.cluster.node(node)).directory.to_str().expect("temporary folders have UTF-8 names")
     }
 
     /// Adds a node and waits until it votes; gives its id.
@@ -147,7 +147,7 @@ impl LocalCluster {
     pub async fn destroy_node(&mut self, node: &str) {
         self.kill_node(node).await;
         let node = self.cluster.nodes.remove(node).expect("there is such a node");
-        std::fs::remove_dir_all(node.folder).expect("a folder can be deleted");
+        std::fs::remove_dir_all(node.directory).expect("a folder can be deleted");
     }
 
     /// Waits until a node is a voter and has caught up.

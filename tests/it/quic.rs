@@ -237,7 +237,7 @@ async fn results_over_a_path_that_loses_datagrams_all_arrive_and_no_lease_is_los
     let log = assignments(&client, &job).await;
     assert_eq!((log.assigned, log.lost), (SHARDS, 0), "every result came in the first attempt");
     let counts = path.counts();
-    assert!(counts.dropped > 0 && counts.overflown == 0, "{counts:?}");
+    assert!(counts.dropped > 0 && counts.overflowed == 0, "{counts:?}");
     path.set_loss(0.0);
     assert_eq!(agent.drain().await, Stopped::Drained);
 }

@@ -1,18 +1,20 @@
-//! The command line.
+//! Top-level commands and global options.
 
 use crate::commands::{agents, blob, cluster, context, job, key, ledger, local, log, project, provider};
-use crate::moment::moment;
-use crate::output::{Colour, Format};
+use crate::output::{Color, Format};
+use crate::time::point_in_time;
 use clap::{Args, Parser, Subcommand};
 
-/// Spreads large computations over many machines, and returns results that you can check
+const GLOBAL: &str = "Global options";
+
+/// Run large computations across many machines, with reproducible, verifiable results
 #[derive(Parser)]
 #[command(name = "forge", version, propagate_version = true, arg_required_else_help = true)]
 #[command(after_help = "Examples:
-  forge dev                                             start a hub with agents on this machine
+  forge dev                                             start a local hub with agents
   forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
-  forge explain last                                    see why the last job waits
-  forge job show j5 --at 18311                          see a job as it was after event 18311
+  forge explain last                                    explain why the latest job is waiting
+  forge job show j5 --at 18311                          show a job as of event 18311
   forge log export all.forge && forge log verify all.forge")]
 pub struct Cli {
     #[command(flatten)]
@@ -21,104 +23,105 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Flags of every command.
+/// Options accepted by every command.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Global {
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t, help_heading = "Global")]
+    #[arg(short, long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     pub output: Format,
-    /// Context with the hub's URLs and key
-    #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = "Global")]
+    /// Saved context to use
+    #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
     pub context: Option<String>,
-    /// URLs of the hub's nodes (overrides the context)
-    #[arg(long, global = true, env = "FORGE_URL", value_delimiter = ',', help_heading = "Global")]
+    /// Comma-separated node URLs (overrides the context)
+    #[arg(long, global = true, env = "FORGE_URL", value_delimiter = ',', help_heading = GLOBAL)]
     pub url: Vec<String>,
     /// API key (overrides the context)
-    #[arg(long, global = true, env = "FORGE_KEY", hide_env_values = true, help_heading = "Global")]
+    #[arg(long, global = true, env = "FORGE_KEY", hide_env_values = true, help_heading = GLOBAL)]
     pub key: Option<String>,
-    /// PEM file of the hub's CA (overrides the context)
-    #[arg(long, global = true, env = "FORGE_CA", help_heading = "Global")]
+    /// Path to the cluster's CA certificate, in PEM format (overrides the context)
+    #[arg(long, global = true, env = "FORGE_CA", help_heading = GLOBAL)]
     pub ca: Option<String>,
-    /// Act for this project (needs cluster:admin)
-    #[arg(long, global = true, value_name = "ID", help_heading = "Global")]
+    /// Act on behalf of another project (requires cluster:admin)
+    #[arg(long, global = true, value_name = "ID", help_heading = GLOBAL)]
     pub in_project: Option<String>,
-    /// Show everything as it was then: after this event of the log, at this time or day, or so long ago (2h)
-    #[arg(long, global = true, value_name = "MOMENT", value_parser = moment, help_heading = "Global")]
+    /// Query a past state: an event index, a timestamp, a date, or a duration such as 2h (two hours ago)
+    #[arg(long, global = true, value_name = "WHEN", value_parser = point_in_time, help_heading = GLOBAL)]
     pub at: Option<String>,
-    /// Do not ask for confirmation
-    #[arg(long, global = true, help_heading = "Global")]
+    /// Skip confirmation prompts
+    #[arg(long, global = true, help_heading = GLOBAL)]
     pub yes: bool,
-    /// Repeat an earlier command with its key, so that it is applied at most once
-    #[arg(long, global = true, value_name = "KEY", help_heading = "Global")]
+    /// Reuse the idempotency key of an earlier command, so that a retry is applied at most once
+    #[arg(long, global = true, value_name = "KEY", help_heading = GLOBAL)]
     pub idempotency_key: Option<String>,
-    /// When to use colours
-    #[arg(long, global = true, value_enum, default_value_t, help_heading = "Global")]
-    pub color: Colour,
-    /// Print more to stderr
-    #[arg(short, long, global = true, help_heading = "Global")]
+    /// Control the use of color in output
+    #[arg(long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
+    pub color: Color,
+    /// Use verbose output
+    #[arg(short, long, global = true, help_heading = GLOBAL)]
     pub verbose: bool,
 }
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Start a hub with agents on this machine, for development
+    /// Start a local hub with agents, for development
     Dev(crate::local::dev::DevOptions),
-    /// Run a job on a cluster of three nodes, kill the leader, and check the result
+    /// Run a job on a three-node cluster, kill the leader midway, and verify the result
     Demo(crate::local::demo::DemoOptions),
-    /// Create, run or recover a hub node on this machine
+    /// Initialize, run or recover a hub node on this machine
     #[command(subcommand)]
     Hub(local::HubVerb),
     /// Enrol or run an agent on this machine
     #[command(subcommand)]
     Agent(local::AgentVerb),
-    /// Submit a job (same as `job submit`)
+    /// Submit a job (alias for `job submit`)
     Submit(job::Submit),
-    /// List jobs (same as `job list`)
+    /// List jobs (alias for `job list`)
     Jobs(job::List),
-    /// Follow a job (same as `job watch`)
+    /// Follow a job's progress (alias for `job watch`)
     Watch(job::IdArgument),
-    /// Explain why a job, shard or agent waits
+    /// Explain why a job, shard or agent is waiting
     Explain(job::IdArgument),
-    /// Show what runs, what waits and why, and how fast, until you press q
+    /// Show a live view of jobs, throughput and latency
     Top,
-    /// Submit, follow and manage jobs
+    /// Submit, inspect and manage jobs
     #[command(subcommand)]
     Job(job::Verb),
-    /// Read, export and verify the event log
+    /// Inspect, export and verify the event log
     #[command(subcommand)]
     Log(log::Verb),
-    /// Show the cluster's nodes, or change them
+    /// Show cluster status and manage nodes
     #[command(after_help = cluster::HELP)]
     Cluster {
         #[command(subcommand)]
         verb: Option<cluster::Verb>,
     },
-    /// List and invite agents, and decide how far they are trusted
+    /// Manage the cluster's agents and their trust levels
     Agents {
         #[command(subcommand)]
         verb: Option<agents::Verb>,
     },
-    /// Manage projects, their quotas and credits
+    /// Manage projects, quotas and credits
     #[command(subcommand)]
     Project(project::Verb),
-    /// Manage providers, who run agents and earn credits
+    /// Manage providers and their payouts
     #[command(subcommand)]
     Provider(provider::Verb),
-    /// Upload and download files of jobs and results
+    /// Upload and download blobs (job inputs and outputs)
     #[command(subcommand)]
     Blob(blob::Verb),
     /// Manage API keys
     #[command(subcommand)]
     Key(key::Verb),
-    /// Show balances of credits, and how they came about
+    /// Show credit balances and statements
     #[command(subcommand)]
     Ledger(ledger::Verb),
-    /// Manage saved hubs and keys
+    /// Manage contexts (saved hub URLs and credentials)
     #[command(subcommand)]
     Context(context::Verb),
-    /// Print completions for a shell
+    /// Generate shell completions
     #[command(after_help = "Examples:\n  forge completions bash > ~/.local/share/bash-completion/completions/forge")]
     Completions {
+        /// Shell to generate completions for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },

@@ -1,4 +1,4 @@
-//! Uploads and downloads of blobs. A broken transfer continues at another node.
+//! Blob uploads and downloads. An interrupted transfer resumes on another node.
 
 use crate::client::Client;
 use crate::fail::{Failure, OTHER};
@@ -10,27 +10,28 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-/// Time for a whole upload, or until a download starts: a node may first have to fetch the blob. The hub has the same limit.
+/// Timeout for a whole upload, or for a download to start (the node may have to fetch the blob first). Matches the
+/// hub's own limit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
-/// Time until the next part of a download.
-const PART_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout between two chunks of a download.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn file_failure(file: &Path, error: &std::io::Error) -> Failure {
     Failure::new(OTHER, "file", format!("{}: {error}", file.display()))
 }
 
 impl Client {
-    /// Uploads a file, and resumes a partial upload; gives the file's length in bytes.
+    /// Uploads a file, resuming a partial upload if there is one. Returns the file size in bytes.
     ///
     /// # Errors
-    /// The hub's problem, that no node responds, or that the file cannot be used.
+    /// Fails if the hub rejects the upload, no node responds, or the file cannot be read.
     pub async fn put_blob(&self, digest: &str, file: &Path) -> Result<u64, Failure> {
         let length = tokio::fs::metadata(file).await.map_err(|e| file_failure(file, &e))?.len();
-        self.at_any_node(RESPONSE_TIMEOUT, async |_| self.put_rest(digest, file, length).await).await?;
+        self.at_any_node(RESPONSE_TIMEOUT, async |_| self.resume_upload(digest, file, length).await).await?;
         Ok(length)
     }
 
-    async fn put_rest(&self, digest: &str, file: &Path, length: u64) -> Result<(), Failure> {
+    async fn resume_upload(&self, digest: &str, file: &Path, length: u64) -> Result<(), Failure> {
         let path = format!("/v1/blobs/{digest}");
         let existing = self.within(RESPONSE_TIMEOUT, self.request_to_current_node(Method::HEAD, &path).send()).await?;
         if existing.status().is_success() {
@@ -47,20 +48,20 @@ impl Client {
             .header("upload-offset", from)
             .body(open);
         let response = self.within(RESPONSE_TIMEOUT, request.send()).await?;
-        checked(response).await.map(drop)
+        error_for_status(response).await.map(drop)
     }
 
-    /// Downloads a blob into a file and checks its digest; gives its length in bytes.
+    /// Downloads a blob to `file` and verifies its digest. Returns its size in bytes.
     ///
     /// # Errors
-    /// The hub's problem, that no node responds, or that the file cannot be used.
+    /// Fails if the hub rejects the request, no node responds, the file cannot be written, or the digest differs.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64, Failure> {
         let partial = file.with_extension("part");
         let (mut hasher, mut at) = (blake3::Hasher::new(), 0u64);
         let mut out = tokio::fs::File::create(&partial).await.map_err(|e| file_failure(&partial, &e))?;
         let received = self.at_any_node(RESPONSE_TIMEOUT, async |failed_count| {
             let before = at;
-            let received = self.get_rest(digest, &mut out, &mut hasher, &mut at).await;
+            let received = self.resume_download(digest, &mut out, &mut hasher, &mut at).await;
             if at > before {
                 *failed_count = 0;
             }
@@ -73,13 +74,13 @@ impl Client {
         out.sync_all().await.map_err(|e| file_failure(&partial, &e))?;
         if hasher.finalize().as_bytes() != &digest.0 {
             drop(tokio::fs::remove_file(&partial).await);
-            return Err(Failure::new(OTHER, "digest-mismatch", "the downloaded bytes do not have the blob's digest"));
+            return Err(Failure::new(OTHER, "digest-mismatch", format!("checksum mismatch in download of {digest}")));
         }
         tokio::fs::rename(&partial, file).await.map_err(|e| file_failure(file, &e))?;
         Ok(at)
     }
 
-    async fn get_rest(
+    async fn resume_download(
         &self,
         digest: &Digest,
         out: &mut tokio::fs::File,
@@ -92,11 +93,11 @@ impl Client {
         }
         let response = self.within(RESPONSE_TIMEOUT, request.send()).await?;
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
-            // The last attempt broke at the end of the blob.
+            // The previous attempt was interrupted after the last byte.
             return Ok(());
         }
-        let mut response = checked(response).await?;
-        while let Some(chunk) = self.within(PART_TIMEOUT, response.chunk()).await? {
+        let mut response = error_for_status(response).await?;
+        while let Some(chunk) = self.within(CHUNK_TIMEOUT, response.chunk()).await? {
             hasher.update(&chunk);
             out.write_all(&chunk).await.map_err(|e| Failure::new(OTHER, "file", e.to_string()))?;
             *at += chunk.len() as u64;
@@ -104,10 +105,10 @@ impl Client {
         Ok(())
     }
 
-    /// Length of a blob; `None` if the project does not have it. Units: bytes.
+    /// Returns the size of a blob in bytes, or `None` if the project does not have it.
     ///
     /// # Errors
-    /// The hub's problem, or that no node responds.
+    /// Fails if the hub rejects the request or no node responds.
     pub async fn stat_blob(&self, digest: &str) -> Result<Option<u64>, Failure> {
         let path = format!("/v1/blobs/{digest}");
         self.at_any_node(RESPONSE_TIMEOUT, async |_| {
@@ -118,10 +119,9 @@ impl Client {
                 status if status.is_success() => {
                     Ok(response.headers().get("content-length").and_then(|v| v.to_str().ok()?.parse().ok()))
                 }
-                // The response to HEAD has no body that could say more.
+                // A HEAD response has no body, so there is no problem document to report.
                 StatusCode::SERVICE_UNAVAILABLE => {
-                    Err(Problem::new(Code::BlobStoreUnavailable, "the nodes that may have the blob do not answer")
-                        .into())
+                    Err(Problem::new(Code::BlobStoreUnavailable, "the blob store is unavailable").into())
                 }
                 status => Err(Problem::new(Code::Internal, format!("the hub responded with {status}")).into()),
             }
@@ -130,7 +130,7 @@ impl Client {
     }
 }
 
-/// The response if it is a success, else the hub's problem.
-async fn checked(response: Response) -> Result<Response, Failure> {
+/// Converts an error response into a [`Failure`].
+async fn error_for_status(response: Response) -> Result<Response, Failure> {
     if response.status().is_success() { Ok(response) } else { Err(problem_of(response).await.into()) }
 }

@@ -1,45 +1,51 @@
-//! Contexts: the URLs and API keys of hubs, stored in `contexts.toml`.
+//! Contexts: named hub URLs and credentials, stored in `contexts.toml`.
 
 use crate::args::Global;
 use crate::fail::Failure;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// URL of a hub on this machine.
+/// The URL used when none is configured.
 const DEFAULT_URL: &str = "http://127.0.0.1:7400";
 
-/// How to reach a cluster.
+/// Connection settings for one cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Context {
-    /// URLs of its nodes, as the user gave them.
+    /// Node URLs entered by the user.
     pub urls: Vec<String>,
-    /// URLs of all nodes, as the cluster last reported them.
+    /// Node URLs most recently advertised by the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub learnt: Vec<String>,
+    pub discovered: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// PEM file of the CA to trust.
+    /// Path to the CA certificate, in PEM format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
 }
 
 impl Context {
-    /// URLs of all known nodes. Those given by the user come first.
+    /// Returns the URLs of all known nodes, those entered by the user first.
     pub fn nodes(&self) -> Vec<String> {
-        let learnt = self.learnt.iter().filter(|url| !self.urls.contains(url));
-        self.urls.iter().chain(learnt).cloned().collect()
+        let discovered = self.discovered.iter().filter(|url| !self.urls.contains(url));
+        self.urls.iter().chain(discovered).cloned().collect()
     }
+}
 
-    /// The output of `forge context show -o json`.
-    pub fn to_value(&self, name: &str) -> Value {
-        json!({"name": name, "url": self.urls.first(), "urls": self.nodes(), "key": self.key, "project": self.project, "ca": self.ca})
-    }
+/// A context as printed by `forge context list` and `forge context show`.
+#[derive(Serialize)]
+pub struct ContextView {
+    pub name: String,
+    pub current: bool,
+    pub url: Option<String>,
+    pub urls: Vec<String>,
+    pub key: Option<String>,
+    pub project: Option<String>,
+    pub ca: Option<PathBuf>,
 }
 
 /// The contents of `contexts.toml`.
@@ -53,18 +59,18 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// `$FORGE_CONFIG_DIR`, else `$XDG_CONFIG_HOME/forge`, else `~/.config/forge`.
-    pub fn folder() -> Result<PathBuf, Failure> {
+    /// Returns the configuration directory: `$FORGE_CONFIG_DIR`, `$XDG_CONFIG_HOME/forge` or `~/.config/forge`.
+    pub fn directory() -> Result<PathBuf, Failure> {
         let set = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
         set("FORGE_CONFIG_DIR")
             .or_else(|| set("XDG_CONFIG_HOME").map(|d| d.join("forge")))
             .or_else(|| set("HOME").map(|d| d.join(".config/forge")))
-            .ok_or_else(|| Failure::usage("there is no home folder for contexts: set FORGE_CONFIG_DIR"))
+            .ok_or_else(|| Failure::usage("could not determine the configuration directory; set FORGE_CONFIG_DIR"))
     }
 
-    /// Reads the file. A missing file has no contexts.
+    /// Loads the file. A missing file is treated as empty.
     pub fn load() -> Result<Contexts, Failure> {
-        let path = Contexts::folder()?.join("contexts.toml");
+        let path = Contexts::directory()?.join("contexts.toml");
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Contexts::default()),
@@ -73,13 +79,13 @@ impl Contexts {
         toml::from_str(&text).map_err(|e| Failure::usage(format!("{}: {}", path.display(), e.message())))
     }
 
-    /// Replaces the file atomically. Only its owner may read it, since it contains keys.
+    /// Replaces the file atomically. It contains API keys, so only its owner can read it.
     fn save(&self) -> Result<(), Failure> {
-        let folder = Contexts::folder()?;
-        let path = folder.join("contexts.toml");
+        let directory = Contexts::directory()?;
+        let path = directory.join("contexts.toml");
         let write = || -> anyhow::Result<()> {
-            std::fs::create_dir_all(&folder)?;
-            let temporary = folder.join(format!("contexts.toml.{}", std::process::id()));
+            std::fs::create_dir_all(&directory)?;
+            let temporary = directory.join(format!("contexts.toml.{}", std::process::id()));
             private(&temporary)?.write_all(toml::to_string(self)?.as_bytes())?;
             std::fs::rename(&temporary, &path)?;
             Ok(())
@@ -87,19 +93,19 @@ impl Contexts {
         write().with_context(|| format!("writing {}", path.display())).map_err(Failure::from)
     }
 
-    /// Changes the file under a lock. It is written only if `change` returns true.
+    /// Applies `change` under a file lock, and saves the result if it returns `true`.
     pub fn change(change: impl FnOnce(&mut Contexts) -> bool) -> Result<(), Failure> {
-        let lock = Contexts::folder().ok().and_then(|folder| {
-            std::fs::create_dir_all(&folder).ok()?;
-            private(&folder.join("contexts.lock")).ok()
+        let lock = Contexts::directory().ok().and_then(|directory| {
+            std::fs::create_dir_all(&directory).ok()?;
+            private(&directory.join("contexts.lock")).ok()
         });
-        // Some file systems have no locks. The file is then changed without one.
+        // Best effort: some file systems do not support locking.
         let _ = lock.as_ref().map(std::fs::File::lock);
         let mut contexts = Contexts::load()?;
         if change(&mut contexts) { contexts.save() } else { Ok(()) }
     }
 
-    /// Adds or replaces a context and makes it the current one.
+    /// Adds or replaces a context and switches to it.
     pub fn save_context(name: &str, context: Context) -> Result<(), Failure> {
         Contexts::change(|contexts| {
             contexts.contexts.insert(name.into(), context);
@@ -108,23 +114,35 @@ impl Contexts {
         })
     }
 
-    /// Saves the URLs that a cluster reported, if they have changed.
+    /// Saves the node URLs advertised by a cluster, if they have changed.
     pub fn save_nodes(name: &str, nodes: Vec<String>) -> Result<(), Failure> {
-        let is_new = |context: &Context| !nodes.is_empty() && context.learnt != nodes;
+        let is_new = |context: &Context| !nodes.is_empty() && context.discovered != nodes;
         if !Contexts::load()?.contexts.get(name).is_some_and(is_new) {
             return Ok(());
         }
-        Contexts::change(|contexts| contexts.contexts.get_mut(name).map(|context| context.learnt = nodes).is_some())
+        Contexts::change(|contexts| contexts.contexts.get_mut(name).map(|context| context.discovered = nodes).is_some())
+    }
+
+    pub fn view(&self, name: &str, context: &Context) -> ContextView {
+        ContextView {
+            name: name.into(),
+            current: self.current.as_deref() == Some(name),
+            url: context.urls.first().cloned(),
+            urls: context.nodes(),
+            key: context.key.clone(),
+            project: context.project.clone(),
+            ca: context.ca.clone(),
+        }
     }
 
     pub fn named(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             let known = self.contexts.keys().cloned().collect::<Vec<_>>().join(", ");
-            let failure = Failure::new(crate::fail::NOT_FOUND, "not-found", format!("there is no context `{name}`"));
+            let failure = Failure::not_found(format!("context `{name}` not found"));
             if known.is_empty() {
-                failure.with_fix("`forge context add NAME --url …`")
+                failure.with_fix("create one with `forge context add NAME --url …`")
             } else {
-                failure.with_fix(format!("contexts: {known}"))
+                failure.with_fix(format!("available contexts: {known}"))
             }
         })
     }
@@ -135,13 +153,13 @@ fn private(path: &Path) -> std::io::Result<std::fs::File> {
     std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// The context of this command. Flags override environment variables, which override the file.
+/// Resolves the context for this command. Flags override environment variables, which override the file.
 pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     let contexts = Contexts::load()?;
     let (name, mut context) = match global.context.as_ref().or(contexts.current.as_ref()) {
         Some(name) => match contexts.contexts.get(name) {
             Some(context) => (name.clone(), context.clone()),
-            // The file may name a current context that was removed by hand.
+            // `current` can be stale if the file was edited by hand.
             None if global.context.is_none() || !global.url.is_empty() => (name.clone(), Context::default()),
             None => (name.clone(), contexts.named(name)?.clone()),
         },
@@ -149,8 +167,8 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     };
     let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
     if !urls.is_empty() {
-        // These URLs may belong to another cluster.
-        (context.urls, context.learnt) = (urls, Vec::new());
+        // These URLs may belong to a different cluster than the discovered ones.
+        (context.urls, context.discovered) = (urls, Vec::new());
     }
     if context.urls.is_empty() {
         context.urls.push(DEFAULT_URL.into());
@@ -174,23 +192,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_reads_back_as_written() {
+    fn contexts_round_trip_through_toml() {
         let context = Context {
             urls: vec!["https://a:7400".into()],
-            learnt: vec!["https://b:7400".into()],
+            discovered: vec!["https://b:7400".into()],
             key: Some("fk".into()),
             project: None,
             ca: Some("ca.pem".into()),
         };
         let contexts = Contexts { current: Some("dev".into()), contexts: [("dev".to_string(), context)].into() };
-        let text = toml::to_string(&contexts).expect("writes");
-        assert_eq!(toml::from_str::<Contexts>(&text).expect("reads"), contexts);
-    }
-
-    #[test]
-    fn a_context_is_shown_with_every_field() {
-        let shown = Context { urls: vec!["http://a".into()], ..Context::default() }.to_value("dev");
-        let names: Vec<&String> = shown.as_object().expect("object").keys().collect();
-        assert_eq!(names, ["name", "url", "urls", "key", "project", "ca"]);
+        let text = toml::to_string(&contexts).expect("contexts serialize");
+        assert_eq!(toml::from_str::<Contexts>(&text).expect("contexts deserialize"), contexts);
     }
 }

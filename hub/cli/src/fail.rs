@@ -1,7 +1,7 @@
-//! Failures of commands, and their exit codes, on which scripts rely.
+//! Command failures and their exit codes. Scripts rely on the codes, so they must not change.
 
 use crate::output::{self, Format};
-use crate::spec_arguments::arguments;
+use forge_api::job::JobState;
 use forge_api::{Code, Problem};
 use owo_colors::Style;
 use serde_json::{Value, json};
@@ -15,142 +15,145 @@ pub const AUTH: u8 = 6;
 pub const CONFLICT: u8 = 7;
 pub const UNAVAILABLE: u8 = 8;
 pub const VERIFICATION: u8 = 9;
-/// A node's storage failed: `EX_IOERR` of sysexits.h.
+/// A node's storage failed (`EX_IOERR` in `sysexits.h`).
 pub const STORAGE_FAILED: u8 = 74;
 pub const TIMED_OUT: u8 = 124;
 pub const INTERRUPTED: u8 = 130;
 
-/// Why a command failed.
+/// Why a command failed: a problem reported by the hub, or an error detected by the CLI.
 #[derive(Debug)]
 pub struct Failure {
     pub exit: u8,
-    /// The problem object; `None` if nothing is to be printed.
-    body: Option<Value>,
+    /// Empty for a failure that prints nothing.
+    code: String,
+    detail: String,
+    fixes: Vec<String>,
+    is_outcome_unknown: bool,
+    idempotency_key: Option<String>,
+    /// The hub's response, if the failure came from the hub.
+    problem: Option<Box<Problem>>,
 }
 
 impl Failure {
-    /// A failure that the CLI detects itself.
+    /// Creates a failure that the CLI detected itself.
     pub fn new(exit: u8, code: &str, detail: impl Into<String>) -> Failure {
-        let (outcome, retryable) = ("not_applied", exit == UNAVAILABLE);
-        let body = json!({
-            "type": format!("/docs/errors/{code}"), "status": null, "code": code, "title": code, "detail": detail.into(),
-            "retryable": retryable, "outcome": outcome, "fix": [],
-        });
-        Failure { exit, body: Some(body) }
+        let (code, detail) = (code.into(), detail.into());
+        Failure {
+            exit,
+            code,
+            detail,
+            fixes: Vec::new(),
+            is_outcome_unknown: false,
+            idempotency_key: None,
+            problem: None,
+        }
     }
 
-    /// The command line is wrong.
+    /// Creates a usage error.
     pub fn usage(detail: impl Into<String>) -> Failure {
         Failure::new(USAGE, "usage", detail)
     }
 
-    /// A failure that prints nothing.
+    pub fn not_found(detail: impl Into<String>) -> Failure {
+        Failure::new(NOT_FOUND, Code::NotFound.name(), detail)
+    }
+
+    /// Creates a failure that only sets the exit code.
     pub fn silent(exit: u8) -> Failure {
-        Failure { exit, body: None }
+        Failure::new(exit, "", "")
     }
 
     pub fn with_fix(mut self, fix: impl Into<String>) -> Failure {
-        if let Some(list) = self.body.as_mut().and_then(|b| b["fix"].as_array_mut()) {
-            list.push(fix.into().into());
+        self.fixes.push(fix.into());
+        self
+    }
+
+    /// Replaces the hub's suggestions, which refer to JSON fields, with `fixes` if there are any.
+    pub fn with_fixes_from(mut self, fixes: impl FnOnce(&Problem) -> Vec<String>) -> Failure {
+        if let Some(fixes) = self.problem.as_deref().map(fixes).filter(|fixes| !fixes.is_empty()) {
+            self.fixes = fixes;
         }
         self
     }
 
-    /// Rewrites what would help as arguments: `add "samples": 1000000` becomes `add samples=1e6`.
-    pub fn for_arguments(mut self) -> Failure {
-        let fixes = self.body.as_mut().and_then(|body| body["fix"].as_array_mut());
-        for fix in fixes.into_iter().flatten() {
-            let field = fix.as_str().and_then(|text| text.strip_prefix("add \"")?.split_once("\": "));
-            // Some go on with other words.
-            let given = field.and_then(|(name, value)| Some(arguments(name, &serde_json::from_str(value).ok()?)));
-            if let Some(given) = given {
-                *fix = format!("add {given}").into();
-            } else if let Some(purpose) = fix.as_str().and_then(|text| text.strip_prefix("set \"allow_wait\": true")) {
-                *fix = format!("add --allow-wait{purpose}").into();
-            }
-        }
+    pub fn with_outcome_unknown(self, is_outcome_unknown: bool) -> Failure {
+        Failure { is_outcome_unknown, ..self }
+    }
+
+    /// Returns whether the request may have been applied.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.is_outcome_unknown
+    }
+
+    /// Suggests a command that retries the request with the same idempotency key.
+    pub fn with_retry_command(mut self, idempotency_key: &str, command: String) -> Failure {
+        self.idempotency_key = Some(idempotency_key.into());
+        self.fixes.insert(0, command);
         self
     }
 
-    /// Sets whether the request was applied: `unknown` or `not_applied`.
-    pub fn with_outcome(mut self, outcome: &str) -> Failure {
-        if let Some(body) = &mut self.body {
-            body["outcome"] = outcome.into();
-        }
-        self
-    }
-
-    /// Whether the request may have been applied.
-    pub fn is_unknown(&self) -> bool {
-        self.body.as_ref().is_some_and(|body| body["outcome"] == "unknown")
-    }
-
-    /// Adds the command that repeats the request with the same Idempotency-Key, so that it is applied at most once.
-    pub fn with_repeat_command(mut self, idempotency_key: &str, command: &str) -> Failure {
-        if let Some(body) = &mut self.body {
-            body["idempotency_key"] = idempotency_key.into();
-            if let Some(fixes) = body["fix"].as_array_mut() {
-                fixes.insert(0, command.into());
-            }
-        }
-        self
-    }
-
-    /// Whether another attempt may succeed.
     pub fn is_retryable(&self) -> bool {
-        self.exit == UNAVAILABLE || self.code() == Code::OffsetMismatch.name()
+        self.exit == UNAVAILABLE || self.code == Code::OffsetMismatch.name()
     }
 
-    pub fn is_silent(&self) -> bool {
-        self.body.is_none()
-    }
-
-    /// The problem's code.
     pub fn code(&self) -> &str {
-        self.body.as_ref().and_then(|b| b["code"].as_str()).unwrap_or_default()
+        &self.code
     }
 
-    /// Prints the failure to stderr: as text, or with `-o json` as the problem object.
+    /// Prints the failure to stderr, as text or, with `-o json`, as a problem document.
     pub fn print(&self, format: Format) {
-        let Some(body) = &self.body else { return };
-        if format.is_json() {
-            output::err(&body.to_string());
+        if self.code.is_empty() {
             return;
         }
-        let text = |name: &str| body[name].as_str().unwrap_or_default();
-        output::marked(
-            Style::new().red().bold(),
-            &format!("error[{}]", text("code")),
-            &format!(": {}", text("detail")),
-        );
-        for error in body["errors"].as_array().into_iter().flatten().skip(1) {
-            let of = |name: &str| error[name].as_str().unwrap_or_default();
-            output::err(&format!("  {}: {}", of("pointer"), of("detail")));
+        if format.is_json() {
+            return output::err(&self.to_json().to_string());
         }
-        for fix in body["fix"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-            output::marked(Style::new().green(), "  help:", &format!(" {fix}"));
+        output::styled(Style::new().red().bold(), &format!("error[{}]", self.code), &format!(": {}", self.detail));
+        // The first field error is already in `detail`.
+        for error in self.problem.iter().flat_map(|problem| &problem.errors).skip(1) {
+            output::err(&format!("  {}: {}", error.pointer, error.detail));
         }
-        if text("outcome") == "unknown" {
-            output::err(
-                "  the request may have been applied: check, or repeat it with the command above, which applies it at most once",
-            );
+        for fix in &self.fixes {
+            output::styled(Style::new().green(), "  help:", &format!(" {fix}"));
         }
-        if let Some(id) = body["request_id"].as_str() {
-            output::err(&format!("  request {id}    docs: /docs/errors/{}", text("code")));
+        if self.is_outcome_unknown {
+            let advice = if self.idempotency_key.is_some() { "; the command above retries it safely" } else { "" };
+            output::err(&format!("  note: the request may have been applied{advice}"));
         }
+        if let Some(id) = self.problem.as_ref().and_then(|problem| problem.more.get("request_id")?.as_str()) {
+            output::err(&format!("  request ID: {id}    docs: /docs/errors/{}", self.code));
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        let Failure { code, detail, .. } = self;
+        let mut document = match &self.problem {
+            Some(problem) => problem.to_value(),
+            None => json!({
+                "type": format!("/docs/errors/{code}"), "status": null, "code": code, "title": code, "detail": detail,
+                "retryable": self.exit == UNAVAILABLE,
+            }),
+        };
+        document["outcome"] = if self.is_outcome_unknown { "unknown" } else { "not_applied" }.into();
+        document["fix"] = self.fixes.clone().into();
+        if let Some(key) = &self.idempotency_key {
+            document["idempotency_key"] = key.as_str().into();
+        }
+        document
     }
 }
 
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Failure {
-        Failure { exit: exit_of(&problem), body: Some(problem.to_value()) }
+        let failure = Failure::new(exit_of(&problem), problem.code.name(), &problem.detail);
+        let is_outcome_unknown = problem.code.outcome() == "unknown";
+        Failure { fixes: problem.fix.clone(), is_outcome_unknown, problem: Some(Box::new(problem)), ..failure }
     }
 }
 
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let detail = self.body.as_ref().and_then(|b| b["detail"].as_str()).unwrap_or_default();
-        write!(f, "{}: {detail}", self.code())
+        write!(f, "{}: {}", self.code, self.detail)
     }
 }
 
@@ -174,12 +177,12 @@ fn exit_of(problem: &Problem) -> u8 {
     }
 }
 
-/// The exit code for a job's final state; `None` for other states.
-pub fn exit_of_state(state: &str) -> Option<u8> {
+/// Returns the exit code for a job in a terminal state, or `None` if the job is still active.
+pub fn exit_of_state(state: JobState) -> Option<u8> {
     match state {
-        "succeeded" => Some(0),
-        "failed" => Some(JOB_FAILED),
-        "cancelled" => Some(JOB_CANCELLED),
+        JobState::Succeeded => Some(0),
+        JobState::Failed => Some(JOB_FAILED),
+        JobState::Cancelled => Some(JOB_CANCELLED),
         _ => None,
     }
 }
@@ -189,15 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_is_given_in_the_form_of_arguments() {
-        let failure = Failure::usage("x").with_fix("add \"option\": \"call\"").with_fix("add \"C\": 1, or not");
-        let failure = failure.with_fix("add \"hist\": {\"edges\": [0.0, 10.0]}");
-        let fixes = failure.for_arguments().body.map(|body| body["fix"].clone());
-        assert_eq!(fixes, Some(json!(["add option=call", "add \"C\": 1, or not", "add hist.edges=0,10"])));
-    }
-
-    #[test]
-    fn exit_codes_are_frozen() {
+    fn exit_codes_are_stable() {
         let all = [
             OTHER,
             USAGE,
@@ -221,7 +216,7 @@ mod tests {
         assert_eq!(exit(Code::UnknownField), 2);
         assert_eq!(exit(Code::Internal), 1);
         assert_eq!(
-            ["succeeded", "failed", "cancelled", "running"].map(exit_of_state),
+            [JobState::Succeeded, JobState::Failed, JobState::Cancelled, JobState::Running].map(exit_of_state),
             [Some(0), Some(3), Some(4), None]
         );
     }

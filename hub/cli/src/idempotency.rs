@@ -1,16 +1,16 @@
-//! Idempotency-Keys. With them a command can be repeated, and each of its requests is still applied only once.
+//! Idempotency keys, which let a whole command be retried without applying any of its requests twice.
 
 use crate::output;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The Idempotency-Keys of a command's requests. Repeating the command with the first key repeats them all.
+/// The idempotency keys of one command. All are derived from the first, so reusing it reproduces them all.
 pub struct IdempotencyKeys {
     first: String,
     used: AtomicUsize,
 }
 
 impl IdempotencyKeys {
-    /// Starts with the key of `--idempotency-key`, or else with a random one.
+    /// Starts from the value of `--idempotency-key`, or from a random key.
     pub fn new(given: Option<String>) -> IdempotencyKeys {
         let random = || forge_event::digest::hex(&rand::random::<[u8; 16]>());
         IdempotencyKeys { first: given.unwrap_or_else(random), used: 0.into() }
@@ -20,7 +20,7 @@ impl IdempotencyKeys {
         &self.first
     }
 
-    /// The key for the next request.
+    /// Returns the key for the next request.
     pub fn next(&self) -> String {
         match self.used.fetch_add(1, Ordering::Relaxed) {
             0 => self.first.clone(),
@@ -28,17 +28,17 @@ impl IdempotencyKeys {
         }
     }
 
-    /// The command line that repeats the current command.
-    pub fn repeat_command(&self) -> String {
+    /// Returns a command line that safely retries the current command.
+    pub fn retry_command(&self) -> String {
         command_line(std::env::args().skip(1), &self.first)
     }
 }
 
-/// A command line with its Idempotency-Key, but without its API key.
+/// Rebuilds a command line, adding the idempotency key and removing the API key.
 fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) -> String {
     let (mut line, mut given) = (String::from("forge"), false);
     while let Some(word) = words.next() {
-        // An API key must not get into logs.
+        // The output may end up in logs.
         if word == "--key" {
             words.next();
         }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_command_has_the_first_key_and_no_secret() {
+    fn retry_command_has_the_idempotency_key_but_no_api_key() {
         let line = |words: &[&str]| command_line(words.iter().map(|w| w.to_string()), "K");
         assert_eq!(
             line(&["submit", "null", "shards=3", "--name", "it's mine", "--key", "fk_secret", "--key=fk_secret"]),

@@ -1,70 +1,76 @@
-//! Finds the object that an argument means: an id such as `j1842`, `last`, or the beginning of a name.
+//! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, a name, or a unique name prefix.
 
-use crate::client::{Client, Request, encode};
-use crate::fail::{Failure, NOT_FOUND};
+use crate::client::{Client, path};
+use crate::fail::Failure;
+use crate::output::join;
 use forge_event::ShardId;
-use serde_json::Value;
+use serde::Deserialize;
 
-/// Names that are listed if several begin with the text.
+/// Maximum number of candidates listed for an ambiguous prefix.
 const CANDIDATES_MAX: usize = 10;
 
-/// A kind of object with ids and a list.
-pub struct ObjectKind {
+/// A REST resource whose objects can be looked up.
+pub struct Resource {
     name: &'static str,
-    /// The first letter of its ids.
+    /// The prefix of its IDs.
     letter: char,
-    /// The field with its name, which is also a filter of the list.
-    named: Option<&'static str>,
+    /// The list filter that matches an object's name, if its objects have names.
+    name_filter: Option<&'static str>,
 }
 
-pub const JOB: ObjectKind = ObjectKind { name: "job", letter: 'j', named: Some("name") };
-pub const PROJECT: ObjectKind = ObjectKind { name: "project", letter: 'p', named: Some("name") };
-pub const PROVIDER: ObjectKind = ObjectKind { name: "provider", letter: 'v', named: Some("name") };
-pub const KEY: ObjectKind = ObjectKind { name: "key", letter: 'k', named: Some("label") };
-pub const AGENT: ObjectKind = ObjectKind { name: "agent", letter: 'a', named: None };
+pub const JOB: Resource = Resource { name: "job", letter: 'j', name_filter: Some("name") };
+pub const PROJECT: Resource = Resource { name: "project", letter: 'p', name_filter: Some("name") };
+pub const PROVIDER: Resource = Resource { name: "provider", letter: 'v', name_filter: Some("name") };
+pub const KEY: Resource = Resource { name: "key", letter: 'k', name_filter: Some("label") };
+pub const AGENT: Resource = Resource { name: "agent", letter: 'a', name_filter: None };
 
-impl ObjectKind {
-    /// The id of the object that `text` means.
+/// The fields that the objects of all resources have in common.
+#[derive(Deserialize)]
+struct Named {
+    id: String,
+    #[serde(alias = "label")]
+    name: Option<String>,
+}
+
+impl Resource {
+    /// Returns the ID of the object that `text` refers to.
     pub async fn find(&self, client: &Client, text: &str) -> Result<String, Failure> {
         if text.strip_prefix(self.letter).is_some_and(|number| number.parse::<u64>().is_ok()) {
             return Ok(text.into());
         }
-        let name = self.name;
-        let missing = |what: String| Failure::new(NOT_FOUND, "not-found", format!("there is no {name}{what}"));
+        let (name, is_job) = (self.name, self.name == JOB.name);
+        let newest = async |filter: &str, value: Option<&str>, count: usize| {
+            let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from))]);
+            Ok::<_, Failure>(client.list::<Named>(&path, count).await?.data)
+        };
         if text == "last" {
-            // For jobs, the last one of the context's own key.
-            let (own, whose) = if name == "job" { ("&key=self", " of this context's API key") } else { ("", "") };
-            let page = client.json(Request::get(format!("/v1/{name}s?limit=1&order=desc{own}"))).await?;
-            let id = page["data"][0]["id"].as_str().map(String::from);
-            return id.ok_or_else(|| missing(format!("{whose} yet")));
+            let last = newest("key", is_job.then_some("self"), 1).await?.pop();
+            let missing =
+                if is_job { "this API key has not submitted any jobs".into() } else { format!("no {name}s found") };
+            return last.map(|last| last.id.clone()).ok_or_else(|| Failure::not_found(missing));
         }
-        let Some(named) = self.named else { return Err(missing(format!(" `{text}`"))) };
-        let exact = format!("/v1/{name}s?limit=1&order=desc&{named}={}", encode(text));
-        if let Some(id) = client.json(Request::get(exact)).await?["data"][0]["id"].as_str() {
-            return Ok(id.into());
+        let not_found = || Failure::not_found(format!("{name} `{text}` not found"));
+        if let Some(exact) = newest(self.name_filter.ok_or_else(not_found)?, Some(text), 1).await?.pop() {
+            return Ok(exact.id.clone());
         }
-        // Only lists of jobs can be searched for the beginning of a name. The others are short.
-        let (beginning, count) =
-            if name == "job" { (Some(text.to_string()), CANDIDATES_MAX) } else { (None, usize::MAX) };
-        let filters = [("order", Some("desc".to_string())), ("name_prefix", beginning)];
-        let page = client.pages(&format!("/v1/{name}s"), &filters, count).await?;
-        let objects = page["data"].as_array().into_iter().flatten();
-        let texts = objects.filter_map(|object: &Value| Some((object["id"].as_str()?, object[named].as_str()?)));
-        let found: Vec<(&str, &str)> = texts.filter(|(_, name)| name.starts_with(text)).collect();
+        // Only jobs support a prefix filter. The other lists are short enough to search locally.
+        let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
+        let mut found = newest("name_prefix", is_job.then_some(text), count).await?;
+        found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
+        found.truncate(CANDIDATES_MAX);
         match found.as_slice() {
-            [(id, _)] => Ok((*id).into()),
-            [] => Err(missing(format!(" `{text}`, and no {name} with a {named} that begins with it"))),
+            [] => Err(not_found()),
+            [only] => Ok(only.id.clone()),
             many => {
                 let candidates =
-                    many.iter().take(CANDIDATES_MAX).map(|(id, name)| format!("{id} ({name})")).collect::<Vec<_>>();
-                let candidates = candidates.join(", ");
-                Err(Failure::usage(format!("several names begin with `{text}`: {candidates}")))
+                    join(many, ", ", |one| format!("{} ({})", one.id, one.name.as_deref().unwrap_or_default()));
+                Err(Failure::usage(format!("`{text}` matches more than one {name}: {candidates}")))
             }
         }
     }
 }
 
-/// The id of the job or shard that `text` means: `j1842.17`, `last.17`, `ocean.17`.
+/// Resolves a job or shard argument, such as `j1842.17`, `last.17` or `ocean.17`.
 pub async fn job_or_shard(client: &Client, text: &str) -> Result<String, Failure> {
     if text.parse::<ShardId>().is_ok() {
         return Ok(text.into());

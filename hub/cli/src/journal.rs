@@ -1,36 +1,35 @@
-//! The ledger as a journal for [hledger](https://hledger.org), from an export of the log.
+//! Converts an NDJSON export of the log into an [hledger](https://hledger.org) journal.
 
-use serde_json::Value;
+use forge_api::event::LogEntry;
 
-/// Converts an export in pieces: each line is an event, and those that move credits become transactions.
+/// A streaming converter. Each event that moves credits becomes one transaction.
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// The beginning of a line whose end has not come yet.
+    /// An incomplete line, carried over to the next chunk.
     rest: Vec<u8>,
 }
 
 impl Journal {
-    /// Transactions of the lines that end in this piece.
-    pub fn convert(&mut self, piece: &[u8]) -> Vec<u8> {
-        self.rest.extend_from_slice(piece);
+    /// Returns the transactions for all lines that `chunk` completes.
+    pub fn convert(&mut self, chunk: &[u8]) -> Vec<u8> {
+        self.rest.extend_from_slice(chunk);
         let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
         let next = self.rest.split_off(end + 1);
         let lines = std::mem::replace(&mut self.rest, next);
-        let events = lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
+        let events =
+            lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogEntry>(line).ok());
         events.filter_map(|event| transaction(&event)).collect::<String>().into_bytes()
     }
 }
 
-/// `None` if the event moves no credits.
-fn transaction(event: &Value) -> Option<String> {
-    let entries = event["data"]["entries"].as_array().filter(|entries| !entries.is_empty())?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_string();
-    let (time, kind, index) = (text(&event["at"]), text(&event["type"]), &event["index"]);
-    let (day, clock) = time.split_once('T').unwrap_or((&time, ""));
-    let about = text(&event["subject"]);
-    let mut lines = format!("{day} * ({index}) {kind} | {about}  ; time:{clock}\n");
-    for entry in entries {
-        lines.push_str(&format!("    {:<32}{:>24} credits\n", text(&entry["account"]), text(&entry["amount"])));
+/// Formats an event as a transaction, or returns `None` if it moves no credits.
+fn transaction(event: &LogEntry) -> Option<String> {
+    let payload = event.payload().filter(|payload| !payload.entries().is_empty())?;
+    let (date, time) = event.at.split_once('T')?;
+    let subject = event.subject.as_deref().unwrap_or_default();
+    let mut lines = format!("{date} * ({}) {} | {subject}  ; time:{time}\n", event.index, event.r#type);
+    for entry in payload.entries() {
+        lines.push_str(&format!("    {:<32}{:>24} credits\n", entry.account, entry.amount));
     }
     lines.push('\n');
     Some(lines)
@@ -50,7 +49,7 @@ mod tests {
             "\n",
         );
         let mut journal = Journal::default();
-        let written: Vec<u8> = export.as_bytes().chunks(50).flat_map(|piece| journal.convert(piece)).collect();
+        let written: Vec<u8> = export.as_bytes().chunks(50).flat_map(|chunk| journal.convert(chunk)).collect();
         let expected = "2026-12-20 * (9) credit.held | j7  ; time:09:00:01.000Z\n    project:p4:available                           \
             -2.500000 credits\n    job:j7:escrow                                   2.500000 credits\n\n";
         assert_eq!(String::from_utf8_lossy(&written), expected);

@@ -1,9 +1,10 @@
-//! The program `forge`. Results go to stdout, everything else to stderr.
+//! The `forge` binary. Results go to stdout; everything else goes to stderr.
 
 #![warn(clippy::print_stdout, clippy::print_stderr, reason = "use `output`, which escapes control characters")]
 
 mod args;
 mod blob_transfer;
+mod body;
 mod client;
 mod commands;
 mod contexts;
@@ -11,29 +12,28 @@ mod fail;
 mod failed_attempts;
 mod idempotency;
 mod ids;
-mod joint_wait;
 mod journal;
 mod local;
-mod moment;
 mod output;
 mod plot;
 mod results;
 mod spec_arguments;
 #[cfg(test)]
 mod tests;
+mod time;
 mod top;
+mod wait_all;
 mod watch;
 
 use args::Cli;
 use clap::Parser;
-use fail::Failure;
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // All TLS in this process uses one cryptography provider.
+    // Use the same crypto provider for all TLS in this process.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
@@ -44,17 +44,13 @@ fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    output::choose_colour(cli.global.color);
+    output::set_color(cli.global.color);
     let format = cli.global.output;
     match commands::run(cli) {
         Ok(code) => ExitCode::from(code),
-        Err(failure) => report(&failure, format),
+        Err(failure) => {
+            failure.print(format);
+            ExitCode::from(failure.exit)
+        }
     }
-}
-
-fn report(failure: &Failure, format: output::Format) -> ExitCode {
-    if !failure.is_silent() {
-        failure.print(format);
-    }
-    ExitCode::from(failure.exit)
 }

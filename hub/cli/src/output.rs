@@ -1,33 +1,34 @@
-//! Everything that the CLI prints: results to stdout, as tables or JSON; hints and errors to stderr.
+//! All terminal output: results go to stdout as tables or JSON; hints and errors go to stderr.
 //!
-//! Names, agents' classes and tools' messages come from other people and may contain control sequences for a terminal.
-//! So all output passes through [`escaped`].
+//! Job names, agent metadata and tool output are untrusted and may contain terminal control sequences, so
+//! everything passes through [`escaped`].
 
-use crate::fail::Failure;
+use crate::body::to_json;
 use comfy_table::{ContentArrangement, Table, presets};
 use forge_api::csv;
 use forge_api::text::is_control;
 use owo_colors::{OwoColorize, Style};
+use serde::Serialize;
 use serde_json::Value;
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 use std::io::{ErrorKind, IsTerminal, Write};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How results are printed.
+/// The output format selected with `-o`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum Format {
-    /// A table
+    /// Human-readable table
     #[default]
     Table,
-    /// A table with more columns
+    /// Table with additional columns
     Wide,
-    /// One JSON document, as in the REST API
+    /// A single JSON document, as returned by the REST API
     Json,
-    /// One JSON document on each line
+    /// Newline-delimited JSON
     Ndjson,
-    /// Only ids, one on each line
+    /// IDs only, one per line
     Id,
-    /// A table for spreadsheets
+    /// Comma-separated values
     Csv,
 }
 
@@ -35,27 +36,31 @@ impl Format {
     pub fn is_json(self) -> bool {
         matches!(self, Format::Json | Format::Ndjson)
     }
+
+    pub fn is_table(self) -> bool {
+        matches!(self, Format::Table | Format::Wide)
+    }
 }
 
-/// When to use colours.
+/// The value of `--color`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
-pub enum Colour {
+pub enum Color {
     #[default]
     Auto,
     Always,
     Never,
 }
 
-/// Sets the use of colours for stdout and stderr. `auto` respects `NO_COLOR` and `CLICOLOR_FORCE`.
-pub fn choose_colour(colour: Colour) {
-    match colour {
-        Colour::Auto => anstream::ColorChoice::Auto.write_global(),
-        Colour::Always => anstream::ColorChoice::Always.write_global(),
-        Colour::Never => anstream::ColorChoice::Never.write_global(),
+/// Configures color for stdout and stderr. `auto` respects `NO_COLOR` and `CLICOLOR_FORCE`.
+pub fn set_color(color: Color) {
+    match color {
+        Color::Auto => anstream::ColorChoice::Auto.write_global(),
+        Color::Always => anstream::ColorChoice::Always.write_global(),
+        Color::Never => anstream::ColorChoice::Never.write_global(),
     }
 }
 
-/// Text with its control characters escaped, such as `\u001b`, so that a terminal shows them. JSON keeps its meaning.
+/// Escapes control characters as `\u001b` and so on. Escaped JSON is still equivalent JSON.
 pub fn escaped(text: &str) -> Cow<'_, str> {
     if !text.contains(is_control) {
         return text.into();
@@ -64,17 +69,22 @@ pub fn escaped(text: &str) -> Cow<'_, str> {
     text.chars().map(shown).collect::<String>().into()
 }
 
-/// Escaped text on one line, for a cell of a table.
+/// Escapes `text` and flattens it to one line, for a table cell.
 pub fn escaped_line(text: &str) -> String {
     escaped(text).replace(['\n', '\t'], " ")
 }
 
-/// Prints to stdout. If stdout is closed, the program ends without an error.
+/// Prints to stdout. Exits quietly if stdout is a closed pipe.
 pub fn out(text: &str) {
     bytes(escaped(text).as_bytes());
 }
 
-/// Prints bytes unchanged to a file or a pipe, and as escaped text to a terminal.
+/// Prints `value` to stdout as one line of JSON.
+pub fn json(value: &impl Serialize) {
+    out(&format!("{}\n", to_json(value)));
+}
+
+/// Prints bytes unchanged to a file or pipe, or as escaped text to a terminal.
 pub fn raw(content: &[u8]) {
     match std::io::stdout().is_terminal() {
         true => out(&String::from_utf8_lossy(content)),
@@ -89,16 +99,16 @@ fn bytes(content: &[u8]) {
 
 /// Prints a line to stderr.
 pub fn err(text: &str) {
-    marked(Style::new(), "", text);
+    styled(Style::new(), "", text);
 }
 
-/// Prints a line to stderr that begins with a coloured `mark`.
-pub fn marked(style: Style, mark: &str, text: &str) {
+/// Prints a line to stderr with a styled prefix.
+pub fn styled(style: Style, prefix: &str, text: &str) {
     // A closed stderr is not an error.
-    let _ = writeln!(anstream::stderr(), "{}{}", escaped(mark).style(style), escaped(text));
+    let _ = writeln!(anstream::stderr(), "{}{}", escaped(prefix).style(style), escaped(text));
 }
 
-/// Prints a question to stderr and reads the answer from stdin. Ctrl-C ends the program.
+/// Prints a prompt to stderr and reads one line from stdin. Ctrl-C exits the process.
 pub fn prompt(question: &str) -> String {
     let mut answer = String::new();
     exit_on_interrupt();
@@ -109,8 +119,8 @@ pub fn prompt(question: &str) -> String {
     }
 }
 
-/// Ends the program on Ctrl-C while this thread reads stdin. Tokio has replaced the signal's default action, and the
-/// runtime of this thread is blocked, so another thread waits for the signal.
+/// Exits on Ctrl-C while this thread is blocked on stdin. Tokio has replaced the default signal handler, and this
+/// thread's runtime cannot run, so a second thread has to wait for the signal.
 fn exit_on_interrupt() {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     let interrupt = {
@@ -130,28 +140,28 @@ fn exit_if_closed(written: std::io::Result<()>) {
     match written {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
         Err(error) => {
-            err(&format!("error[output]: writing to stdout: {error}"));
+            err(&format!("error[output]: failed to write to stdout: {error}"));
             std::process::exit(i32::from(crate::fail::OTHER));
         }
         Ok(()) => {}
     }
 }
 
-/// Prints a hint to stderr, unless the output is for a program.
+/// Prints a hint to stderr, if it is a terminal and the output is human-readable.
 pub fn hint(format: Format, text: &str) {
-    if matches!(format, Format::Table | Format::Wide) && std::io::stderr().is_terminal() {
-        marked(Style::new().dimmed(), text, "");
+    if format.is_table() && std::io::stderr().is_terminal() {
+        styled(Style::new().dimmed(), text, "");
     }
 }
 
-/// Prints the commands to run next to stderr, unless the output is for a program.
+/// Prints suggested commands to stderr, if the output is human-readable.
 pub fn next_steps(format: Format, commands: &[String]) {
-    if matches!(format, Format::Table | Format::Wide) {
+    if format.is_table() {
         err(&format!(" Next:  {}", commands.join("\n        ")));
     }
 }
 
-/// Quotes a word for a shell, if necessary.
+/// Shell-quotes `word` if necessary.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);
     match !word.is_empty() && word.chars().all(plain) {
@@ -160,72 +170,70 @@ pub fn shell_word(word: &str) -> Cow<'_, str> {
     }
 }
 
-/// Whether stderr uses colours.
-pub fn colours_on_stderr() -> bool {
+/// Returns whether color is enabled on stderr.
+pub fn stderr_has_color() -> bool {
     anstream::AutoStream::choice(&std::io::stderr()) != anstream::ColorChoice::Never
 }
 
-/// Columns of a table, or lines of a single object.
-#[derive(Clone, Copy)]
-pub struct Column {
+/// A column of a table of `T`s, or one line of the view of a single `T`. `-o id` prints the first column.
+pub struct Column<T> {
     heading: &'static str,
-    /// `None` for fields of the names in `heading`, a column for each.
-    show: Option<fn(&Value) -> String>,
-    /// Appears only with `-o wide`.
-    wide: bool,
+    render: fn(&T) -> String,
+    is_wide: bool,
+    has_symbol: bool,
 }
 
-pub const fn column(heading: &'static str, show: fn(&Value) -> String) -> Column {
-    Column { heading, show: Some(show), wide: false }
+pub const fn column<T>(heading: &'static str, render: fn(&T) -> String) -> Column<T> {
+    Column { heading, render, is_wide: false, has_symbol: false }
 }
 
-pub const fn wide(heading: &'static str, show: fn(&Value) -> String) -> Column {
-    Column { heading, show: Some(show), wide: true }
+/// Like [`column`], but only shown with `-o wide` and `-o csv`.
+pub const fn wide<T>(column: Column<T>) -> Column<T> {
+    Column { is_wide: true, ..column }
 }
 
-/// A column for each of these fields, separated by spaces. Capitals are for the heading only.
-pub const fn fields(names: &'static str) -> Column {
-    Column { heading: names, show: None, wide: false }
+/// Prefixes a state column with a status symbol, except in CSV.
+pub const fn with_symbol<T>(column: Column<T>) -> Column<T> {
+    Column { has_symbol: true, ..column }
 }
 
-pub const fn wide_fields(names: &'static str) -> Column {
-    Column { heading: names, show: None, wide: true }
+/// A column that shows a field as it appears in the REST API: `field!("SPENT", credits.spent)`.
+macro_rules! field {
+    ($heading:literal, $($field:ident).+) => {
+        $crate::output::column($heading, |row| $crate::output::text(&row.$($field).+))
+    };
 }
+pub(crate) use field;
 
-/// The headings and cells of a row.
-fn cells(format: Format, columns: &[Column], row: &Value) -> Vec<(&'static str, String)> {
-    let mut cells = Vec::new();
-    for column in columns.iter().filter(|column| !column.wide || matches!(format, Format::Wide | Format::Csv)) {
-        match column.show {
-            Some(show) => cells.push((column.heading, show(row))),
-            None => cells.extend(column.heading.split(' ').map(|name| match &*name.to_lowercase() {
-                "state" if format != Format::Csv => (name, state(&row["state"])),
-                field => (name, text(&row[field])),
-            })),
+impl<T> Column<T> {
+    fn cell(&self, format: Format, row: &T) -> String {
+        match (self.render)(row) {
+            cell if format == Format::Csv && cell == NONE => String::new(),
+            cell if format.is_table() && self.has_symbol => state_with_symbol(&cell),
+            cell => cell,
         }
     }
-    cells
 }
 
-/// Prints a page of a list.
-pub fn list(format: Format, page: &Value, columns: &[Column]) {
-    let rows = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
-    match format {
-        Format::Json => out(&format!("{page}\n")),
-        Format::Ndjson => out(&rows.iter().map(|row| format!("{row}\n")).collect::<String>()),
-        Format::Id => out(&rows.iter().map(|row| format!("{}\n", id_of(row))).collect::<String>()),
-        Format::Csv => csv(rows, columns),
-        Format::Table | Format::Wide => table(format, rows, columns),
-    }
+fn visible<T>(format: Format, columns: &[Column<T>]) -> impl Iterator<Item = &Column<T>> {
+    columns.iter().filter(move |column| !column.is_wide || format != Format::Table)
 }
 
-fn table(format: Format, rows: &[Value], columns: &[Column]) {
-    let heading = cells(format, columns, &Value::Null).into_iter().map(|(heading, _)| heading);
-    let rows = rows.iter().map(|row| cells(format, columns, row).into_iter().map(|(_, cell)| cell));
-    out(&format!("{}\n", table_lines(heading, rows).join("\n")));
+/// Prints a list. `-o json` prints `document`, the response that contains `rows`.
+pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize + Borrow<T>], columns: &[Column<T>]) {
+    let headings = visible(format, columns).map(|column| column.heading);
+    let cells = rows.iter().map(|row| visible(format, columns).map(move |column| column.cell(format, row.borrow())));
+    let lines: Vec<String> = match format {
+        Format::Json => return json(document),
+        Format::Ndjson => return rows.iter().for_each(json),
+        Format::Id => cells.filter_map(|mut cells| cells.next()).collect(),
+        Format::Csv => std::iter::once(csv_line(headings.map(str::to_lowercase))).chain(cells.map(csv_line)).collect(),
+        Format::Table | Format::Wide => table_lines(headings, cells),
+    };
+    out(&lines.iter().map(|line| format!("{line}\n")).collect::<String>());
 }
 
-/// The lines of a table, the heading first.
+/// Lays out a table as lines, starting with the header.
 pub fn table_lines<'h, R: Iterator<Item = String>>(
     heading: impl Iterator<Item = &'h str>,
     rows: impl Iterator<Item = R>,
@@ -239,88 +247,60 @@ pub fn table_lines<'h, R: Iterator<Item = String>>(
     table.to_string().lines().map(|line| line.trim_end().to_owned()).collect()
 }
 
-fn csv(rows: &[Value], columns: &[Column]) {
-    let line = |cells: Vec<String>| cells.iter().map(|text| csv::cell(text)).collect::<Vec<_>>().join(",") + "\n";
-    let heading = cells(Format::Csv, columns, &Value::Null).into_iter().map(|(heading, _)| heading.to_lowercase());
-    let mut text = line(heading.collect());
-    for row in rows {
-        let cells = cells(Format::Csv, columns, row).into_iter();
-        text += &line(cells.map(|(_, cell)| if cell == NONE { String::new() } else { cell }).collect());
+fn csv_line(cells: impl Iterator<Item = String>) -> String {
+    cells.map(|text| csv::cell(&text)).collect::<Vec<_>>().join(",")
+}
+
+/// Prints a single object, with one line per column.
+pub fn object<T>(format: Format, object: &(impl Serialize + Borrow<T>), columns: &[Column<T>]) {
+    if !format.is_table() {
+        return list(format, object, std::slice::from_ref(object), columns);
     }
-    out(&text);
+    let line = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object.borrow()));
+    lines(&visible(format, columns).map(line).collect::<Vec<_>>());
 }
 
-/// Prints one object.
-pub fn object(format: Format, body: &Value, fields: &[Column]) {
-    object_of(format, body, &[fields]);
-}
-
-/// Prints one object, whose lines are in several lists.
-pub fn object_of(format: Format, body: &Value, fields: &[&[Column]]) {
-    match format {
-        Format::Json | Format::Ndjson => out(&format!("{body}\n")),
-        Format::Id => out(&format!("{}\n", id_of(body))),
-        Format::Csv => {
-            let columns: Vec<Column> = fields.iter().flat_map(|fields| fields.iter().copied()).collect();
-            csv(std::slice::from_ref(body), &columns);
-        }
-        Format::Table | Format::Wide => {
-            lines(&fields.iter().flat_map(|fields| cells(format, fields, body)).collect::<Vec<_>>());
-        }
-    }
-}
-
-/// Prints names and their values, aligned. Leaves out those without a value.
+/// Prints aligned name-value pairs, skipping empty values.
 pub fn lines(shown: &[(impl AsRef<str>, String)]) {
     let shown: Vec<(&str, &str)> = shown.iter().map(|(name, value)| (name.as_ref(), value.trim_end())).collect();
     let shown = shown.into_iter().filter(|(_, value)| !value.is_empty()).collect::<Vec<_>>();
     let width = shown.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    // Further lines of a value are indented, so that they cannot look like a field.
-    let further = format!("\n{:width$}  ", "");
+    // Continuation lines are indented so that they cannot be mistaken for fields.
+    let continuation = format!("\n{:width$}  ", "");
     out(&shown
         .iter()
-        .map(|(name, value)| format!("{name:<width$}  {}\n", value.replace('\n', &further)))
+        .map(|(name, value)| format!("{name:<width$}  {}\n", value.replace('\n', &continuation)))
         .collect::<String>());
 }
 
-/// What `-o id` prints: a new token, since it is shown only once, or else the id.
-fn id_of(row: &Value) -> &str {
-    let named = ["token", "id", "account", "transfer"].into_iter().find_map(|f| row[f].as_str());
-    named.unwrap_or_default()
-}
+/// The placeholder for a missing value.
+pub const NONE: &str = "—";
 
-/// Stands for a missing value.
-const NONE: &str = "—";
-
-/// A value as text; `—` for null.
-pub fn text(value: &Value) -> String {
-    match value {
+/// Formats a value as it appears in the REST API, but without quotes and brackets.
+pub fn text(value: &impl Serialize) -> String {
+    match to_json(value) {
         Value::Null => NONE.into(),
-        Value::String(text) => text.clone(),
-        Value::Array(list) => list.iter().map(text).collect::<Vec<_>>().join(","),
+        Value::String(text) => text,
+        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
 }
 
-/// A state with a symbol.
-pub fn state(value: &Value) -> String {
-    let word = value.as_str().unwrap_or("—");
-    let ascii = std::env::var("TERM").is_ok_and(|t| t == "dumb");
-    let glyph = match word {
-        "succeeded" | "ready" | "healthy" | "active" | "verified" => "✓",
+/// Formats each item and joins the results with `separator`.
+pub fn join<T>(items: impl IntoIterator<Item = T>, separator: &str, render: impl FnMut(T) -> String) -> String {
+    items.into_iter().map(render).collect::<Vec<_>>().join(separator)
+}
+
+fn state_with_symbol(state: &str) -> String {
+    let symbol = match state {
+        "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
         "failed" | "lost" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" => "–",
         "lagging" | "draining" => "⚠",
         _ => "◌",
     };
-    if ascii { word.into() } else { format!("{glyph} {word}") }
-}
-
-/// Parses a response.
-pub fn parse(bytes: &[u8]) -> Result<Value, Failure> {
-    serde_json::from_slice(bytes)
-        .map_err(|e| Failure::new(crate::fail::OTHER, "bad-answer", format!("the hub's response is not JSON: {e}")))
+    if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }
 }
 
 #[cfg(test)]

@@ -1,10 +1,13 @@
-//! Waiting for jobs and following events. Progress goes to stderr, results to stdout.
+//! Waiting for a job and following event streams. Progress goes to stderr, results to stdout.
 
+use crate::body::{self, Body};
 use crate::client::Request;
-use crate::commands::{CommandResult, Session, job, job_lines};
-use crate::fail::{Failure, INTERRUPTED, OTHER, TIMED_OUT};
-use crate::output::{self, Column, Format, column, fields, text};
+use crate::commands::{CommandResult, Session, job_output};
+use crate::fail::{Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
+use crate::output::{self, Column, Format, column, field, text};
 use eventsource_stream::Eventsource;
+use forge_api::event::CloudEvent;
+use forge_api::job::{Job, JobState};
 use futures::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Map, Value};
@@ -12,37 +15,36 @@ use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest wait of one request.
-pub const POLL: Duration = Duration::from_secs(20);
-/// The hub sends a heartbeat every 15 seconds, so an event stream that is silent for this long is broken.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// Interval between lines of progress, without a terminal.
+/// Maximum duration of one long poll.
+pub const LONG_POLL: Duration = Duration::from_secs(20);
+/// Idle timeout for an event stream. The hub sends a heartbeat every 15 seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+/// Interval between progress lines when stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
-/// The first of them comes sooner. Short jobs print none.
+/// Delay before the first progress line, so that short jobs print none.
 const FIRST_LINE: Duration = Duration::from_secs(1);
-/// Interval between updates of the progress bar.
+/// Interval between progress bar updates.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longer words are cut in tables. Digests and sentences are not. Units: bytes.
+/// Strings without spaces are truncated in tables beyond this length, which leaves digests intact.
 const WORD_BYTES_MAX: usize = 96;
-/// Characters that remain of a cut word.
-const CUT_WORD_CHARS: usize = 32;
+/// Number of characters kept of a truncated string.
+const TRUNCATED_CHARS: usize = 32;
 
-/// Columns of an event.
-pub const EVENT_COLUMNS: &[Column] = &[
-    column("INDEX", |e| text(&e["id"])),
-    fields("TIME"),
-    column("TYPE", |e| event_name(e).into()),
-    fields("SUBJECT"),
-    column("BY KEY", |e| text(&e["authid"])),
-    column("DATA", |e| shortened(&e["data"]).to_string()),
+pub const EVENT_COLUMNS: &[Column<CloudEvent>] = &[
+    field!("INDEX", id),
+    field!("TIME", time),
+    column("TYPE", |event| event.name().into()),
+    field!("SUBJECT", subject),
+    field!("API KEY", authid),
+    column("DATA", |event| shortened(&event.data).to_string()),
 ];
 
-/// Cuts long words, such as a document in hex, for a table.
+/// Truncates long opaque strings, such as hex-encoded documents.
 fn shortened(data: &Value) -> Value {
     match data {
         Value::String(text) if text.len() > WORD_BYTES_MAX && !text.contains(' ') => {
-            let front: String = text.chars().take(CUT_WORD_CHARS).collect();
+            let front: String = text.chars().take(TRUNCATED_CHARS).collect();
             format!("{front}… ({} characters)", text.chars().count()).into()
         }
         Value::Array(items) => items.iter().map(shortened).collect(),
@@ -53,65 +55,49 @@ fn shortened(data: &Value) -> Value {
     }
 }
 
-fn event_name(event: &Value) -> &str {
-    event["type"].as_str().unwrap_or_default().trim_start_matches("hub.forge.").trim_end_matches(".v1")
-}
-
-/// Formats an event on one line.
-pub fn event_line(format: Format, event: &Value) -> String {
+/// Prints an event as one line.
+pub fn print_event(format: Format, event: &Body<CloudEvent>) {
+    let CloudEvent { id, time, subject, data, .. } = &**event;
     match format {
-        Format::Json | Format::Ndjson => format!("{event}\n"),
-        Format::Id => format!("{}\n", text(&event["id"])),
+        Format::Json | Format::Ndjson => output::json(event),
+        Format::Id => output::out(&format!("{id}\n")),
         Format::Table | Format::Wide | Format::Csv => {
-            let (id, time) = (text(&event["id"]), text(&event["time"]));
-            format!(
-                "{id:>8}  {time}  {:<22} {:<10} {}\n",
-                event_name(event),
-                text(&event["subject"]),
-                shortened(&event["data"])
-            )
+            output::out(&format!("{id:>8}  {time}  {:<22} {:<10} {}\n", event.name(), text(subject), shortened(data)));
         }
     }
 }
 
-/// Waits until a job ends or the command's time is over, and prints the job. The exit code tells how the job ended.
+/// Waits until a job finishes or the command times out, then prints the job. The exit code reflects its state.
 pub async fn wait(session: &Session, id: &str) -> CommandResult {
-    let (job, code) = until_end(session, id).await?;
-    job::print(session.global.output, &job);
-    code.ok_or_else(|| timed_out(id))
+    let job = until_finished(session, id).await?;
+    job_output::print(session, &job);
+    exit_of_state(job.state).ok_or_else(|| timed_out(id))
 }
 
 pub fn timed_out(id: &str) -> Failure {
-    Failure::new(TIMED_OUT, "wait-timed-out", format!("{id} has not ended in time; it continues"))
+    Failure::new(TIMED_OUT, "wait-timed-out", format!("timed out waiting for {id}; the job is still active"))
 }
 
-/// Waits until a job ends or the command's time is over. Gives the job, and its exit code if it has ended.
-pub async fn until_end(session: &Session, id: &str) -> Result<(Value, Option<u8>), Failure> {
+/// Shows progress until a job finishes or the command times out, and returns the job's latest state.
+pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
     let mut progress = Progress::new(session.global.output);
-    // A progress bar needs frequent updates. Otherwise the hub responds when the job ends.
-    let poll = if progress.bar.is_some() { POLL_INTERVAL } else { POLL };
-    let ended = poll_until_end(session, id, poll, |job| progress.show(job));
-    let ended = tokio::select! { biased;
+    // Only a progress bar needs frequent updates.
+    let poll = if progress.bar.is_some() { POLL_INTERVAL } else { LONG_POLL };
+    let job = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => None,
-        ended = ended => Some(ended),
+        job = poll_until_finished(session, id, poll, |job| progress.show(job)) => Some(job),
     };
     progress.clear();
-    let Some(ended) = ended else {
-        print_detached(session, id);
-        return Err(Failure::silent(INTERRUPTED));
-    };
-    let job = ended?;
-    let code = job::exit_of(&job);
-    Ok((job, code))
+    job.unwrap_or_else(|| Err(detached(session, id)))
 }
 
-/// Gives a job as it is when it has ended or the command's time is over. Each request waits for `poll` at most.
-pub async fn poll_until_end(
+/// Long-polls a job, for at most `poll` per request, until it finishes or the command times out.
+pub async fn poll_until_finished(
     session: &Session,
     id: &str,
     poll: Duration,
-    mut show: impl FnMut(&Value),
-) -> Result<Value, Failure> {
+    mut on_update: impl FnMut(&Job),
+) -> Result<Body<Job>, Failure> {
     let deadline = session.client.deadline();
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
@@ -119,52 +105,44 @@ pub async fn poll_until_end(
             true => format!("/v1/jobs/{id}"),
             false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", poll.as_millis()),
         };
-        let job = session.client.json(Request { wait: poll, ..Request::get(path) }).await?;
-        show(&job);
-        if job::exit_of(&job).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
-            return Ok(without_meta(job));
+        let job: Body<Job> = session.client.json(Request { wait: poll, ..Request::get(path) }).await?;
+        on_update(&job);
+        if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
+            return Ok(job.without_field("meta"));
         }
     }
 }
 
-fn without_meta(mut job: Value) -> Value {
-    if let Some(job) = job.as_object_mut() {
-        job.remove("meta");
-    }
-    job
-}
-
-/// Follows a job until it ends: with a progress bar, or with `-o json` by printing its events.
+/// Follows a job until it finishes, with a progress bar or, with `-o json`, by printing its events.
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
     if !session.global.output.is_json() {
         return wait(session, id).await;
     }
     let path = format!("/v1/jobs/{id}/events?until=terminal");
-    let mut print = |event: &Value| output::out(&format!("{event}\n"));
-    let followed = events(session, &path, &mut print);
-    tokio::select! {
-        biased;
-        _ = tokio::signal::ctrl_c() => {
-            print_detached(session, id);
-            return Err(Failure::silent(INTERRUPTED));
-        }
-        done = followed => { done?; }
+    let mut print = |event: &Body<CloudEvent>| output::json(event);
+    tokio::select! { biased;
+        _ = tokio::signal::ctrl_c() => return Err(detached(session, id)),
+        done = events(session, &path, &mut print) => { done?; }
     }
-    let job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    Ok(job::exit_of(&job).unwrap_or(OTHER))
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    Ok(exit_of_state(job.state).unwrap_or(OTHER))
 }
 
-fn print_detached(session: &Session, id: &str) {
+/// Handles Ctrl-C while following a job.
+fn detached(session: &Session, id: &str) -> Failure {
     if !session.global.output.is_json() {
-        output::err(&format!("{id} continues.   follow it again: forge watch {id}   stop it: forge job cancel {id}"));
+        output::err(&format!(
+            "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge job cancel {id}`"
+        ));
     }
+    Failure::silent(INTERRUPTED)
 }
 
-/// Passes every event of a stream to `handle` until the hub ends it. Reconnects to another node if the stream breaks.
-pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Value)) -> CommandResult {
+/// Passes each event to `handle` until the hub closes the stream. Resumes on another node if the connection drops.
+pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<CloudEvent>)) -> CommandResult {
     let mut last: Option<String> = None;
     loop {
-        let bytes = session.client.stream(path, "text/event-stream", last.as_deref(), SILENCE_MAX).await?;
+        let bytes = session.client.stream(path, "text/event-stream", last.as_deref(), IDLE_TIMEOUT).await?;
         let mut stream = bytes.eventsource();
         while let Some(Ok(event)) = stream.next().await {
             match event.event.as_str() {
@@ -172,21 +150,19 @@ pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Value
                 "bye" => break,
                 _ => {}
             }
-            if let Ok(body) = serde_json::from_str::<Value>(&event.data)
-                && body["specversion"].is_string()
-            {
+            if let Ok(body) = body::parse(event.data.as_bytes()) {
                 last = Some(event.id.clone());
                 handle(&body);
             }
         }
         if session.global.verbose {
-            output::err("the stream broke; reconnecting");
+            output::err("connection lost; reconnecting");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Progress of a job: a bar on a terminal, otherwise a line from time to time. Nothing is printed for programs.
+/// Progress output: a bar on a terminal, periodic lines otherwise, and nothing with `-o json`.
 pub struct Progress {
     bar: Option<ProgressBar>,
     lines: bool,
@@ -198,37 +174,34 @@ impl Progress {
         let terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
         let bar = (terminal && !format.is_json()).then(|| {
             let bar = ProgressBar::with_draw_target(Some(100), ProgressDrawTarget::stderr());
-            let style = ProgressStyle::with_template(" {bar:16} {pos} %  {wide_msg}");
+            let style = ProgressStyle::with_template(" {bar:16} {pos}%  {wide_msg}");
             bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("█▌·"));
             bar
         });
         Progress { bar, lines: !terminal && !format.is_json(), next_line: Instant::now() + FIRST_LINE }
     }
 
-    fn show(&mut self, job: &Value) {
-        let waiting = job["waiting_reason"]["text"].as_str().map(|why| format!("  {why}")).unwrap_or_default();
-        let state = match job["state"].as_str().unwrap_or_default() {
-            "running" => "",
-            "verifying" => "  verifying: some results are computed again",
-            "reducing" => "  combining the results",
-            other => &format!("  {other}"),
-        };
-        // Only the hub's percentage includes stages that are not planned yet.
-        let percent = job["progress"]["percent"].as_u64().unwrap_or(0);
-        let line = format!("{}{state}{waiting}", job_lines::progress_line(job));
-        if job::exit_of(job).is_none() {
-            self.show_line(percent, &text(&job["id"]), &line);
+    fn show(&mut self, job: &Job) {
+        if exit_of_state(job.state).is_some() {
+            return;
         }
+        let status = match (&job.waiting_reason, job.state) {
+            (Some(reason), state) => format!("  {state}: {}", reason.text),
+            (None, JobState::Running) => String::new(),
+            (None, state) => format!("  {state}"),
+        };
+        // Unlike the shard counts, the hub's percentage includes stages that have not been planned yet.
+        self.show_line(job.progress.percent, &job.id, &format!("{}{status}", job_output::progress_line(job)));
     }
 
-    /// Shows how far `what` is.
-    pub fn show_line(&mut self, percent: u64, what: &str, line: &str) {
+    /// Updates the bar, or prints a line prefixed with `label` if one is due.
+    pub fn show_line(&mut self, percent: u64, label: &str, line: &str) {
         if let Some(bar) = &self.bar {
             bar.set_position(percent);
             bar.set_message(output::escaped_line(line));
         } else if self.lines && Instant::now() >= self.next_line {
             self.next_line = Instant::now() + LINE_INTERVAL;
-            output::err(&format!("{what}: {percent} %, {line}"));
+            output::err(&format!("{label}: {percent}%, {line}"));
         }
     }
 
@@ -245,7 +218,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_table_cuts_long_words_but_not_digests_and_sentences() {
+    fn long_opaque_strings_are_truncated_but_digests_and_prose_are_not() {
         let digest = format!("blake3:{}", "0".repeat(64));
         let detail = "why it failed ".repeat(20);
         let data = json!({"digest": digest, "detail": detail, "document": "7b".repeat(400), "shards": [[0, 7]]});

@@ -1,4 +1,4 @@
-//! Runs the program as scripts do: exit codes, output, and a cluster that is created and changed by commands.
+//! Black-box tests that drive the binary as a script would: exit codes, output, and the cluster lifecycle.
 
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -8,42 +8,42 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// Everything that a test waits for happens within this time on a loaded machine with two cores.
+/// Timeout for anything a test waits for. Generous enough for a loaded two-core machine.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// A temporary folder for contexts and data.
+/// A temporary directory for contexts and data.
 struct Home(TempDir);
 
-/// The result of a command that ended.
-struct Ended {
+/// The outcome of a command that has exited.
+struct Output {
     code: i32,
     stdout: String,
     stderr: String,
 }
 
-impl Ended {
-    /// Checks the exit code.
+impl Output {
+    /// Asserts the exit code.
     #[track_caller]
-    fn with(self, code: i32) -> Ended {
+    fn with(self, code: i32) -> Output {
         assert_eq!(self.code, code, "exit code; stdout: {}; stderr: {}", self.stdout, self.stderr);
         self
     }
 
-    /// Checks that stderr contains a text.
+    /// Asserts that stderr contains `text`.
     #[track_caller]
-    fn and_error(self, text: &str) -> Ended {
-        assert!(self.stderr.contains(text), "`{text}` is not in stderr: {}", self.stderr);
+    fn and_error(self, text: &str) -> Output {
+        assert!(self.stderr.contains(text), "`{text}` not found in stderr: {}", self.stderr);
         self
     }
 }
 
 impl Home {
     fn new() -> Home {
-        Home(tempfile::tempdir().expect("a temporary folder"))
+        Home(tempfile::tempdir().expect("a temporary directory"))
     }
 
     fn path(&self, name: &str) -> String {
-        self.0.path().join(name).to_str().expect("temporary folders have UTF-8 names").into()
+        self.0.path().join(name).to_str().expect("temporary directories have UTF-8 names").into()
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -55,19 +55,20 @@ impl Home {
         command
     }
 
-    /// Runs a command until it ends.
-    fn run(&self, arguments: &[&str]) -> Ended {
-        let output = self.command(arguments).output().expect("the program starts");
+    /// Runs a command to completion.
+    fn run(&self, arguments: &[&str]) -> Output {
+        let output = self.command(arguments).output().expect("the process starts");
         let text = |bytes| String::from_utf8(bytes).expect("the output is UTF-8");
-        let code = output.status.code().expect("the program was not killed");
-        Ended { code, stdout: text(output.stdout), stderr: text(output.stderr) }
+        let code = output.status.code().expect("the process was not killed");
+        Output { code, stdout: text(output.stdout), stderr: text(output.stderr) }
     }
 
-    /// Runs a command that must succeed; gives the JSON that it prints.
+    /// Runs a command that must succeed, and returns its JSON output.
     #[track_caller]
     fn json(&self, arguments: &[&str]) -> Value {
-        let ended = self.run(&[arguments, &["-o", "json"]].concat()).with(0);
-        serde_json::from_str(&ended.stdout).unwrap_or_else(|e| panic!("{arguments:?} printed {:?}: {e}", ended.stdout))
+        let output = self.run(&[arguments, &["-o", "json"]].concat()).with(0);
+        serde_json::from_str(&output.stdout)
+            .unwrap_or_else(|e| panic!("{arguments:?} printed {:?}: {e}", output.stdout))
     }
 
     /// Repeats a command until its JSON satisfies `condition`.
@@ -79,43 +80,43 @@ impl Home {
             if condition(&body) {
                 return;
             }
-            assert!(Instant::now() < deadline, "waited in vain for {what}: {body}");
+            assert!(Instant::now() < deadline, "timed out waiting for {what}: {body}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Starts a command that keeps running.
+    /// Spawns a long-running command.
     fn start(&self, arguments: &[&str]) -> Running {
         self.start_with_log(arguments, Stdio::null())
     }
 
     fn start_with_log(&self, arguments: &[&str], log: Stdio) -> Running {
         let child = self.command(arguments).stdout(Stdio::piped()).stderr(log).spawn();
-        let mut child = child.expect("the program starts");
+        let mut child = child.expect("the process starts");
         let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
         Running { child, stdout }
     }
 }
 
-/// A running program; killed when dropped.
+/// A running process that is killed on drop.
 struct Running {
     child: Child,
     stdout: BufReader<ChildStdout>,
 }
 
 impl Running {
-    /// The next line of stdout, as JSON.
+    /// Reads the next line of stdout as JSON.
     fn line(&mut self) -> Value {
         let mut line = String::new();
         self.stdout.read_line(&mut line).expect("stdout can be read");
         serde_json::from_str(&line).unwrap_or_else(|e| panic!("{line:?}: {e}"))
     }
 
-    /// Sends a signal and gives the exit code.
-    fn end_with(mut self, signal: &str) -> Option<i32> {
+    /// Sends a signal and returns the exit code.
+    fn stop_with(mut self, signal: &str) -> Option<i32> {
         let kill = Command::new("kill").args([signal, &self.child.id().to_string()]).status().expect("kill runs");
         assert!(kill.success(), "kill {signal} failed: {kill}");
-        self.child.wait().expect("the program ends").code()
+        self.child.wait().expect("the process exits").code()
     }
 }
 
@@ -127,7 +128,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn every_result_of_a_command_has_its_exit_code() {
+fn each_outcome_has_its_exit_code() {
     let home = Home::new();
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
@@ -147,18 +148,18 @@ fn every_result_of_a_command_has_its_exit_code() {
     for follower in [&["job", "events", &endless, "--follow"][..], &["job", "watch", &endless], &["log", "tail"]] {
         let mut follows = home.start(&[follower, &["-o", "json"]].concat());
         assert_eq!(follows.line()["specversion"], "1.0", "the first line of {follower:?}");
-        assert_eq!(follows.end_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
+        assert_eq!(follows.stop_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
     }
     assert_eq!(home.json(&["job", "show", "last"])["id"], *endless, "Ctrl-C must not cancel the job");
-    // Without a terminal, `top` prints one picture.
-    let picture = home.run(&["top"]).with(0).stdout;
-    assert!(picture.contains(&endless) && picture.contains("of 1 agent at work"), "{picture}");
+    // Without a terminal, `top` prints a single snapshot.
+    let snapshot = home.run(&["top"]).with(0).stdout;
+    assert!(snapshot.contains(&endless) && snapshot.contains("of 1 agent busy"), "{snapshot}");
     let interrupted = interrupt_at_prompt(home.command(&["job", "cancel", &endless]));
-    assert_eq!(interrupted, Some(130), "exit code after Ctrl-C at the question");
+    assert_eq!(interrupted, Some(130), "exit code after Ctrl-C at the prompt");
     home.run(&["job", "result", &endless]).with(7);
     home.run(&["job", "cancel", &endless]).with(0);
     home.run(&["job", "wait", &endless]).with(4);
-    // Several jobs give one table. A failed one decides about the exit code.
+    // Several jobs are printed as one table, and a failed job determines the exit code.
     home.run(&["job", "wait", "--name", "qui", "--since", "1h"]).with(0);
     home.run(&["job", "wait", "quick", &endless]).with(4);
     let table = home.run(&["job", "wait", "quick", &failed, &endless, "-o", "csv"]).with(3).stdout;
@@ -171,13 +172,13 @@ fn every_result_of_a_command_has_its_exit_code() {
         home.run(&[noun, "show", "last"]).with(0);
     }
     home.run(&["project", "show", "de"]).with(2).and_error("demo").and_error("default");
-    // The hub reads the uploaded file, and finds that it is no array.
+    // The hub reads the uploaded file and rejects it as not being an array.
     std::fs::write(home.path("a.npy"), "not an array").expect("the file can be written");
     let file = format!("A=@{}", home.path("a.npy"));
     home.run(&["submit", "blas", "op=syrk", "dtype=f64", &file]).with(2).and_error("NUMPY");
     home.run(&["submit", "blas", "op=syrk", "dtype=f64", "A=@missing.npy"]).with(1).and_error("missing.npy");
     let missing = home.run(&["job", "show", "j999999", "-o", "json"]).with(5);
-    let problem: Value = serde_json::from_str(&missing.stderr).expect("stderr is the problem alone");
+    let problem: Value = serde_json::from_str(&missing.stderr).expect("stderr is a single problem document");
     assert_eq!(problem["code"], "not-found", "{problem}");
 
     let other = home.path("other");
@@ -185,14 +186,14 @@ fn every_result_of_a_command_has_its_exit_code() {
     let mut second = home.start(&another);
     assert_eq!(second.line()["context"], "dev-2", "the first hub keeps its context");
     assert_eq!(home.json(&["job", "show", &endless, "--context", "dev"])["state"], "cancelled");
-    assert_eq!(second.end_with("-TERM"), Some(0), "exit code after SIGTERM");
+    assert_eq!(second.stop_with("-TERM"), Some(0), "exit code after SIGTERM");
     // The context `dev` belongs to the first hub.
     home.run(&[&another[..], &["--context", "dev"]].concat()).with(2);
     assert_eq!(home.start(&[&another[..], &["--context", "two"]].concat()).line()["context"], "two");
-    assert_eq!(dev.end_with("-TERM"), Some(0), "exit code after SIGTERM");
+    assert_eq!(dev.stop_with("-TERM"), Some(0), "exit code after SIGTERM");
 }
 
-/// Runs a command in a terminal and types Ctrl-C when it asks a question; gives its exit code.
+/// Runs a command in a pseudo-terminal, presses Ctrl-C at its prompt, and returns the exit code.
 fn interrupt_at_prompt(command: Command) -> Option<i32> {
     let words = [command.get_program()].into_iter().chain(command.get_args());
     let line = words.map(|word| word.to_str().expect("arguments are UTF-8")).collect::<Vec<_>>().join(" ");
@@ -210,7 +211,7 @@ fn interrupt_at_prompt(command: Command) -> Option<i32> {
     let mut child = terminal.spawn().expect("`script` of util-linux provides a terminal");
     let mut keyboard = child.stdin.take().expect("stdin is piped");
     let mut screen = BufReader::new(child.stdout.take().expect("stdout is piped"));
-    // The question ends with `? This cannot be undone. [y/N]`.
+    // The prompt ends with `? This cannot be undone. [y/N]`.
     screen.read_until(b'?', &mut Vec::new()).expect("the command asks");
     screen.read_until(b']', &mut Vec::new()).expect("the command asks");
     std::io::Write::write_all(&mut keyboard, b"\x03").expect("Ctrl-C can be typed");
@@ -218,13 +219,13 @@ fn interrupt_at_prompt(command: Command) -> Option<i32> {
     while child.try_wait().expect("the terminal can be waited for").is_none() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
     }
-    // If Ctrl-C has no effect, the end of the input answers the question.
+    // If Ctrl-C had no effect, end of input dismisses the prompt.
     drop(keyboard);
-    child.wait().expect("the terminal ends").code()
+    child.wait().expect("the terminal exits").code()
 }
 
 #[test]
-fn last_means_the_last_job_of_the_contexts_key() {
+fn last_resolves_to_the_latest_job_of_the_api_key() {
     let home = Home::new();
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
@@ -238,17 +239,17 @@ fn last_means_the_last_job_of_the_contexts_key() {
     assert_eq!(home.json(&["job", "show", "last"])["id"], mine);
     assert_eq!(home.json(&["job", "show", "last", "--key", &key])["id"], theirs);
     let token = home.run(&["agents", "invite", "--provider", "last", "-o", "id"]).with(0).stdout;
-    assert!(token.starts_with("fa_"), "`-o id` does not print the token, but {token}");
+    assert!(token.starts_with("fa_"), "`-o id` should print the token, got {token}");
 
-    // `--type` selects before `-n` counts: there are other events between these two and after them.
-    home.run(&["job", "wait", theirs.as_str().expect("ids are text")]).with(0);
+    // `--type` filters before `-n` counts: there are other events between and after these two.
+    home.run(&["job", "wait", theirs.as_str().expect("IDs are strings")]).with(0);
     let tail = home.json(&["log", "tail", "-n", "2", "--type", "job.submitted", "--no-follow"]);
     let subjects: Vec<&Value> = tail["data"].as_array().expect("a list").iter().map(|e| &e["subject"]).collect();
     assert_eq!(subjects, [&mine, &theirs]);
 }
 
 #[test]
-fn an_unknown_outcome_prints_the_command_to_repeat() {
+fn unknown_outcome_prints_a_retry_command() {
     let home = Home::new();
     let server = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}", server.local_addr().expect("the server has an address"));
@@ -258,13 +259,13 @@ fn an_unknown_outcome_prints_the_command_to_repeat() {
             let _ = connection.and_then(|mut connection| std::io::Read::read(&mut connection, &mut [0; 4096]));
         }
     });
-    let ended = home.run(&["submit", "null", "shards=1", "--url", &url, "--key", "fk_secret"]).with(8);
-    assert!(!ended.stderr.contains("fk_secret"), "stderr contains the key: {}", ended.stderr);
-    ended.and_error(&format!("forge submit null shards=1 --url {url} --idempotency-key "));
+    let output = home.run(&["submit", "null", "shards=1", "--url", &url, "--key", "fk_secret"]).with(8);
+    assert!(!output.stderr.contains("fk_secret"), "stderr contains the key: {}", output.stderr);
+    output.and_error(&format!("forge submit null shards=1 --url {url} --idempotency-key "));
 }
 
 #[test]
-fn a_changed_log_does_not_verify() {
+fn tampered_log_fails_verification() {
     let home = Home::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/log.forge");
     let log = std::fs::read(golden).expect("the golden log can be read");
@@ -282,7 +283,7 @@ fn a_changed_log_does_not_verify() {
     let removed = [&log[..third.start], &log[third.end..]].concat();
     let cases = [
         ("a flipped bit", "checksum", flipped),
-        ("a missing end", "truncated", log[..fourth.end].to_vec()),
+        ("a truncated file", "truncated", log[..fourth.end].to_vec()),
         ("swapped frames", "chain", swapped),
         ("a removed frame", "chain", removed),
     ];
@@ -291,8 +292,8 @@ fn a_changed_log_does_not_verify() {
     assert_eq!(home.json(&["log", "verify", &file])["ok"], true);
     for (change, code, changed) in cases {
         std::fs::write(&file, changed).expect("the log can be written");
-        let ended = home.run(&["log", "verify", &file, "-o", "json"]).with(9);
-        let report: Value = serde_json::from_str(&ended.stdout).expect("stdout is one JSON document");
+        let output = home.run(&["log", "verify", &file, "-o", "json"]).with(9);
+        let report: Value = serde_json::from_str(&output.stdout).expect("stdout is one JSON document");
         assert_eq!((&report["ok"], &report["error"]["code"]), (&json!(false), &json!(code)), "{change}: {report}");
         for field in ["index", "batch", "offset", "last_good_index"] {
             assert!(report["error"][field].is_u64(), "{change}: no {field} in {report}");
@@ -301,34 +302,34 @@ fn a_changed_log_does_not_verify() {
 }
 
 #[test]
-fn a_cluster_is_created_grown_shrunk_and_recovered_by_commands() {
+fn cluster_can_be_created_resized_and_recovered() {
     let home = Home::new();
-    let folders = ["d1", "d2", "d3"].map(|name| home.path(name));
+    let directories = ["d1", "d2", "d3"].map(|name| home.path(name));
     let listen = ["--listen", "127.0.0.1:0"];
-    let init = |folder: &str, more: &[&str]| {
-        home.run(&[&["hub", "init", "--data", folder, "-o", "json"], &listen[..], more].concat())
+    let init = |directory: &str, more: &[&str]| {
+        home.run(&[&["hub", "init", "--data", directory, "-o", "json"], &listen[..], more].concat())
     };
-    let run = |folder: &str| {
-        let mut node = home.start(&["hub", "run", "--data", folder, "-o", "json"]);
+    let run = |directory: &str| {
+        let mut node = home.start(&["hub", "run", "--data", directory, "-o", "json"]);
         let ready = node.line();
         assert_eq!((&ready["ready"], ready.get("key")), (&json!(true), None), "{ready}");
         (node, ready["url"].as_str().expect("a node has a URL").to_owned())
     };
-    let next_steps = home.run(&[&["hub", "init", "--data", &folders[0]], &listen[..]].concat()).with(0).stderr;
+    let next_steps = home.run(&[&["hub", "init", "--data", &directories[0]], &listen[..]].concat()).with(0).stderr;
     // A second `init` must not overwrite the node.
-    init(&folders[0], &[]).with(2);
-    let (first, url) = run(&folders[0]);
-    let ca = format!("{}/ca.pem", folders[0]);
+    init(&directories[0], &[]).with(2);
+    let (first, url) = run(&directories[0]);
+    let ca = format!("{}/ca.pem", directories[0]);
     let plain = url.replace("https:", "http:");
     for (arguments, code, help) in [
         (&["--url", &url][..], 8, "--ca DIR/ca.pem"),
-        (&["--url", &plain], 8, "write https://"),
+        (&["--url", &plain], 8, "use https://"),
         (&["--url", &url, "--ca", &ca], 6, "FORGE_KEY"),
-        (&["--url", "https://a:b:c"], 2, "not a URL"),
+        (&["--url", "https://a:b:c"], 2, "invalid URL"),
     ] {
         home.run(&[&["cluster"], arguments].concat()).with(code).and_error(help);
     }
-    // The commands for the other terminal.
+    // Run the commands that `hub init` suggested for a second terminal.
     let printed: Vec<&str> = next_steps.lines().filter_map(|line| line.trim().strip_prefix("forge ")).collect();
     assert_eq!(printed.len(), 2, "`hub init` prints how to add a context and credits: {next_steps}");
     for command in printed {
@@ -348,60 +349,60 @@ fn a_cluster_is_created_grown_shrunk_and_recovered_by_commands() {
         members.iter().find(|m| m["id"] == id).cloned().unwrap_or_default()
     };
     let joined = token(&["cluster", "add"]);
-    init(&folders[1], &["--join", &joined]).with(0);
-    init(&folders[2], &["--join", &joined]).with(6).and_error("enrolment-spent");
-    assert!(!Path::new(&folders[2]).exists(), "a refused join leaves a folder");
-    let (second, _) = run(&folders[1]);
+    init(&directories[1], &["--join", &joined]).with(0);
+    init(&directories[2], &["--join", &joined]).with(6).and_error("enrolment-spent");
+    assert!(!Path::new(&directories[2]).exists(), "a rejected join must not leave a directory behind");
+    let (second, _) = run(&directories[1]);
     home.wait_for(&["cluster", "status"], "n2 to follow", |body| member(body, "n2")["role"] == "follower");
     assert_eq!(home.json(&["cluster", "transfer", "n2"])["leader"], "n2");
-    // The context contains only n1, which now is a follower.
+    // The context contains only n1, which is now a follower.
     assert_eq!(home.json(&["cluster", "transfer", "n1"])["leader"], "n1");
     let replacement = token(&["cluster", "replace", "n2", "--yes"]);
-    init(&folders[2], &["--join", &replacement]).with(0);
-    let (third, _) = run(&folders[2]);
+    init(&directories[2], &["--join", &replacement]).with(0);
+    let (third, _) = run(&directories[2]);
     home.wait_for(&["cluster", "status"], "n3 to follow", |body| member(body, "n3")["role"] == "follower");
     home.wait_for(&["cluster", "status"], "the removal of n2", |body| member(body, "n2").is_null());
-    assert_eq!(second.end_with("-TERM"), Some(0), "exit code of the removed node");
+    assert_eq!(second.stop_with("-TERM"), Some(0), "exit code of the removed node");
     home.run(&["cluster", "remove", "n9", "--yes"]).with(5);
 
-    // The leader hands over to n3 when it ends. The client has learnt n3's URL from earlier responses.
-    assert_eq!(first.end_with("-TERM"), Some(0), "exit code of the leader");
+    // The leader hands over to n3 on shutdown. The client discovered n3's URL from earlier responses.
+    assert_eq!(first.stop_with("-TERM"), Some(0), "exit code of the leader");
     home.wait_for(&["cluster"], "n3 to lead", |body| body["leader"] == "n3");
     drop(third);
-    std::fs::remove_dir_all(&folders[2]).expect("the data of n3 can be deleted");
+    std::fs::remove_dir_all(&directories[2]).expect("the data of n3 can be deleted");
     home.run(&["job", "wait", "j1", "--timeout", "1s"]).with(8).and_error(&url).and_error("refused");
-    let recovered = home.json(&["hub", "recover", "--data", &folders[0]]);
+    let recovered = home.json(&["hub", "recover", "--data", &directories[0]]);
     assert_eq!(recovered["removed"], json!(["n3"]), "{recovered}");
-    let (_first, _) = run(&folders[0]);
+    let (_first, _) = run(&directories[0]);
     home.wait_for(&["cluster"], "n1 to lead", |body| body["leader"] == "n1");
     let log = home.path("log.forge");
     home.run(&["log", "export", &log]).with(0);
     assert_eq!(home.json(&["log", "verify", &log])["ok"], true);
-    export_in_another_format_is_rejected(&home);
-    an_exported_log_is_a_hub_that_never_changes(&home, &log);
+    assert_other_export_format_is_rejected(&home);
+    assert_export_is_served_read_only(&home, &log);
 }
 
-fn export_in_another_format_is_rejected(home: &Home) {
+fn assert_other_export_format_is_rejected(home: &Home) {
     let file = home.path("version-1.forge");
     std::fs::write(&file, forge_event::codec::frame(1, &forge_event::archive::MAGIC)).expect("write the export");
     let run = home.run(&["log", "verify", &file]).with(1);
     run.and_error("unsupported format version 1 (this build supports version 2)");
 }
 
-fn an_exported_log_is_a_hub_that_never_changes(home: &Home, log: &str) {
+fn assert_export_is_served_read_only(home: &Home, log: &str) {
     let mut served = home.start(&["log", "serve", log, "--listen", "127.0.0.1:0", "-o", "json"]);
     let ready = served.line();
-    let text = |field: &str| ready[field].as_str().expect("a text").to_owned();
+    let text = |field: &str| ready[field].as_str().expect("a string").to_owned();
     let own = ["--url", &text("url"), "--key", &text("key")];
     let keys = |more: &[&str]| home.json(&[&["key", "list"], &own[..], more].concat())["data"].as_array().map(Vec::len);
-    assert!(keys(&["--at", "1"]) < keys(&[]), "the log has no past");
-    let refused = home.run(&[&["project", "create", "new"], &own[..]].concat());
-    assert!(refused.code != 0 && refused.stderr.contains("exported log"), "{}", refused.stderr);
-    assert_eq!(served.end_with("-TERM"), Some(0), "exit code after SIGTERM");
+    assert!(keys(&["--at", "1"]) < keys(&[]), "`--at` should show an earlier state");
+    let rejected = home.run(&[&["project", "create", "new"], &own[..]].concat());
+    assert!(rejected.code != 0 && rejected.stderr.contains("exported log"), "{}", rejected.stderr);
+    assert_eq!(served.stop_with("-TERM"), Some(0), "exit code after SIGTERM");
 }
 
 #[test]
-fn a_node_names_missing_files_and_how_to_replace_it() {
+fn missing_data_files_are_reported_with_recovery_advice() {
     let home = Home::new();
     let data = home.path("n1");
     home.json(&["hub", "init", "--data", &data, "--listen", "127.0.0.1:0"]);
@@ -409,9 +410,9 @@ fn a_node_names_missing_files_and_how_to_replace_it() {
     let mut node = home.start(&run);
     node.line();
     home.run(&["hub", "run", "--data", &data, "--listen", "127.0.0.1:0"]).with(1).and_error("another process");
-    assert_eq!(node.end_with("-TERM"), Some(0), "exit code after SIGTERM");
-    let mode = std::fs::metadata(&data).expect("the data folder exists").permissions().mode();
-    assert_eq!(mode & 0o777, 0o700, "only the owner may read the data folder");
+    assert_eq!(node.stop_with("-TERM"), Some(0), "exit code after SIGTERM");
+    let mode = std::fs::metadata(&data).expect("the data directory exists").permissions().mode();
+    assert_eq!(mode & 0o777, 0o700, "only the owner may read the data directory");
     for name in ["log/raft.redb", "log/raft.journal", "node.key", "ca.key", "node.toml"] {
         let (path, moved) = (Path::new(&data).join(name), home.path("moved"));
         std::fs::rename(&path, &moved).expect("the file exists");
@@ -419,11 +420,11 @@ fn a_node_names_missing_files_and_how_to_replace_it() {
         std::fs::rename(&moved, &path).expect("the file can be put back");
     }
     let mut node = home.start(&run);
-    assert_eq!(node.line()["ready"], true, "the failed starts changed the data");
+    assert_eq!(node.line()["ready"], true, "failed starts must not modify the data");
 }
 
 #[test]
-fn the_log_has_a_line_for_each_thing_that_happened_and_none_for_shards() {
+fn log_output_covers_job_lifecycle_but_not_shards() {
     let home = Home::new();
     let (data, log) = (home.path("dev"), home.path("log"));
     let file = std::fs::File::create(&log).expect("a file can be created");
@@ -435,7 +436,7 @@ fn the_log_has_a_line_for_each_thing_that_happened_and_none_for_shards() {
     let lines = || std::fs::read_to_string(&log).expect("the log can be read");
     let deadline = Instant::now() + WAIT;
     while !lines().contains("a job succeeded") {
-        assert!(Instant::now() < deadline, "no line says that the job succeeded: {}", lines());
+        assert!(Instant::now() < deadline, "the job's success was not logged: {}", lines());
         std::thread::sleep(Duration::from_millis(50));
     }
     let lines = lines();

@@ -1,34 +1,37 @@
-//! A REST client that tries the nodes in turn.
+//! A minimal REST client that fails over between nodes.
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
+use forge_api::job::{Job, JobState};
 use reqwest::header::HeaderMap;
 use reqwest::{Certificate, Method, RequestBuilder};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// A request is retried for this long.
+/// How long a request is retried.
 const RETRY_FOR: Duration = Duration::from_secs(30);
-/// One attempt; the export of a large log takes minutes.
-const ATTEMPT: Duration = Duration::from_secs(300);
-const CONNECT: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long the hub waits for a job's end before it answers.
+/// Timeout for one attempt. Exporting a large log can take minutes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const BACKOFF: Duration = Duration::from_millis(50);
+/// Duration of one long poll for a job.
 const POLL: Duration = Duration::from_secs(20);
 
-/// A client with one API key. It trusts the cluster's own CA only.
+/// A client with a single API key. It trusts only the cluster's own CA.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
     urls: Vec<String>,
     key: String,
-    /// Position in `urls` of the node that answered last.
+    /// Index in `urls` of the last node that responded.
     current: Arc<AtomicUsize>,
 }
 
-/// A response with any status.
+/// A buffered response, successful or not.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub status: u16,
@@ -43,43 +46,43 @@ impl Response {
 }
 
 impl Client {
-    /// A client of the nodes at `urls`, of which there must be at least one.
+    /// Creates a client for the nodes at `urls`, which must not be empty. Pass an empty `ca_pem` for plain HTTP.
     ///
     /// # Errors
-    /// If `ca_pem` is malformed. It is empty for nodes that serve without TLS.
+    /// Fails if `ca_pem` is malformed.
     pub fn new(urls: Vec<String>, ca_pem: &str, key: &str) -> Result<Client> {
         let ca = Certificate::from_pem_bundle(ca_pem.as_bytes()).context("reading the CA")?;
-        let builder = reqwest::Client::builder().connect_timeout(CONNECT).timeout(ATTEMPT);
+        let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(ATTEMPT_TIMEOUT);
         let http = builder.tls_certs_only(ca).build().context("setting up TLS")?;
         Ok(Client { http, urls, key: key.to_owned(), current: Arc::default() })
     }
 
-    /// The same nodes with another key; an empty one is not sent.
+    /// Returns a client for the same nodes with a different API key. An empty key sends no credentials.
     pub fn with_key(&self, key: &str) -> Client {
         Client { key: key.to_owned(), ..self.clone() }
     }
 
-    /// A request to the current node.
+    /// Builds a request to the current node.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = &self.urls[self.current.load(Ordering::Relaxed) % self.urls.len()];
         let request = self.http.request(method, format!("{url}{path}"));
         if self.key.is_empty() { request } else { request.bearer_auth(&self.key) }
     }
 
-    /// Sends a request once and gives the response, whatever its status.
+    /// Sends a request once and returns the response, whatever its status.
     ///
     /// # Errors
-    /// If there is no response.
+    /// Fails on a connection error or timeout.
     pub async fn send(request: RequestBuilder) -> reqwest::Result<Response> {
         let response = request.send().await?;
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
         Ok(Response { status, headers, bytes: response.bytes().await? })
     }
 
-    /// Sends `request` to one node after the other until one answers it with success.
+    /// Sends `request`, failing over between nodes until it succeeds.
     ///
     /// # Errors
-    /// The hub's problem, or that no node answers.
+    /// Fails on a non-retryable error response, or once the retry budget is exhausted.
     pub async fn retry(&self, request: impl Fn() -> RequestBuilder) -> Result<Response> {
         let started = Instant::now();
         loop {
@@ -95,76 +98,88 @@ impl Client {
                 Err(error) => error.into(),
             };
             if started.elapsed() >= RETRY_FOR {
-                return Err(error.context("no node answered in time"));
+                return Err(error.context("retries exhausted"));
             }
             self.current.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(BACKOFF).await;
         }
     }
 
-    /// Sends a GET, as [`Client::retry`] does; gives the response's JSON.
+    /// Sends a GET request and returns the body as untyped JSON.
     ///
     /// # Errors
-    /// As [`Client::retry`].
+    /// See [`Client::retry`].
     pub async fn get(&self, path: &str) -> Result<Value> {
+        self.get_as(path).await
+    }
+
+    /// Sends a GET request and deserializes the body.
+    ///
+    /// # Errors
+    /// See [`Client::retry`]. Also fails if the body is not a `T`.
+    pub async fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let response = self.retry(|| self.request(Method::GET, path)).await;
-        serde_json::from_slice(&response.with_context(|| format!("GET {path}"))?.bytes).context("reading a response")
+        serde_json::from_slice(&response.with_context(|| format!("GET {path}"))?.bytes).context("invalid response")
     }
 
-    /// Sends a POST, as [`Client::retry`] does; gives the response's JSON. All attempts have one Idempotency-Key, so it
-    /// takes effect once.
+    /// Sends a POST request and returns the body as untyped JSON.
     ///
     /// # Errors
-    /// As [`Client::retry`].
+    /// See [`Client::retry`].
     pub async fn post(&self, path: &str, body: Value) -> Result<Value> {
-        let key = format!("{:032x}", rand::random::<u128>());
-        let response =
-            self.retry(|| self.request(Method::POST, path).header("idempotency-key", &key).json(&body)).await;
-        serde_json::from_slice(&response.with_context(|| format!("POST {path}"))?.bytes).context("reading a response")
+        self.post_as(path, &body).await
     }
 
-    /// Uploads a blob under its digest.
+    /// Sends a POST request and deserializes the body. Retries share an idempotency key, so it is applied once.
     ///
     /// # Errors
-    /// As [`Client::retry`].
+    /// See [`Client::retry`]. Also fails if the body is not a `T`.
+    pub async fn post_as<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
+        let key = format!("{:032x}", rand::random::<u128>());
+        let response = self.retry(|| self.request(Method::POST, path).header("idempotency-key", &key).json(body)).await;
+        serde_json::from_slice(&response.with_context(|| format!("POST {path}"))?.bytes).context("invalid response")
+    }
+
+    /// Uploads a blob.
+    ///
+    /// # Errors
+    /// See [`Client::retry`].
     pub async fn put_blob(&self, digest: &str, bytes: Vec<u8>) -> Result<()> {
         let (path, bytes) = (format!("/v1/blobs/{digest}"), Bytes::from(bytes));
         let response = self.retry(|| self.request(Method::PUT, &path).body(bytes.clone())).await;
         response.with_context(|| format!("PUT {path}")).map(drop)
     }
 
-    /// Submits a job; gives its id.
+    /// Submits a job and returns its ID.
     ///
     /// # Errors
-    /// The hub's problem, or that no node answers.
-    pub async fn submit(&self, job: Value) -> Result<String> {
-        let job = self.post("/v1/jobs", job).await?;
-        job["id"].as_str().map(str::to_owned).ok_or_else(|| anyhow!("the job has no id: {job}"))
+    /// See [`Client::retry`].
+    pub async fn submit(&self, job: impl Serialize) -> Result<String> {
+        Ok(self.post_as::<Job>("/v1/jobs", &job).await?.id)
     }
 
-    /// Waits until a job succeeds.
+    /// Waits for a job to succeed.
     ///
     /// # Errors
-    /// If it fails, is cancelled, or is not done within `limit`.
+    /// Fails if the job fails, is cancelled, or does not finish within `limit`.
     pub async fn wait_for_success(&self, job: &str, limit: Duration) -> Result<()> {
         let started = Instant::now();
         loop {
-            // The hub answers as soon as the job ends.
             let path = format!("/v1/jobs/{job}?until=terminal&wait={}ms", POLL.as_millis());
-            let shown = self.get(&path).await?;
-            match shown["state"].as_str() {
-                Some("succeeded") => return Ok(()),
-                Some("failed" | "cancelled") => bail!("{job} is {}: {}", shown["state"], shown["error"]),
-                _ if started.elapsed() > limit => bail!("{job} is still {} after {limit:?}", shown["state"]),
+            let Job { state, error, .. } = self.get_as(&path).await?;
+            match state {
+                JobState::Succeeded => return Ok(()),
+                JobState::Failed | JobState::Cancelled => bail!("{job} {state}: {error:?}"),
+                _ if started.elapsed() > limit => bail!("{job} is still {state} after {limit:?}"),
                 _ => {}
             }
         }
     }
 
-    /// The whole log in the archive format.
+    /// Exports the whole log in the archive format.
     ///
     /// # Errors
-    /// The hub's problem, or that no node answers.
+    /// See [`Client::retry`].
     pub async fn export_log(&self) -> Result<Vec<u8>> {
         let response = self.retry(|| self.request(Method::GET, "/v1/log/export?format=forge")).await;
         Ok(response.context("exporting the log")?.bytes.into())

@@ -1,27 +1,53 @@
-//! The cluster and its agents.
+//! Lifecycle of the nodes and agents of a local cluster.
 
 use crate::{Client, Process, Program, WAIT, wait_until};
 use anyhow::{Context, Result, anyhow};
+use forge_api::agent::{Enrolment, NodeInvite, Provider};
+use forge_api::cluster::{Cluster, MemberRole, MemberState};
+use forge_api::ledger::Transfer;
+use forge_api::page::Page;
+use forge_api::project::Project;
+use forge_api::requests::{CreditsRequest, EnrolmentRequest, InviteRequest, ProviderRequest};
 use forge_hub::node::config::Listen;
 use forge_hub::node::init::{self, Settings};
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// A member that is further behind its leader may not be counted on yet. Units: Raft entries.
+/// Maximum replication lag, in Raft entries, at which a member counts as caught up.
 const LAG_MAX: u64 = 200;
 
-/// Nodes and agents of one cluster, on free ports of loopback. Their processes are killed when it is dropped.
+/// A cluster of nodes and agents on free loopback ports. Dropping it kills their processes.
+///
+/// # Examples
+///
+/// ```no_run
+/// use forge_local_cluster::{LocalCluster, Program, WAIT};
+/// use serde_json::json;
+///
+/// # async fn example() -> anyhow::Result<()> {
+/// let forge = Program { path: "target/debug/forge".into(), environment: Vec::new() };
+/// let mut cluster = LocalCluster::start(forge, "cluster-data".as_ref(), 3, None).await?;
+/// cluster.issue_credits("1000").await?;
+/// cluster.start_agents(2, 1).await?;
+///
+/// let client = cluster.client()?;
+/// let job = client.submit(json!({"kind": "null", "spec": {"shards": 100}})).await?;
+/// cluster.kill_node(&cluster.leader().await?).await?;
+/// client.wait_for_success(&job, WAIT).await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct LocalCluster {
     pub program: Program,
-    folder: PathBuf,
+    directory: PathBuf,
     pub nodes: BTreeMap<String, LocalNode>,
     pub agents: BTreeMap<String, Process>,
-    folder_count: usize,
-    /// The key that a new cluster has, with every scope.
+    directory_count: usize,
+    /// The initial API key, which has every scope.
     pub admin_key: String,
     /// Certificate of the cluster's own CA.
     pub ca_pem: String,
@@ -30,10 +56,10 @@ pub struct LocalCluster {
 /// A node of the cluster.
 #[derive(Debug)]
 pub struct LocalNode {
-    pub folder: PathBuf,
-    /// Base URL of its REST API; empty before its first start.
+    pub directory: PathBuf,
+    /// Base URL of the REST API. Empty until the node first starts.
     pub url: String,
-    /// `None` while it does not run.
+    /// `None` while the node is stopped.
     pub process: Option<Process>,
 }
 
@@ -43,45 +69,43 @@ fn settings(advertise: Option<&str>) -> Settings {
     Settings { listen, advertise: advertise.map(str::to_owned), plain_rest: false }
 }
 
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().ok_or_else(|| anyhow!("{} is not UTF-8", path.display()))
+fn utf8(path: &Path) -> Result<&str> {
+    path.to_str().ok_or_else(|| anyhow!("{} is not valid UTF-8", path.display()))
 }
 
-/// How an agent starts.
+/// Options for starting an agent.
 #[derive(Clone, Copy, Debug)]
 pub struct AgentOptions {
-    /// Shards that it computes at once.
+    /// Number of shards that the agent runs concurrently.
     pub slots: u32,
-    /// The operator trusts it, and others are compared with it.
+    /// Whether the agent is an anchor, whose results are trusted and settle disputes.
     pub is_anchor: bool,
-    /// It gives wrong results that look right.
-    pub is_liar: bool,
+    /// Whether the agent returns plausible but wrong results.
+    pub is_dishonest: bool,
 }
 
-/// The text in a field of a response.
-///
-/// # Errors
-/// If there is none.
-pub fn field(value: &Value, name: &str) -> Result<String> {
-    value[name].as_str().map(str::to_owned).ok_or_else(|| anyhow!("no {name} in {value}"))
+/// The line that a node prints once it is ready.
+#[derive(Deserialize)]
+struct Ready {
+    url: String,
 }
 
 impl LocalCluster {
-    /// Creates the data of the first node, `n1`, below `folder`. It is not started yet.
-    /// Agents are told to find it at the host `advertise`, if given.
+    /// Initializes the first node, `n1`, under `directory` without starting it. If `advertise` is set, agents are told
+    /// to connect to that host.
     ///
     /// # Errors
-    /// If the folder cannot be used.
-    pub async fn create(program: Program, folder: &Path, advertise: Option<&str>) -> Result<LocalCluster> {
-        let data = folder.join("node1");
+    /// Fails if the directory cannot be initialized.
+    pub async fn create(program: Program, directory: &Path, advertise: Option<&str>) -> Result<LocalCluster> {
+        let data = directory.join("node1");
         let founded = init::found(&data, "local", settings(advertise)).await?;
-        let node = LocalNode { folder: data, url: String::new(), process: None };
+        let node = LocalNode { directory: data, url: String::new(), process: None };
         Ok(LocalCluster {
             program,
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             nodes: BTreeMap::from([(founded.node.to_string(), node)]),
             agents: BTreeMap::new(),
-            folder_count: 1,
+            directory_count: 1,
             admin_key: founded.admin_key,
             ca_pem: founded.ca_pem,
         })
@@ -90,9 +114,14 @@ impl LocalCluster {
     /// Creates and starts a cluster of `nodes` nodes.
     ///
     /// # Errors
-    /// If a node does not start.
-    pub async fn start(program: Program, folder: &Path, nodes: usize, advertise: Option<&str>) -> Result<LocalCluster> {
-        let mut cluster = LocalCluster::create(program, folder, advertise).await?;
+    /// Fails if a node does not start.
+    pub async fn start(
+        program: Program,
+        directory: &Path,
+        nodes: usize,
+        advertise: Option<&str>,
+    ) -> Result<LocalCluster> {
+        let mut cluster = LocalCluster::create(program, directory, advertise).await?;
         cluster.start_node("n1").await?;
         for _ in 1..nodes {
             cluster.add_node().await?;
@@ -100,118 +129,120 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Gives credits to the project that a new cluster has; gives its id.
+    /// Issues credits to the default project and returns the project's ID.
     ///
     /// # Errors
-    /// The hub's problem.
+    /// Fails if the hub rejects the request.
     pub async fn issue_credits(&self, amount: &str) -> Result<String> {
         let client = self.client()?;
-        let project = field(&client.get("/v1/projects").await?["data"][0], "id")?;
-        let credits = json!({"amount": amount, "reference": "local cluster"});
-        client.post(&format!("/v1/projects/{project}/credits"), credits).await?;
+        let projects: Page<Project> = client.get_as("/v1/projects").await?;
+        let project = projects.data.into_iter().next().context("the cluster has no projects")?.id;
+        let request = CreditsRequest { amount: amount.into(), reference: Some("local cluster".into()) };
+        let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
         Ok(project)
     }
 
-    /// A path below the cluster's folder that nothing uses yet.
-    pub fn new_folder(&mut self, name: &str) -> PathBuf {
-        self.folder_count += 1;
-        self.folder.join(format!("{name}{}", self.folder_count))
+    /// Returns an unused path under the cluster's directory.
+    pub fn new_directory(&mut self, name: &str) -> PathBuf {
+        self.directory_count += 1;
+        self.directory.join(format!("{name}{}", self.directory_count))
     }
 
     /// # Errors
-    /// If the cluster never had this node.
+    /// Fails if the node is unknown.
     pub fn node(&self, node: &str) -> Result<&LocalNode> {
-        self.nodes.get(node).ok_or_else(|| anyhow!("there is no node {node}"))
+        self.nodes.get(node).ok_or_else(|| anyhow!("unknown node {node}"))
     }
 
-    /// Ids of the nodes that run.
+    /// Returns the IDs of the running nodes.
     pub fn running_nodes(&self) -> Vec<String> {
         self.nodes.iter().filter(|(_, n)| n.process.is_some()).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     ///
     /// # Errors
-    /// If it does not become ready; the error holds its stderr.
+    /// Fails if the node does not become ready. The error includes its stderr.
     pub async fn start_node(&mut self, node: &str) -> Result<()> {
-        let folder = self.node(node)?.folder.clone();
-        let arguments = ["hub", "run", "-o", "json", "--data", text(&folder)?];
-        let mut process = Process::start(&self.program, &arguments, &folder)?;
-        let url = field(&process.read(WAIT).await.with_context(|| format!("starting {node}"))?, "url")?;
-        self.nodes.insert(node.to_owned(), LocalNode { folder, url, process: Some(process) });
+        let directory = self.node(node)?.directory.clone();
+        let arguments = ["hub", "run", "-o", "json", "--data", utf8(&directory)?];
+        let mut process = Process::start(&self.program, &arguments, &directory)?;
+        let Ready { url } =
+            serde_json::from_value(process.read(WAIT).await.with_context(|| format!("starting {node}"))?)?;
+        self.nodes.insert(node.to_owned(), LocalNode { directory, url, process: Some(process) });
         Ok(())
     }
 
     /// Kills a node's process with SIGKILL.
     ///
     /// # Errors
-    /// If it does not run.
+    /// Fails if the node is not running.
     pub async fn kill_node(&mut self, node: &str) -> Result<()> {
         self.take_node(node)?.kill().await
     }
 
-    /// The process of a node, which the caller ends.
+    /// Takes ownership of a node's process.
     ///
     /// # Errors
-    /// If it does not run.
+    /// Fails if the node is not running.
     pub fn take_node(&mut self, node: &str) -> Result<Process> {
-        self.nodes.get_mut(node).and_then(|node| node.process.take()).ok_or_else(|| anyhow!("{node} does not run"))
+        self.nodes.get_mut(node).and_then(|node| node.process.take()).ok_or_else(|| anyhow!("{node} is not running"))
     }
 
-    /// Adds a node, starts it, and waits until it votes; gives its id.
+    /// Adds and starts a node, waits for it to catch up, and returns its ID.
     ///
     /// # Errors
-    /// If the cluster does not admit it, or it does not start.
+    /// Fails if the node cannot join or start.
     pub async fn add_node(&mut self) -> Result<String> {
-        let token = field(&self.client()?.post("/v1/cluster/members", json!({})).await?, "token")?;
-        let node = self.create_node(&token).await?;
+        let invite: NodeInvite = self.client()?.post_as("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
+        let node = self.create_node(&invite.token.context("the hub returned no token")?).await?;
         self.start_node(&node).await?;
         self.wait_for_voter(&node).await?;
         Ok(node)
     }
 
-    /// Creates the data of another node with a token of the cluster; gives its id. It is not started yet.
+    /// Initializes a node from a join token without starting it, and returns its ID.
     ///
     /// # Errors
-    /// If the token is refused.
+    /// Fails if the token is rejected.
     pub async fn create_node(&mut self, token: &str) -> Result<String> {
-        let folder = self.new_folder("node");
-        let token = token.parse().map_err(|error| anyhow!("the token: {error}"))?;
-        let node = init::join(&folder, &token, settings(None)).await?.to_string();
-        self.nodes.insert(node.clone(), LocalNode { folder, url: String::new(), process: None });
+        let directory = self.new_directory("node");
+        let token = token.parse().map_err(|error| anyhow!("invalid token: {error}"))?;
+        let node = init::join(&directory, &token, settings(None)).await?.to_string();
+        self.nodes.insert(node.clone(), LocalNode { directory, url: String::new(), process: None });
         Ok(node)
     }
 
-    /// Waits until a node votes and has nearly all of the leader's log.
+    /// Waits until a node is healthy, is no longer a learner, and has caught up with the leader.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// Fails after [`WAIT`].
     pub async fn wait_for_voter(&self, node: &str) -> Result<()> {
-        wait_until(&format!("{node} votes"), async || {
+        wait_until(&format!("{node} has caught up"), async || {
             let leader = self.leader().await.ok()?;
             let request = self.client_of(&leader).ok()?.request(Method::GET, "/v1/cluster");
-            let cluster: Value = serde_json::from_slice(&Client::send(request).await.ok()?.bytes).ok()?;
-            let member = cluster["members"].as_array()?.iter().find(|m| m["id"] == node)?;
-            let is_near = member["lag"].as_u64().unwrap_or(0) < LAG_MAX;
-            let votes = member["role"] != "learner" && member["state"] == "healthy" && cluster["changing"] != true;
-            (votes && is_near).then_some(())
+            let cluster: Cluster = serde_json::from_slice(&Client::send(request).await.ok()?.bytes).ok()?;
+            let member = cluster.members.iter().find(|member| member.id == node)?;
+            let is_caught_up = member.lag.unwrap_or(0) < LAG_MAX;
+            let is_promoted = member.role != MemberRole::Learner && !cluster.changing;
+            (is_promoted && is_caught_up && member.state == MemberState::Healthy).then_some(())
         })
         .await
     }
 
-    /// The leader, once a running node knows of one that runs.
+    /// Waits until a running node reports a running leader, and returns the leader's ID.
     ///
     /// # Errors
-    /// If there is none in time.
+    /// Fails after [`WAIT`].
     pub async fn leader(&self) -> Result<String> {
         wait_until("the cluster has a leader", async || {
             let running = self.running_nodes();
             for node in &running {
                 let request = self.client_of(node).ok()?.request(Method::GET, "/v1/cluster?consistency=local");
                 let Ok(response) = Client::send(request).await else { continue };
-                let cluster: Value = serde_json::from_slice(&response.bytes).unwrap_or_default();
-                if let Some(leader) = running.iter().find(|running| cluster["leader"] == running.as_str()) {
-                    return Some(leader.clone());
+                let Ok(cluster) = serde_json::from_slice::<Cluster>(&response.bytes) else { continue };
+                if let Some(leader) = cluster.leader.filter(|leader| running.contains(leader)) {
+                    return Some(leader);
                 }
             }
             None
@@ -219,69 +250,71 @@ impl LocalCluster {
         .await
     }
 
-    /// A client of all nodes that run, with the admin key.
+    /// Returns an admin client for all running nodes.
     ///
     /// # Errors
-    /// If none runs.
+    /// Fails if no node is running.
     pub fn client(&self) -> Result<Client> {
         let running = self.nodes.values().filter(|n| n.process.is_some());
         let urls: Vec<String> = running.map(|n| n.url.clone()).collect();
-        anyhow::ensure!(!urls.is_empty(), "no node runs");
+        anyhow::ensure!(!urls.is_empty(), "no node is running");
         Client::new(urls, &self.ca_pem, &self.admin_key)
     }
 
-    /// A client of one node, with the admin key.
+    /// Returns an admin client for one node.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node is unknown.
     pub fn client_of(&self, node: &str) -> Result<Client> {
         Client::new(vec![self.node(node)?.url.clone()], &self.ca_pem, &self.admin_key)
     }
 
-    /// Creates a provider for agents; gives its id.
+    /// Creates a provider and returns its ID.
     ///
     /// # Errors
-    /// The hub's problem.
+    /// Fails if the hub rejects the request.
     pub async fn create_provider(&self) -> Result<String> {
-        field(&self.client()?.post("/v1/providers", json!({"name": "local"})).await?, "id")
+        Ok(self.client()?.post_as::<Provider>("/v1/providers", &ProviderRequest { name: "local".into() }).await?.id)
     }
 
-    /// A one-time token that enrols one agent. An anchor is trusted from the start.
+    /// Creates a one-time enrolment token for an agent.
     ///
     /// # Errors
-    /// The hub's problem.
+    /// Fails if the hub rejects the request.
     pub async fn agent_token(&self, provider: &str, is_anchor: bool) -> Result<String> {
-        let body = json!({"provider": provider, "anchor": is_anchor, "ttl": "1h"});
-        field(&self.client()?.post("/v1/agents/enrolments", body).await?, "token")
+        let request = EnrolmentRequest { provider: provider.into(), ttl: Some("1h".into()), anchor: Some(is_anchor) };
+        let enrolment: Enrolment = self.client()?.post_as("/v1/agents/enrolments", &request).await?;
+        enrolment.token.context("the hub returned no token")
     }
 
-    /// Enrols and starts agents that compute `slots` shards at once each; gives their ids. The cluster's first agent is an anchor.
-    /// Each has a provider of its own, so that they can check each other's results.
+    /// Enrols and starts `count` agents with `slots` slots each, and returns their IDs.
+    ///
+    /// The cluster's first agent is an anchor. Each agent has its own provider, so that they can spot-check each other.
     ///
     /// # Errors
-    /// If one does not get a session.
+    /// Fails if an agent does not connect.
     pub async fn start_agents(&mut self, count: usize, slots: u32) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
-            started.push(self.start_agent(AgentOptions { slots, is_anchor, is_liar: false }).await?);
+            started.push(self.start_agent(AgentOptions { slots, is_anchor, is_dishonest: false }).await?);
         }
         Ok(started)
     }
 
-    /// Enrols and starts an agent of a new provider; gives its id.
+    /// Enrols and starts an agent under a new provider, and returns its ID.
     ///
     /// # Errors
-    /// If it does not get a session.
+    /// Fails if the agent does not connect.
     pub async fn start_agent(&mut self, options: AgentOptions) -> Result<String> {
         let provider = self.create_provider().await?;
         let token = self.agent_token(&provider, options.is_anchor).await?;
-        let folder = self.new_folder("agent");
-        let agent = forge_agent::Fleet::default().enrol(&token, &folder).await?.agent.to_string();
+        let directory = self.new_directory("agent");
+        let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
         let slots = options.slots.to_string();
-        let mut arguments = vec!["agent", "run", "--slots", &slots, "--data", text(&folder)?];
-        arguments.extend(options.is_liar.then_some("--lie"));
-        let mut process = Process::start(&self.program, &arguments, &folder)?;
+        let mut arguments = vec!["agent", "run", "--slots", &slots, "--data", utf8(&directory)?];
+        arguments.extend(options.is_dishonest.then_some("--lie"));
+        let mut process = Process::start(&self.program, &arguments, &directory)?;
         process.read(WAIT).await.with_context(|| format!("starting {agent}"))?;
         self.agents.insert(agent.clone(), process);
         Ok(agent)

@@ -1,6 +1,6 @@
-//! A hub cluster with agents on this machine, each node and each agent a process of its own.
+//! Runs a hub cluster and its agents on the local machine, with one process per node and per agent.
 //!
-//! `forge demo`, the benches and the tests through the public interfaces use it.
+//! Used by `forge demo`, the benchmarks and the black-box tests.
 
 mod client;
 mod cluster;
@@ -8,7 +8,7 @@ mod lossy_proxy;
 mod process;
 
 pub use client::{Client, Response};
-pub use cluster::{AgentOptions, LocalCluster, LocalNode, field};
+pub use cluster::{AgentOptions, LocalCluster, LocalNode};
 pub use lossy_proxy::{Counts, LossyProxy};
 pub use process::{Process, Program};
 
@@ -16,21 +16,21 @@ use anyhow::{Result, bail};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A process starts, and a cluster settles, within this time on a loaded machine with two cores.
+/// Timeout for a process to start or a cluster to settle. Generous enough for a loaded two-core machine.
 pub const WAIT: Duration = Duration::from_secs(40);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `look` until it gives a value.
+/// Polls `probe` until it returns a value.
 ///
 /// # Errors
-/// If that takes longer than [`WAIT`]; `what` names what was waited for.
-pub async fn wait_until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> Result<T> {
+/// Fails after [`WAIT`], with an error that names the condition `what`.
+pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> Result<T> {
     let deadline = Instant::now() + WAIT;
     loop {
-        match tokio::time::timeout_at(deadline, look()).await {
+        match tokio::time::timeout_at(deadline, probe()).await {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) if Instant::now() < deadline => tokio::time::sleep(LOOK_EVERY).await,
-            _ => bail!("waited {} s in vain: {what}", WAIT.as_secs()),
+            Ok(None) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            _ => bail!("timed out after {} s waiting for: {what}", WAIT.as_secs()),
         }
     }
 }

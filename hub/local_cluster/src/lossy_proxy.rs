@@ -1,8 +1,8 @@
 //! A UDP proxy that drops and delays datagrams between clients and a server.
 //!
-//! Each client has an upstream socket of its own, so the server sees one address for each client. A random generator,
-//! seeded for each client and direction, chooses the datagrams to drop: the same ones in every run. Datagrams are never
-//! reordered, changed or duplicated.
+//! Each client gets its own upstream socket, so the server sees a distinct address per client. Drops are drawn from a
+//! random number generator seeded per client and direction, which makes them reproducible. Datagrams are never
+//! reordered, modified or duplicated.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -17,32 +17,31 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Clients at most. Datagrams of further clients are dropped and counted as `overflown`.
+/// Maximum number of clients. Datagrams from any others are dropped and counted as `overflowed`.
 const CLIENTS_MAX: usize = 4096;
-/// Queued datagrams of one client and direction. Further ones are dropped and counted as `overflown`.
+/// Queue capacity per client and direction. Excess datagrams are dropped and counted as `overflowed`.
 const QUEUE_MAX: usize = 4096;
-/// Longest datagram. Units: bytes.
 const DATAGRAM_BYTES_MAX: usize = 65_536;
-/// Separates the seeds of clients and directions.
+/// Spreads out the seeds of different clients and directions.
 const SEED_STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A running proxy; it ends when dropped.
+/// A running proxy. Dropping it stops the proxy.
 #[derive(Debug)]
 pub struct LossyProxy {
     shared: Arc<Shared>,
     address: SocketAddr,
-    // Dropping the set ends the tasks.
+    // Dropping the set aborts the tasks.
     _tasks: JoinSet<()>,
 }
 
-/// Datagrams of both directions so far.
+/// Datagram counters, summed over both directions.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    pub carried: u64,
-    /// Dropped on purpose.
+    pub forwarded: u64,
+    /// Dropped to simulate loss.
     pub dropped: u64,
-    /// Dropped because the proxy was too slow.
-    pub overflown: u64,
+    /// Dropped because the proxy could not keep up.
+    pub overflowed: u64,
 }
 
 #[derive(Debug)]
@@ -51,12 +50,12 @@ struct Shared {
     server: SocketAddr,
     seed: u64,
     delay: Duration,
-    /// A random 32-bit number below this value drops a datagram.
+    /// A datagram is dropped if a random 32-bit number falls below this threshold.
     loss: AtomicU64,
     clients: AtomicU32,
-    carried: AtomicU64,
+    forwarded: AtomicU64,
     dropped: AtomicU64,
-    overflown: AtomicU64,
+    overflowed: AtomicU64,
 }
 
 /// A delayed datagram.
@@ -65,7 +64,7 @@ struct Datagram {
     bytes: Vec<u8>,
 }
 
-/// Datagrams of one client in one direction.
+/// The traffic of one client in one direction.
 struct Direction {
     shared: Arc<Shared>,
     rng: StdRng,
@@ -73,10 +72,10 @@ struct Direction {
 }
 
 impl LossyProxy {
-    /// Starts a proxy from `listen` to `server` that drops nothing yet. Each direction takes `delay`.
+    /// Starts a proxy from `listen` to `server` with a one-way `delay` and, initially, no loss.
     ///
     /// # Errors
-    /// If `listen` cannot be bound.
+    /// Fails if `listen` cannot be bound.
     pub async fn open(listen: SocketAddr, server: SocketAddr, seed: u64, delay: Duration) -> io::Result<LossyProxy> {
         let front = UdpSocket::bind(listen).await?;
         let address = front.local_addr()?;
@@ -87,35 +86,35 @@ impl LossyProxy {
             delay,
             loss: AtomicU64::new(0),
             clients: AtomicU32::new(0),
-            carried: AtomicU64::new(0),
+            forwarded: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
-            overflown: AtomicU64::new(0),
+            overflowed: AtomicU64::new(0),
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(receive_from_clients(shared.clone()));
         Ok(LossyProxy { shared, address, _tasks: tasks })
     }
 
-    /// The address for clients.
+    /// Returns the address that clients should send to.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Drops this part of all datagrams from now on, from 0 to 1.
-    pub fn set_loss(&self, part: f64) {
-        let threshold = (part.clamp(0.0, 1.0) * (1u64 << 32) as f64) as u64;
+    /// Sets the fraction of datagrams to drop, from 0 to 1.
+    pub fn set_loss(&self, fraction: f64) {
+        let threshold = (fraction.clamp(0.0, 1.0) * (1u64 << 32) as f64) as u64;
         self.shared.loss.store(threshold, Ordering::Relaxed);
     }
 
     pub fn counts(&self) -> Counts {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let Shared { carried, dropped, overflown, .. } = &*self.shared;
-        Counts { carried: read(carried), dropped: read(dropped), overflown: read(overflown) }
+        let Shared { forwarded, dropped, overflowed, .. } = &*self.shared;
+        Counts { forwarded: read(forwarded), dropped: read(dropped), overflowed: read(overflowed) }
     }
 }
 
 impl Direction {
-    /// A direction and the receiver of its queue.
+    /// Returns a new direction and the receiving end of its queue.
     fn new(shared: &Arc<Shared>, client: u32, back: bool) -> (Direction, mpsc::Receiver<Datagram>) {
         let stream = u64::from(client) * 2 + u64::from(back) + 1;
         let rng = StdRng::seed_from_u64(shared.seed.wrapping_add(stream.wrapping_mul(SEED_STRIDE)));
@@ -125,7 +124,7 @@ impl Direction {
 
     /// Drops or queues a datagram.
     fn forward(&mut self, bytes: &[u8]) {
-        // One random number for each datagram: the next choices do not depend on the current loss.
+        // Always draw, so that the random sequence does not depend on the current loss rate.
         let draw = u64::from(self.rng.random::<u32>());
         let shared = &self.shared;
         if draw < shared.loss.load(Ordering::Relaxed) {
@@ -134,20 +133,20 @@ impl Direction {
         }
         let due = Instant::now() + shared.delay;
         let count = match self.queue.try_send(Datagram { due, bytes: bytes.to_vec() }) {
-            Ok(()) => &shared.carried,
-            Err(_) => &shared.overflown,
+            Ok(()) => &shared.forwarded,
+            Err(_) => &shared.overflowed,
         };
         count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Receives datagrams of all clients. The clients' tasks end with this one.
+/// Receives datagrams from all clients. Owns the per-client tasks, which stop when this one does.
 async fn receive_from_clients(shared: Arc<Shared>) {
     let mut clients: HashMap<SocketAddr, Direction> = HashMap::new();
     let mut tasks = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // The error concerns one client: the last datagram to it could not be delivered.
+        // An error only means that an earlier datagram to one client was undeliverable.
         let Ok((length, from)) = shared.front.recv_from(&mut buffer).await else { continue };
         if let Some(direction) = clients.get_mut(&from) {
             direction.forward(&buffer[..length]);
@@ -155,18 +154,18 @@ async fn receive_from_clients(shared: Arc<Shared>) {
         }
         let upstream = if clients.len() < CLIENTS_MAX { upstream(shared.server).await.ok() } else { None };
         let Some(upstream) = upstream else {
-            shared.overflown.fetch_add(1, Ordering::Relaxed);
+            shared.overflowed.fetch_add(1, Ordering::Relaxed);
             continue;
         };
         let upstream = Arc::new(upstream);
         let number = shared.clients.fetch_add(1, Ordering::Relaxed);
-        let (mut there, queue) = Direction::new(&shared, number, false);
+        let (mut outbound, queue) = Direction::new(&shared, number, false);
         tasks.spawn(deliver_to_server(upstream.clone(), queue));
         let (back, queue) = Direction::new(&shared, number, true);
         tasks.spawn(receive_from_server(upstream, back));
         tasks.spawn(deliver_to_client(shared.clone(), from, queue));
-        there.forward(&buffer[..length]);
-        clients.insert(from, there);
+        outbound.forward(&buffer[..length]);
+        clients.insert(from, outbound);
     }
 }
 
@@ -183,7 +182,7 @@ async fn upstream(server: SocketAddr) -> io::Result<UdpSocket> {
 async fn receive_from_server(upstream: Arc<UdpSocket>, mut back: Direction) {
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // An error means that the server is not listening at the moment.
+        // An error means that the server is not currently listening.
         if let Ok(length) = upstream.recv(&mut buffer).await {
             back.forward(&buffer[..length]);
         }
@@ -192,7 +191,7 @@ async fn receive_from_server(upstream: Arc<UdpSocket>, mut back: Direction) {
 
 async fn deliver_to_server(upstream: Arc<UdpSocket>, mut queue: mpsc::Receiver<Datagram>) {
     while let Some(bytes) = next_due(&mut queue).await {
-        // Undelivered datagrams are lost, as in a real network.
+        // Undeliverable datagrams are lost, as on a real network.
         let _ = upstream.send(&bytes).await;
     }
 }
@@ -203,7 +202,7 @@ async fn deliver_to_client(shared: Arc<Shared>, client: SocketAddr, mut queue: m
     }
 }
 
-/// Waits for the next datagram and its delay.
+/// Returns the next datagram once its delay has elapsed.
 async fn next_due(queue: &mut mpsc::Receiver<Datagram>) -> Option<Vec<u8>> {
     let Datagram { due, bytes } = queue.recv().await?;
     if due > Instant::now() {
@@ -222,27 +221,27 @@ mod tests {
     async fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
         let mut buffer = [0; 64];
         let (length, from) =
-            tokio::time::timeout(WAIT, socket.recv_from(&mut buffer)).await.expect("in time").expect("a datagram");
+            tokio::time::timeout(WAIT, socket.recv_from(&mut buffer)).await.expect("timed out").expect("a datagram");
         (buffer[..length].to_vec(), from)
     }
 
-    /// The dropped ones of 1,000 datagrams in a direction.
+    /// Sends 1,000 datagrams in one direction and returns the indices of those that were dropped.
     async fn lost(seed: u64, client: u32, back: bool) -> Vec<u32> {
-        let path = LossyProxy::open(ANY, ANY, seed, Duration::ZERO).await.expect("a path");
-        path.set_loss(0.02);
-        let (mut direction, _queue) = Direction::new(&path.shared, client, back);
+        let proxy = LossyProxy::open(ANY, ANY, seed, Duration::ZERO).await.expect("proxy starts");
+        proxy.set_loss(0.02);
+        let (mut direction, _queue) = Direction::new(&proxy.shared, client, back);
         let mut lost = |number: &u32| {
-            let before = path.counts().dropped;
+            let before = proxy.counts().dropped;
             direction.forward(&number.to_le_bytes());
-            path.counts().dropped > before
+            proxy.counts().dropped > before
         };
         (0..1000).filter(|number| lost(number)).collect()
     }
 
     #[tokio::test]
-    async fn the_seed_chooses_the_dropped_datagrams_of_each_direction() {
+    async fn drops_are_determined_by_seed_client_and_direction() {
         let first = lost(7, 0, false).await;
-        assert!((8..40).contains(&first.len()), "two of a hundred, about: {}", first.len());
+        assert!((8..40).contains(&first.len()), "expected about 20 drops, got {}", first.len());
         assert_eq!(first, lost(7, 0, false).await);
         for other in [lost(8, 0, false).await, lost(7, 1, false).await, lost(7, 0, true).await] {
             assert_ne!(first, other);
@@ -251,44 +250,45 @@ mod tests {
 
     #[tokio::test]
     async fn datagrams_arrive_in_order_in_both_directions() {
-        let server = UdpSocket::bind(ANY).await.expect("a socket");
+        let server = UdpSocket::bind(ANY).await.expect("socket binds");
         let to = server.local_addr().expect("bound");
-        let path = LossyProxy::open(ANY, to, 1, Duration::from_millis(1)).await.expect("a path");
-        let clients = [UdpSocket::bind(ANY).await.expect("a socket"), UdpSocket::bind(ANY).await.expect("a socket")];
+        let proxy = LossyProxy::open(ANY, to, 1, Duration::from_millis(1)).await.expect("proxy starts");
+        let clients =
+            [UdpSocket::bind(ANY).await.expect("socket binds"), UdpSocket::bind(ANY).await.expect("socket binds")];
         let mut seen = Vec::new();
         for (number, client) in clients.iter().enumerate() {
-            client.send_to(&[number as u8], path.address()).await.expect("sent");
+            client.send_to(&[number as u8], proxy.address()).await.expect("sent");
             let (bytes, from) = receive(&server).await;
             assert_eq!(bytes, [number as u8]);
             seen.push(from);
         }
-        assert_ne!(seen[0], seen[1], "each client has a socket of its own");
+        assert_ne!(seen[0], seen[1], "clients must not share an upstream socket");
         for (client, from) in clients.iter().zip(&seen) {
             for number in 0..20 {
                 server.send_to(&[number], from).await.expect("sent");
             }
             for number in 0..20 {
-                assert_eq!(receive(client).await, (vec![number], path.address()));
+                assert_eq!(receive(client).await, (vec![number], proxy.address()));
             }
         }
-        assert_eq!(path.counts(), Counts { carried: 42, dropped: 0, overflown: 0 });
+        assert_eq!(proxy.counts(), Counts { forwarded: 42, dropped: 0, overflowed: 0 });
     }
 
     #[tokio::test]
-    async fn nothing_arrives_if_everything_is_dropped() {
-        let server = UdpSocket::bind(ANY).await.expect("a socket");
+    async fn full_loss_drops_every_datagram() {
+        let server = UdpSocket::bind(ANY).await.expect("socket binds");
         let to = server.local_addr().expect("bound");
-        let path = LossyProxy::open(ANY, to, 3, Duration::ZERO).await.expect("a path");
-        let client = UdpSocket::bind(ANY).await.expect("a socket");
-        path.set_loss(1.0);
+        let proxy = LossyProxy::open(ANY, to, 3, Duration::ZERO).await.expect("proxy starts");
+        let client = UdpSocket::bind(ANY).await.expect("socket binds");
+        proxy.set_loss(1.0);
         for _ in 0..50 {
-            client.send_to(b"x", path.address()).await.expect("sent");
+            client.send_to(b"x", proxy.address()).await.expect("sent");
         }
-        while path.counts().dropped < 50 {
+        while proxy.counts().dropped < 50 {
             tokio::task::yield_now().await;
         }
-        path.set_loss(0.0);
-        client.send_to(b"y", path.address()).await.expect("sent");
+        proxy.set_loss(0.0);
+        client.send_to(b"y", proxy.address()).await.expect("sent");
         assert_eq!(receive(&server).await.0, b"y");
     }
 }

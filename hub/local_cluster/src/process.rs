@@ -9,103 +9,104 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// The program that runs nodes and agents. It takes the arguments of `forge hub run` and `forge agent run`.
+/// The binary that runs nodes and agents. It must accept the arguments of `forge hub run` and `forge agent run`.
 #[derive(Clone, Debug)]
 pub struct Program {
     pub path: PathBuf,
-    /// Additional environment variables of its processes.
+    /// Extra environment variables for its processes.
     pub environment: Vec<(String, String)>,
 }
 
 impl Program {
-    /// The program that is running now.
+    /// Returns the currently running binary.
     ///
     /// # Errors
-    /// If the operating system does not say where it is.
+    /// Fails if its path cannot be determined.
     pub fn current() -> Result<Program> {
-        let path = std::env::current_exe().context("finding this program")?;
+        let path = std::env::current_exe().context("locating the current executable")?;
         Ok(Program { path, environment: Vec::new() })
     }
 }
 
-/// A running process; killed when dropped.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
-    /// Its stderr.
+    /// The file that receives its stderr.
     log: PathBuf,
 }
 
 impl Process {
-    /// Starts `program` with `arguments`. Its stderr is appended to `stderr.log` in `folder`.
+    /// Spawns `program` with `arguments`, appending its stderr to `stderr.log` in `directory`.
     ///
     /// # Errors
-    /// If it does not start.
-    pub fn start(program: &Program, arguments: &[&str], folder: &Path) -> Result<Process> {
-        let log = folder.join("stderr.log");
+    /// Fails if the log file cannot be opened or the process cannot be spawned.
+    pub fn start(program: &Program, arguments: &[&str], directory: &Path) -> Result<Process> {
+        let log = directory.join("stderr.log");
         let file = std::fs::File::options().create(true).append(true).open(&log);
         let file = file.with_context(|| format!("opening {}", log.display()))?;
         let mut command = Command::new(&program.path);
-        // The user's own settings of `forge` are for another hub.
+        // The user's own settings refer to a different hub.
         for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT"] {
             command.env_remove(name);
         }
         command.envs(program.environment.iter().map(|(name, value)| (name, value))).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(file).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("starting {}", program.path.display()))?;
-        let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or_else(|| anyhow!("no pipes"))?;
+        let (input, output) =
+            child.stdin.take().zip(child.stdout.take()).ok_or_else(|| anyhow!("stdio is not piped"))?;
         Ok(Process { child, input, output: BufReader::new(output).lines(), log })
     }
 
-    /// The next line of its stdout, as JSON.
+    /// Reads the next line of stdout as JSON.
     ///
     /// # Errors
-    /// If no line comes within `wait`, or the process ends: the error then holds its stderr.
+    /// Fails if the process exits or prints nothing within `wait`. The error includes its stderr.
     pub async fn read(&mut self, wait: Duration) -> Result<Value> {
         match tokio::time::timeout(wait, self.output.next_line()).await {
-            Ok(Ok(Some(line))) => serde_json::from_str(&line).with_context(|| format!("reading `{line}`")),
-            Ok(_) => bail!("a process ended: {}", self.stderr().trim()),
-            Err(_) => bail!("a process printed nothing for {} s: {}", wait.as_secs(), self.stderr().trim()),
+            Ok(Ok(Some(line))) => serde_json::from_str(&line).with_context(|| format!("invalid JSON line `{line}`")),
+            Ok(_) => bail!("process exited: {}", self.stderr().trim()),
+            Err(_) => bail!("process printed nothing for {} s: {}", wait.as_secs(), self.stderr().trim()),
         }
     }
 
-    /// Writes a line to its stdin.
+    /// Writes a line to stdin.
     ///
     /// # Errors
-    /// If it does not read.
+    /// Fails if the pipe is closed.
     pub async fn write(&mut self, line: &str) -> Result<()> {
         self.input.write_all(format!("{line}\n").as_bytes()).await.context("writing to a process")?;
         self.input.flush().await.context("writing to a process")
     }
 
-    /// All that it wrote to stderr, and processes before it in the same folder.
+    /// Returns everything written to stderr, including by earlier processes in the same directory.
     pub fn stderr(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// The process id, while it runs.
+    /// Returns the process ID, or `None` after it has exited.
     pub fn pid(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Kills it with SIGKILL, as a power cut would.
+    /// Kills the process with SIGKILL, simulating a crash.
     ///
     /// # Errors
-    /// If the operating system refuses.
+    /// Fails if the signal cannot be sent.
     pub async fn kill(mut self) -> Result<()> {
         self.child.kill().await.context("killing a process")
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// If it does not end in time.
+    /// Fails after [`WAIT`].
     pub async fn exit(mut self) -> Result<ExitStatus> {
         match tokio::time::timeout(WAIT, self.child.wait()).await {
             Ok(status) => status.context("waiting for a process"),
-            Err(_) => bail!("a process did not end within {} s", WAIT.as_secs()),
+            Err(_) => bail!("process did not exit within {} s", WAIT.as_secs()),
         }
     }
 }

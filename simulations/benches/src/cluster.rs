@@ -55,7 +55,7 @@ impl BenchCluster {
     pub fn settings(&self) -> Result<Vec<(NodeId, NodeFile)>> {
         let read = |(id, node): (&String, &forge_local_cluster::LocalNode)| {
             let id = id.parse().map_err(|error| anyhow!("a node's id: {error}"))?;
-            Ok((id, NodeFile::load(&node.folder)?))
+            Ok((id, NodeFile::load(&node.directory)?))
         };
         self.nodes.nodes.iter().map(read).collect()
     }
@@ -87,7 +87,7 @@ impl BenchCluster {
     async fn enrol(&mut self, tokens: &[String], slots: u32) -> Result<()> {
         let shared = if tokens.len() <= SINGLE_AGENTS_MAX { 1 } else { tokens.len().div_ceil(AGENT_PROCESSES) };
         for tokens in tokens.chunks(shared) {
-            let folder = self.nodes.new_folder("agents");
+            let folder = self.nodes.new_directory("agents");
             std::fs::create_dir_all(&folder).context("making a folder")?;
             std::fs::write(folder.join(agent_processes::TOKENS_FILE), tokens.join("\n")).context("writing tokens")?;
             let path = folder.to_str().ok_or_else(|| anyhow!("the folder's name is not UTF-8"))?;

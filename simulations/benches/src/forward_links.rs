@@ -48,7 +48,7 @@ impl ForwardLinks {
         let mut nodes = BTreeMap::new();
         let mut own = None;
         for (node, settings) in cluster.settings()? {
-            let folder = &cluster.nodes.node(&node.to_string())?.folder;
+            let folder = &cluster.nodes.node(&node.to_string())?.directory;
             let identity = Identity::load(&folder.join(IDENTITY_FILE)).context("reading a node's key")?;
             nodes.insert(node, (settings.listen.peers.to_string(), identity.public_key()));
             own = Some(identity);

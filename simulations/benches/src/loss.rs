@@ -105,9 +105,9 @@ pub async fn run(options: &Loss, folder: &Path) -> Result<Value> {
         "seed": options.seed,
     });
     let tail = json!({
-        "datagrams": lossy.carried + lossy.dropped,
+        "datagrams": lossy.forwarded + lossy.dropped,
         "dropped": lossy.dropped,
-        "overflown": lossless.overflown + lossy.overflown,
+        "overflowed": lossless.overflowed + lossy.overflowed,
         "agents_lost": harm.agents,
         "leases_lost": harm.leases,
         "verified": true,
@@ -145,9 +145,9 @@ async fn measure(
                 true => (&mut *lossy, &mut measured.lossy),
                 false => (&mut *lossless, &mut measured.lossless),
             };
-            counts.carried += after.carried - before.carried;
+            counts.forwarded += after.forwarded - before.forwarded;
             counts.dropped += after.dropped - before.dropped;
-            counts.overflown += after.overflown - before.overflown;
+            counts.overflowed += after.overflowed - before.overflowed;
             times.push(seconds);
         }
     }

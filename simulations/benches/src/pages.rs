@@ -138,7 +138,7 @@ async fn past(cluster: &BenchCluster, jobs: &[u64], questions: usize) -> Result<
         client.retry(|| client.request(Method::GET, &path)).await.with_context(|| path.clone())?;
         times.record(asked.elapsed().as_micros() as u64)?;
     }
-    let snapshots = cluster.nodes.node("n1")?.folder.join("log/snapshots");
+    let snapshots = cluster.nodes.node("n1")?.directory.join("log/snapshots");
     // A short log has none.
     let snapshots = std::fs::read_dir(&snapshots).into_iter().flatten();
     let sizes: Vec<u64> = snapshots.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect();

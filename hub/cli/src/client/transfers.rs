@@ -1,8 +1,8 @@
-//! Requests to one node at a time, whose body is streamed.
+//! Streaming requests. Unlike other requests they are not hedged, and go to one node at a time.
 
-use super::{ATTEMPT, Client, RETRY_UNREACHABLE_FOR};
+use super::{ATTEMPT_TIMEOUT, Client, RETRY_UNREACHABLE_FOR};
 use crate::fail::Failure;
-use crate::failed_attempts::{FailedAttempts, LATE, cause_of, problem_of};
+use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE, cause_of, problem_of};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -11,37 +11,34 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A transfer fails after this many attempts in a row without progress.
-const TRANSFERS_MAX: usize = 12;
-const PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of consecutive attempts without progress.
+const ATTEMPTS_MAX: usize = 12;
+const BACKOFF: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Opens a streamed response from the first node that gives one. The stream breaks after `silence_max` without data.
-    ///
-    /// # Errors
-    /// As [`Client::send`].
+    /// Opens a streaming response on the first available node. The stream fails after `idle_timeout` without data.
     pub async fn stream(
         &self,
         path: &str,
         accept: &str,
         last_event: Option<&str>,
-        silence_max: Duration,
+        idle_timeout: Duration,
     ) -> Result<ByteStream, Failure> {
         self.at_any_node(RETRY_UNREACHABLE_FOR, async |_| {
             let mut request = self.request_to_current_node(Method::GET, path).header("accept", accept);
             if let Some(id) = last_event {
                 request = request.header("last-event-id", id);
             }
-            let response = self.within(ATTEMPT, request.send()).await?;
+            let response = self.within(ATTEMPT_TIMEOUT, request.send()).await?;
             if !response.status().is_success() {
                 return Err(self.final_problem(problem_of(response).await));
             }
-            Ok(limit_silence(response.bytes_stream(), silence_max))
+            Ok(with_idle_timeout(response.bytes_stream(), idle_timeout))
         })
         .await
     }
 
-    /// Waits for the current node, for a limited time.
+    /// Awaits I/O on the current node, with a timeout.
     pub async fn within<T>(
         &self,
         limit: Duration,
@@ -49,15 +46,17 @@ impl Client {
     ) -> Result<T, Failure> {
         match tokio::time::timeout(limit, work).await {
             Ok(done) => done.map_err(|error| self.no_response(cause_of(&error))),
-            Err(_) => Err(self.no_response(LATE.into())),
+            Err(_) => Err(self.no_response(TIMEOUT_CAUSE.into())),
         }
     }
 
-    /// Repeats a transfer at one node after the other: for `patience`, but at least once at each, and at most
-    /// [`TRANSFERS_MAX`] times without progress. `transfer` is given this number, which it resets after progress.
+    /// Runs `transfer`, moving to the next node after each retryable failure.
+    ///
+    /// Gives up once `retry_for` has elapsed and every node has been tried, or after [`ATTEMPTS_MAX`] consecutive
+    /// failures. `transfer` receives the failure count, and resets it when it makes progress.
     pub async fn at_any_node<T>(
         &self,
-        patience: Duration,
+        retry_for: Duration,
         mut transfer: impl AsyncFnMut(&mut usize) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let (started, mut failed_count) = (Instant::now(), 0);
@@ -67,16 +66,16 @@ impl Client {
                 Err(failure) => failure,
             };
             failed_count += 1;
-            let is_late = started.elapsed() >= patience && failed_count >= self.nodes.len();
-            if !failure.is_retryable() || failed_count >= TRANSFERS_MAX || is_late {
+            let timed_out = started.elapsed() >= retry_for && failed_count >= self.nodes.len();
+            if !failure.is_retryable() || failed_count >= ATTEMPTS_MAX || timed_out {
                 return Err(failure);
             }
             self.current.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(BACKOFF).await;
         }
     }
 
-    /// The failure if the current node does not respond.
+    /// Builds the failure for an unresponsive current node.
     fn no_response(&self, cause: String) -> Failure {
         let mut failed = FailedAttempts::default();
         failed.add_no_response(&self.nodes[self.current.load(Ordering::Relaxed) % self.nodes.len()], cause, false);
@@ -84,25 +83,24 @@ impl Client {
     }
 }
 
-/// The parts of a streamed response. An error is the cause why it broke, and ends the stream.
+/// The chunks of a streaming response. An error describes why the stream broke, and is always the last item.
 pub type ByteStream = BoxStream<'static, Result<Bytes, String>>;
 
-/// Breaks a stream after `silence_max` without data: its node may have died without closing the connection.
-fn limit_silence<S>(parts: S, silence_max: Duration) -> ByteStream
+/// Fails a stream after `idle_timeout` without data, since a node can die without closing its connections.
+fn with_idle_timeout<S>(chunks: S, idle_timeout: Duration) -> ByteStream
 where
     S: Stream<Item = reqwest::Result<Bytes>> + Send + 'static,
 {
-    let open = Some(parts.boxed());
-    let parts = futures::stream::unfold(open, move |open| async move {
-        let mut parts = open?;
-        match tokio::time::timeout(silence_max, parts.next()).await {
-            Ok(Some(Ok(part))) => Some((Ok(part), Some(parts))),
+    let chunks = futures::stream::unfold(Some(chunks.boxed()), move |open| async move {
+        let mut chunks = open?;
+        match tokio::time::timeout(idle_timeout, chunks.next()).await {
+            Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some(chunks))),
             Ok(Some(Err(error))) => Some((Err(cause_of(&error)), None)),
             Ok(None) => None,
-            Err(_) => Some((Err(LATE.into()), None)),
+            Err(_) => Some((Err(TIMEOUT_CAUSE.into()), None)),
         }
     });
-    parts.boxed()
+    chunks.boxed()
 }
 
 #[cfg(test)]
@@ -110,9 +108,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_breaks_if_its_node_falls_silent() {
-        let first = futures::stream::once(async { reqwest::Result::Ok(Bytes::from("part")) });
-        let parts = limit_silence(first.chain(futures::stream::pending()), Duration::from_secs(45));
-        assert_eq!(parts.collect::<Vec<_>>().await, [Ok(Bytes::from("part")), Err(LATE.to_owned())]);
+    async fn idle_stream_times_out() {
+        let first = futures::stream::once(async { reqwest::Result::Ok(Bytes::from("chunk")) });
+        let chunks = with_idle_timeout(first.chain(futures::stream::pending()), Duration::from_secs(45));
+        assert_eq!(chunks.collect::<Vec<_>>().await, [Ok(Bytes::from("chunk")), Err(TIMEOUT_CAUSE.to_owned())]);
     }
 }

@@ -2,24 +2,43 @@
 
 use super::{CommandResult, Session};
 use crate::fail::{Failure, OTHER};
-use crate::output::{self, fields};
+use crate::output::{self, Column, field};
 use clap::Subcommand;
 use forge_event::Digest;
-use serde_json::json;
+use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand)]
 pub enum Verb {
     /// Upload a file and print its digest
     #[command(
-        after_help = "Examples:\n  forge blob put a.npy\n  forge submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    uploads the files as well"
+        after_help = "Examples:\n  forge blob put a.npy\n  forge submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    @ uploads implicitly"
     )]
-    Put { file: PathBuf },
-    /// Download a blob into a file
-    Get { digest: String, file: PathBuf },
-    /// Show the length of a blob, if the project has it
-    Stat { digest: String },
+    Put {
+        /// File to upload
+        file: PathBuf,
+    },
+    /// Download a blob
+    Get {
+        /// Blob digest, e.g. blake3:4b1d…
+        digest: String,
+        /// Destination path
+        file: PathBuf,
+    },
+    /// Show the size of a blob
+    Stat {
+        /// Blob digest, e.g. blake3:4b1d…
+        digest: String,
+    },
 }
+
+#[derive(Serialize)]
+struct Blob {
+    digest: Digest,
+    bytes: u64,
+}
+
+const COLUMNS: &[Column<Blob>] = &[field!("digest", digest), field!("bytes", bytes)];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let format = session.global.output;
@@ -27,7 +46,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Put { file } => {
             let (digest, bytes) = upload(session, &file).await?;
             match format.is_json() {
-                true => output::out(&format!("{}\n", json!({"digest": digest.to_string(), "bytes": bytes}))),
+                true => output::json(&Blob { digest, bytes }),
                 false => output::out(&format!("{digest}\n")),
             }
         }
@@ -35,26 +54,22 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let digest = parse(&digest)?;
             let bytes = session.client.get_blob(&digest, &file).await?;
             if format.is_json() {
-                output::out(&format!("{}\n", json!({"digest": digest.to_string(), "bytes": bytes})));
+                output::json(&Blob { digest, bytes });
             }
         }
         Verb::Stat { digest } => {
             let digest = parse(&digest)?;
             let bytes = session.client.stat_blob(&digest.to_string()).await?;
             let Some(bytes) = bytes else {
-                return Err(Failure::new(
-                    crate::fail::NOT_FOUND,
-                    "not-found",
-                    format!("the project has no blob {digest}"),
-                ));
+                return Err(Failure::not_found(format!("blob {digest} not found in this project")));
             };
-            output::object(format, &json!({"digest": digest.to_string(), "bytes": bytes}), &[fields("digest bytes")]);
+            output::object(format, &Blob { digest, bytes }, COLUMNS);
         }
     }
     Ok(0)
 }
 
-/// Uploads a file, unless the project has it; gives its digest and length.
+/// Uploads a file unless the project already has it. Returns its digest and size in bytes.
 pub async fn upload(session: &Session, file: &Path) -> Result<(Digest, u64), Failure> {
     let digest = hash(file)?;
     let bytes = session.client.put_blob(&digest.to_string(), file).await?;
@@ -63,11 +78,11 @@ pub async fn upload(session: &Session, file: &Path) -> Result<(Digest, u64), Fai
 
 fn parse(text: &str) -> Result<Digest, Failure> {
     text.parse().map_err(|_| {
-        Failure::usage(format!("`{text}` is not a digest, which is `blake3:` followed by 64 lower-case hex digits"))
+        Failure::usage(format!("invalid digest `{text}`; expected `blake3:` followed by 64 lowercase hex digits"))
     })
 }
 
-/// The digest of a file.
+/// Computes the digest of a file.
 pub fn hash(file: &Path) -> Result<Digest, Failure> {
     let mut hasher = blake3::Hasher::new();
     let read = std::fs::File::open(file).and_then(|open| hasher.update_reader(open).map(drop));

@@ -1,90 +1,81 @@
-//! `forge job set`, `pause`, `resume` and `retry`.
+//! `forge job set` and `forge job retry`.
 
-use super::submit::{given, labels};
+use super::submit::labels;
 use super::{CommandResult, Session, job};
+use crate::body::Body;
 use crate::client::Request;
 use crate::fail::Failure;
 use crate::{ids, output, watch};
 use clap::Args;
-use serde_json::{Value, json};
+use forge_api::change::{ChangeRequest, LimitsChangeRequest};
+use forge_api::job::Job;
+use std::collections::BTreeMap;
 
-/// What a client may change about a job after its submission.
+/// The job settings that can be changed after submission.
 #[derive(Args)]
 pub struct Changes {
     /// New name
     #[arg(long)]
     name: Option<String>,
-    /// Label to set, as key=value; repeatable
+    /// Set a label (repeatable)
     #[arg(long = "label", value_name = "K=V")]
     labels: Vec<String>,
-    /// Label to remove; repeatable
+    /// Remove a label (repeatable)
     #[arg(long = "remove-label", value_name = "K")]
     removed_labels: Vec<String>,
-    /// Priority from 0 to 9; each step doubles the job's share of its project's agents
+    /// Priority from 0 to 9; each level doubles the job's share of its project's agents
     #[arg(long)]
     priority: Option<u8>,
-    /// Most credits that the job may cost, or `none`
+    /// Spending limit in credits, or `none`
     #[arg(long, value_name = "CREDITS")]
     max_credits: Option<String>,
-    /// Time limit from submission, e.g. 2h, or `none`
-    #[arg(long, value_name = "TIME")]
+    /// Deadline relative to submission, e.g. 2h, or `none`
+    #[arg(long, value_name = "DURATION")]
     deadline: Option<String>,
-    /// Attempts at each shard before the job fails: 1 to 100
+    /// Maximum attempts per shard before the job fails, from 1 to 100
     #[arg(long, value_name = "N")]
-    max_attempts: Option<u64>,
+    max_attempts: Option<u16>,
 }
 
 impl Changes {
-    /// The body: a merge patch, where null removes.
-    fn body(&self) -> Result<Value, Failure> {
-        let mut labels = labels(&self.labels)?;
-        let limit = |text: &Option<String>| text.as_ref().filter(|text| *text != "none").cloned();
-        let body = json!({"name": self.name, "priority": self.priority, "labels": labels,
-            "limits": {"max_credits": limit(&self.max_credits), "deadline": limit(&self.deadline), "max_attempts": self.max_attempts}});
-        let mut body = given(body).unwrap_or_else(|| json!({}));
-        if !self.removed_labels.is_empty() {
-            labels.extend(self.removed_labels.iter().map(|name| (name.clone(), Value::Null)));
-            body["labels"] = labels.into();
-        }
-        for (name, text) in [("max_credits", &self.max_credits), ("deadline", &self.deadline)] {
-            if text.as_deref() == Some("none") {
-                body["limits"][name] = Value::Null;
-            }
-        }
-        Ok(body)
+    /// Builds a merge patch, in which an absent field is left unchanged and `null` resets it.
+    fn request(&self) -> Result<ChangeRequest, Failure> {
+        let limit = |option: &Option<String>| option.clone().map(|text| Some(text).filter(|text| text != "none"));
+        let limits = LimitsChangeRequest {
+            max_credits: limit(&self.max_credits),
+            deadline: limit(&self.deadline),
+            max_attempts: self.max_attempts.map(Some),
+        };
+        let set = labels(&self.labels)?.into_iter().map(|(name, value)| (name, Some(value)));
+        let labels: BTreeMap<_, _> = set.chain(self.removed_labels.iter().map(|name| (name.clone(), None))).collect();
+        Ok(ChangeRequest {
+            name: self.name.clone().map(Some),
+            labels: (!labels.is_empty()).then_some(Some(labels)),
+            priority: self.priority.map(Some),
+            limits: (limits != LimitsChangeRequest::default()).then_some(Some(limits)),
+        })
     }
 }
 
 pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResult {
-    let body = changes.body()?;
-    if body == json!({}) {
-        return Err(Failure::usage("say what to change, such as --priority 7; `forge job set --help` lists all"));
+    let body = changes.request()?;
+    if body == ChangeRequest::default() {
+        return Err(Failure::usage("nothing to change")
+            .with_fix("pass an option such as `--priority 7`; see `forge job set --help`"));
     }
     let id = ids::JOB.find(&session.client, id).await?;
-    let request = Request::patch(format!("/v1/jobs/{id}"), body);
-    job::print(session.global.output, &session.client.json(request).await?);
-    Ok(0)
-}
-
-/// `verb` is `pause` or `resume`.
-pub async fn set_paused(session: &Session, id: &str, verb: &str, reason: Option<String>) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
-    let body = reason.map_or_else(|| json!({}), |reason| json!({"reason": reason}));
-    let request = Request::post(format!("/v1/jobs/{id}/{verb}"), body);
-    job::print(session.global.output, &session.client.json(request).await?);
-    Ok(0)
+    job::print(session, Request::patch(format!("/v1/jobs/{id}"), &body)).await
 }
 
 pub async fn retry(session: &Session, id: &str, changes: &Changes, wait: bool) -> CommandResult {
-    let body = changes.body()?;
+    let body = changes.request()?;
     let id = ids::JOB.find(&session.client, id).await?;
-    let new = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), body)).await?;
-    let new_id = new["id"].as_str().unwrap_or_default();
+    let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
     if wait {
-        return watch::wait(session, new_id).await;
+        return watch::wait(session, &job.id).await;
     }
-    job::print(session.global.output, &new);
-    output::hint(session.global.output, &format!("follow it: forge watch {new_id}"));
+    super::job_output::print(session, &job);
+    output::hint(session.global.output, &format!("follow its progress with `forge watch {}`", job.id));
     Ok(0)
 }
 
@@ -98,11 +89,11 @@ mod tests {
     fn body(line: &str) -> Value {
         let cli = Cli::try_parse_from(line.split_whitespace()).expect("parses");
         let Command::Job(Verb::Set { changes, .. }) = cli.command else { panic!("job set") };
-        changes.body().expect("a body")
+        crate::body::to_json(&changes.request().expect("valid options"))
     }
 
     #[test]
-    fn only_what_is_named_changes() {
+    fn patch_contains_only_the_given_options() {
         assert_eq!(body("forge job set j7 --priority 7"), json!({"priority": 7}));
         let all = body("forge job set j7 --name n --label a=b --remove-label c --deadline none --max-credits 5");
         assert_eq!(

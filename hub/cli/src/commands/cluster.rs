@@ -1,58 +1,88 @@
 //! `forge cluster …`
 
 use super::{CommandResult, Session, confirm};
+use crate::body::Body;
 use crate::client::{Request, path};
-use crate::fail::Failure;
-use crate::output::{self, column, fields, text, wide, wide_fields};
+use crate::output::{self, Column, NONE, column, field, text, wide, with_symbol};
 use clap::Subcommand;
 use forge_api::Code;
+use forge_api::agent::NodeInvite;
+use forge_api::cluster::{Cluster, Leadership, Member, MemberRole, NodeRemoval};
+use forge_api::readable::{bytes, counted};
+use forge_api::requests::{InviteRequest, TransferRequest};
 use forge_protocol::token::Token;
-use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Electing a leader takes at most this long.
+/// How long `status` waits for a leader election before falling back to one node's view.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
 pub const HELP: &str = "\
-Grow      forge cluster add                   prints a token; then, on the new machine:
-          forge hub init --data DIR --join TOKEN && forge hub run --data DIR
-          The node votes once it has the log. The number of voters is odd: a second node is a reserve until
-          there is a third.
-Shrink    forge cluster remove NODE           the node's process ends; delete its folder
-Replace   forge cluster replace NODE          removes a node that is lost for good, and prints a token for a new one
-Maintain  forge cluster transfer NODE         moves leadership; a leader that you stop does this itself
-Recover   forge hub recover --help            if a majority of the nodes is lost for good";
+Common tasks:
+  Add a node       forge cluster add              prints a join token; then, on the new machine:
+                   forge hub init --data DIR --join TOKEN && forge hub run --data DIR
+                   The node becomes a voter once it has caught up. The number of voters is kept odd, so a second
+                   node remains a standby until a third joins.
+  Remove a node    forge cluster remove NODE      the node shuts down; then delete its data directory
+  Replace a node   forge cluster replace NODE     removes a permanently lost node and prints a join token
+  Move leadership  forge cluster transfer NODE    a leader also does this automatically on shutdown
+  Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost";
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Show the nodes, the leader and the quorum
+    /// Show the nodes, leader and quorum
     Status {
-        /// Show what one node knows; works without a leader
+        /// Show a single node's view, which works without a leader
         #[arg(long)]
         local: bool,
     },
-    /// Create a one-time token for a new node
+    /// Create a one-time join token for a new node
     #[command(after_help = "Then, on the new machine:
   forge hub init --data DIR --join TOKEN
   forge hub run --data DIR")]
     Add {
-        /// Validity of the token
+        /// Token lifetime
         #[arg(long, default_value = "15m")]
         ttl: String,
     },
-    /// Remove a node for good
+    /// Permanently remove a node
     Remove {
+        /// Node ID, e.g. n2
         node: String,
-        /// Remove it even if no quorum is left
+        /// Remove the node even if the cluster would lose quorum
         #[arg(long)]
         force_i_understand: bool,
     },
-    /// Make a node the leader
-    Transfer { node: String },
-    /// Remove a lost node and create a token for its replacement
-    Replace { node: String },
+    /// Transfer leadership to another node
+    Transfer {
+        /// Node ID, e.g. n2
+        node: String,
+    },
+    /// Remove a lost node and create a join token for its replacement
+    Replace {
+        /// Node ID, e.g. n2
+        node: String,
+    },
 }
+
+const MEMBERS: &[Column<Member>] = &[
+    field!("NODE", id),
+    column("ROLE", |member| match member.role {
+        MemberRole::Follower if !member.voter => "follower (standby)".into(),
+        role => text(&role),
+    }),
+    with_symbol(field!("STATE", state)),
+    field!("LAG", lag),
+    field!("RTT (ms)", rtt_ms),
+    column("DISK FREE", |member| member.disk_free.map_or(NONE.into(), bytes)),
+    field!("VERSION", version),
+    field!("ADDRESS", addr),
+    wide(field!("LAST CONTACT (ms)", last_contact_ms)),
+    wide(field!("AGENTS", agents)),
+    wide(field!("PEERS", peers)),
+    wide(field!("LAST LOG", last_log)),
+    wide(field!("ARCHIVED", archived_index)),
+];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
@@ -60,105 +90,73 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Add { ttl } => invite(session, &ttl).await,
         Verb::Remove { node, force_i_understand } => {
             confirm(session.global.yes, &format!("Remove {node} from the cluster"))?;
-            let body = remove(session, &node, force_i_understand).await?;
-            output::object(session.global.output, &body, &[column("removed", |b| text(&b["id"]))]);
-            Ok(0)
+            session.print::<NodeRemoval>(removal(&node, force_i_understand), &[field!("removed", id)]).await
         }
         Verb::Transfer { node } => {
-            let request = Request::post("/v1/cluster/leader/transfer", json!({"node": node}));
-            let body = session.client.json(Request { wait: Duration::from_secs(5), ..request }).await?;
-            output::object(session.global.output, &body, &[fields("leader")]);
-            Ok(0)
+            let request = Request::post("/v1/cluster/leader/transfer", &TransferRequest { node });
+            session
+                .print::<Leadership>(Request { wait: Duration::from_secs(5), ..request }, &[field!("leader", leader)])
+                .await
         }
         Verb::Replace { node } => {
             confirm(session.global.yes, &format!("Remove {node} and replace it"))?;
-            remove(session, &node, false).await?;
+            session.client.send(removal(&node, false)).await?;
             invite(session, "1h").await
         }
     }
 }
 
 async fn status(session: &Session, local: bool) -> CommandResult {
-    let one_view = || Request::get("/v1/cluster?consistency=local");
-    let request = if local { one_view() } else { Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster") } };
-    let body = match session.client.json(request).await {
-        // The user wants to see which nodes are missing.
+    let local_view = || Request::get("/v1/cluster?consistency=local");
+    let request = if local { local_view() } else { Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster") } };
+    let cluster: Body<Cluster> = match session.client.json(request).await {
+        // This is when the user most needs to see which nodes are down.
         Err(failure) if failure.code() == Code::NoLeader.name() => {
-            let body = session.client.json(one_view()).await?;
-            output::err(&format!("no leader has a majority; this is the view of {}", text(&body["node"])));
-            body
+            let cluster: Body<Cluster> = session.client.json(local_view()).await?;
+            output::err(&format!("warning: the cluster has no leader; showing the local view of {}", cluster.node));
+            cluster
         }
         response => response?,
     };
-    let is_csv = session.global.output == output::Format::Csv;
-    if !is_csv && !matches!(session.global.output, output::Format::Table | output::Format::Wide) {
-        output::object(session.global.output, &body, &[]);
-        return Ok(0);
-    }
-    let (leader, quorum) = (text(&body["leader"]), &body["quorum"]);
-    let summary = format!(
-        "cluster {}  leader {leader} (term {})  committed {}  tolerates {} failure(s)\n",
-        text(&body["id"]).chars().take(12).collect::<String>(),
-        text(&body["term"]),
-        text(&body["committed"]),
-        text(&quorum["failure_tolerance"]),
-    );
-    if !is_csv {
-        output::out(&summary);
-    }
-    let columns = [
-        column("NODE", |m| text(&m["id"])),
-        column("ROLE", |m| match (m["role"].as_str(), m["voter"].as_bool()) {
-            (Some("follower"), Some(false)) => "follower, in reserve".into(),
-            _ => text(&m["role"]),
-        }),
-        fields("STATE LAG"),
-        column("RTT ms", |m| text(&m["rtt_ms"])),
-        column("DISK FREE", |m| disk(&m["disk_free"])),
-        fields("VERSION"),
-        column("ADDRESS", |m| text(&m["addr"])),
-        wide("HEARD ms", |m| text(&m["last_contact_ms"])),
-        wide_fields("AGENTS PEERS"),
-        wide("LAST LOG", |m| text(&m["last_log"])),
-        wide("ARCHIVED", |m| text(&m["archived_index"])),
-    ];
-    output::list(session.global.output, &json!({"data": body["members"]}), &columns);
-    if is_csv {
-        return Ok(0);
-    }
-    for range in body["damage"]["events"].as_array().into_iter().flatten() {
-        let (first, last) = (text(&range[0]), text(&range[1]));
+    let format = session.global.output;
+    if format.is_table() {
         output::out(&format!(
-            "⚠ {}: events {first} to {last} are damaged or missing on this node\n",
-            text(&body["node"])
+            "cluster {:.12}  leader {} (term {})  committed {}  tolerates {}\n",
+            cluster.id,
+            text(&cluster.leader),
+            cluster.term,
+            cluster.committed,
+            counted(cluster.quorum.failure_tolerance, "failure"),
         ));
     }
-    if let Some(count) = body["damage"]["blobs"].as_u64().filter(|count| *count > 0) {
-        output::out(&format!("⚠ {count} blobs are lost; upload them again with `forge blob put`\n"));
+    output::list(format, &cluster, &cluster.members, MEMBERS);
+    if let Some(damage) = cluster.damage.as_ref().filter(|_| format.is_table()) {
+        for [first, last] in &damage.events {
+            output::out(&format!("⚠ events {first} to {last} are corrupt or missing on {}\n", cluster.node));
+        }
+        if damage.blobs > 0 {
+            output::out(&format!("⚠ {} lost; re-upload with `forge blob put`\n", counted(damage.blobs, "blob")));
+        }
     }
     Ok(0)
 }
 
-fn disk(bytes: &Value) -> String {
-    bytes.as_u64().map_or_else(|| "—".into(), |bytes| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)))
-}
-
 async fn invite(session: &Session, ttl: &str) -> CommandResult {
-    let body = session.client.json(Request::post("/v1/cluster/members", json!({"ttl": ttl}))).await?;
-    let fields = [fields("token"), column("expires", |b| text(&b["expires_at"]))];
+    let request = Request::post("/v1/cluster/members", &InviteRequest { ttl: Some(ttl.into()) });
+    let invite: Body<NodeInvite> = session.client.json(request).await?;
     let format = session.global.output;
-    output::object(format, &body, &fields);
-    let token = body["token"].as_str().unwrap_or_default();
+    output::object::<NodeInvite>(format, &invite, &[field!("token", token), field!("expires", expires_at)]);
+    let token = invite.token.as_deref().unwrap_or_default();
     if !format.is_json() && token.parse().is_ok_and(|token| is_local_only(&token)) {
-        output::err("warning: other machines cannot join with this token, since it contains only local addresses");
-        output::err("  help: run the nodes with `--listen 0.0.0.0:7400 --advertise HOST`, then create a new token");
+        output::err("warning: this token contains only loopback addresses, so other machines cannot use it");
+        output::err("  help: restart the nodes with `--listen 0.0.0.0:7400 --advertise HOST`, then create a new token");
     }
     let join = format!("forge hub init --data DIR --join {token}");
     output::next_steps(format, &["on the new machine:".into(), join, "forge hub run --data DIR".into()]);
     Ok(0)
 }
 
-/// Whether other machines can reach none of a token's addresses.
+/// Returns whether all of a token's addresses are unreachable from other machines.
 fn is_local_only(token: &Token) -> bool {
     token.hubs.iter().all(|hub| {
         let host = hub.address.rsplit_once(':').map_or(&*hub.address, |(host, _)| host);
@@ -167,10 +165,9 @@ fn is_local_only(token: &Token) -> bool {
     })
 }
 
-async fn remove(session: &Session, node: &str, force: bool) -> Result<Value, Failure> {
+fn removal(node: &str, force: bool) -> Request {
     let force = force.then(|| "true".into());
-    let path = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force)]);
-    session.client.json(Request::delete(path)).await
+    Request::delete(path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force)]))
 }
 
 #[cfg(test)]
@@ -181,7 +178,7 @@ mod tests {
     use forge_protocol::token::TokenKind;
 
     #[test]
-    fn a_token_with_loopback_addresses_is_local_only() {
+    fn token_with_loopback_addresses_is_local_only() {
         let of = |addresses: &[&str]| {
             let hub = |address: &&str| HubAddress { address: (*address).into(), public_key: [0; 32] };
             let hubs = addresses.iter().map(hub).collect();

@@ -2,58 +2,70 @@
 
 use super::{CommandResult, confirm};
 use crate::args::Global;
-use crate::contexts::{self, Context, Contexts};
+use crate::contexts::{self, Context, ContextView, Contexts};
 use crate::fail::Failure;
-use crate::output::{self, column, fields};
+use crate::output::{self, Column, column, field};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::json;
 
 #[derive(Subcommand)]
 pub enum Verb {
     /// List contexts
     List,
-    /// Show a context; by default the current one
-    Show { name: Option<String> },
-    /// Make a context the current one
-    Use { name: String },
-    /// Add or replace a context
+    /// Show a context (default: the current one)
+    Show {
+        /// Context name
+        name: Option<String>,
+    },
+    /// Switch to a context
+    Use {
+        /// Context name
+        name: String,
+    },
+    /// Add or replace a context, and switch to it
     #[command(after_help = "Examples:
   forge context add prod --url https://hub1:7400,https://hub2:7400 --key fk_… --ca ca.pem")]
     Add {
+        /// Context name
         name: String,
-        /// Project of the key; only shown, not used
+        /// Project that the key belongs to (informational only)
         #[arg(long)]
         project: Option<String>,
     },
     /// Remove a context
-    Remove { name: String },
+    Remove {
+        /// Context name
+        name: String,
+    },
 }
+
+const LIST: &[Column<ContextView>] = &[
+    field!("NAME", name),
+    column("CURRENT", |context| if context.current { "✓".into() } else { String::new() }),
+    field!("URLS", urls),
+    field!("PROJECT", project),
+];
+
+const DETAILS: &[Column<ContextView>] =
+    &[field!("name", name), field!("urls", urls), field!("key", key), field!("project", project), field!("ca", ca)];
 
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
     let contexts = Contexts::load()?;
     match verb {
         Verb::List => {
-            let entry = |(name, context): (&String, &Context)| {
-                let mut entry = context.to_value(name);
-                entry["current"] = (contexts.current.as_ref() == Some(name)).into();
-                entry["id"] = name.as_str().into();
-                entry["key"] = context.key.as_ref().map(|_| "…").into();
-                entry
+            let redacted = |(name, context): (&String, &Context)| ContextView {
+                key: context.key.as_ref().map(|_| "…".into()),
+                ..contexts.view(name, context)
             };
-            let data: Vec<Value> = contexts.contexts.iter().map(entry).collect();
-            let columns = [
-                fields("NAME"),
-                column("IN USE", |c| if c["current"] == true { "✓".into() } else { String::new() }),
-                fields("URLS PROJECT"),
-            ];
-            output::list(global.output, &json!({"data": data}), &columns);
+            let rows: Vec<ContextView> = contexts.contexts.iter().map(redacted).collect();
+            output::list(global.output, &json!({"data": rows}), &rows, LIST);
         }
         Verb::Show { name } => {
             let (name, context) = match name {
                 Some(name) => (name.clone(), contexts.named(&name)?.clone()),
                 None => contexts::resolve(global)?,
             };
-            output::object(global.output, &context.to_value(&name), &[fields("name urls key project ca")]);
+            output::object(global.output, &contexts.view(&name, &context), DETAILS);
         }
         Verb::Use { name } => {
             contexts.named(&name)?;
@@ -64,7 +76,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         }
         Verb::Add { name, project } => {
             if global.url.is_empty() {
-                return Err(Failure::usage("the hub's URL is missing: --url https://HOST:PORT"));
+                return Err(Failure::usage("missing hub URL; pass `--url https://HOST:PORT`"));
             }
             let absolute = |path: &String| std::path::absolute(path).unwrap_or_else(|_| path.into());
             let ca = global.ca.as_ref().filter(|c| !c.is_empty()).map(absolute);

@@ -4,21 +4,26 @@ pub use super::change::Changes;
 pub use super::submit::Submit;
 
 use super::job_filters::Filters;
-use super::{CommandResult, Session, blob, change, confirm, is_interactive, job_lines, logs, plan, plot, trace};
+use super::{
+    CommandResult, Session, blob, change, confirm, explain, is_interactive, job_output, logs, plan, plot, trace,
+};
+use crate::body::Body;
 use crate::client::{Request, path};
-use crate::fail::{Failure, NOT_FOUND, exit_of_state};
-use crate::output::{self, Format, column, fields, text, wide};
-use crate::{ids, joint_wait, results, watch};
+use crate::fail::{Failure, exit_of_state};
+use crate::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
+use crate::{ids, results, wait_all, watch};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use forge_api::readable::counted;
-use serde_json::{Value, json};
+use forge_api::job::{Job, JobSummary};
+use forge_api::readable::credits;
+use forge_api::requests::ReasonRequest;
+use forge_api::shard::Shard;
 use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Show how a job would be split and what it would cost, without submitting it
+    /// Preview a job's shards, cost and duration without submitting it
     Plan(Submit),
     /// Submit a job
     Submit(Submit),
@@ -26,43 +31,50 @@ pub enum Verb {
     List(List),
     /// Show a job
     Show(IdArgument),
-    /// Follow a job until it ends; Ctrl-C stops following, not the job
+    /// Follow a job's progress until it finishes; Ctrl-C detaches without cancelling it
     Watch(IdArgument),
-    /// Wait until jobs end (exit code 0: all succeeded, 3: one failed, 4: one was cancelled, 124: timeout)
+    /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 124 timed out)
     #[command(after_help = "Examples:
   forge job wait last --timeout 90s
   forge job wait j47 j52 j60
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
-        /// j1842, `last`, or the beginning of a name; repeatable
+        /// Job IDs, name prefixes, or `last`
         #[arg(required_unless_present_any = ["name", "labels", "kind", "state", "since", "until", "search"])]
         ids: Vec<String>,
         #[command(flatten)]
         filters: Filters,
-        /// Stop waiting after this time, e.g. 90s
-        #[arg(long, value_parser = humantime::parse_duration)]
+        /// Give up after this duration, e.g. 90s; the jobs keep running
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         timeout: Option<Duration>,
     },
-    /// Show the result; `-o json` prints its exact bytes
+    /// Show a job's result; `-o json` prints the exact result document
     #[command(
-        after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and a file for each blob of the result, e.g. out/C"
+        after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and one file per output blob, e.g. out/C"
     )]
     Result {
+        /// Job ID, name prefix, or `last`
         id: String,
-        /// Save the result and its blobs in this folder
+        /// Save the result document and its blobs to this directory
         #[arg(long, value_name = "DIR")]
         save: Option<PathBuf>,
     },
-    /// Draw the result as SVG: a histogram, a loss curve, maps or a matrix
+    /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
     #[command(after_help = "Examples:\n  forge job plot last values.svg")]
-    Plot { id: String, file: PathBuf },
+    Plot {
+        /// Job ID, name prefix, or `last`
+        id: String,
+        /// Destination path, ending in .svg
+        file: PathBuf,
+    },
     /// List a job's events
     Events {
+        /// Job ID, name prefix, or `last`
         id: String,
-        /// Event types; may end with `*`
+        /// Filter by event type (comma-separated); a trailing `*` matches any suffix
         #[arg(long)]
         r#type: Option<String>,
-        /// Wait for further events until the job ends
+        /// Keep printing new events until the job finishes
         #[arg(long)]
         follow: bool,
     },
@@ -71,65 +83,78 @@ pub enum Verb {
         after_help = "Examples:\n  forge job logs last        all failed attempts, oldest first\n  forge job logs j1842.17    failed attempts of one shard\n  forge job logs j1842.17.2  output of one attempt"
     )]
     Logs {
-        /// A job, a shard or an attempt
+        /// Job, shard or attempt ID
         id: String,
     },
-    /// Print a job as an OpenTelemetry trace, or send it to a collector
+    /// Export a job as an OpenTelemetry trace
     #[command(after_help = "Examples:
   forge job trace last > trace.json
   forge job trace last --to http://localhost:4318
-  forge job trace --to http://localhost:4318       each job of the project that ends from now on, until Ctrl-C")]
+  forge job trace --to http://localhost:4318       export every job as it finishes, until Ctrl-C")]
     Trace {
+        /// Job ID, name prefix, or `last`
         #[arg(required_unless_present = "to")]
         id: Option<String>,
-        /// Collector that takes the OpenTelemetry protocol over HTTP
+        /// Send the trace to this OTLP/HTTP collector instead of printing it
         #[arg(long, value_name = "URL")]
         to: Option<String>,
     },
     /// List a job's shards
     Shards {
+        /// Job ID, name prefix, or `last`
         id: String,
+        /// Filter by state
         #[arg(long)]
         state: Option<String>,
+        /// Maximum number of shards to show
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Explain why a job or shard waits
+    /// Explain why a job or shard is waiting
     Explain(IdArgument),
     /// Cancel a job
     Cancel {
+        /// Job ID, name prefix, or `last`
         id: String,
+        /// Reason to record in the log
         #[arg(long)]
         reason: Option<String>,
     },
-    /// Change the name, labels, priority or limits of a job that has not ended
+    /// Change the name, labels, priority or limits of an active job
     #[command(
         after_help = "Examples:\n  forge job set last --priority 9\n  forge job set j1842 --deadline 4h --label team=ocean"
     )]
     Set {
+        /// Job ID, name prefix, or `last`
         id: String,
         #[command(flatten)]
         changes: Changes,
     },
-    /// Start no further shards of a job; the running ones are finished
+    /// Pause a job; shards that are already running will finish
     Pause {
+        /// Job ID, name prefix, or `last`
         id: String,
+        /// Reason to record in the log
         #[arg(long)]
         reason: Option<String>,
     },
     /// Resume a paused job
-    Resume { id: String },
-    /// Submit a failed, cancelled or recalled job again, as a new one
+    Resume {
+        /// Job ID, name prefix, or `last`
+        id: String,
+    },
+    /// Resubmit a failed, cancelled or recalled job as a new job
     #[command(after_help = "Examples:\n  forge job retry last --wait\n  forge job retry j1842 --deadline 4h")]
     Retry {
+        /// Job ID, name prefix, or `last`
         id: String,
         #[command(flatten)]
         changes: Changes,
-        /// Wait until the new job ends
+        /// Wait for the new job to finish
         #[arg(long)]
         wait: bool,
     },
-    /// Count jobs by state and kind, and add up their cost
+    /// Show job counts by state and kind, and their total cost
     Summary(Filters),
 }
 
@@ -142,18 +167,35 @@ pub enum Verb {
 pub struct List {
     #[command(flatten)]
     filters: Filters,
+    /// Maximum number of jobs to show
     #[arg(long, default_value_t = 50)]
     limit: usize,
-    /// List all jobs
+    /// Show all matching jobs
     #[arg(long)]
     all: bool,
 }
 
 #[derive(Args)]
 pub struct IdArgument {
-    /// j1842, `last`, or the beginning of a name
+    /// ID (e.g. j1842), name prefix, or `last`
     pub id: String,
 }
+
+const SUMMARY: &[Column<JobSummary>] = &[
+    field!("total", total),
+    column("by state", |jobs| join(&jobs.by_state, ", ", |(state, count)| format!("{count} {state}"))),
+    column("by kind", |jobs| join(&jobs.by_kind, ", ", |(kind, count)| format!("{count} {kind}"))),
+    column("cost", |jobs| format!("{} credits", credits(&jobs.credits_spent))),
+];
+
+const SHARDS: &[Column<Shard>] = &[
+    field!("ID", id),
+    with_symbol(field!("STATE", state)),
+    field!("AGENT", agent),
+    column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
+    field!("FAILED", failed_attempts),
+    wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started)))),
+];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
@@ -163,7 +205,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Show(argument) => show(session, &argument.id).await,
         Verb::Watch(argument) => watch(session, &argument.id).await,
         Verb::Wait { ids, filters, timeout } => {
-            session.client.set_time_limit(timeout);
+            session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
         Verb::Result { id, save } => result(session, &id, save).await,
@@ -174,109 +216,93 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
             (None, to) => trace::follow(session, &to.unwrap_or_default()).await,
         },
-        Verb::Shards { id, state, limit } => shards(session, &id, state, limit).await,
-        Verb::Explain(argument) => explain(session, &argument.id).await,
+        Verb::Shards { id, state, limit } => {
+            let id = ids::JOB.find(&session.client, &id).await?;
+            session.print_list(&path(&format!("/v1/jobs/{id}/shards"), &[("state", state)]), limit, SHARDS).await
+        }
+        Verb::Explain(argument) => explain::run(session, &argument.id).await,
         Verb::Cancel { id, reason } => cancel(session, &id, reason).await,
         Verb::Set { id, changes } => change::set(session, &id, &changes).await,
-        Verb::Pause { id, reason } => change::set_paused(session, &id, "pause", reason).await,
-        Verb::Resume { id } => change::set_paused(session, &id, "resume", None).await,
+        Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
+        Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry { id, changes, wait } => change::retry(session, &id, &changes, wait).await,
-        Verb::Summary(filters) => {
-            let path = path("/v1/jobs/summary", &filters.parameters()?);
-            let body = session.client.json(Request::get(path)).await?;
-            let fields = [
-                fields("total"),
-                column("by state", |s| counts(&s["by_state"])),
-                column("by kind", |s| counts(&s["by_kind"])),
-                column("cost", |s| format!("{} credits", forge_api::readable::credits(&text(&s["credits_spent"])))),
-            ];
-            output::object(session.global.output, &body, &fields);
-            Ok(0)
-        }
+        Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
-}
-
-/// `3 failed, 10 succeeded`.
-fn counts(counts: &Value) -> String {
-    let counts = counts.as_object().into_iter().flatten();
-    counts.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
 }
 
 pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let format = session.global.output;
-    session.client.set_time_limit(request.timeout.filter(|_| request.wait));
+    session.client.set_timeout(request.timeout.filter(|_| request.wait));
     let body = request.upload(session).await?;
-    let job = session.client.json(Request::post("/v1/jobs", body)).await;
-    // With `-o json`, programs get the hub's own words.
-    let job = job.map_err(|failure| match request.spec.is_none() && !format.is_json() {
-        true => failure.for_arguments(),
+    let job = session.client.json(Request::post("/v1/jobs", &body)).await;
+    // With `-o json`, the hub's suggestions are passed on unchanged.
+    let job: Body<Job> = job.map_err(|failure| match request.spec.is_none() && !format.is_json() {
+        true => failure.with_fixes_from(|problem| request.fixes(problem)),
         false => failure,
     })?;
-    let id = job["id"].as_str().unwrap_or_default().to_string();
+    let id = &job.id;
     if !request.wait {
-        print(format, &job);
-        output::hint(format, &format!("follow it: forge watch {id}"));
+        job_output::print(session, &job);
+        output::hint(format, &format!("follow its progress with `forge watch {id}`"));
         return Ok(0);
     }
-    output::hint(format, &format!("{id} accepted at log {}", text(&job["created_index"])));
-    let (mut job, code) = watch::until_end(session, &id).await?;
-    let shows_result = code == Some(0) && matches!(format, Format::Table | Format::Wide);
-    if shows_result {
-        // The whole result follows.
-        job["result"]["summary"] = Value::Null;
-        job["result"]["digest"] = Value::Null;
-    }
-    print(format, &job);
-    if shows_result {
+    output::hint(format, &format!("submitted {id}"));
+    let job = watch::until_finished(session, id).await?;
+    let code = exit_of_state(job.state);
+    if code == Some(0) && format.is_table() {
+        job_output::print_without_result(session, &job);
         output::out("\n");
-        print_result(session, &id).await?;
+        print_result(session, id).await?;
+    } else {
+        job_output::print(session, &job);
     }
-    code.ok_or_else(|| watch::timed_out(&id))
+    code.ok_or_else(|| watch::timed_out(id))
 }
 
 async fn list(session: &Session, filters: &Filters, limit: usize) -> CommandResult {
-    let page = session.client.pages("/v1/jobs", &filters.parameters()?, limit).await?;
-    job_lines::print_list(session.global.output, &page, session.client.moment());
-    if page["next_page_token"].is_string() {
-        output::hint(session.global.output, "older jobs are not shown (use --all)");
+    let page = session.client.list(&filters.apply("/v1/jobs")?, limit).await?;
+    job_output::print_list(session, &page);
+    if page.next_page_token.is_some() {
+        output::hint(session.global.output, &format!("showing the {limit} most recent jobs; use --all to see more"));
     }
     Ok(0)
 }
 
-/// Waits for the jobs that the command names, and for those that the filters find.
+/// Waits for the named jobs and for those that match the filters.
 async fn wait(session: &Session, names: &[String], filters: &Filters) -> CommandResult {
-    let filters = filters.parameters()?;
-    if let ([name], true) = (names, filters.is_empty()) {
-        let id = ids::JOB.find(&session.client, name).await?;
-        return watch::wait(session, &id).await;
+    let has_filters = *filters != Filters::default();
+    if let ([name], false) = (names, has_filters) {
+        return watch::wait(session, &ids::JOB.find(&session.client, name).await?).await;
     }
     let mut jobs = Vec::new();
     for name in names {
-        let id = ids::JOB.find(&session.client, name).await?;
-        jobs.push(session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?);
+        jobs.push(get(session, name).await?);
     }
-    if !filters.is_empty() {
-        let mut found = session.client.pages("/v1/jobs", &filters, usize::MAX).await?;
-        let found = found["data"].as_array_mut().map(std::mem::take).unwrap_or_default();
-        let named: Vec<Value> = jobs.iter().map(|job: &Value| job["id"].clone()).collect();
-        jobs.extend(found.into_iter().rev().filter(|job| !named.contains(&job["id"])));
+    if has_filters {
+        let mut matching = session.client.list::<Job>(&filters.apply("/v1/jobs")?, usize::MAX).await?.data;
+        matching.retain(|job| jobs.iter().all(|named| named.id != job.id));
+        jobs.extend(matching.into_iter().rev());
     }
     if jobs.is_empty() {
-        return Err(Failure::new(NOT_FOUND, "not-found", "no job fits these filters"));
+        return Err(Failure::not_found("no jobs match these filters"));
     }
-    joint_wait::wait(session, jobs).await
+    wait_all::wait(session, jobs).await
+}
+
+async fn get(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
+    let id = ids::JOB.find(&session.client, id).await?;
+    session.client.json(Request::get(format!("/v1/jobs/{id}"))).await
 }
 
 async fn show(session: &Session, id: &str) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
-    let job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    job_lines::print(session.global.output, &job, session.client.moment());
+    job_output::print(session, &get(session, id).await?);
     Ok(0)
 }
 
-/// Prints a job as it is now.
-pub fn print(format: Format, job: &Value) {
-    job_lines::print(format, job, crate::moment::now());
+/// Sends a request and prints the job that it returns.
+pub async fn print(session: &Session, request: Request) -> CommandResult {
+    job_output::print(session, &session.client.json(request).await?);
+    Ok(0)
 }
 
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
@@ -286,21 +312,21 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 
 async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
-    if let Some(folder) = save {
+    if let Some(directory) = save {
         let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-        let (file, blobs) = (folder.join(format!("{id}.json")), results::blobs(&response.json()?));
+        let (file, blobs) = (directory.join(format!("{id}.json")), results::blobs(&response.json()?));
         for blob in &blobs {
-            let saved = folder.join(&blob.name);
+            let saved = directory.join(&blob.name);
             if saved.exists() && blob::hash(&saved)? != blob.digest {
-                let other = format!("{} exists, with other contents", saved.display());
-                return Err(Failure::usage(other).with_fix("name another folder"));
+                let detail = format!("{} already exists with different contents", saved.display());
+                return Err(Failure::usage(detail).with_fix("choose another directory"));
             }
         }
-        let write = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&file, &response.bytes));
+        let write = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&file, &response.bytes));
         write.with_context(|| format!("writing {}", file.display()))?;
         output::out(&format!("{}\n", file.display()));
         for blob in blobs {
-            let file = folder.join(blob.name);
+            let file = directory.join(blob.name);
             session.client.get_blob(&blob.digest, &file).await?;
             output::out(&format!("{}\n", file.display()));
         }
@@ -316,14 +342,14 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
             let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
             output::out(&format!("{}\n", response.header("forge-result-digest").unwrap_or_default()));
         }
-        // The numbers that stand for the result.
+        // The job's CSV row has the result's value and standard error.
         Format::Csv => return show(session, &id).await,
         Format::Table | Format::Wide => print_result(session, &id).await?,
     }
     Ok(0)
 }
 
-/// Prints a result with one field on each line.
+/// Prints a result, one field per line.
 async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
     let document = response.json()?;
@@ -334,103 +360,36 @@ async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));
     output::lines(&lines);
     if !results::blobs(&document).is_empty() {
-        output::hint(session.global.output, &format!("save the files: forge job result {id} --save DIR"));
+        output::hint(
+            session.global.output,
+            &format!("download the output files with `forge job result {id} --save DIR`"),
+        );
     }
     Ok(())
 }
 
 async fn events(session: &Session, id: &str, types: Option<String>, follow: bool) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
-    if follow {
-        let path = path(&format!("/v1/jobs/{id}/events"), &[("type", types), ("until", Some("terminal".into()))]);
-        return watch::events(session, &path, &mut |event| {
-            output::out(&watch::event_line(session.global.output, event))
-        })
-        .await;
+    let events = path(&format!("/v1/jobs/{id}/events"), &[("type", types)]);
+    if !follow {
+        return session.print_list(&events, usize::MAX, watch::EVENT_COLUMNS).await;
     }
-    let page = session.client.pages(&format!("/v1/jobs/{id}/events"), &[("type", types)], usize::MAX).await?;
-    output::list(session.global.output, &page, watch::EVENT_COLUMNS);
-    Ok(0)
-}
-
-async fn shards(session: &Session, id: &str, wanted: Option<String>, limit: usize) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
-    let page = session.client.pages(&format!("/v1/jobs/{id}/shards"), &[("state", wanted)], limit).await?;
-    let columns = [
-        fields("ID STATE AGENT"),
-        column("ATTEMPTS", |s| s["attempts"].as_array().map_or(0, Vec::len).to_string()),
-        column("FAILED", |s| text(&s["failed_attempts"])),
-        wide("SINCE", |s| {
-            let last = s["attempts"].as_array().and_then(|a| a.last());
-            last.map_or_else(|| "—".into(), |a| text(&a["started"]))
-        }),
-    ];
-    output::list(session.global.output, &page, &columns);
-    if page["next_page_token"].is_string() {
-        output::hint(session.global.output, "more shards are not shown (use --limit)");
-    }
-    Ok(0)
-}
-
-pub async fn explain(session: &Session, id: &str) -> CommandResult {
-    let path = match id.parse::<forge_event::AgentId>() {
-        Ok(agent) => format!("/v1/agents/{agent}/explain"),
-        Err(_) => {
-            let id = ids::job_or_shard(&session.client, id).await?;
-            let noun = if id.contains('.') { "shards" } else { "jobs" };
-            format!("/v1/{noun}/{id}/explain")
-        }
-    };
-    let body = session.client.json(Request::get(path)).await?;
-    let fields = [
-        fields("subject"),
-        column("state", |e| text(&e["state"])),
-        fields("headline"),
-        wide("decisive", |e| text(&e["reason"])),
-        column("cost", |e| match (&e["cost"]["charged"], &e["cost"]["max"]) {
-            (_, Value::Null) => String::new(),
-            (charged, at_most) if charged == at_most => format!("{} credits", text(charged)),
-            (Value::Null, at_most) => format!("{} credits", text(at_most)),
-            (charged, at_most) => format!("{} credits so far, at most {}", text(charged), text(at_most)),
-        }),
-        column("last failure", |e| match &e["last_failure"] {
-            Value::Null => String::new(),
-            last => format!("{}: {}", text(&last["attempt"]), text(&last["log"])),
-        }),
-        // Agents for a job, or jobs for an agent: how many are left after each condition.
-        column("considered", |e| {
-            let step = |s: &Value| format!("{} {}", text(&s["remaining"]), text(&s["filter"]));
-            e["funnel"].as_array().into_iter().flatten().map(step).collect::<Vec<_>>().join(" → ")
-        }),
-        column("would help", |e| {
-            let help = e["suggestions"].as_array().into_iter().flatten();
-            help.map(|h| match (h["command"].as_str(), h["additional_agents"].as_u64()) {
-                (Some(command), _) => format!("{}: {command}", text(&h["change"])),
-                (None, Some(more)) => format!("{}: {} could do it", text(&h["change"]), counted(more, "more agent")),
-                (None, None) => text(&h["change"]),
-            })
-            .collect::<Vec<_>>()
-            .join(" · ")
-        }),
-    ];
-    output::object(session.global.output, &body, &fields);
-    Ok(0)
+    let path = path(&events, &[("until", Some("terminal".into()))]);
+    watch::events(session, &path, &mut |event| watch::print_event(session.global.output, event)).await
 }
 
 async fn cancel(session: &Session, id: &str, reason: Option<String>) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
     if is_interactive(session.global.yes) {
-        let job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-        let name = job["name"].as_str().map_or_else(String::new, |name| format!(" \"{name}\""));
-        confirm(false, &format!("Cancel {id}{name} ({}, {})", text(&job["kind"]), text(&job["state"])))?;
+        let job = get(session, &id).await?;
+        let name = job.name.as_ref().map_or_else(String::new, |name| format!(" \"{name}\""));
+        confirm(false, &format!("Cancel {id}{name} ({}, {})", job.kind, job.state))?;
     }
-    let body = reason.map_or_else(|| json!({}), |reason| json!({"reason": reason}));
-    let job = session.client.json(Request::post(format!("/v1/jobs/{id}/cancel"), body)).await?;
-    print(session.global.output, &job);
-    Ok(0)
+    transition(session, &id, "cancel", reason).await
 }
 
-/// The exit code for a job; `None` if it has not ended.
-pub fn exit_of(job: &Value) -> Option<u8> {
-    exit_of_state(job["state"].as_str().unwrap_or_default())
+/// Applies `action`, which is `cancel`, `pause` or `resume`.
+async fn transition(session: &Session, id: &str, action: &str, reason: Option<String>) -> CommandResult {
+    let id = ids::JOB.find(&session.client, id).await?;
+    print(session, Request::post(format!("/v1/jobs/{id}/{action}"), &ReasonRequest { reason })).await
 }

@@ -1,63 +1,51 @@
-//! Which jobs a command is about.
+//! Filter options shared by `forge job list`, `wait` and `summary`.
 
 use super::submit;
-use crate::client::encode;
+use crate::client::{encode, path};
 use crate::fail::Failure;
-use crate::moment::time;
+use crate::time::time;
 use clap::Args;
-use forge_api::overview::WAITING;
 use forge_event::Timestamp;
 
-#[derive(Args, Default)]
+#[derive(Args, Default, PartialEq)]
 pub struct Filters {
-    /// Beginning of the name
+    /// Filter by name prefix
     #[arg(long, value_name = "PREFIX")]
     name: Option<String>,
-    /// Label as key=value; repeatable: all of them
+    /// Filter by label; if repeated, all labels must match
     #[arg(long = "label", value_name = "K=V")]
     labels: Vec<String>,
+    /// Filter by job kind
     #[arg(long)]
     kind: Option<String>,
-    /// States, separated by commas, e.g. running,queued; also waiting and done, as in the dashboard
+    /// Filter by state (comma-separated), e.g. running,queued
     #[arg(long)]
     state: Option<String>,
-    /// Submitted since then: a time, a day or so long ago, e.g. 2h
+    /// Only jobs submitted since this timestamp, date or duration, e.g. 2h
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
-    /// Submitted before then
+    /// Only jobs submitted before this timestamp, date or duration
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
-    /// An id, a label such as team=ocean, a parameter's value such as european, or a part of the name, the kind or a label
+    /// Search by job ID, label (team=ocean), parameter value (european), or part of a name, kind or label
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 }
 
 impl Filters {
-    /// The query parameters of the REST API.
-    pub fn parameters(&self) -> Result<Vec<(String, Option<String>)>, Failure> {
+    /// Appends the filters to the query of `base`.
+    pub fn apply(&self, base: &str) -> Result<String, Failure> {
         let labels = submit::labels(&self.labels)?;
-        let labels = labels
-            .into_iter()
-            .map(|(name, value)| (format!("label.{}", encode(&name)), value.as_str().map(String::from)));
+        let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [
             ("name_prefix", self.name.clone()),
             ("kind", self.kind.clone()),
-            ("state", self.state.as_deref().map(states)),
+            ("state", self.state.clone()),
             ("created_after", self.since.map(|since| since.to_string())),
             ("created_before", self.until.map(|until| until.to_string())),
             ("search", self.search.clone()),
         ];
         let others = others.into_iter().map(|(name, value)| (name.to_owned(), value));
-        Ok(others.chain(labels).filter(|(_, value)| value.is_some()).collect())
+        Ok(path(base, &others.chain(labels).collect::<Vec<_>>()))
     }
-}
-
-/// States as the REST API names them.
-fn states(given: &str) -> String {
-    let named = given.split(',').map(|state| match state {
-        "waiting" => WAITING,
-        "done" => "succeeded",
-        other => other,
-    });
-    named.collect::<Vec<_>>().join(",")
 }

@@ -3,54 +3,61 @@
 use super::{CommandResult, Session, confirm};
 use crate::client::Request;
 use crate::ids;
-use crate::output::{self, fields};
+use crate::output::{self, Column, field, with_symbol};
 use clap::Subcommand;
-use serde_json::json;
+use forge_api::project::{Key, NewKey};
+use forge_api::requests::KeyRequest;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List keys without their secrets
+    /// List API keys (secrets are not shown)
     List,
-    /// Create a key; it is shown only once
+    /// Create an API key and print its secret once
     #[command(after_help = "Examples:\n  forge key create ci --project p7 --scope jobs:read,jobs:write,blobs")]
     Create {
+        /// Label that identifies the key
         label: String,
-        /// Project whose jobs the key may see and submit. A key without one needs cluster:admin and --in-project for that
+        /// Project to scope the key to; a key without one needs cluster:admin and --in-project to access jobs
         #[arg(long)]
         project: Option<String>,
-        /// jobs:read jobs:write blobs ledger:read audit:read agents:admin cluster:admin
+        /// Comma-separated scopes: jobs:read, jobs:write, blobs, ledger:read, audit:read, agents:admin, cluster:admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
-        /// Time in RFC 3339, e.g. 2030-01-01T00:00:00Z
+        /// Expiry time in RFC 3339 format, e.g. 2030-01-01T00:00:00Z
         #[arg(long)]
         expires_at: Option<String>,
     },
-    /// Revoke a key for good
-    Revoke { id: String },
+    /// Permanently revoke an API key
+    Revoke {
+        /// Key ID or label
+        id: String,
+    },
 }
 
-const FIELDS: &[output::Column] = &[fields("ID LABEL PROJECT SCOPES STATE")];
+const COLUMNS: &[Column<Key>] = &[
+    field!("ID", id),
+    field!("LABEL", label),
+    field!("PROJECT", project),
+    field!("SCOPES", scopes),
+    with_symbol(field!("STATE", state)),
+];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
     match verb {
-        Verb::List => output::list(format, &client.all("/v1/keys").await?, FIELDS),
-        Verb::Create { label, project, scopes, expires_at } => {
-            let mut body = json!({"label": label, "scopes": scopes});
-            if let Some(project) = project {
-                body["project"] = ids::PROJECT.find(client, &project).await?.into();
+        Verb::List => session.print_list("/v1/keys", usize::MAX, COLUMNS).await,
+        Verb::Create { label, mut project, scopes, expires_at } => {
+            if let Some(project) = &mut project {
+                *project = ids::PROJECT.find(&session.client, project).await?;
             }
-            if let Some(end) = expires_at {
-                body["expires_at"] = end.into();
-            }
-            output::object(format, &client.json(Request::post("/v1/keys", body)).await?, &[fields("id key")]);
-            output::hint(format, "save the key now: it is not shown again");
+            let request = Request::post("/v1/keys", &KeyRequest { project, label, scopes, expires_at });
+            session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
+            output::hint(session.global.output, "store this key now; it will not be shown again");
+            Ok(0)
         }
         Verb::Revoke { id } => {
-            let id = ids::KEY.find(client, &id).await?;
+            let id = ids::KEY.find(&session.client, &id).await?;
             confirm(session.global.yes, &format!("Revoke {id}"))?;
-            output::object(format, &client.json(Request::delete(format!("/v1/keys/{id}"))).await?, FIELDS);
+            session.print(Request::delete(format!("/v1/keys/{id}")), COLUMNS).await
         }
     }
-    Ok(0)
 }

@@ -1,54 +1,68 @@
 //! `forge ledger …`
 
 use super::{CommandResult, Session, log};
+use crate::body::Body;
 use crate::client::{Request, path};
 use crate::journal::Journal;
-use crate::output::{self, Format, column, fields};
+use crate::output::{self, Column, Format, column, field};
 use clap::Subcommand;
-use serde_json::json;
+use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
 use std::convert::Infallible;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Show the balances of accounts
+    /// Show account balances
     Balance {
-        /// Show the accounts of all projects and providers
+        /// Include the accounts of all projects and providers
         #[arg(long)]
         all: bool,
     },
-    /// Show every change of an account, with the balance after it
+    /// Show an account's transactions with a running balance
     #[command(after_help = "Examples:
   forge ledger statement --from 2026-12-01 --to 2027-01-01
   forge ledger statement j1842
   forge ledger statement --csv > december.csv")]
     Statement {
-        /// A project, a job, a provider, or an account as `forge ledger balance` lists it; by default the own project
+        /// Project, job or provider ID, or an account name from `forge ledger balance` (default: your project)
         #[arg(value_parser = account)]
         account: Option<String>,
-        /// First day or time, e.g. 2026-12-01
+        /// Start date or time (inclusive), e.g. 2026-12-01
         #[arg(long, value_name = "TIME")]
         from: Option<String>,
-        /// First day or time that no longer counts
+        /// End date or time (exclusive)
         #[arg(long, value_name = "TIME")]
         to: Option<String>,
-        /// Print CSV
+        /// Print CSV (same as `-o csv`)
         #[arg(long)]
         csv: bool,
     },
-    /// Write every transfer of the cluster as an hledger journal; `-` is stdout
+    /// Export all transactions as an hledger journal
     #[command(after_help = "Examples:
   forge ledger journal books.journal
   forge ledger journal - | hledger -f - balance")]
     Journal {
+        /// Destination path, or `-` for stdout
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Show the sum of all accounts, which must be zero
+    /// Show the sum of all accounts, which should always be zero
     TrialBalance,
 }
 
-/// The account that an id means, or the text itself.
+const ENTRIES: &[Column<LedgerEntry>] = &[
+    field!("INDEX", index),
+    field!("TIME", at),
+    field!("TYPE", r#type),
+    column("REFERENCE", |entry| entry.job.clone().or(entry.reference.clone()).unwrap_or_default()),
+    field!("AMOUNT", amount),
+    field!("BALANCE", balance),
+];
+
+const TOTALS: &[Column<Statement>] =
+    &[field!("account", account), field!("opening balance", opening), field!("closing balance", closing)];
+
+/// Expands a project, job or provider ID to its main account. Anything else is passed through.
 fn account(text: &str) -> Result<String, Infallible> {
     let id = |letter| text.strip_prefix(letter).is_some_and(|number: &str| number.parse::<u64>().is_ok());
     Ok(match () {
@@ -63,9 +77,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let (client, format) = (&session.client, session.global.output);
     match verb {
         Verb::Balance { all } => {
-            let filters = [("all", all.then(|| "true".to_string()))];
-            let accounts = client.pages("/v1/ledger/accounts", &filters, usize::MAX).await?;
-            output::list(format, &accounts, &[fields("ACCOUNT BALANCE")]);
+            let path = path("/v1/ledger/accounts", &[("all", all.then(|| "true".into()))]);
+            let columns: &[Column<AccountBalance>] = &[field!("ACCOUNT", account), field!("BALANCE", balance)];
+            session.print_list(&path, usize::MAX, columns).await?;
         }
         Verb::Statement { account, from, to, csv } => {
             let csv = csv || format == Format::Csv;
@@ -76,26 +90,19 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 output::raw(&client.send(Request::get(path)).await?.bytes);
                 return Ok(0);
             }
-            let statement = client.json(Request::get(path)).await?;
-            if format.is_json() {
-                output::object(format, &statement, &[]);
-                return Ok(0);
+            let statement: Body<Statement> = client.json(Request::get(path)).await?;
+            output::list(format, &statement, &statement.entries, ENTRIES);
+            if format.is_table() {
+                output::object(format, &statement, TOTALS);
             }
-            let columns = [
-                fields("AT TYPE"),
-                column("FOR", |e| e["job"].as_str().or(e["reference"].as_str()).unwrap_or_default().into()),
-                fields("AMOUNT BALANCE"),
-            ];
-            output::list(format, &json!({"data": statement["entries"]}), &columns);
-            output::object(format, &statement, &[fields("account opening closing")]);
         }
         Verb::Journal { file } => {
             let mut journal = Journal::default();
-            log::export(session, &file, (None, None), "ndjson", |piece| journal.convert(piece)).await?;
+            log::export(session, &file, (None, None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::TrialBalance => {
-            let body = client.json(Request::get("/v1/ledger/trial-balance")).await?;
-            output::object(format, &body, &[fields("sum accounts")]);
+            let request = Request::get("/v1/ledger/trial-balance");
+            session.print::<TrialBalance>(request, &[field!("sum", sum), field!("accounts", accounts)]).await?;
         }
     }
     Ok(0)

@@ -1,16 +1,18 @@
-//! `forge dev`, `forge hub …`, `forge agent …`: nodes and agents on this machine.
+//! `forge dev`, `forge hub …` and `forge agent …`: commands that run on this machine.
 
 use super::{CommandResult, agents};
 use crate::args::Global;
+use crate::body::{self, Body};
 use crate::client::{Client, Request};
 use crate::contexts::{Context, Contexts};
 use crate::fail::{AUTH, CONFLICT, Failure, OTHER, UNAVAILABLE};
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::ListenFlags;
 use crate::local::{agent, demo, hub, ready, signal};
-use crate::output::{self, column, fields, text};
+use crate::output::{self, Column, column, field};
 use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, Stored};
+use forge_api::agent::AgentStatus;
 use forge_event::Gpus;
 use forge_hub::cluster::join::JoinError;
 use forge_hub::ingress::CA_FILE;
@@ -18,6 +20,7 @@ use forge_hub::node::config::NodeFile;
 use forge_hub::node::init::{ADMIN_KEY_FILE, InitError};
 use forge_hub::node::recover::{self, RecoverError};
 use forge_projections::genesis::DEFAULT_PROJECT;
+use serde::Serialize;
 use serde_json::json;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,53 +29,57 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const DEV_CONTEXT: &str = "dev";
-/// A running dev hub responds within this time.
+/// Timeout for probing whether a dev hub is still running.
 const DEV_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RECOVER_HELP: &str = "\
-A cluster of three stops writing when two nodes are gone. If you can start them again, the cluster continues by itself.
-If they are lost for good:
-  1. Stop the remaining node. If there are several, choose the one with the highest LAST LOG in
+A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once they return.
+Use this command only if they are permanently lost:
+  1. Stop the surviving node. If there are several, pick the one with the highest LAST LOG in
      `forge cluster status --local -o wide`.
   2. forge hub recover --data DIR
-  3. forge hub run --data DIR                agents, clients and keys continue to work
-  4. forge cluster add                       twice, to have three nodes again
+  3. forge hub run --data DIR                existing agents, clients and keys keep working
+  4. forge cluster add                       run twice to get back to three nodes
 
-Events that had not reached this node are lost, even if they were acknowledged; the command shows where the log ends.
-Never start the old nodes again: delete their folders. A removed node that is started by accident ends by itself.";
+Events that had not been replicated to this node are lost, even if they were acknowledged. The command reports where
+the log ends. Delete the data directories of the lost nodes; a removed node that is started by mistake shuts down.";
 
 #[derive(Subcommand)]
 pub enum HubVerb {
-    /// Create a new cluster, or with --join another node of a cluster
+    /// Initialize a new cluster, or a node that joins an existing one
     #[command(after_help = "Examples:
   forge hub init --data D1 && forge hub run --data D1
-  forge cluster add              prints a token, with which you add a node:
+  forge cluster add              prints a join token for the next node:
   forge hub init --data D2 --join TOKEN && forge hub run --data D2")]
     Init {
+        /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
+        /// Name of the new cluster
         #[arg(long, default_value = "forge")]
         cluster_name: String,
-        /// Token from `forge cluster add`
+        /// Join an existing cluster, using a token from `forge cluster add`
         #[arg(long, value_name = "TOKEN")]
         join: Option<String>,
-        /// Serve REST without TLS; only on loopback addresses
+        /// Serve REST without TLS (loopback addresses only)
         #[arg(long)]
         plain_rest: bool,
         #[command(flatten)]
         flags: ListenFlags,
     },
-    /// Continue with one node after a majority of the cluster is lost for good
+    /// Recover a cluster from a single node after permanently losing quorum
     #[command(after_help = RECOVER_HELP)]
     Recover {
+        /// Data directory of the surviving node
         #[arg(long)]
         data: PathBuf,
-        /// Recover even if other nodes of the old cluster still respond
+        /// Proceed even if other nodes of the cluster still respond
         #[arg(long)]
         force_i_understand: bool,
     },
     /// Run a node until SIGTERM or Ctrl-C
     Run {
+        /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
         #[command(flatten)]
@@ -82,38 +89,44 @@ pub enum HubVerb {
 
 #[derive(Subcommand)]
 pub enum AgentVerb {
-    /// Enrol an agent with a token from `forge agents invite`
+    /// Enrol this machine as an agent
     Enrol {
+        /// Enrolment token from `forge agents invite`
         token: String,
+        /// Data directory of the agent
         #[arg(long)]
         data: PathBuf,
     },
-    /// Run an agent; on SIGTERM or Ctrl-C it finishes its work and ends
+    /// Run an agent; on SIGTERM or Ctrl-C, it finishes its current shards and exits
     Run {
+        /// Data directory of the agent
         #[arg(long)]
         data: PathBuf,
-        /// Shards computed at once; by default one for each core
+        /// Number of shards to run concurrently (default: one per core)
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         slots: Option<u32>,
+        /// Region to advertise, e.g. eu
         #[arg(long)]
         region: Option<String>,
-        /// GPUs for shards, as MODEL:COUNT:MEMORY, e.g. a100:4:80GiB, or `none`; by default those that nvidia-smi lists
+        /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected with nvidia-smi)
         #[arg(long, value_parser = gpus)]
         gpu: Option<String>,
-        /// Installed software, e.g. ffmpeg-5.1; repeatable
+        /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
         #[arg(long)]
         software: Vec<String>,
-        /// Give wrong results that look right: `forge demo` shows that the hub catches such an agent
+        /// Return plausible but wrong results; used by `forge demo` to exercise verification
         #[arg(long, hide = true)]
         lie: bool,
     },
-    /// Give a stopped agent a new key, for example because others may have seen the old one
+    /// Rotate the key of a stopped agent, for example after a suspected leak
     ReplaceKey {
+        /// Data directory of the agent
         #[arg(long)]
         data: PathBuf,
     },
-    /// Show what this agent's owner earned, how far the hub trusts the agent, and why it gets no work
+    /// Show this agent's state, trust level and earnings, and why it is idle
     Status {
+        /// Data directory of the agent
         #[arg(long)]
         data: PathBuf,
     },
@@ -123,22 +136,22 @@ const NO_GPU: &str = "none";
 
 fn gpus(text: &str) -> Result<String, &'static str> {
     let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0 && gpus.model != Gpus::ANY);
-    gpus.map(|gpus| gpus.to_string()).ok_or("write the model, or MODEL:COUNT:MEMORY such as a100:4:80GiB")
+    gpus.map(|gpus| gpus.to_string()).ok_or("expected MODEL or MODEL:COUNT:MEMORY, such as a100:4:80GiB")
 }
 
-/// Starts logging to stderr, from a level on. Requests are logged only if `verbose`. `FORGE_LOG` overrides the levels.
+/// Sets up logging to stderr at `level`. Requests are logged only if `verbose`. `FORGE_LOG` overrides both.
 fn init_logging(level: &str, verbose: bool) {
     let level = if verbose { "info" } else { level };
     let default = format!("{level},audit={}", if verbose { "info" } else { "warn" });
     let chosen = std::env::var("FORGE_LOG").ok().filter(|chosen| !chosen.trim().is_empty());
     let filter = tracing_subscriber::EnvFilter::try_new(log_filter(chosen.as_deref().unwrap_or(&default)));
     let filter = filter.unwrap_or_else(|_| log_filter(&default).into());
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(output::colours_on_stderr());
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(output::stderr_has_color());
     let log = log.with_writer(std::io::stderr);
     let _ = log.try_init();
 }
 
-/// Limits the log of the Raft library, which has a line for each unanswered heartbeat, unless the filter names it.
+/// Silences the Raft library, which logs every missed heartbeat, unless the filter mentions it explicitly.
 fn log_filter(filter: &str) -> String {
     let raft = forge_log::RAFT_TARGET;
     if filter.contains(raft) { filter.into() } else { format!("{filter},{raft}=error") }
@@ -149,7 +162,8 @@ fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
 }
 
 fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> Result<T, Failure> {
-    let runtime = runtime.map_err(|e| Failure::new(OTHER, "runtime", format!("starting: {e}")))?;
+    let runtime =
+        runtime.map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
     Ok(runtime.block_on(work))
 }
 
@@ -163,7 +177,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
         let running = tokio::select! { biased;
             () = &mut shutdown => return Ok(0),
             running = Dev::start(&options, &context_name) => {
-                running.map_err(|error| hub::not_started(error, "NODE", &options.data))?
+                running.map_err(|error| hub::startup_failure(error, "NODE", &options.data))?
             }
         };
         let ready = &running.ready;
@@ -175,12 +189,12 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
         };
         Contexts::save_context(&context_name, context)?;
         if output.is_json() {
-            ready::print(&ready.to_json()).map_err(anyhow::Error::from)?;
+            output::json(ready);
         } else {
             banner(ready, options.agents);
             if global.context.is_none() && context_name != DEV_CONTEXT {
                 output::err(&format!(
-                    " Another dev hub uses context \"{DEV_CONTEXT}\". To return to it: forge context use {DEV_CONTEXT}"
+                    " Context \"{DEV_CONTEXT}\" belongs to another hub; switch back with `forge context use {DEV_CONTEXT}`"
                 ));
             }
         }
@@ -189,23 +203,21 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
             () = shutdown => {}
         }
         if !output.is_json() {
-            output::err(" Stopping: agents may finish what they compute, for 5 s at most");
+            output::err(" Shutting down; waiting up to 5 s for running shards");
         }
         running.stop().await;
         Ok(0)
     })?
 }
 
-/// The name of a dev hub's context: the chosen one, or the first of `dev`, `dev-2` … that is free.
+/// Picks the context name for a dev hub: `chosen`, or the first free name among `dev`, `dev-2`, and so on.
 async fn dev_context(chosen: Option<&str>) -> Result<String, Failure> {
     let contexts = Contexts::load()?;
     if let Some(name) = chosen {
         return match is_taken(&contexts, name).await {
             false => Ok(name.into()),
-            true => {
-                Err(Failure::usage(format!("context `{name}` contains the key of another hub, which would be lost"))
-                    .with_fix("choose a new name: `forge dev --context NAME`"))
-            }
+            true => Err(Failure::usage(format!("context `{name}` already holds the API key of another hub"))
+                .with_fix("choose another name with `forge dev --context NAME`")),
         };
     }
     let (mut name, mut number) = (DEV_CONTEXT.to_owned(), 1);
@@ -216,53 +228,73 @@ async fn dev_context(chosen: Option<&str>) -> Result<String, Failure> {
     Ok(name)
 }
 
-/// Whether a context belongs to a running dev hub, or to a hub that is not a dev hub.
+/// Returns whether a context belongs to a running dev hub or to a regular hub, and so must not be overwritten.
 async fn is_taken(contexts: &Contexts, name: &str) -> bool {
     let Some(context) = contexts.contexts.get(name) else { return false };
     if context.key.as_ref().is_some_and(|key| !key.starts_with("fk_dev_")) {
         return true;
     }
     let Ok(client) = Client::new(name.into(), context.clone(), &Global::default()) else { return false };
-    client.set_time_limit(Some(DEV_TIMEOUT));
-    client.json(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
+    client.set_timeout(Some(DEV_TIMEOUT));
+    client.send(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
 }
 
 fn banner(ready: &ready::Ready, agents: usize) {
-    output::err(&format!(" Forge Hub {}   (data: {}, Ctrl-C stops it)", env!("CARGO_PKG_VERSION"), ready.data));
+    output::err(&format!(" Forge Hub {}   (data in {}; press Ctrl-C to stop)", env!("CARGO_PKG_VERSION"), ready.data));
     for (url, agents_address) in ready.urls.iter().zip(&ready.agents) {
-        output::err(&format!("  ✓ hub     REST {url}   agents {agents_address}/udp"));
+        output::err(&format!("  ✓ hub        REST {url}   agents {agents_address}/udp"));
     }
-    output::err(&format!(
-        "  ✓ agents  {agents} ready      ✓ project demo (1000000 credits), key saved to context \"{}\"",
-        ready.context
-    ));
+    output::err(&format!("  ✓ agents     {agents} ready"));
+    output::err(&format!("  ✓ project    demo (1,000,000 credits); API key saved to context \"{}\"", ready.context));
     if let Some(link) = &ready.dashboard {
-        output::err(&format!("  ✓ dashboard, logs in once:  {link}"));
+        output::err(&format!("  ✓ dashboard  {link} (one-time login link)"));
     }
     output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
 }
 
-/// Runs the demo.
 pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
     Ok(block(demo::run(options))??)
 }
 
+const INITIALIZED: &[Column<hub::Initialized>] =
+    &[field!("node", node), field!("cluster", cluster), field!("admin key", admin_key), field!("ca", ca)];
+
+/// The output of `forge hub recover`.
+#[derive(Serialize)]
+struct Recovery {
+    node: String,
+    removed: Vec<String>,
+    last_index: u64,
+    last_time: String,
+    blobs_missing: u64,
+    history_missing: bool,
+}
+
+const RECOVERY: &[Column<Recovery>] = &[
+    field!("node", node),
+    field!("removed", removed),
+    column("last event", |recovery| {
+        format!("{} at {}; any later events are lost, even if acknowledged", recovery.last_index, recovery.last_time)
+    }),
+    field!("missing blobs", blobs_missing),
+    column("history", |recovery| if recovery.history_missing { "incomplete on this node" } else { "complete" }.into()),
+];
+
 pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
     match verb {
-        // Operators need the log of elections and of nodes that join or fail.
+        // Operators need to see elections and membership changes.
         HubVerb::Run { .. } => init_logging("info", global.verbose),
         _ => init_logging("warn", global.verbose),
     }
     match verb {
         HubVerb::Init { data, cluster_name, join, plain_rest, flags } => {
-            let made = hub::init(&data, &cluster_name, join.as_deref(), &flags, plain_rest);
-            let body = block(made)?.map_err(init_failure)?;
-            let fields = [fields("node cluster"), column("admin key", |b| text(&b["admin_key"])), fields("ca")];
-            output::object(global.output, &body, &fields);
+            let node =
+                block(hub::init(&data, &cluster_name, join.as_deref(), &flags, plain_rest))?.map_err(init_failure)?;
+            output::object(global.output, &node, INITIALIZED);
             let mut next = vec![run_command(&data)];
             if join.is_none() {
                 next.extend(["then, in another terminal:".into(), add_context(&data, &cluster_name)?]);
-                // Jobs of a project without credits fail.
+                // Jobs fail if their project has no credits.
                 next.push(format!("forge project credits {DEFAULT_PROJECT} 1000"));
             }
             output::next_steps(global.output, &next);
@@ -270,26 +302,15 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
         }
         HubVerb::Recover { data, force_i_understand } => {
             let recovered = block(recover::recover(&data, force_i_understand))?.map_err(recover_failure)?;
-            let body = json!({
-                "node": recovered.node.to_string(),
-                "removed": recovered.removed.iter().map(ToString::to_string).collect::<Vec<_>>(),
-                "last_index": recovered.last.0,
-                "last_time": recovered.at.to_string(),
-                "blobs_missing": recovered.blobs_missing,
-                "history_missing": recovered.history_missing,
-            });
-            let fields = [
-                fields("node removed"),
-                column("log ends", |b| {
-                    let (index, time) = (text(&b["last_index"]), text(&b["last_time"]));
-                    format!("at event {index}, {time}; later events are lost, even if they were acknowledged")
-                }),
-                column("blobs missing", |b| text(&b["blobs_missing"])),
-                column("old history", |b| {
-                    if b["history_missing"] == true { "partly missing on this node".into() } else { "whole".into() }
-                }),
-            ];
-            output::object(global.output, &body, &fields);
+            let recovery = Recovery {
+                node: recovered.node.to_string(),
+                removed: recovered.removed.iter().map(ToString::to_string).collect(),
+                last_index: recovered.last.0,
+                last_time: recovered.at.to_string(),
+                blobs_missing: recovered.blobs_missing,
+                history_missing: recovered.history_missing,
+            };
+            output::object(global.output, &recovery, RECOVERY);
             output::next_steps(global.output, &[run_command(&data)]);
             Ok(0)
         }
@@ -303,7 +324,7 @@ fn run_command(data: &Path) -> String {
     format!("forge hub run --data {}", output::shell_word(&data.to_string_lossy()))
 }
 
-/// The command that saves a new cluster's URL and key as a context.
+/// Returns the command that saves a new cluster's URL and admin key as a context.
 fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     let file = NodeFile::load(data).map_err(anyhow::Error::from)?;
     let mut at = file.listen.rest;
@@ -311,13 +332,13 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
         at.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let host = file.advertise.map_or_else(|| at.to_string(), |host| format!("{host}:{}", at.port()));
-    let (name, folder) = (output::shell_word(name), data.to_string_lossy());
-    let of = |file: &str| output::shell_word(&format!("{folder}/{file}")).into_owned();
-    let way = match file.plain_rest {
+    let (name, directory) = (output::shell_word(name), data.to_string_lossy());
+    let of = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
+    let url = match file.plain_rest {
         true => format!("http://{host}"),
         false => format!("https://{host} --ca {}", of(CA_FILE)),
     };
-    Ok(format!("forge context add {name} --url {way} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
+    Ok(format!("forge context add {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }
 
 pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
@@ -325,30 +346,27 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
     match verb {
         AgentVerb::Enrol { token, data } => {
             let enrolled = block(forge_agent::Fleet::default().enrol(&token, &data))?.map_err(enrol_failure)?;
-            let body = json!({"agent": enrolled.agent.to_string(), "provider": enrolled.provider.to_string()});
-            ready::print(&body).map_err(anyhow::Error::from)?;
+            output::json(&json!({"agent": enrolled.agent.to_string(), "provider": enrolled.provider.to_string()}));
             Ok(0)
         }
         AgentVerb::ReplaceKey { data } => {
-            let kept = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
+            let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
                 ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
                 ReplaceKeyError::Refused(refusal) => Failure::new(AUTH, refusal.code(), error.to_string()),
                 _ => Failure::from(anyhow::Error::from(error)),
             })?;
-            ready::print(&json!({"agent": kept.agent.to_string(), "provider": kept.provider.to_string()}))
-                .map_err(anyhow::Error::from)?;
+            output::json(&json!({"agent": stored.agent.to_string(), "provider": stored.provider.to_string()}));
             Ok(0)
         }
         AgentVerb::Status { data } => {
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
-            let status = output::parse(status.as_bytes())?;
-            output::object_of(global.output, &status, &[agents::OWN]);
+            output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
         AgentVerb::Run { data, slots, region, gpu, software, lie } => {
-            if lie && !is_of_local_cluster(&data)? {
-                return Err(Failure::usage("--lie is only for a cluster on this machine"));
+            if lie && !has_only_local_hubs(&data)? {
+                return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
             }
             let mut config = AgentConfig::new(data);
             config.slots = slots.unwrap_or(config.slots);
@@ -363,8 +381,8 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
     }
 }
 
-/// Whether all hubs that an agent knows listen on loopback.
-fn is_of_local_cluster(agent: &Path) -> Result<bool, Failure> {
+/// Returns whether every hub node known to the agent has a loopback address.
+fn has_only_local_hubs(agent: &Path) -> Result<bool, Failure> {
     let stored = Stored::load(agent).map_err(anyhow::Error::from)?;
     let is_local = |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
     Ok(stored.hubs.iter().all(|hub| is_local(&hub.address)))
@@ -387,7 +405,7 @@ fn init_failure(error: anyhow::Error) -> Failure {
 
 fn recover_failure(error: RecoverError) -> Failure {
     let detail = format!("{:#}", anyhow::Error::new(error));
-    Failure::new(CONFLICT, "not-recovered", detail)
+    Failure::new(CONFLICT, "recovery-failed", detail)
 }
 
 fn enrol_failure(error: EnrolError) -> Failure {
@@ -406,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_raft_library_logs_errors_only_unless_the_filter_names_it() {
+    fn raft_logs_only_errors_unless_the_filter_mentions_it() {
         assert_eq!(log_filter("info"), "info,openraft=error");
         assert_eq!(log_filter("info,openraft=debug"), "info,openraft=debug");
     }

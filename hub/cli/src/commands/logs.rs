@@ -4,54 +4,65 @@ use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::fail::Failure;
 use crate::ids;
-use crate::output::{self, text};
-use forge_event::LeaseId;
-use serde_json::{Value, json};
+use crate::output::{self, Column, field, join};
+use forge_api::event::{CloudEvent, EventData};
+use forge_event::{LeaseId, ShardId};
+use serde::Serialize;
+use serde_json::json;
+
+#[derive(Serialize)]
+struct AttemptLog {
+    id: String,
+    agent: String,
+    log: String,
+}
+
+const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent), field!("LOG", log)];
 
 pub async fn run(session: &Session, id: &str) -> CommandResult {
-    if let Ok(LeaseId { job, shard, attempt }) = id.parse::<LeaseId>() {
+    let format = session.global.output;
+    if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let path = format!("/v1/shards/{job}.{shard}/attempts/{attempt}/log");
         let log = String::from_utf8_lossy(&session.client.send(Request::get(path)).await?.bytes).into_owned();
-        match session.global.output.is_json() {
-            true => output::out(&format!("{}\n", json!({"id": id, "log": log}))),
-            false if log.is_empty() => output::err("no log: the attempt did not fail, or the agent sent no output"),
+        match format.is_json() {
+            true => output::json(&json!({"id": id, "log": log})),
+            false if log.is_empty() => {
+                output::err(&format!("no logs for {id}: it did not fail, or produced no output"))
+            }
             false => output::out(&format!("{log}\n")),
         }
         return Ok(0);
     }
     let id = ids::job_or_shard(&session.client, id).await?;
-    let failed = failed_attempts(session, &id).await?;
-    if failed.is_empty() && !session.global.output.is_json() {
-        output::err(&format!("no logs: no attempt of {id} failed with output"));
+    let logs = attempt_logs(session, &id).await?;
+    if logs.is_empty() && !format.is_json() {
+        output::err(&format!("no logs for {id}: no failed attempt produced output"));
     }
-    let (format, page) = (session.global.output, json!({"data": failed}));
-    match format {
-        output::Format::Table | output::Format::Wide => {
-            let lines = |log: &Value| text(log).lines().map(|line| format!("  {line}\n")).collect::<String>();
-            let shown =
-                failed.iter().map(|f| format!("{} on {}\n{}", text(&f["id"]), text(&f["agent"]), lines(&f["log"])));
-            output::out(&shown.collect::<String>());
+    if format.is_table() {
+        for AttemptLog { id, agent, log } in &logs {
+            output::out(&format!("{id} on {agent}\n{}", join(log.lines(), "", |line| format!("  {line}\n"))));
         }
-        _ => output::list(format, &page, &[]),
+    } else {
+        output::list(format, &json!({"data": logs}), &logs, COLUMNS);
     }
     Ok(0)
 }
 
-/// The logs of a job or a shard, from the job's events: it may have too many shards to request one by one.
-async fn failed_attempts(session: &Session, id: &str) -> Result<Vec<Value>, Failure> {
-    let (job, shard) = id.split_once('.').map_or((id, None), |(job, shard)| (job, Some(shard)));
-    if shard.is_some() {
-        // An unknown shard is an error, not one without logs.
+/// Collects the logs of a job or shard from the job's events, since there may be too many shards to query one by one.
+async fn attempt_logs(session: &Session, id: &str) -> Result<Vec<AttemptLog>, Failure> {
+    let only = id.parse::<ShardId>().ok();
+    if only.is_some() {
+        // Report an unknown shard as an error, rather than as a shard without logs.
         session.client.send(Request::get(format!("/v1/shards/{id}"))).await?;
     }
-    let filters = [("type", Some("attempt.logged".into()))];
-    let page = session.client.pages(&format!("/v1/jobs/{job}/events"), &filters, usize::MAX).await?;
-    let data = page["data"].as_array().into_iter().flatten().map(|event| &event["data"]);
-    let data =
-        data.filter(|data| shard.is_none_or(|shard| shard.parse().is_ok_and(|shard: u64| data["shard"] == shard)));
-    let shown = |data: &Value| {
-        let id = format!("{job}.{}.{}", data["shard"], data["attempt"]);
-        json!({"id": id, "agent": data["agent"], "log": data["text"]})
-    };
-    Ok(data.map(shown).collect())
+    let job = only.map_or(id.to_owned(), |shard| shard.job.to_string());
+    let path = format!("/v1/jobs/{job}/events?type=attempt.logged");
+    let events = session.client.list::<CloudEvent>(&path, usize::MAX).await?.data;
+    let logs = events.iter().filter_map(|event| match event.payload()? {
+        EventData::AttemptLogged { agent, attempt, shard, text, .. } if only.is_none_or(|only| only.shard == shard) => {
+            Some(AttemptLog { id: format!("{job}.{shard}.{attempt}"), agent, log: text })
+        }
+        _ => None,
+    });
+    Ok(logs.collect())
 }

@@ -1,13 +1,14 @@
-//! The commands, one file for each noun.
+//! Command implementations, one module per command group.
 
 pub mod agents;
 pub mod blob;
 mod change;
 pub mod cluster;
 pub mod context;
+mod explain;
 pub mod job;
 mod job_filters;
-pub mod job_lines;
+pub mod job_output;
 pub mod key;
 pub mod ledger;
 pub mod local;
@@ -23,21 +24,43 @@ mod submit;
 mod trace;
 
 use crate::args::{Cli, Command, Global};
-use crate::client::Client;
+use crate::body::Body;
+use crate::client::{Client, Request};
 use crate::contexts::{self, Contexts};
 use crate::fail::{Failure, INTERRUPTED, OTHER};
-use crate::{output, top};
+use crate::output::{self, Column};
+use crate::top;
 use clap::CommandFactory;
 use forge_event::EventIndex;
+use serde::de::DeserializeOwned;
 use std::io::IsTerminal;
 
-/// The exit code of a command, or why it failed.
+/// The exit code of a command that ran to completion, or its failure.
 pub type CommandResult = Result<u8, Failure>;
 
-/// The client and the global flags of a command that uses a hub.
+/// What a command needs to talk to a hub.
 pub struct Session {
     pub client: Client,
     pub global: Global,
+}
+
+impl Session {
+    /// Sends a request and prints the object that it returns.
+    async fn print<T: DeserializeOwned>(&self, request: Request, columns: &[Column<T>]) -> CommandResult {
+        let body: Body<T> = self.client.json(request).await?;
+        output::object(self.global.output, &body, columns);
+        Ok(0)
+    }
+
+    /// Prints up to `limit` items of the list at `path`.
+    async fn print_list<T: DeserializeOwned>(&self, path: &str, limit: usize, columns: &[Column<T>]) -> CommandResult {
+        let page = self.client.list::<T>(path, limit).await?;
+        output::list(self.global.output, &page, &page.data, columns);
+        if page.next_page_token.is_some() {
+            output::hint(self.global.output, &format!("showing the first {limit}; use --limit to see more"));
+        }
+        Ok(0)
+    }
 }
 
 /// Runs a command.
@@ -62,10 +85,11 @@ pub fn run(cli: Cli) -> CommandResult {
         }
         remote => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|e| Failure::new(OTHER, "runtime", format!("starting: {e}")))?;
+            let runtime = runtime
+                .map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
             runtime.block_on(async {
                 tokio::select! { biased;
-                    // Some commands handle Ctrl-C themselves, and see it first.
+                    // Polled first, so that commands with their own Ctrl-C handling take precedence.
                     done = run_with_client(global, remote) => done,
                     _ = tokio::signal::ctrl_c() => Err(Failure::silent(INTERRUPTED)),
                 }
@@ -79,10 +103,10 @@ async fn run_with_client(global: Global, command: Command) -> CommandResult {
     let client = Client::new(name.clone(), context, &global)?;
     let session = Session { client, global };
     let done = run_command(&session, command).await;
-    // URLs from the command line may belong to another cluster.
+    // URLs given on the command line may belong to a different cluster than the context.
     if session.global.url.is_empty() {
-        // The command succeeds even if the URLs cannot be saved.
-        let _ = Contexts::save_nodes(&name, session.client.learnt());
+        // Best effort: a read-only configuration must not fail the command.
+        let _ = Contexts::save_nodes(&name, session.client.discovered());
     }
     done
 }
@@ -91,7 +115,7 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
     match command {
         Command::Submit(submit) => job::submit(session, submit).await,
         Command::Watch(argument) => job::watch(session, &argument.id).await,
-        Command::Explain(argument) => job::explain(session, &argument.id).await,
+        Command::Explain(argument) => explain::run(session, &argument.id).await,
         Command::Jobs(list) => job::run(session, job::Verb::List(list)).await,
         Command::Top => top::run(session).await,
         Command::Job(verb) => job::run(session, verb).await,
@@ -114,18 +138,18 @@ async fn run_command(session: &Session, command: Command) -> CommandResult {
     }
 }
 
-/// Whether to ask for confirmation. Programs without a terminal are not asked.
+/// Returns whether to prompt for confirmation, which requires a terminal.
 pub fn is_interactive(yes: bool) -> bool {
     !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Asks for confirmation of a change that cannot be undone.
+/// Asks the user to confirm an irreversible action.
 pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     if !is_interactive(yes) {
         return Ok(());
     }
     match matches!(&*output::prompt(&format!("{what}? This cannot be undone. [y/N]")), "y" | "Y" | "yes") {
         true => Ok(()),
-        false => Err(Failure::usage("nothing was done")),
+        false => Err(Failure::usage("aborted")),
     }
 }

@@ -1,60 +1,56 @@
-//! `forge log verify` and `forge log replay`: they need only a file, no hub.
+//! `forge log verify` and `forge log replay`, which work on an export and need no hub.
 
 use super::CommandResult;
 use crate::fail::{Failure, OTHER, VERIFICATION};
-use crate::output::{self, Column, Format, column, text};
+use crate::output::{self, Format, join};
 use forge_adapters::Registry;
 use forge_api::readable::counted;
 use forge_event::EventIndex;
 use forge_event::archive::{ArchiveError, Reader};
 use forge_projections::replay::{Options, Report, verify};
-use serde_json::Value;
+use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::Path;
 
-/// What people see of a report.
-const FIELDS: &[Column] = &[
-    column("log", |r| match &r["error"] {
-        Value::Null => "✓ correct".into(),
-        error => format!("✗ wrong at event {}: {}", error["index"], text(&error["detail"])),
-    }),
-    column("fault", |r| r["error"]["code"].as_str().unwrap_or_default().into()),
-    column("correct up to", |r| match &r["error"]["last_good_index"] {
-        Value::Null => String::new(),
-        index => format!("event {index}"),
-    }),
-    column("events", |r| match &r["events"] {
-        Value::Null => String::new(),
-        events => format!("{events} in {} turns", r["batches"]),
-    }),
-    column("decisions", |r| match &r["decisions"]["rederived"] {
-        Value::Null => String::new(),
-        count => format!("{count} derived again, all equal"),
-    }),
-    column("checked", |r| match &r["seals_checked"] {
-        Value::Null => String::new(),
-        _ => {
-            let count = |name: &str, what: &str| counted(r[name].as_u64().unwrap_or(0), what);
-            let results = count("results_rechecked", "result");
-            format!("{}, {results}, {}", count("seals_checked", "signature"), count("documents_refinished", "document"))
-        }
-    }),
-    column("sum of accounts", |r| r["ledger_sum"].as_str().unwrap_or_default().into()),
-    column("head", |r| r["head"].as_str().unwrap_or_default().into()),
-    column("results", |r| pairs(&r["jobs"])),
-    column("balances", |r| pairs(&r["balances"])),
-    column("state", |r| r["state_digest"].as_str().unwrap_or_default().into()),
-];
-
-/// The fields of an object, one on each line.
-fn pairs(object: &Value) -> String {
-    let fields = object.as_object().into_iter().flatten();
-    fields.map(|(name, value)| format!("{name}  {}", text(value))).collect::<Vec<_>>().join("\n")
+/// The state that `forge log replay` reports in addition to the verification result.
+#[derive(Default, Deserialize)]
+pub struct FinalState {
+    /// Result digests by job ID.
+    pub jobs: BTreeMap<String, String>,
+    balances: BTreeMap<String, String>,
+    state_digest: String,
 }
 
-/// Verifies an archive: encoding, hashes, decisions, signatures and balances.
+impl FinalState {
+    pub fn of(report: &Report) -> FinalState {
+        serde_json::from_str(&report.replay_json()).expect("a replay report contains the final state")
+    }
+}
+
+fn describe(report: &Report) -> Vec<(&'static str, String)> {
+    if let Some(fault) = &report.fault {
+        return vec![
+            ("log", format!("✗ invalid at event {}: {}", fault.index, fault.detail)),
+            ("error", fault.code.to_string()),
+            ("last valid event", fault.last_good_index.to_string()),
+        ];
+    }
+    let head = &report.world.head;
+    let checked = [(report.seals, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
+    vec![
+        ("log", "✓ valid".into()),
+        ("events", format!("{} in {} batches", head.events, head.batches)),
+        ("decisions", format!("{} re-derived, all match", report.rederived)),
+        ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
+        ("trial balance", forge_api::text::signed_credits(report.ledger_sum())),
+        ("head", head.digest.to_string()),
+    ]
+}
+
+/// Verifies an export: its encoding, hashes, decisions, signatures and balances.
 ///
 /// # Errors
-/// If the file cannot be read.
+/// Fails if the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, seal_check: Some(&forge_network::verify) };
     let bytes = read(file)?;
@@ -66,17 +62,22 @@ pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> 
 
 pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(file)
-        .map_err(|e| Failure::new(OTHER, "unreadable", format!("{} cannot be read: {e}", file.display())))
+        .map_err(|e| Failure::new(OTHER, "unreadable", format!("failed to read {}: {e}", file.display())))
 }
 
-/// Verifies an archive and prints the report.
+/// Verifies an export and prints the report. With `replay`, also prints the final state.
 pub fn run(format: Format, file: &Path, until: Option<EventIndex>, replay: bool) -> CommandResult {
     let report = check(file, until)?;
-    let report_json = if replay { report.replay_json() } else { report.verify_json() };
     if format.is_json() {
-        output::out(&format!("{report_json}\n"));
+        output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
     } else {
-        output::object(format, &output::parse(report_json.as_bytes())?, FIELDS);
+        let mut lines = describe(&report);
+        if replay {
+            let FinalState { jobs, balances, state_digest } = FinalState::of(&report);
+            let pairs = |map| join(map, "\n", |(name, value)| format!("{name}  {value}"));
+            lines.extend([("results", pairs(jobs)), ("balances", pairs(balances)), ("state", state_digest)]);
+        }
+        output::lines(&lines);
     }
     Ok(if report.is_ok() { 0 } else { VERIFICATION })
 }

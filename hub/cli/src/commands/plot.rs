@@ -18,12 +18,13 @@ pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
     }
     let client = &session.client;
     let id = ids::JOB.find(client, id).await?;
-    let document = client.json(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+    let document = client.json::<serde_json::Value>(Request::get(format!("/v1/jobs/{id}/result"))).await?;
     let array = match plot::blob_of(&document).and_then(|digest| digest.parse().ok()) {
         Some(digest) => Some(download(client, &digest).await?),
         None => None,
     };
-    let map = Map::of(&client.json(Request::get(format!("/v1/jobs/{id}"))).await?["metadata"]["grid"]);
+    let map =
+        Map::of(&client.json::<serde_json::Value>(Request::get(format!("/v1/jobs/{id}"))).await?["metadata"]["grid"]);
     let svg = plot::draw(&document, array.as_deref(), map.as_ref()).map_err(|e| Failure::usage(e.to_string()))?;
     std::fs::write(file, svg).with_context(|| format!("writing {}", file.display()))?;
     output::out(&format!("{}\n", file.display()));

@@ -4,184 +4,187 @@ use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::fail::Failure;
 use crate::ids;
-use crate::output::{self, column, fields, text, wide};
-use clap::Subcommand;
+use crate::output::{self, Column, NONE, column, field, text, wide};
+use clap::{Args, Subcommand};
 use forge_api::arguments;
+use forge_api::ledger::Transfer;
+use forge_api::project::{Project, Quota};
 use forge_api::readable::bytes;
-use serde_json::{Value, json};
+use forge_api::requests::{CreditsRequest, ProjectRequest, QuotaRequest};
+use serde::Serialize;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List the projects of this API key
+    /// List the projects visible to your API key
     List,
     /// Show a project
-    Show { id: String },
+    Show {
+        /// Project ID or name
+        id: String,
+    },
     /// Create a project
     Create {
+        /// Project name
         name: String,
-        /// Limit of credits reserved for running jobs
+        /// Maximum credits held in escrow for active jobs
         #[arg(long)]
         quota: Option<String>,
-        /// Share of the agents relative to other projects, 1 to 1000
+        /// Fair-share weight relative to other projects, from 1 to 1000
         #[arg(long)]
         weight: Option<u16>,
     },
-    /// Show or set a project's limits
+    /// Show or change a project's quota
     #[command(
         after_help = "Examples:\n  forge project quota p7\n  forge project quota p7 --shards 200 --credits 500\n  \
                             forge project quota p7 --shards none"
     )]
     Quota {
+        /// Project ID or name
         id: String,
-        /// Credits reserved for running jobs, or `none`
-        #[arg(long)]
-        credits: Option<String>,
-        /// Shards that run at the same time, or `none`
-        #[arg(long)]
-        shards: Option<String>,
-        /// Bytes in blobs, e.g. 1e9, or `none` for the hub's default
-        #[arg(long)]
-        blob_bytes: Option<String>,
-        /// Number of blobs, or `none` for the hub's default
-        #[arg(long)]
-        blob_count: Option<String>,
-        /// Memory for the accumulators of open jobs in bytes, or `none` for the hub's default
-        #[arg(long)]
-        vmem_bytes: Option<String>,
-        /// Uploads at once on each node, or `none` for the hub's default
-        #[arg(long)]
-        uploads: Option<String>,
-        /// Credits that jobs may reserve a day (UTC), or `none`
-        #[arg(long)]
-        credits_per_day: Option<String>,
-        /// Jobs submitted a minute, or `none`
-        #[arg(long)]
-        submissions_per_minute: Option<String>,
+        #[command(flatten)]
+        changes: QuotaChanges,
     },
     /// Issue credits to a project
     #[command(after_help = "Examples:\n  forge project credits p7 1000 --reference invoice-12")]
     Credits {
+        /// Project ID or name
         id: String,
+        /// Number of credits
         amount: String,
+        /// Reference to record in the ledger, e.g. an invoice number
         #[arg(long)]
         reference: Option<String>,
     },
 }
 
-const FIELDS: &[output::Column] = &[
-    fields("ID NAME AVAILABLE ESCROW"),
-    column("QUOTA", quota_of),
-    fields("WEIGHT"),
-    // For the partial results of open jobs, which every node holds.
-    column("MEMORY", |p| format!("{} of {}", size(&p["vmem"]["charged_bytes"]), size(&p["vmem"]["budget_bytes"]))),
-    wide("MEMORY USED", |p| size(&p["vmem"]["used_bytes"])),
+#[derive(Args, Default, PartialEq)]
+pub struct QuotaChanges {
+    /// Maximum credits held in escrow for active jobs, or `none`
+    #[arg(long)]
+    credits: Option<String>,
+    /// Maximum concurrently running shards, or `none`
+    #[arg(long)]
+    shards: Option<String>,
+    /// Maximum total blob size in bytes, e.g. 1e9, or `none` for the default
+    #[arg(long)]
+    blob_bytes: Option<String>,
+    /// Maximum number of blobs, or `none` for the default
+    #[arg(long)]
+    blob_count: Option<String>,
+    /// Maximum accumulator memory for active jobs in bytes, or `none` for the default
+    #[arg(long)]
+    vmem_bytes: Option<String>,
+    /// Maximum concurrent uploads per node, or `none` for the default
+    #[arg(long)]
+    uploads: Option<String>,
+    /// Maximum credits reserved per day (UTC), or `none`
+    #[arg(long)]
+    credits_per_day: Option<String>,
+    /// Maximum job submissions per minute, or `none`
+    #[arg(long)]
+    submissions_per_minute: Option<String>,
+}
+
+impl QuotaChanges {
+    fn apply(&self, quota: &QuotaRequest) -> Result<QuotaRequest, Failure> {
+        let amount = |text: &str| Ok(text.to_owned());
+        Ok(QuotaRequest {
+            credits: updated(&self.credits, &quota.credits, amount)?,
+            shards: updated(&self.shards, &quota.shards, count)?,
+            blob_bytes: updated(&self.blob_bytes, &quota.blob_bytes, count)?,
+            blob_count: updated(&self.blob_count, &quota.blob_count, count)?,
+            vmem_bytes: updated(&self.vmem_bytes, &quota.vmem_bytes, count)?,
+            uploads: updated(&self.uploads, &quota.uploads, count)?,
+            credits_per_day: updated(&self.credits_per_day, &quota.credits_per_day, amount)?,
+            submissions_per_minute: updated(&self.submissions_per_minute, &quota.submissions_per_minute, count)?,
+        })
+    }
+}
+
+/// Returns the new value of a limit: unchanged if its option is absent, and unset if the option is `none`.
+fn updated<T: Clone>(
+    option: &Option<String>,
+    current: &Option<T>,
+    parse: fn(&str) -> Result<T, Failure>,
+) -> Result<Option<T>, Failure> {
+    match option.as_deref() {
+        None => Ok(current.clone()),
+        Some("none") => Ok(None),
+        Some(text) => parse(text).map(Some),
+    }
+}
+
+fn count<T: TryFrom<u64>>(text: &str) -> Result<T, Failure> {
+    let count = arguments::value(text).as_u64().and_then(|count| count.try_into().ok());
+    count.ok_or_else(|| Failure::usage(format!("invalid limit `{text}`; expected a non-negative integer or `none`")))
+}
+
+const PROJECT: &[Column<Project>] = &[
+    field!("ID", id),
+    field!("NAME", name),
+    field!("AVAILABLE", available),
+    field!("ESCROW", escrow),
+    column("QUOTA", |project| overrides(&project.quota_overrides)),
+    field!("WEIGHT", weight),
+    column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
+    wide(column("MEMORY USED", |project| bytes(project.vmem.used_bytes))),
 ];
 
-fn size(count: &Value) -> String {
-    count.as_u64().map_or_else(|| text(count), bytes)
-}
-
-/// The project's own limits; `—` if there are none.
-fn quota_of(project: &Value) -> String {
-    let set = |(name, value): (&String, &Value)| (!value.is_null()).then(|| format!("{name} {}", text(value)));
-    let set: Vec<String> = project["quota_overrides"].as_object().into_iter().flatten().filter_map(set).collect();
-    if set.is_empty() { text(&project["quota"]) } else { set.join(", ") }
-}
-
-/// How much of a limit is used.
-fn limit(quota: &Value, field: &str) -> String {
-    let limit = Some(&quota["limits"][field]).filter(|limit| !limit.is_null()).map_or("no limit".into(), text);
-    match &quota["used"][field] {
-        Value::Null => limit,
-        used => format!("{} of {limit}", text(used)),
-    }
-}
-
-const QUOTA: &[output::Column] = &[
-    fields("PROJECT"),
-    column("CREDITS", |q| limit(q, "credits")),
-    column("SHARDS", |q| limit(q, "shards")),
-    column("BLOB BYTES", |q| limit(q, "blob_bytes")),
-    column("BLOBS", |q| limit(q, "blob_count")),
-    column("MEMORY BYTES", |q| limit(q, "vmem_bytes")),
-    column("UPLOADS A NODE", |q| text(&q["limits"]["uploads"])),
-    column("CREDITS TODAY", |q| limit(q, "credits_per_day")),
-    column("JOBS THIS MINUTE", |q| limit(q, "submissions_per_minute")),
+const QUOTA: &[Column<Quota>] = &[
+    field!("project", project),
+    column("credits", |quota| usage(&quota.used.credits, &quota.limits.credits)),
+    column("shards", |quota| usage(&quota.used.shards, &quota.limits.shards)),
+    column("blob bytes", |quota| usage(&quota.used.blob_bytes, &quota.limits.blob_bytes)),
+    column("blobs", |quota| usage(&quota.used.blob_count, &quota.limits.blob_count)),
+    column("memory bytes", |quota| usage(&quota.used.vmem_bytes, &quota.limits.vmem_bytes)),
+    field!("uploads per node", limits.uploads),
+    column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),
+    column("jobs per minute", |quota| usage(&quota.used.submissions_per_minute, &quota.limits.submissions_per_minute)),
 ];
 
-/// Reads a project's quota and applies the given changes.
-async fn quota(session: &Session, id: &str, changes: [(&str, Option<String>); 8]) -> Result<Value, Failure> {
-    let client = &session.client;
-    let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, id).await?);
-    let read = client.send(Request::get(path.as_str())).await?;
-    let known = read.json()?;
-    let mut body = known["quota"].clone();
-    for (field, change) in &changes {
-        let Some(change) = change else { continue };
-        // The hub rejects wrong values and names the field. Credits are text.
-        body[field] = match (change.as_str(), arguments::value(change)) {
-            ("none", _) => Value::Null,
-            (_, number @ Value::Number(_)) if !field.starts_with("credits") => number,
-            (word, _) => word.into(),
-        };
+/// Lists the limits that differ from the defaults.
+fn overrides(quota: &QuotaRequest) -> String {
+    match super::submit::without_unset(crate::body::to_json(quota)) {
+        Some(set) => {
+            output::join(set.as_object().into_iter().flatten(), ", ", |(name, value)| format!("{name}={}", text(value)))
+        }
+        None => NONE.into(),
     }
-    if changes.iter().all(|(_, change)| change.is_none()) {
-        return Ok(known);
+}
+
+/// Formats `used / limit`, where either can be absent.
+fn usage(used: &impl Serialize, limit: &impl Serialize) -> String {
+    let limit = Some(text(limit)).filter(|limit| limit != NONE).unwrap_or_else(|| "unlimited".into());
+    match text(used) {
+        used if used == NONE => limit,
+        used => format!("{used} / {limit}"),
     }
-    let if_match = read.header("etag").map(str::to_owned);
-    client.json(Request { if_match, ..Request::put(path, body) }).await
 }
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
+    let client = &session.client;
     match verb {
-        Verb::List => output::list(format, &client.all("/v1/projects").await?, FIELDS),
+        Verb::List => session.print_list("/v1/projects", usize::MAX, PROJECT).await,
         Verb::Show { id } => {
             let id = ids::PROJECT.find(client, &id).await?;
-            output::object(format, &client.json(Request::get(format!("/v1/projects/{id}"))).await?, FIELDS)
+            session.print(Request::get(format!("/v1/projects/{id}")), PROJECT).await
         }
         Verb::Create { name, quota, weight } => {
-            let mut body = json!({"name": name});
-            if let Some(quota) = quota {
-                body["quota"] = quota.into();
-            }
-            if let Some(weight) = weight {
-                body["weight"] = weight.into();
-            }
-            output::object(format, &client.json(Request::post("/v1/projects", body)).await?, FIELDS);
+            session.print(Request::post("/v1/projects", &ProjectRequest { name, quota, weight }), PROJECT).await
         }
-        Verb::Quota {
-            id,
-            credits,
-            shards,
-            blob_bytes,
-            blob_count,
-            vmem_bytes,
-            uploads,
-            credits_per_day,
-            submissions_per_minute,
-        } => {
-            let changes = [
-                ("credits", credits),
-                ("shards", shards),
-                ("blob_bytes", blob_bytes),
-                ("blob_count", blob_count),
-                ("vmem_bytes", vmem_bytes),
-                ("uploads", uploads),
-                ("credits_per_day", credits_per_day),
-                ("submissions_per_minute", submissions_per_minute),
-            ];
-            output::object(format, &quota(session, &id, changes).await?, QUOTA);
+        Verb::Quota { id, changes } => {
+            let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, &id).await?);
+            if changes == QuotaChanges::default() {
+                return session.print(Request::get(path), QUOTA).await;
+            }
+            let response = client.send(Request::get(&path)).await?;
+            let request = Request::put(path, &changes.apply(&response.json::<Quota>()?.quota)?);
+            session.print(Request { if_match: response.header("etag").map(str::to_owned), ..request }, QUOTA).await
         }
         Verb::Credits { id, amount, reference } => {
             let id = ids::PROJECT.find(client, &id).await?;
-            let mut body = json!({"amount": amount});
-            if let Some(reference) = reference {
-                body["reference"] = reference.into();
-            }
-            let request = Request::post(format!("/v1/projects/{id}/credits"), body);
-            output::object(format, &client.json(request).await?, &[fields("transfer amount")]);
+            let request = Request::post(format!("/v1/projects/{id}/credits"), &CreditsRequest { amount, reference });
+            session.print::<Transfer>(request, &[field!("transfer", transfer), field!("amount", amount)]).await
         }
     }
-    Ok(0)
 }

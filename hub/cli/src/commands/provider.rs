@@ -3,69 +3,91 @@
 use super::{CommandResult, Session};
 use crate::client::Request;
 use crate::ids;
-use crate::output::{self, column, fields, text};
+use crate::output::{Column, field, with_symbol};
 use clap::Subcommand;
-use serde_json::json;
+use forge_api::agent::Provider;
+use forge_api::ledger::{Payout, SettledPayout};
+use forge_api::requests::{ConfirmRequest, PayoutRequest, ProviderRequest, ReasonRequest};
 
 #[derive(Subcommand)]
 pub enum Verb {
     /// List providers
     List,
     /// Show a provider and its earnings
-    Show { id: String },
+    Show {
+        /// Provider ID or name
+        id: String,
+    },
     /// Create a provider
-    Create { name: String },
-    /// Ask for a provider's earnings, to be paid by an operator
-    #[command(after_help = "Example:\n  forge provider payout v12 25")]
-    Payout { provider: String, amount: String },
-    /// List payouts that wait for an operator
+    Create {
+        /// Provider name
+        name: String,
+    },
+    /// Request a payout of a provider's earnings
+    #[command(after_help = "Examples:\n  forge provider payout v12 25")]
+    Payout {
+        /// Provider ID or name
+        provider: String,
+        /// Number of credits
+        amount: String,
+    },
+    /// List pending payouts
     Payouts,
-    /// Note that you paid a provider
-    #[command(after_help = "Example:\n  forge provider paid t1900 --reference 'bank transfer 4711'")]
+    /// Mark a payout as paid
+    #[command(after_help = "Examples:\n  forge provider paid t1900 --reference 'bank transfer 4711'")]
     Paid {
+        /// Payout ID, e.g. t1900
         payout: String,
-        /// Your own name for the payment
+        /// Your reference for the payment
         #[arg(long)]
         reference: String,
     },
-    /// Refuse a payout: the provider keeps the credits
-    Refuse {
+    /// Reject a payout and return the credits to the provider
+    Reject {
+        /// Payout ID, e.g. t1900
         payout: String,
+        /// Reason to record in the log
         #[arg(long)]
         reason: String,
     },
 }
 
-const FIELDS: &[output::Column] =
-    &[fields("ID NAME EARNED HELD PAYABLE PAID"), column("CLAWED BACK", |p| text(&p["clawed_back"]))];
-const PAYOUT: &[output::Column] = &[fields("ID PROVIDER AMOUNT"), column("REQUESTED", |p| text(&p["requested_at"]))];
-const PAYOUT_END: &[output::Column] = &[fields("ID STATE")];
+const PROVIDER: &[Column<Provider>] = &[
+    field!("ID", id),
+    field!("NAME", name),
+    field!("EARNED", earned),
+    field!("HELD", held),
+    field!("PAYABLE", payable),
+    field!("PAID", paid),
+    field!("CLAWED BACK", clawed_back),
+];
+const PAYOUT: &[Column<Payout>] =
+    &[field!("ID", id), field!("PROVIDER", provider), field!("AMOUNT", amount), field!("REQUESTED", requested_at)];
+const SETTLED: &[Column<SettledPayout>] = &[field!("ID", id), with_symbol(field!("STATE", state))];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let (client, format) = (&session.client, session.global.output);
     match verb {
-        Verb::List => output::list(format, &client.all("/v1/providers").await?, FIELDS),
+        Verb::List => session.print_list("/v1/providers", usize::MAX, PROVIDER).await,
         Verb::Show { id } => {
-            let id = ids::PROVIDER.find(client, &id).await?;
-            output::object(format, &client.json(Request::get(format!("/v1/providers/{id}"))).await?, FIELDS)
-        }
-        Verb::Payout { provider, amount } => {
-            let id = ids::PROVIDER.find(client, &provider).await?;
-            let request = Request::post(format!("/v1/providers/{id}/payouts"), json!({"amount": amount}));
-            output::object(format, &client.json(request).await?, PAYOUT);
-        }
-        Verb::Payouts => output::list(format, &client.all("/v1/payouts").await?, PAYOUT),
-        Verb::Paid { payout, reference } => {
-            let request = Request::post(format!("/v1/payouts/{payout}/confirm"), json!({"reference": reference}));
-            output::object(format, &client.json(request).await?, PAYOUT_END);
-        }
-        Verb::Refuse { payout, reason } => {
-            let request = Request::post(format!("/v1/payouts/{payout}/return"), json!({"reason": reason}));
-            output::object(format, &client.json(request).await?, PAYOUT_END);
+            let id = ids::PROVIDER.find(&session.client, &id).await?;
+            session.print(Request::get(format!("/v1/providers/{id}")), PROVIDER).await
         }
         Verb::Create { name } => {
-            output::object(format, &client.json(Request::post("/v1/providers", json!({"name": name}))).await?, FIELDS);
+            session.print(Request::post("/v1/providers", &ProviderRequest { name }), PROVIDER).await
+        }
+        Verb::Payout { provider, amount } => {
+            let id = ids::PROVIDER.find(&session.client, &provider).await?;
+            session.print(Request::post(format!("/v1/providers/{id}/payouts"), &PayoutRequest { amount }), PAYOUT).await
+        }
+        Verb::Payouts => session.print_list("/v1/payouts", usize::MAX, PAYOUT).await,
+        Verb::Paid { payout, reference } => {
+            let request = Request::post(format!("/v1/payouts/{payout}/confirm"), &ConfirmRequest { reference });
+            session.print(request, SETTLED).await
+        }
+        Verb::Reject { payout, reason } => {
+            let request =
+                Request::post(format!("/v1/payouts/{payout}/return"), &ReasonRequest { reason: Some(reason) });
+            session.print(request, SETTLED).await
         }
     }
-    Ok(0)
 }

@@ -1,8 +1,8 @@
-//! `forge log serve`: an exported log in the dashboard.
+//! `forge log serve`: browse an exported log through the dashboard and the REST API.
 
 use super::{CommandResult, offline};
 use crate::fail::{Failure, VERIFICATION};
-use crate::local::{ready, signal};
+use crate::local::signal;
 use crate::output::{self, Format};
 use anyhow::Context;
 use forge_adapters::Registry;
@@ -12,34 +12,36 @@ use serde_json::json;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-/// Shows an archive as a hub that never changes, until Ctrl-C.
+/// Serves an export as a read-only hub until interrupted.
 ///
 /// # Errors
-/// If the file does not verify, or the address is taken.
+/// Fails if the export does not verify or the address is in use.
 pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
     let bytes = offline::read(file)?;
-    // The state is computed from verified decisions only. `forge log verify` also checks results and signatures.
+    // Only decisions are verified here, which is enough to trust the state. `forge log verify` also checks results
+    // and signatures.
     let report = verify(&bytes, &Registry, Options::default());
     if let Some(fault) = report.fault {
-        let detail = format!("{} does not verify at event {}: {}", file.display(), fault.index, fault.detail);
+        let detail = format!("{} failed verification at event {}: {}", file.display(), fault.index, fault.detail);
         return Err(Failure::new(VERIFICATION, "unverified", detail));
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting")?;
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
     runtime.block_on(async {
         let (hub, key) = exported::open(bytes.into(), report.world).context("reading the export")?;
         let listener = TcpListener::bind(listen).with_context(|| format!("listening on {listen}"))?;
-        listener.set_nonblocking(true).context("listening")?;
-        let url = format!("http://{}", listener.local_addr().context("listening")?);
+        listener.set_nonblocking(true).context("configuring the listener")?;
+        let url = format!("http://{}", listener.local_addr().context("reading the listen address")?);
         let dashboard = format!("{url}{}", hub.login_link(&key));
-        let ended = signal::shutdown().context("waiting for Ctrl-C")?;
+        let shutdown = signal::shutdown().context("installing signal handlers")?;
         if format.is_json() {
             let line = json!({"ready": true, "url": url, "dashboard": dashboard, "key": key});
-            ready::print(&line).context("writing to stdout")?;
+            output::json(&line);
         } else {
             output::out(&format!("dashboard  {dashboard}\nREST       {url}\nkey        {key}\n"));
-            output::hint(format, "the link logs in once; Ctrl-C ends this");
+            output::hint(format, "the dashboard link can be used once; press Ctrl-C to stop");
         }
-        exported::serve(hub, listener, ended).await.context("serving")?;
+        exported::serve(hub, listener, shutdown).await.context("serving")?;
         Ok(0)
     })
 }

@@ -1,12 +1,17 @@
-//! Converts the arguments of `forge submit` to the body of a request.
+//! Builds a job submission from the arguments of `forge submit`.
 
 use super::{Session, blob};
+use crate::body::to_json;
 use crate::fail::Failure;
 use crate::spec_arguments;
 use anyhow::Context as _;
 use bytesize::ByteSize;
 use clap::Args;
+use forge_api::problem::FieldError;
+use forge_api::submit::{JobRequest, LimitsRequest, RequirementsRequest, VerifyRequest};
+use forge_api::{Code, Problem};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,75 +20,76 @@ use std::time::Duration;
 #[command(after_help = "Examples:
   forge job submit monte_carlo model=pi samples=1e8 --wait
   forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 dividend_yield=0 volatility=0.2 maturity=1 option=call samples=1e7
-  forge job submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy         uploads the two files
+  forge job submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    uploads both files
   forge job submit null shards=1000 --priority 9 --label team=ocean
   forge job submit --spec job.json")]
 pub struct Submit {
-    /// Kind of job: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
+    /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
     pub kind: Option<String>,
-    /// Fields of the spec as key=value, e.g. samples=1e8 or params.spot=100. A value like @a.npy is a file to upload
+    /// Spec fields, e.g. samples=1e8 or params.spot=100; a value of the form @FILE uploads that file
+    #[arg(value_name = "KEY=VALUE")]
     pub pairs: Vec<String>,
-    /// JSON file with the spec or the whole request; `-` reads stdin
+    /// Read the spec, or the whole request, from a JSON file (`-` for stdin)
     #[arg(long, value_name = "FILE")]
     pub spec: Option<PathBuf>,
-    /// Name, to find the job again
+    /// Job name
     #[arg(long)]
     pub name: Option<String>,
-    /// Label as key=value; repeatable
+    /// Add a label (repeatable)
     #[arg(long = "label", value_name = "K=V")]
     pub labels: Vec<String>,
-    /// Priority from 0 to 9; each step doubles the job's share of its project's agents [default: 5]
+    /// Priority from 0 to 9; each level doubles the job's share of its project's agents [default: 5]
     #[arg(long)]
     pub priority: Option<u8>,
-    /// Most credits that the job may cost. Checked before each stage: finished stages stay paid
+    /// Spending limit in credits; checked before each stage, and completed stages are still charged
     #[arg(long, value_name = "CREDITS")]
     pub max_credits: Option<String>,
-    /// Time limit from submission, e.g. 300s
-    #[arg(long)]
+    /// Deadline relative to submission, e.g. 300s
+    #[arg(long, value_name = "DURATION")]
     pub deadline: Option<String>,
-    /// Attempts at each shard before the job fails: 1 to 100 (default: 5)
+    /// Maximum attempts per shard before the job fails, from 1 to 100 [default: 5]
     #[arg(long, value_name = "N")]
-    pub max_attempts: Option<u64>,
-    /// Size of shards; does not change the result
+    pub max_attempts: Option<u16>,
+    /// Shard size in cells, the kind's unit of work; does not affect the result
     #[arg(long, value_name = "N")]
     pub shard_cells: Option<u64>,
-    /// Weakest CPU class that agents may have: sse2, avx2, avx512 or neon
+    /// Minimum CPU class: sse2, avx2, avx512 or neon
     #[arg(long, value_name = "CLASS")]
     pub cpu_class: Option<String>,
-    /// GPUs that a shard needs: a model as `forge agents show` names it, or e.g. any:2:40GiB for two with 40 GiB each
+    /// GPUs required per shard, as MODEL or MODEL:COUNT:MEMORY, e.g. a100 or any:2:40GiB
     #[arg(long)]
     pub gpu: Option<String>,
-    /// Memory that agents must have, e.g. 4GiB
+    /// Minimum agent memory, e.g. 4GiB
     #[arg(long, value_name = "SIZE")]
     pub mem: Option<ByteSize>,
-    /// Region that agents must be in, e.g. eu; repeatable: one of them
+    /// Restrict to agents in this region, e.g. eu; if repeated, any of the regions matches
     #[arg(long = "region", value_name = "REGION")]
     pub regions: Vec<String>,
-    /// Software that agents must have, e.g. ffmpeg-5.1; repeatable: all of them
+    /// Require this software on agents, e.g. ffmpeg-5.1; if repeated, all are required
     #[arg(long)]
     pub software: Vec<String>,
-    /// How many results other agents compute again: none, standard, high, critical, redundant:PERCENT, quorum:COPIES (all must agree) or quorum:COPIES:AGREE
-    #[arg(long)]
+    /// Verification mode: none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]
+    #[arg(long, value_name = "MODE")]
     pub verify: Option<String>,
-    /// Submit only if the plan has this digest (at least 4 digits)
+    /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
-    /// Let the job wait for credits and agents instead of failing
+    /// Wait for credits and matching agents instead of failing
     #[arg(long)]
     pub allow_wait: bool,
-    /// Wait until the job ends
+    /// Wait for the job to finish
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: stop waiting after this time
-    #[arg(long, value_parser = humantime::parse_duration)]
+    /// With --wait, give up after this duration; the job keeps running
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
 }
 
 impl Submit {
-    /// The request body, after its files have been uploaded.
+    /// Uploads every `@FILE` value, and returns the request body with digests in their place.
     pub async fn upload(&self, session: &Session) -> Result<Value, Failure> {
         let mut body = self.body()?;
-        // A JSON file may come from somebody else, who must not choose what is uploaded from here.
+        // A spec file may be untrusted, so it must not be able to upload local files.
         if self.spec.is_none() {
             for value in strings(&mut body["spec"]) {
                 let Some(file) = value.as_str().and_then(|text| text.strip_prefix('@')) else { continue };
@@ -94,38 +100,66 @@ impl Submit {
         Ok(body)
     }
 
-    /// The request body, with files as they were typed.
+    /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
+    pub fn fixes(&self, problem: &Problem) -> Vec<String> {
+        if problem.code == Code::Unschedulable {
+            return vec!["pass `--allow-wait` to wait for a matching agent".into()];
+        }
+        let kind = self.kind.as_deref().unwrap_or_default();
+        let spec = Value::Object(spec_arguments::spec(kind, &self.pairs).unwrap_or_default());
+        let fix = |error: &FieldError| {
+            let pointer = error.pointer.strip_prefix("#/spec").filter(|_| error.code == "missing-field")?;
+            Some(format!("add {}", spec_arguments::usage(kind, &spec, pointer)?))
+        };
+        problem.errors.iter().map(fix).collect::<Option<_>>().unwrap_or_default()
+    }
+
+    /// Builds the request body, leaving `@FILE` values as they are. A spec file is passed through untouched, so that
+    /// the hub can report its errors.
     fn body(&self) -> Result<Value, Failure> {
         let file = self.spec.as_ref().map(read_json).transpose()?;
         let mut body = match (&self.kind, file) {
             (_, Some(whole)) if whole.get("spec").is_some() && whole.get("kind").is_some() => whole,
             (Some(kind), Some(spec)) => json!({"kind": kind, "spec": spec}),
             (Some(kind), None) => json!({"kind": kind, "spec": spec_arguments::spec(kind, &self.pairs)?}),
-            (None, _) => return Err(Failure::usage("the kind of job is missing: `forge job submit KIND key=value …`")),
+            (None, _) => {
+                return Err(Failure::usage("missing job kind").with_fix("usage: `forge submit KIND [KEY=VALUE]...`"));
+            }
         };
         if self.spec.is_some() && !self.pairs.is_empty() {
-            return Err(Failure::usage("give the spec as key=value or as --spec, not both"));
+            return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
-        let set = json!({
-            "name": self.name,
-            "priority": self.priority,
-            "shard_cells": self.shard_cells,
-            "expect_plan": self.expect_plan,
-            "allow_wait": self.allow_wait.then_some(true),
-            "labels": labels(&self.labels)?,
-            "limits": {"max_credits": self.max_credits, "deadline": self.deadline, "max_attempts": self.max_attempts},
-            "requirements": {"cpu_class": self.cpu_class, "gpu": self.gpu, "mem_bytes_min": self.mem.map(|size| size.as_u64()),
-                "regions": self.regions, "software": self.software},
-            "verify": self.verify.as_deref().map(verify).transpose()?,
-        });
-        if let (Some(body), Some(Value::Object(set))) = (body.as_object_mut(), given(set)) {
-            body.extend(set);
+        let options = JobRequest {
+            kind: String::new(),
+            spec: Value::Null,
+            name: self.name.clone(),
+            shard_cells: self.shard_cells,
+            requirements: Some(RequirementsRequest {
+                cpu_class: self.cpu_class.clone(),
+                gpu: self.gpu.clone(),
+                mem_bytes_min: self.mem.map(|size| size.as_u64()),
+                regions: Some(self.regions.clone()),
+                software: Some(self.software.clone()),
+            }),
+            verify: self.verify.as_deref().map(verify).transpose()?,
+            limits: Some(LimitsRequest {
+                max_credits: self.max_credits.clone(),
+                deadline: self.deadline.clone(),
+                max_attempts: self.max_attempts,
+            }),
+            priority: self.priority,
+            labels: Some(labels(&self.labels)?),
+            expect_plan: self.expect_plan.clone(),
+            allow_wait: self.allow_wait.then_some(true),
+        };
+        if let (Some(body), Some(Value::Object(options))) = (body.as_object_mut(), without_unset(to_json(&options))) {
+            body.extend(options.into_iter().filter(|(name, _)| name != "kind"));
         }
         Ok(body)
     }
 }
 
-/// All strings in a value.
+/// Collects all strings nested in `value`.
 fn strings(value: &mut Value) -> Vec<&mut Value> {
     match value {
         Value::String(_) => vec![value],
@@ -135,51 +169,43 @@ fn strings(value: &mut Value) -> Vec<&mut Value> {
     }
 }
 
-/// Leaves out what the command line does not set: nulls, and empty lists and objects.
-pub fn given(value: Value) -> Option<Value> {
+/// Recursively removes nulls, empty arrays and empty objects. Returns `None` if nothing is left.
+pub fn without_unset(value: Value) -> Option<Value> {
     match value {
         Value::Null => None,
         Value::Array(items) => (!items.is_empty()).then_some(items.into()),
         Value::Object(fields) => {
-            let fields = fields.into_iter().filter_map(|(name, value)| Some((name, given(value)?)));
+            let fields = fields.into_iter().filter_map(|(name, value)| Some((name, without_unset(value)?)));
             Some(fields.collect::<Map<_, _>>()).filter(|fields| !fields.is_empty()).map(Value::Object)
         }
         other => Some(other),
     }
 }
 
-pub fn labels(pairs: &[String]) -> Result<Map<String, Value>, Failure> {
+pub fn labels(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let read = |pair: &String| match pair.split_once('=') {
-        Some((name, value)) => Ok((name.to_string(), Value::from(value))),
-        None => Err(Failure::usage(format!("the label `{pair}` is not key=value"))),
+        Some((name, value)) => Ok((name.to_string(), value.to_string())),
+        None => Err(Failure::usage(format!("invalid label `{pair}`; expected KEY=VALUE"))),
     };
     pairs.iter().map(read).collect()
 }
 
-fn verify(text: &str) -> Result<Value, Failure> {
-    let unknown = || {
-        let forms = "none, standard, high, critical, redundant:PERCENT, quorum:COPIES or quorum:COPIES:AGREE";
-        Failure::usage(format!("--verify {text}: write {forms}"))
+fn verify(text: &str) -> Result<VerifyRequest, Failure> {
+    let invalid = || {
+        let modes = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
+        Failure::usage(format!("invalid verification mode `{text}`; expected {modes}"))
     };
-    Ok(match text.split_once(':') {
-        None if text.starts_with('{') => {
-            serde_json::from_str(text).map_err(|e| Failure::usage(format!("--verify is not JSON: {e}")))?
+    let number = |text: &str| text.parse::<u8>().map_err(|_| invalid());
+    Ok(match text.split(':').collect::<Vec<_>>()[..] {
+        ["none"] => VerifyRequest::None,
+        ["adaptive"] => VerifyRequest::Adaptive { assurance: None },
+        [level @ ("standard" | "high" | "critical")] | ["adaptive", level] => {
+            VerifyRequest::Adaptive { assurance: Some(level.into()) }
         }
-        None if ["standard", "high", "critical"].contains(&text) => json!({"mode": "adaptive", "assurance": text}),
-        None if ["none", "adaptive"].contains(&text) => json!({"mode": text}),
-        Some((mode @ ("redundant" | "quorum"), numbers)) => {
-            let names = if mode == "quorum" { &["copies", "agree"][..] } else { &["percent"] };
-            let mut fields = Map::from_iter([("mode".to_string(), mode.into())]);
-            for (at, number) in numbers.split(':').enumerate() {
-                let (Some(name), Ok(number)) = (names.get(at), number.parse::<u64>()) else {
-                    return Err(unknown());
-                };
-                fields.insert((*name).into(), number.into());
-            }
-            fields.into()
-        }
-        Some(("adaptive", assurance)) => json!({"mode": "adaptive", "assurance": assurance}),
-        _ => return Err(unknown()),
+        ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
+        ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
+        ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
+        _ => return Err(invalid()),
     })
 }
 
@@ -191,10 +217,10 @@ fn read_json(path: &PathBuf) -> Result<Value, Failure> {
     };
     read.map_err(|e| Failure::usage(format!("{e:#}")))?;
     let json = utf8(bytes);
-    serde_json::from_slice(&json).map_err(|e| Failure::usage(format!("{} is not JSON: {e}", path.display())))
+    serde_json::from_slice(&json).map_err(|e| Failure::usage(format!("{} is not valid JSON: {e}", path.display())))
 }
 
-/// Converts a file to UTF-8 without a byte order mark. Windows programs write UTF-16, or UTF-8 with a mark.
+/// Converts to UTF-8 without a byte order mark. Windows tools often write UTF-16, or UTF-8 with a BOM.
 fn utf8(mut bytes: Vec<u8>) -> Vec<u8> {
     let unit: fn([u8; 2]) -> u16 = match bytes[..] {
         [0xef, 0xbb, 0xbf, ..] => return bytes.split_off(3),
@@ -219,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_becomes_a_request() {
+    fn arguments_map_to_request_fields() {
         assert_eq!(body("forge submit null shards=1e3"), json!({"kind": "null", "spec": {"shards": 1000}}));
         let whole = body(
             "forge submit monte_carlo model=pi samples=1e6 seed=7 --name x --label team=ocean --priority 9 --deadline 300s \
@@ -234,9 +260,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_check_is_answered_with_all_forms() {
+    fn invalid_verification_mode_lists_the_valid_ones() {
         for text in ["foo", "redundant", "quorum:x", "quorum:3:2:1", "full:9"] {
-            let failure = super::verify(text).expect_err("refused");
+            let failure = super::verify(text).err().expect("mode is rejected");
             assert!(failure.to_string().contains("critical"), "{text}");
         }
     }
@@ -253,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_output_format_is_a_usage_error() {
-        let error = Cli::try_parse_from(["forge", "job", "list", "-o", "xml"]).err().expect("refused");
+    fn unknown_output_format_is_a_usage_error() {
+        let error = Cli::try_parse_from(["forge", "job", "list", "-o", "xml"]).err().expect("format is rejected");
         assert!(error.use_stderr());
         assert_eq!(error.exit_code(), 2);
     }

@@ -1,30 +1,30 @@
-//! `forge job trace`: jobs as OpenTelemetry traces. All spans come from the event log, so jobs of last year have them too,
-//! and neither the hub nor its agents spend time on them.
+//! `forge job trace`: exports jobs as OpenTelemetry traces.
+//!
+//! Spans are derived from the event log on demand, so any past job can be traced and tracing adds no overhead.
 
 use super::{CommandResult, Session};
+use crate::body::Body;
 use crate::client::{Request, path};
 use crate::fail::{Failure, NOT_FOUND, UNAVAILABLE};
 use crate::failed_attempts::cause_of;
 use crate::{ids, output, watch};
-use anyhow::Context as _;
 use forge_api::change::{TRACEPARENT, trace_and_span};
+use forge_api::event::CloudEvent;
 use forge_api::job::Job;
-use forge_api::shard::{Attempt, Shard};
+use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::text::time;
 use forge_event::Timestamp;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// A trace has the attempts at this many shards at most, the first ones.
+/// Maximum number of shards in a trace.
 const SHARDS_MAX: usize = 2_000;
-/// Ended jobs that wait for a slow collector.
+/// Maximum number of finished jobs queued for a slow collector.
 const QUEUE_MAX: usize = 10_000;
-/// A collector answers within this time.
-const SEND_WAIT: Duration = Duration::from_secs(20);
-/// Values of OTLP: a span within a program, and the status of one that failed.
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+/// OTLP's `SPAN_KIND_INTERNAL` and `STATUS_CODE_ERROR`.
 const INTERNAL: u8 = 1;
 const ERROR: u8 = 2;
 
@@ -34,24 +34,24 @@ pub async fn run(session: &Session, id: &str, collector: Option<&str>) -> Comman
     let trace = read(session, &id).await?;
     match collector {
         Some(url) => send(url, &trace).await?,
-        None => output::out(&format!("{trace}\n")),
+        None => output::json(&trace),
     }
     Ok(0)
 }
 
-/// Sends the trace of each job of the project that ends from now on.
+/// Sends the trace of each job in the project as it finishes.
 pub async fn follow(session: &Session, collector: &str) -> CommandResult {
-    let now = session.client.json(Request::get("/v1/events?order=desc&limit=1")).await?;
+    let head = session.client.list::<CloudEvent>("/v1/events?order=desc", 1).await?.as_of_index;
     let types = Some("job.succeeded,job.failed,job.cancelled".to_owned());
-    let path = path("/v1/events", &[("after", Some(output::text(&now["as_of_index"]))), ("type", types)]);
-    let (ended, mut jobs) = mpsc::channel(QUEUE_MAX);
+    let path = path("/v1/events", &[("after", Some(head.to_string())), ("type", types)]);
+    let (finished, mut jobs) = mpsc::channel(QUEUE_MAX);
     let mut sending = None;
-    let repeat =
-        |id: &str| output::err(&format!("{id} was not sent. Send it again: forge job trace {id} --to {collector}"));
-    let mut add = |event: &Value| {
-        let id = output::text(&event["subject"]);
-        if ended.try_send(id.clone()).is_err() {
-            repeat(&id);
+    let report_unsent =
+        |id: &str| output::err(&format!("failed to export {id}; retry with `forge job trace {id} --to {collector}`"));
+    let mut add = |event: &Body<CloudEvent>| {
+        let id = event.subject.clone().unwrap_or_default();
+        if finished.try_send(id.clone()).is_err() {
+            report_unsent(&id);
         }
     };
     let export = async {
@@ -60,11 +60,11 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
             let sent = async { send(collector, &read(session, id).await?).await };
             match sent.await {
                 Ok(()) => output::out(&format!("{id}\n")),
-                // An operator's key follows the events of all projects, but sees the jobs of its own.
+                // An admin key receives the events of all projects, but can only read the jobs of its own.
                 Err(failure) if failure.exit == NOT_FOUND => {}
                 Err(failure) => {
                     failure.print(session.global.output);
-                    repeat(id);
+                    report_unsent(id);
                 }
             }
             sending = None;
@@ -75,48 +75,45 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
         followed = watch::events(session, &path, &mut add) => followed,
         () = export => Ok(0),
     };
-    // Traces are read from the hub, which does not answer any more.
+    // The hub is no longer reachable, so the remaining traces cannot be built.
     let unsent = sending.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok()));
-    unsent.for_each(|id| repeat(&id));
+    unsent.for_each(|id| report_unsent(&id));
     followed
 }
 
 async fn read(session: &Session, id: &str) -> Result<Value, Failure> {
-    let job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    let job = Job::deserialize(&job).context("reading the job")?;
-    let all: [(&str, Option<String>); 0] = [];
-    let mut page = session.client.pages(&format!("/v1/jobs/{id}/shards"), &all, SHARDS_MAX).await?;
-    let shards: Vec<Shard> = serde_json::from_value(page["data"].take()).context("reading the shards")?;
-    if page["next_page_token"].is_string() {
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let page = session.client.list(&format!("/v1/jobs/{id}/shards"), SHARDS_MAX).await?;
+    if page.next_page_token.is_some() {
         output::hint(
             session.global.output,
-            &format!("{id} has more than {SHARDS_MAX} shards: the trace has the first ones"),
+            &format!("the trace of {id} is truncated to its first {SHARDS_MAX} shards"),
         );
     }
-    Ok(trace(&job, &shards, session.client.moment()))
+    let shards: Vec<Shard> = page.data.into_iter().map(Body::into_inner).collect();
+    Ok(trace(&job, &shards, session.client.as_of()))
 }
 
-/// Sends a trace to a collector of the OpenTelemetry protocol, over HTTP.
+/// Sends a trace to an OTLP/HTTP collector.
 async fn send(collector: &str, trace: &Value) -> Result<(), Failure> {
     let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
-    let refused = |cause: String| Failure::new(UNAVAILABLE, "collector", format!("{url}: {cause}"));
-    let client = reqwest::Client::builder().timeout(SEND_WAIT).build().map_err(|error| refused(cause_of(&error)))?;
-    let sent = client.post(&url).json(trace).send().await;
-    let answer = sent.map_err(|error| refused(cause_of(&error)))?;
-    match answer.status() {
+    let failed = |cause: String| Failure::new(UNAVAILABLE, "collector", format!("failed to send to {url}: {cause}"));
+    let client = reqwest::Client::builder().timeout(SEND_TIMEOUT).build().map_err(|error| failed(cause_of(&error)))?;
+    let response = client.post(&url).json(trace).send().await.map_err(|error| failed(cause_of(&error)))?;
+    match response.status() {
         status if status.is_success() => Ok(()),
-        status => Err(refused(format!("{status} {}", answer.text().await.unwrap_or_default()))),
+        status => Err(failed(format!("{status} {}", response.text().await.unwrap_or_default()))),
     }
 }
 
-/// The JSON form of an OTLP request: a span for the job, and one for each attempt below it.
+/// Builds an OTLP/JSON request with a root span for the job and a child span for each attempt.
 /// See <https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding>.
 fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
-    // The request that submitted the job.
+    // The trace context of the request that submitted the job, if it had one.
     let parent = job.labels.get(TRACEPARENT).and_then(|label| trace_and_span(label));
     let own = id(&[&job.id, &job.created_at], 16);
     let trace = parent.map_or(&*own, |(trace, _)| trace);
-    // The same job always has the same ids, so it can be sent again.
+    // IDs are deterministic, so exporting a job twice is harmless.
     let root = id(&[trace, &job.id], 8);
     let mut span = json!({
         "traceId": trace, "spanId": root, "name": format!("job {}", job.kind), "kind": INTERNAL,
@@ -127,8 +124,8 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
             ("forge.state", job.state.name()), ("forge.credits", &job.credits.spent),
         ]),
     });
-    if let Some((_, span_of_request)) = parent {
-        span["parentSpanId"] = span_of_request.into();
+    if let Some((_, parent_span)) = parent {
+        span["parentSpanId"] = parent_span.into();
     }
     if let Some(error) = &job.error {
         span["status"] = json!({"code": ERROR, "message": format!("{}: {}", error.code, error.detail)});
@@ -147,7 +144,7 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
 }
 
 fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) -> Value {
-    let outcome = attempt.outcome.map(|outcome| outcome.name()).unwrap_or_default();
+    let outcome = attempt.outcome.map(AttemptOutcome::name).unwrap_or_default();
     let mut span = json!({
         "traceId": trace, "spanId": id(&[trace, &attempt.id], 8), "parentSpanId": parent,
         "name": format!("shard {}", attempt.id), "kind": INTERNAL,
@@ -155,26 +152,26 @@ fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) ->
         "endTimeUnixNano": nanoseconds(attempt.finished.as_deref(), now),
         "attributes": attributes(&[("forge.role", attempt.role.name()), ("forge.outcome", outcome)]),
     });
-    if matches!(outcome, "failed" | "rejected" | "expired" | "voided" | "recalled") {
+    if !matches!(attempt.outcome, None | Some(AttemptOutcome::Accepted | AttemptOutcome::Revoked)) {
         let reason = attempt.log.as_deref().or(attempt.reason.as_deref()).unwrap_or(outcome);
         span["status"] = json!({"code": ERROR, "message": reason});
     }
     span
 }
 
-/// Hexadecimal digits that stand for `names`.
+/// Derives a hex ID of the given length from `names`.
 fn id(names: &[&str], bytes: usize) -> String {
     let digest = blake3::hash(names.join("\n").as_bytes()).to_hex();
     digest[..2 * bytes].to_owned()
 }
 
-/// A time of the API as OTLP writes it; `None` is now.
+/// Converts an API timestamp to Unix nanoseconds. `None` means `now`.
 fn nanoseconds(at: Option<&str>, now: Timestamp) -> String {
     let at = at.and_then(|at| time(at).ok()).unwrap_or(now);
     (at.0 * 1_000_000).to_string()
 }
 
-/// Those that are not empty.
+/// Builds OTLP attributes, skipping empty values.
 fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
     let given = all.iter().filter(|(_, value)| !value.is_empty());
     given.map(|(key, value)| json!({"key": key, "value": {"stringValue": value}})).collect()
@@ -183,7 +180,8 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::shard::{AttemptOutcome, AttemptSeconds, Role, ShardState};
+    use forge_api::shard::{AttemptSeconds, Role, ShardState};
+    use serde::Deserialize;
 
     fn job() -> Job {
         let job = json!({"id": "j5", "project": "p4", "kind": "null", "name": null, "state": "succeeded", "waiting_reason": null,
@@ -217,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_belongs_to_the_trace_of_its_request_and_its_attempts_to_the_job() {
+    fn spans_nest_under_the_submitting_request() {
         let trace = trace(&job(), &[shard()], Timestamp(0));
         let spans = |at: usize| &trace["resourceSpans"][at]["scopeSpans"][0]["spans"][0];
         let (root, failed, accepted) = (spans(0), spans(1), spans(2));
@@ -233,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_request_trace_a_job_has_its_own() {
+    fn job_without_traceparent_starts_a_new_trace() {
         let mut job = job();
         job.labels.clear();
         let root = &trace(&job, &[], Timestamp(0))["resourceSpans"][0]["scopeSpans"][0]["spans"][0];

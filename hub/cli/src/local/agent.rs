@@ -1,14 +1,15 @@
 //! `forge agent run`.
 
-use super::{ready, signal};
+use super::signal;
+use crate::output;
 use anyhow::{Context, Result};
 use forge_agent::{AgentConfig, Fleet, Stopped};
 use serde_json::json;
 
-/// Runs an agent until SIGTERM or SIGINT. Prints a line when its first session is up. Gives the exit code.
+/// Runs an agent until SIGTERM or SIGINT, and returns the exit code. Prints a JSON line once it is connected.
 ///
 /// # Errors
-/// If it cannot start.
+/// Fails if the agent cannot start, or stops for any reason other than a signal.
 pub async fn run(config: AgentConfig) -> Result<u8> {
     let shutdown = signal::shutdown().context("installing signal handlers")?;
     let agent = Fleet::default().start(config).await?;
@@ -18,10 +19,10 @@ pub async fn run(config: AgentConfig) -> Result<u8> {
         () = &mut shutdown => return drain(&agent).await,
         ready = agent.ready() => ready?,
     }
-    ready::print(&json!({"ready": true, "agent": id.to_string(), "pid": std::process::id()}))?;
+    output::json(&json!({"ready": true, "agent": id.to_string(), "pid": std::process::id()}));
     tokio::select! { biased;
         () = shutdown => drain(&agent).await,
-        why = agent.ended() => Err(why.into()),
+        reason = agent.ended() => Err(reason.into()),
     }
 }
 

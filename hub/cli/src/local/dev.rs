@@ -1,33 +1,37 @@
-//! `forge dev`: a hub cluster and agents in one process.
+//! `forge dev`: a hub cluster and its agents in a single process.
 
 use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
 use crate::fail::Failure;
 use anyhow::{Context, Result, anyhow};
 use forge_agent::{AgentConfig, AgentHandle, Fleet};
+use forge_api::agent::{Enrolment, NodeInvite, Provider};
+use forge_api::ledger::Transfer;
+use forge_api::project::{NewKey, Project};
+use forge_api::requests::{
+    CreditsRequest, EnrolmentRequest, InviteRequest, KeyRequest, ProjectRequest, ProviderRequest,
+};
 use forge_event::Scope;
 use forge_hub::Hub;
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile, write_private};
 use forge_hub::node::data_folder::holds_a_node;
 use forge_hub::node::init::{self, ADMIN_KEY_FILE, Settings};
-use forge_local_cluster::{Client, field};
+use forge_local_cluster::Client;
 use forge_log::files::private_folder;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Credits of the dev project.
+/// Credits issued to the dev project.
 const DEV_CREDITS: &str = "1000000.000000";
-/// The nodes form a cluster, and an agent joins, within this time.
-const START_WAIT: Duration = Duration::from_secs(20);
-/// Distance between the ports of two nodes.
+/// Timeout for the nodes to form a cluster, and for each agent to connect.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
 const STATE_FILE: &str = "dev.json";
 
-/// The options of `forge dev`.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
   forge dev
@@ -36,13 +40,13 @@ pub struct DevOptions {
     /// Number of hub nodes: 1, 3 or 5
     #[arg(long, default_value_t = 1, value_parser = node_count)]
     pub nodes: usize,
-    /// Number of agents; the first one is an anchor: it belongs to the operator, and others are compared with it
+    /// Number of agents; the first is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// Shards that each agent computes at once
+    /// Number of shards that each agent runs concurrently
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub slots: u32,
-    /// Folder with the hub's data; a later start continues with it
+    /// Data directory; state is kept across restarts
     #[arg(long, default_value = "./.forge-dev")]
     pub data: PathBuf,
     #[command(flatten)]
@@ -52,11 +56,11 @@ pub struct DevOptions {
 fn node_count(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(count @ (1 | 3 | 5)) => Ok(count),
-        _ => Err("a cluster has 1, 3 or 5 nodes".into()),
+        _ => Err("expected 1, 3 or 5".into()),
     }
 }
 
-/// The project and key of a dev folder.
+/// The dev project and its API key, persisted in the data directory.
 #[derive(Serialize, Deserialize)]
 struct DevState {
     project: String,
@@ -71,12 +75,13 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts the cluster of a folder, or creates it. `context` is the name under which its URL and key are saved.
+    /// Starts the cluster in the data directory, creating it if necessary. `context` is the name of the context
+    /// that its URL and key will be saved to.
     ///
     /// # Errors
-    /// If a node or an agent does not start.
+    /// Fails if a node or an agent cannot start.
     pub async fn start(options: &DevOptions, context: &str) -> Result<Dev> {
-        private_folder(&options.data).with_context(|| format!("making {}", options.data.display()))?;
+        private_folder(&options.data).with_context(|| format!("creating {}", options.data.display()))?;
         let mut nodes = vec![start_node(options, 0, None).await?];
         let key = options.data.join("n1").join(ADMIN_KEY_FILE);
         let key = std::fs::read_to_string(&key).with_context(|| format!("reading {}", key.display()))?;
@@ -84,32 +89,33 @@ impl Dev {
         for number in 1..options.nodes {
             nodes.push(start_node(options, number, Some(&client)).await?);
         }
-        // The hub answers once it has a leader.
+        // Returns once a leader has been elected.
         client.get("/v1/cluster").await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
         let agents = start_agents(options, &client).await?;
         let ready = Ready {
             context: context.into(),
+            url: nodes[0].url(),
             urls: nodes.iter().map(Node::url).collect(),
             agents: nodes.iter().map(|n| n.listen.agents.to_string()).collect(),
             project: Some(state.project),
             dashboard: Some(format!("{}{}", nodes[0].url(), nodes[0].hub.login_link(&state.key))),
             key: Some(state.key),
             data: options.data.display().to_string(),
-            ..Ready::default()
+            ..Ready::new()
         };
         Ok(Dev { nodes, agents, ready })
     }
 
-    /// Resolves if the storage of a node fails.
+    /// Resolves when the storage of any node fails.
     pub async fn failed(&self) -> Failure {
         let fatal = self.nodes.iter().map(|node| Box::pin(async { (node.fatal().await, node.recovery_advice()) }));
         let ((fault, advice), ..) = futures::future::select_all(fatal).await;
         storage_failed(&fault.to_string(), &advice)
     }
 
-    /// Stops the agents, then the nodes, the leader last.
+    /// Drains the agents, then the followers, then the leader.
     pub async fn stop(self) {
         let drains = self.agents.iter().map(AgentHandle::drain);
         let _ = tokio::time::timeout(Duration::from_secs(5), futures::future::join_all(drains)).await;
@@ -127,25 +133,25 @@ fn listen_of(options: &DevOptions, number: usize) -> Listen {
     Listen { rest: moved(base.rest), agents: moved(base.agents), peers: moved(base.peers) }
 }
 
-/// Starts the node with this number. If its folder is empty, it is created: the first one with a new cluster, others join.
+/// Starts a node, initializing it on first use: without `cluster` it creates a new cluster, otherwise it joins.
 async fn start_node(options: &DevOptions, number: usize, cluster: Option<&Client>) -> Result<Node> {
-    let folder = options.data.join(format!("n{}", number + 1));
+    let directory = options.data.join(format!("n{}", number + 1));
     let listen = listen_of(options, number);
-    if !holds_a_node(&folder) {
+    if !holds_a_node(&directory) {
         let settings = Settings { listen, advertise: None, plain_rest: true };
         match cluster {
-            None => drop(init::found(&folder, "dev", settings).await?),
+            None => drop(init::found(&directory, "dev", settings).await?),
             Some(client) => {
-                let token = field(&client.post("/v1/cluster/members", json!({})).await?, "token")?;
-                init::join(&folder, &token.parse()?, settings).await?;
+                let invite: NodeInvite = client.post_as("/v1/cluster/members", &InviteRequest { ttl: None }).await?;
+                init::join(&directory, &invite.token.context("the hub returned no token")?.parse()?, settings).await?;
             }
         }
     }
-    let mut file = NodeFile::load(&folder)?;
+    let mut file = NodeFile::load(&directory)?;
     if options.flags.listen.is_some() && listen.rest.port() != 0 {
         file.listen = listen;
     }
-    Ok(Node::start(&folder, file).await?)
+    Ok(Node::start(&directory, file).await?)
 }
 
 async fn wait_for_voters(hub: &Hub, nodes: usize) -> Result<()> {
@@ -154,23 +160,25 @@ async fn wait_for_voters(hub: &Hub, nodes: usize) -> Result<()> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(START_WAIT, votes)
+    tokio::time::timeout(START_TIMEOUT, votes)
         .await
-        .map_err(|_| anyhow!("the {nodes} nodes did not form a cluster in time"))
+        .map_err(|_| anyhow!("timed out waiting for {nodes} nodes to form a cluster"))
 }
 
-/// The project and key of a dev folder. They are created at the first start.
+/// Loads the dev project and its key, creating them on first start.
 async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     let path = data.join(STATE_FILE);
     if let Ok(text) = std::fs::read(&path) {
         return serde_json::from_slice(&text).with_context(|| format!("reading {}", path.display()));
     }
-    let project = field(&client.post("/v1/projects", json!({"name": "demo"})).await?, "id")?;
-    let credits = json!({"amount": DEV_CREDITS, "reference": "forge dev"});
-    client.post(&format!("/v1/projects/{project}/credits"), credits).await?;
-    let key = json!({"label": "dev", "scopes": Scope::ALL.map(Scope::name), "project": project});
-    let key = field(&client.post("/v1/keys", key).await?, "key")?;
-    let state = DevState { project, key };
+    let request = ProjectRequest { name: "demo".into(), quota: None, weight: None };
+    let Project { id: project, .. } = client.post_as("/v1/projects", &request).await?;
+    let request = CreditsRequest { amount: DEV_CREDITS.into(), reference: Some("forge dev".into()) };
+    let _: Transfer = client.post_as(&format!("/v1/projects/{project}/credits"), &request).await?;
+    let scopes = Scope::ALL.map(|scope| scope.name().into()).into();
+    let request = KeyRequest { project: Some(project.clone()), label: "dev".into(), scopes, expires_at: None };
+    let NewKey { key, .. } = client.post_as("/v1/keys", &request).await?;
+    let state = DevState { project, key: key.context("the hub returned no key")? };
     write_private(&path, &serde_json::to_vec(&state)?).with_context(|| format!("writing {}", path.display()))?;
     Ok(state)
 }
@@ -179,20 +187,23 @@ async fn start_agents(options: &DevOptions, client: &Client) -> Result<Vec<Agent
     let fleet = Fleet::default();
     let mut agents = Vec::new();
     for number in 1..=options.agents {
-        let folder = options.data.join(format!("a{number}"));
-        if !folder.join("agent.toml").exists() {
-            // The first agent is the judge if others disagree. Each has a provider of its own, so that they can check each other.
-            let provider = client.post("/v1/providers", json!({"name": format!("dev {number}")})).await?;
-            let enrolment = json!({"provider": field(&provider, "id")?, "anchor": number == 1});
-            let token = client.post("/v1/agents/enrolments", enrolment).await?;
-            fleet.enrol(&field(&token, "token")?, &folder).await?;
+        let directory = options.data.join(format!("a{number}"));
+        if !directory.join("agent.toml").exists() {
+            // Each agent gets its own provider, because agents of the same provider cannot spot-check each other.
+            let request = ProviderRequest { name: format!("dev {number}") };
+            let Provider { id: provider, .. } = client.post_as("/v1/providers", &request).await?;
+            let request = EnrolmentRequest { provider, ttl: None, anchor: Some(number == 1) };
+            let Enrolment { token, .. } = client.post_as("/v1/agents/enrolments", &request).await?;
+            fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }
-        let mut config = AgentConfig::new(folder);
+        let mut config = AgentConfig::new(directory);
         config.slots = options.slots;
         agents.push(fleet.start(config).await?);
     }
     for agent in &agents {
-        tokio::time::timeout(START_WAIT, agent.ready()).await.context("an agent did not join in time")??;
+        tokio::time::timeout(START_TIMEOUT, agent.ready())
+            .await
+            .context("timed out waiting for an agent to connect")??;
     }
     Ok(agents)
 }

@@ -1,6 +1,6 @@
 //! `forge hub init` and `forge hub run`.
 
-use super::ready::{self, Ready};
+use super::ready::Ready;
 use super::signal;
 use crate::commands::CommandResult;
 use crate::fail::{Failure, OTHER, STORAGE_FAILED};
@@ -11,34 +11,35 @@ use forge_hub::node::data_folder::RecoveryAdvice;
 use forge_hub::node::init::{self, Settings};
 use forge_hub::node::{Node, NodeError, STORAGE_EXIT};
 use forge_protocol::token::Token;
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// Addresses to listen on.
+/// Listen address options.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct ListenFlags {
-    /// Address for REST. Agents and other nodes get the next two ports; port 0 chooses free ones
+    /// REST listen address; agents and peers use the next two ports (port 0 picks free ports)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen: Option<SocketAddr>,
-    /// Address for agents (QUIC, UDP)
+    /// Listen address for agents (QUIC over UDP)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen_agents: Option<SocketAddr>,
-    /// Address for other nodes (QUIC, UDP)
+    /// Listen address for other nodes (QUIC over UDP)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen_peers: Option<SocketAddr>,
-    /// Host name or address under which clients, agents and nodes reach this node
+    /// Host name or IP address at which clients, agents and other nodes can reach this node
     #[arg(long, value_name = "HOST")]
     pub advertise: Option<String>,
 }
 
 impl ListenFlags {
-    /// Applies the flags to `base`. With another port for REST, a second node on the machine needs other ports for the rest, too.
+    /// Applies the flags to `base`. `--listen` moves all three ports, so one flag is enough to run a second node on
+    /// the same machine.
     pub fn apply_to(&self, base: Listen) -> Listen {
-        let other = |given: Option<SocketAddr>, base: SocketAddr, distance: u16| {
+        let other = |given: Option<SocketAddr>, base: SocketAddr, offset: u16| {
             given.unwrap_or_else(|| match self.listen {
                 Some(rest) if rest.port() == 0 => rest,
-                Some(rest) => SocketAddr::new(rest.ip(), rest.port().checked_add(distance).unwrap_or(0)),
+                Some(rest) => SocketAddr::new(rest.ip(), rest.port().checked_add(offset).unwrap_or(0)),
                 None => base,
             })
         };
@@ -50,39 +51,50 @@ impl ListenFlags {
     }
 }
 
-/// Creates the data folder of a node; gives what `forge hub init` prints.
+/// The output of `forge hub init`.
+#[derive(Serialize)]
+pub struct Initialized {
+    pub node: String,
+    /// Set only for a new cluster.
+    pub cluster: Option<String>,
+    pub data: PathBuf,
+    /// Path to the admin key. Set only for a new cluster.
+    pub admin_key: Option<PathBuf>,
+    pub ca: PathBuf,
+}
+
+/// Initializes the data directory of a node, either for a new cluster or to `join` an existing one.
 ///
 /// # Errors
-/// [`init::InitError`], or an invalid token.
+/// Fails with [`init::InitError`], or if the join token is malformed.
 pub async fn init(
     data: &Path,
     cluster_name: &str,
     join: Option<&str>,
     flags: &ListenFlags,
     plain_rest: bool,
-) -> Result<Value> {
+) -> Result<Initialized> {
     let settings =
         Settings { listen: flags.apply_to(Listen::default()), advertise: flags.advertise.clone(), plain_rest };
     let ca = data.join(forge_hub::ingress::CA_FILE);
     match join {
         None => {
             let founded = init::found(data, cluster_name, settings).await?;
-            let (node, cluster) = (founded.node.to_string(), founded.cluster.to_string());
-            let admin_key = data.join(init::ADMIN_KEY_FILE);
-            Ok(json!({"node": node, "cluster": cluster, "data": data, "admin_key": admin_key, "ca": ca}))
+            let (node, cluster) = (founded.node.to_string(), Some(founded.cluster.to_string()));
+            Ok(Initialized { node, cluster, data: data.into(), admin_key: Some(data.join(init::ADMIN_KEY_FILE)), ca })
         }
         Some(token) => {
-            let token: Token = token.parse().context("reading the join token")?;
+            let token: Token = token.parse().context("invalid join token")?;
             let node = init::join(data, &token, settings).await?.to_string();
-            Ok(json!({"node": node, "cluster": null, "data": data, "admin_key": null, "ca": ca}))
+            Ok(Initialized { node, cluster: None, data: data.into(), admin_key: None, ca })
         }
     }
 }
 
-/// The node's settings, overridden by flags.
+/// Loads the node's configuration and applies the flags to it.
 ///
 /// # Errors
-/// If the folder has no readable settings.
+/// Fails if the configuration file is missing or invalid.
 pub fn settings(data: &Path, flags: &ListenFlags) -> Result<NodeFile> {
     let mut file = NodeFile::load(data)?;
     file.listen = flags.apply_to(file.listen);
@@ -90,12 +102,12 @@ pub fn settings(data: &Path, flags: &ListenFlags) -> Result<NodeFile> {
     Ok(file)
 }
 
-/// Why a node did not start. If its data is damaged, the failure says what is safe and how to repair it.
-pub fn not_started(error: anyhow::Error, node: &str, data: &Path) -> Failure {
+/// Converts a startup error into a failure, adding recovery advice if the node's data is damaged.
+pub fn startup_failure(error: anyhow::Error, node: &str, data: &Path) -> Failure {
     let advice = match error.downcast_ref::<NodeError>() {
         Some(known) => RecoveryAdvice::for_start_error(known, node, data),
         None => match error.downcast::<ConfigError>() {
-            Ok(lost) => return not_started(NodeError::Config(lost).into(), node, data),
+            Ok(config) => return startup_failure(NodeError::Config(config).into(), node, data),
             Err(other) => return other.into(),
         },
     };
@@ -106,7 +118,7 @@ pub fn not_started(error: anyhow::Error, node: &str, data: &Path) -> Failure {
     }
 }
 
-/// The failure for damaged or unusable storage.
+/// Builds the failure for damaged or unusable storage.
 pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
     let (exit, code) =
         if advice.is_storage_failure { (STORAGE_FAILED, "storage-failed") } else { (OTHER, "storage-unusable") };
@@ -114,26 +126,27 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
     advice.fix.iter().fold(failure, |failure, fix| failure.with_fix(fix))
 }
 
-/// Runs a node until SIGTERM or SIGINT. Prints a line when REST is ready. Gives the exit code.
+/// Runs a node until SIGTERM or SIGINT, and returns the exit code. Prints a line once REST is ready.
 ///
 /// # Errors
-/// If the node does not start.
+/// Fails if the node cannot start.
 pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandResult {
     let shutdown = signal::shutdown().context("installing signal handlers").map_err(Failure::from)?;
-    let file = settings(data, flags).map_err(|error| not_started(error, "NODE", data))?;
+    let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
     let name = file.node.clone();
-    let node = Node::start(data, file).await.map_err(|error| not_started(error.into(), &name, data))?;
+    let node = Node::start(data, file).await.map_err(|error| startup_failure(error.into(), &name, data))?;
     let line = Ready {
         context: node.name.clone(),
+        url: node.url(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
         ca: node.ca_pem.as_ref().map(|_| data.join(forge_hub::ingress::CA_FILE).display().to_string()),
         data: data.display().to_string(),
         node: Some(node.hub.node().to_string()),
-        ..Ready::default()
+        ..Ready::new()
     };
     if output.is_json() {
-        ready::print(&line.to_json()).context("writing the ready line")?;
+        output::json(&line);
     } else {
         output::err(&format!(" node {}  REST {}  agents {}/udp", node.hub.node(), node.url(), node.listen.agents));
     }
@@ -147,8 +160,8 @@ pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandRes
             Ok(0)
         }
         () = node.removed() => {
-            let removed = format!("{} was removed from its cluster and ends", node.hub.node());
-            output::err(&format!("{removed}; you can delete its data folder"));
+            let id = node.hub.node();
+            output::err(&format!("{id} was removed from the cluster and is shutting down; its data directory can be deleted"));
             node.drain().await;
             Ok(0)
         }
@@ -160,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_node_on_a_machine_needs_one_flag() {
+    fn listen_flag_moves_all_three_ports() {
         let ports = |flags: &ListenFlags| {
             let Listen { rest, agents, peers } = flags.apply_to(Listen::default());
             [rest, agents, peers].map(|address| address.port())

@@ -1,4 +1,4 @@
-//! Nodes and agents on this machine, the dev cluster, and the demo.
+//! Commands that run nodes and agents on this machine, including the dev cluster and the demo.
 
 pub mod agent;
 pub mod demo;

@@ -1,11 +1,11 @@
-//! The signals that end a program.
+//! Shutdown signals.
 
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Resolves on SIGTERM or SIGINT.
 ///
 /// # Errors
-/// If the handlers cannot be installed.
+/// Fails if the signal handlers cannot be installed.
 pub fn shutdown() -> std::io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

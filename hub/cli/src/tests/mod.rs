@@ -1,3 +1,3 @@
-//! Tests that need the command line's own types.
+//! Tests that need access to the binary's internal types.
 
 mod reference;

@@ -1,5 +1,6 @@
-//! Keeps the generated tables in `hub/docs/reference/` equal to the code. `UPDATE_REFERENCE=1 cargo test -p forge-cli reference`
-//! rewrites them.
+//! Checks that the generated tables in `hub/docs/reference/` match the code.
+//!
+//! Regenerate them with `UPDATE_REFERENCE=1 cargo test -p forge-cli reference`.
 
 use crate::args::Cli;
 use crate::fail::{self, Failure};
@@ -9,28 +10,28 @@ use forge_api::{Code, Problem};
 use std::fmt::Write;
 use std::path::Path;
 
-/// Compares the text between `<!-- generated -->` and `<!-- end -->` of a file with `table`.
+/// Asserts that the text between `<!-- generated -->` and `<!-- end -->` in `file` equals `table`.
 fn check(file: &str, table: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(file);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let (start, rest) =
-        text.split_once("<!-- generated -->\n").unwrap_or_else(|| panic!("{file} has no generated part"));
-    let (_, end) = rest.split_once("<!-- end -->").unwrap_or_else(|| panic!("the generated part of {file} has no end"));
+        text.split_once("<!-- generated -->\n").unwrap_or_else(|| panic!("{file} has no `<!-- generated -->` marker"));
+    let (_, end) = rest.split_once("<!-- end -->").unwrap_or_else(|| panic!("{file} has no `<!-- end -->` marker"));
     let current = format!("{start}<!-- generated -->\n{table}<!-- end -->{end}");
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
-        std::fs::write(&path, &current).expect("the file can be written");
+        std::fs::write(&path, &current).expect("failed to write the reference");
     }
-    let known = std::fs::read_to_string(&path).expect("it was read before");
+    let known = std::fs::read_to_string(&path).expect("failed to read the reference");
     let differing = known.lines().zip(current.lines()).find(|(known, current)| known != current);
     assert!(
         known == current,
-        "{file} is outdated: run this test with UPDATE_REFERENCE=1. First difference: {differing:?}"
+        "{file} is out of date; rerun this test with UPDATE_REFERENCE=1. First difference: {differing:?}"
     );
 }
 
 #[test]
 fn problem_codes_are_up_to_date() {
-    let mut table = String::from("| code | HTTP | exit | meaning |\n|---|---|---|---|\n");
+    let mut table = String::from("| Code | HTTP status | Exit code | Description |\n|---|---|---|---|\n");
     for code in Code::ALL {
         let exit = Failure::from(Problem::new(*code, "")).exit;
         let retry = if code.retryable() { " ↻" } else { "" };
@@ -43,30 +44,30 @@ fn problem_codes_are_up_to_date() {
 #[test]
 fn exit_codes_are_up_to_date() {
     let codes = [
-        (0, "success"),
-        (fail::OTHER, "another error"),
-        (fail::USAGE, "wrong usage, or a request that the hub rejects as malformed"),
-        (fail::JOB_FAILED, "the job failed"),
-        (fail::JOB_CANCELLED, "the job was cancelled"),
-        (fail::NOT_FOUND, "not found"),
-        (fail::AUTH, "no valid API key, or one that lacks a scope"),
-        (fail::CONFLICT, "the present state does not allow it"),
-        (fail::UNAVAILABLE, "the hub cannot be reached, or has no room now: try again"),
-        (fail::VERIFICATION, "verification of a log or demo failed"),
-        (fail::STORAGE_FAILED, "a node's storage failed; stderr says what to do"),
-        (fail::TIMED_OUT, "`--timeout` passed"),
-        (fail::INTERRUPTED, "interrupted with Ctrl-C"),
+        (0, "Success"),
+        (fail::OTHER, "Other error"),
+        (fail::USAGE, "Invalid usage, or the hub rejected the request as malformed"),
+        (fail::JOB_FAILED, "The job failed"),
+        (fail::JOB_CANCELLED, "The job was cancelled"),
+        (fail::NOT_FOUND, "Not found"),
+        (fail::AUTH, "The API key is missing, invalid, or lacks a required scope"),
+        (fail::CONFLICT, "The request conflicts with the current state"),
+        (fail::UNAVAILABLE, "The hub is unreachable or overloaded; retry later"),
+        (fail::VERIFICATION, "Log verification or the demo failed"),
+        (fail::STORAGE_FAILED, "A node's storage failed; see stderr for recovery steps"),
+        (fail::TIMED_OUT, "`--timeout` expired"),
+        (fail::INTERRUPTED, "Interrupted by Ctrl-C"),
     ];
-    let mut text = String::from("| exit code | meaning |\n|---|---|\n");
+    let mut text = String::from("## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
     codes.iter().for_each(|(code, meaning)| writeln!(text, "| {code} | {meaning} |").expect("a string"));
-    text.push_str("\n| command | |\n|---|---|\n");
+    text.push_str("\n## Commands\n\n| Command | Description |\n|---|---|\n");
     let mut command = Cli::command();
     command.build();
     commands(&command, "", &mut text);
     check("cli.md", &text);
 }
 
-/// A row for each command that can be run, with its usage and purpose.
+/// Writes a row with the usage and description of each leaf command.
 fn commands(command: &clap::Command, path: &str, out: &mut String) {
     for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
         let path = format!("{path}{} ", verb.get_name());
@@ -89,7 +90,7 @@ fn commands(command: &clap::Command, path: &str, out: &mut String) {
 #[test]
 fn endpoints_are_up_to_date() {
     let description = forge_hub::ingress::openapi();
-    let mut table = String::from("| request | scope | |\n|---|---|---|\n");
+    let mut table = String::from("| Request | Scope | Description |\n|---|---|---|\n");
     for (path, methods) in description["paths"].as_object().expect("the description has paths") {
         for (method, operation) in methods.as_object().expect("a path has methods") {
             let alternatives = operation["security"].as_array().into_iter().flatten();
@@ -115,7 +116,7 @@ fn describe(kind: &Kind, out: &mut String) {
     let digest = kind.example.to_string().find("blake3:").map(|at| kind.example.to_string()[at..at + 71].to_string());
     let example = digest.map_or(example.clone(), |digest| example.replace(&digest, "blake3:…"));
     writeln!(out, "## {}\n\n{}\n\n```json\n{example}\n```\n", kind.name, kind.summary).expect("a string");
-    out.push_str("| field | type | unit | default | limits | meaning |\n|---|---|---|---|---|---|\n");
+    out.push_str("| Field | Type | Unit | Default | Limits | Description |\n|---|---|---|---|---|---|\n");
     kind.fields.iter().for_each(|field| row(field, "", None, out));
     let Some(first) = kind.variants.first() else { return out.push('\n') };
     let (object, selector) = (dotted(first.object), dotted(first.selector));
@@ -124,10 +125,10 @@ fn describe(kind: &Kind, out: &mut String) {
     explained.for_each(|variant| writeln!(out, "- `{}`: {}", variant.value, variant.summary).expect("a string"));
     writeln!(
         out,
-        "\n| field | `{selector}` | type | unit | default | limits | meaning |\n|---|---|---|---|---|---|---|"
+        "\n| Field | `{selector}` | Type | Unit | Default | Limits | Description |\n|---|---|---|---|---|---|---|"
     )
     .expect("a string");
-    // A field that several variants have in common gets one row.
+    // Fields shared by several variants are merged into one row.
     let mut rows: Vec<(String, Vec<&str>, &Field)> = Vec::new();
     for variant in &kind.variants {
         for field in &variant.fields {
@@ -143,7 +144,7 @@ fn describe(kind: &Kind, out: &mut String) {
     out.push('\n');
 }
 
-/// `video.args` for `/video/args`.
+/// Converts a JSON pointer such as `/video/args` to `video.args`.
 fn dotted(pointer: &str) -> String {
     pointer.trim_start_matches('/').replace('/', ".")
 }
@@ -175,7 +176,7 @@ fn type_and_limits(value: &Type) -> (String, String) {
     let plain = |name: &str| (name.to_string(), String::new());
     match value {
         Type::Integer(range) => ("integer".into(), format!("{} to {}", range.start(), range.end())),
-        Type::Seed => ("integer, also in quotes".into(), "64 bits".into()),
+        Type::Seed => ("integer or string".into(), "64 bits".into()),
         Type::Number { min, max, above } => {
             let limits = match (min.is_finite(), max.is_finite()) {
                 (false, false) => String::new(),

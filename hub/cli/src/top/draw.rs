@@ -1,30 +1,29 @@
-//! Draws a view as lines of text. The same picture goes to terminals and into files.
+//! Renders a snapshot as plain lines of text, for both terminals and files.
 
 use super::view::View;
 use crate::output::table_lines;
-use forge_api::job::Job;
+use forge_api::job::{Job, JobState};
 use forge_api::readable::{about, counted, latency};
 use forge_api::summary::{grouped, rounded_to};
 
-/// Characters of a job's progress bar.
+/// Width of a job's progress bar, in characters.
 const BAR: u64 = 12;
-/// Minutes of the chart. The last one is now.
+/// Minutes of history in the throughput sparkline.
 const MINUTES: usize = 60;
 const REASONS_MAX: usize = 4;
 const NAME_CHARACTERS_MAX: usize = 24;
-/// Below this height, latencies are left out.
+/// Minimum height at which the latency table is shown.
 const HEIGHT_WITH_LATENCIES: usize = 22;
 
-/// At most `height` lines. The terminal cuts those that are too long for it.
+/// Renders at most `height` lines. Lines that are too wide are clipped by the terminal.
 pub fn draw(view: &View, height: usize) -> Vec<String> {
-    let speed = format!("{} shards a second", rounded_to(view.shards_per_second, 3));
-    let chart = format!("{speed}   in each minute of the last hour:");
+    let chart = format!("Throughput: {} shards/s   Last hour:", rounded_to(view.shards_per_second, 3));
     let mut lines = vec![title(view), counts(view), String::new(), chart, throughput(view), String::new()];
     let mut others = reasons(view);
     if height >= HEIGHT_WITH_LATENCIES {
-        others.extend(steps(view));
+        others.extend(latencies(view));
     }
-    // Jobs get what is left, but for an empty line.
+    // The job table gets the remaining height, minus one blank line.
     let mut jobs = jobs(view);
     jobs.truncate(height.saturating_sub(lines.len() + others.len() + 1));
     lines.extend(jobs);
@@ -37,7 +36,7 @@ pub fn draw(view: &View, height: usize) -> Vec<String> {
 fn title(view: &View) -> String {
     let index = grouped(view.jobs.as_of_index);
     match &view.cluster {
-        None => format!("Forge Hub after event {index}"),
+        None => format!("Forge Hub, event {index}"),
         Some(cluster) => {
             let leader =
                 cluster.leader.as_ref().map_or_else(|| "no leader".into(), |leader| format!("leader {leader}"));
@@ -52,12 +51,12 @@ fn counts(view: &View) -> String {
     if let Some(agents) = &view.agents {
         let (connected, busy) =
             agents.groups.iter().fold((0, 0), |(all, busy), group| (all + group.connected, busy + group.busy));
-        text += &format!(", {} of {} at work", grouped(busy), counted(connected, "agent"));
+        text += &format!(", {} of {} busy", grouped(busy), counted(connected, "agent"));
     }
     text
 }
 
-/// Finished shards of each minute, as a share of the best one.
+/// Renders shards completed per minute as a sparkline, scaled to the busiest minute.
 fn throughput(view: &View) -> String {
     const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let minutes: Vec<u64> = view.activity.data.iter().map(|minute| minute.shards).collect();
@@ -68,7 +67,7 @@ fn throughput(view: &View) -> String {
 }
 
 fn jobs(view: &View) -> Vec<String> {
-    let heading = ["JOB", "NAME", "KIND", "PROGRESS", "SHARDS", "STILL TAKES"];
+    let heading = ["JOB", "NAME", "KIND", "PROGRESS", "SHARDS", "ETA"];
     let mut lines = table_lines(heading.into_iter(), view.running.iter().map(|one| job(one).into_iter()));
     if view.running.is_empty() {
         lines.push(" —".into());
@@ -76,14 +75,12 @@ fn jobs(view: &View) -> Vec<String> {
     lines
 }
 
-/// The cells of a job's row.
 fn job(job: &Job) -> [String; 6] {
     let progress = &job.progress;
     let full = (progress.percent * BAR / 100) as usize;
-    let bar = format!("{}{} {:>3} %", "█".repeat(full), "·".repeat(BAR as usize - full), progress.percent);
-    let left = match (job.state.name(), progress.remaining_ms) {
-        ("verifying", _) => "checking".into(),
-        ("reducing", _) => "combining".into(),
+    let bar = format!("{}{} {:>3}%", "█".repeat(full), "·".repeat(BAR as usize - full), progress.percent);
+    let left = match (job.state, progress.remaining_ms) {
+        (JobState::Verifying | JobState::Reducing, _) => job.state.to_string(),
         (_, Some(left)) => about(left),
         (_, None) => "—".into(),
     };
@@ -95,18 +92,17 @@ fn job(job: &Job) -> [String; 6] {
 fn reasons(view: &View) -> Vec<String> {
     let rows = view.waiting.iter().take(REASONS_MAX);
     let rows = rows.map(|w| [w.reason.to_string(), grouped(w.shards), grouped(w.jobs)].into_iter());
-    part(["WAITING BECAUSE", "SHARDS", "JOBS"], rows)
+    section(["WAITING REASON", "SHARDS", "JOBS"], rows)
 }
 
-fn steps(view: &View) -> Vec<String> {
+fn latencies(view: &View) -> Vec<String> {
     let rows = view.latencies.iter();
-    let rows =
-        rows.map(|(name, [median, late, _])| [(*name).to_string(), latency(*median), latency(*late)].into_iter());
-    part(["LATENCY OF THIS NODE", "MEDIAN", "99 %"], rows)
+    let rows = rows.map(|(name, [p50, p99, _])| [(*name).to_string(), latency(*p50), latency(*p99)].into_iter());
+    section(["LATENCY (THIS NODE)", "p50", "p99"], rows)
 }
 
-/// A table and an empty line; nothing if it has no rows.
-fn part<R: Iterator<Item = String>>(heading: [&str; 3], rows: impl ExactSizeIterator<Item = R>) -> Vec<String> {
+/// Renders a table followed by a blank line, or nothing if there are no rows.
+fn section<R: Iterator<Item = String>>(heading: [&str; 3], rows: impl ExactSizeIterator<Item = R>) -> Vec<String> {
     if rows.len() == 0 {
         return Vec::new();
     }
@@ -142,31 +138,31 @@ mod tests {
             running,
             activity: forge_api::activity::Activity { data: Vec::new(), as_of_index: 0 },
             shards_per_second: 12.34,
-            latencies: vec![("Answer a request", [0.0004, 0.02, 3.0])],
+            latencies: vec![("REST request", [0.0004, 0.02, 3.0])],
         }
     }
 
     #[test]
-    fn everything_fits_into_24_lines() {
+    fn all_sections_fit_in_24_lines() {
         let lines = draw(&view(100), 24);
         assert_eq!(lines.len(), 24);
         let text = lines.join("\n");
         for shown in [
             "100 jobs running, 0 waiting",
-            "12.3 shards a second",
-            "███████·····  62 %",
+            "12.3 shards/s",
+            "███████·····  62%",
             "44/71",
             "9 s",
             "all matching agents are busy",
-            "Answer a request",
+            "REST request",
         ] {
-            assert!(text.contains(shown), "{shown:?} is missing in\n{text}");
+            assert!(text.contains(shown), "{shown:?} is missing from\n{text}");
         }
-        assert!(!text.contains('\u{1b}'), "names cannot control the terminal");
+        assert!(!text.contains('\u{1b}'), "job names must be escaped");
     }
 
     #[test]
-    fn a_tiny_terminal_is_no_error() {
+    fn output_never_exceeds_the_terminal_height() {
         for height in [0, 1, 5, 60] {
             assert!(draw(&view(3), height).len() <= height);
         }

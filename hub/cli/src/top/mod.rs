@@ -1,4 +1,4 @@
-//! `forge top`: what runs, what waits and why, and how fast, on one screen.
+//! `forge top`: a live view of running jobs, waiting jobs, throughput and latency.
 
 mod draw;
 mod screen;
@@ -11,21 +11,20 @@ use draw::draw;
 use screen::Screen;
 use std::io::IsTerminal;
 use std::time::Duration;
-use view::{Recent, View};
+use view::{RateWindow, View};
 
 const REFRESH: Duration = Duration::from_secs(1);
-/// Time to find a node that answers, for the first picture. Later ones say at once that none does.
+/// Retry budget for the first frame. Later frames report an unreachable hub immediately.
 const RETRY_FOR: Duration = Duration::from_secs(10);
-/// Lines of the picture if it is not for a terminal.
+/// Height of the snapshot printed when stdout is not a terminal.
 const SNAPSHOT_LINES: usize = 40;
+const FOOTER: &str = "Press q to quit";
 
 pub async fn run(session: &Session) -> CommandResult {
     match session.global.output {
         Format::Table | Format::Wide if std::io::stdout().is_terminal() => follow(session).await,
         Format::Json | Format::Ndjson => {
-            let view = View::read(&session.client, RETRY_FOR).await?;
-            let body = serde_json::to_value(&view).map_err(anyhow::Error::from)?;
-            output::out(&format!("{body}\n"));
+            output::json(&View::read(&session.client, RETRY_FOR).await?);
             Ok(0)
         }
         _ => {
@@ -36,17 +35,18 @@ pub async fn run(session: &Session) -> CommandResult {
     }
 }
 
-/// Draws again every second, until somebody presses `q`.
+/// Redraws every second until the user quits.
 async fn follow(session: &Session) -> CommandResult {
-    let failed = |error: std::io::Error| Failure::new(OTHER, "terminal", format!("drawing on the terminal: {error}"));
-    // A first failure is printed as always. Later ones are shown on the screen, which may recover.
+    let failed =
+        |error: std::io::Error| Failure::new(OTHER, "terminal", format!("failed to draw to the terminal: {error}"));
+    // An initial failure aborts the command. Later ones appear in the footer, since the hub may recover.
     let mut view = View::read(&session.client, RETRY_FOR).await?;
     session.client.hide_hints();
     let screen = Screen::open().map_err(failed)?;
     let mut quit = screen::quit();
-    let (mut recent, mut foot) = (Recent::default(), String::from("q quits"));
+    let (mut window, mut footer) = (RateWindow::default(), String::from(FOOTER));
     loop {
-        screen.show(|height| draw(&view, height), &foot).map_err(failed)?;
+        screen.show(|height| draw(&view, height), &footer).map_err(failed)?;
         let read = async {
             tokio::time::sleep(REFRESH).await;
             View::read(&session.client, Duration::ZERO).await
@@ -54,8 +54,8 @@ async fn follow(session: &Session) -> CommandResult {
         tokio::select! { biased;
             _ = &mut quit => return Ok(0),
             next = read => match next {
-                Ok(next) => (view, foot) = (recent.add(next), "q quits".into()),
-                Err(failure) => foot = output::escaped_line(&failure.to_string()),
+                Ok(next) => (view, footer) = (window.add(next), FOOTER.into()),
+                Err(failure) => footer = output::escaped_line(&failure.to_string()),
             },
         }
     }

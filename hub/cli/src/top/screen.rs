@@ -1,4 +1,4 @@
-//! The terminal while `forge top` has all of it.
+//! Full-screen terminal handling for `forge top`.
 
 use crossterm::cursor::{Hide, MoveTo, Show};
 use crossterm::terminal::{
@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 const CTRL_C: u8 = 3;
 const ESCAPE: u8 = 27;
 
-/// Gives the terminal back when it is dropped.
+/// A guard that restores the terminal when dropped.
 pub struct Screen;
 
 impl Screen {
@@ -22,12 +22,12 @@ impl Screen {
         Ok(screen)
     }
 
-    /// Shows a picture of at most so many lines, and `foot` in the last one.
-    pub fn show(&self, draw: impl FnOnce(usize) -> Vec<String>, foot: &str) -> io::Result<()> {
+    /// Renders a frame, with `footer` on the last line. `draw` receives the available height.
+    pub fn show(&self, draw: impl FnOnce(usize) -> Vec<String>, footer: &str) -> io::Result<()> {
         let height = usize::from(terminal::size()?.1);
         let mut lines = draw(height.saturating_sub(1));
         lines.resize(height.saturating_sub(1), String::new());
-        lines.push(foot.into());
+        lines.push(footer.into());
         let mut out = stdout().lock();
         for (row, line) in lines.iter().enumerate() {
             queue!(out, MoveTo(0, row as u16), Clear(ClearType::CurrentLine))?;
@@ -44,12 +44,12 @@ impl Drop for Screen {
     }
 }
 
-/// Resolves when somebody presses `q`, Escape or Ctrl-C. Reads keys on a thread of its own, which ends with the program.
+/// Resolves when the user presses `q`, Escape or Ctrl-C. Keys are read on a detached thread.
 pub fn quit() -> oneshot::Receiver<()> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
         let mut keys = [0; 16];
-        // Other keys, such as arrows, are several bytes.
+        // Match whole reads, because arrow keys also start with Escape.
         while let Ok(count @ 1..) = stdin().read(&mut keys) {
             if matches!(keys[..count], [b'q' | CTRL_C | ESCAPE]) {
                 break;

@@ -1,11 +1,11 @@
-//! What `forge top` shows, from several requests.
+//! Fetches the data that `forge top` displays.
 
 use crate::client::{Client, Request, Response, path};
 use crate::fail::{AUTH, Failure};
 use forge_api::activity::Activity;
 use forge_api::agent::AgentSummary;
 use forge_api::cluster::Cluster;
-use forge_api::job::{Job, JobSummary};
+use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::overview::{self, Waiting};
 use forge_api::page::Page;
 use serde::Serialize;
@@ -14,34 +14,33 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const RUNNING: &str = "running,verifying,reducing";
-const WAITING: &str = "planning,queued,paused";
+const RUNNING: &[JobState] = &[JobState::Running, JobState::Verifying, JobState::Reducing];
+const WAITING: &[JobState] = &[JobState::Planning, JobState::Queued, JobState::Paused];
 const JOBS_MAX: usize = 100;
-/// The present speed is that of this time.
+/// Averaging window for the throughput.
 const WINDOW: Duration = Duration::from_secs(5);
 
-/// A moment of the hub. What the API key may not see is absent.
+/// A snapshot of the hub. Parts that the API key is not allowed to read are omitted.
 #[derive(Serialize)]
 pub struct View {
     pub cluster: Option<Cluster>,
     pub agents: Option<AgentSummary>,
     pub jobs: JobSummary,
-    /// The newest ones.
+    /// The most recently submitted running jobs.
     pub running: Vec<Job>,
     pub waiting: Vec<Waiting>,
     pub activity: Activity,
-    /// Shards finished a second.
     pub shards_per_second: f64,
-    /// Names of steps; their median and slowest cases in seconds.
+    /// The p50, p99 and p99.9 latency of each operation, in seconds.
     pub latencies: Vec<(&'static str, [f64; 3])>,
 }
 
 impl View {
-    /// `retry_for`: how long to wait for a node that answers.
+    /// Fetches a snapshot, retrying each request for up to `retry_for`.
     pub async fn read(client: &Client, retry_for: Duration) -> Result<View, Failure> {
         let source = Source { client, retry_for };
-        let jobs = async |states: &str| -> Result<Page<Job>, Failure> {
-            let filters = [("state", Some(states.to_owned())), ("limit", Some(JOBS_MAX.to_string()))];
+        let jobs = async |states: &[JobState]| -> Result<Page<Job>, Failure> {
+            let filters = [("state", Some(crate::output::text(&states))), ("limit", Some(JOBS_MAX.to_string()))];
             source.get(&path("/v1/jobs", &filters)).await
         };
         let (running, waiting) = (jobs(RUNNING).await?.data, jobs(WAITING).await?.data);
@@ -51,7 +50,7 @@ impl View {
             None => source.get("/v1/activity").await?,
         };
         let metrics = if_allowed(source.send("/metrics").await)?.map(|response| response.bytes).unwrap_or_default();
-        // The last minute is not over.
+        // The last minute is still in progress, so use the one before it.
         let minute = activity.data.iter().rev().nth(1).map_or(0, |minute| minute.shards);
         Ok(View {
             cluster: if_allowed(source.get("/v1/cluster").await)?,
@@ -65,21 +64,16 @@ impl View {
         })
     }
 
-    /// Jobs in one of these states.
-    fn count(&self, states: &str) -> u64 {
-        self.jobs.by_state.iter().filter(|(state, _)| states.contains(state.name())).map(|(_, n)| n).sum()
-    }
-
     pub fn running_count(&self) -> u64 {
-        self.count(RUNNING)
+        self.jobs.count(RUNNING)
     }
 
     pub fn waiting_count(&self) -> u64 {
-        self.count(WAITING)
+        self.jobs.count(WAITING)
     }
 }
 
-/// Where the answers come from.
+/// A client with a custom retry budget.
 struct Source<'c> {
     client: &'c Client,
     retry_for: Duration,
@@ -90,29 +84,27 @@ impl Source<'_> {
         self.client.send(Request { retry_for: self.retry_for, ..Request::get(path) }).await
     }
 
-    /// From a node's own state, which also works without a leader.
+    /// Reads from the node's local state, so that `top` keeps working without a leader.
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        let local = format!("{path}{}consistency=local", if path.contains('?') { '&' } else { '?' });
-        let body = self.send(&local).await?.json()?;
-        T::deserialize(body).map_err(|error| Failure::from(anyhow::anyhow!("reading {path}: {error}")))
+        self.send(&self::path(path, &[("consistency", Some("local".into()))])).await?.json()
     }
 }
 
-/// `None` if the API key may not see this.
-fn if_allowed<T>(answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
-    match answer {
+/// Converts an authorization failure into `None`.
+fn if_allowed<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
         Ok(found) => Ok(Some(found)),
         Err(failure) if failure.exit == AUTH => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
-/// The views of the last seconds, from which the present speed follows.
+/// Recent activity samples, from which the current throughput is computed.
 #[derive(Default)]
-pub struct Recent(VecDeque<(Instant, Activity)>);
+pub struct RateWindow(VecDeque<(Instant, Activity)>);
 
-impl Recent {
-    /// Adds a view; gives it with the present speed.
+impl RateWindow {
+    /// Records a snapshot, and returns it with the current throughput filled in.
     pub fn add(&mut self, mut view: View) -> View {
         let now = Instant::now();
         self.0.push_back((now, view.activity.clone()));
@@ -128,7 +120,7 @@ impl Recent {
     }
 }
 
-/// Shards that were finished between two answers.
+/// Counts the shards completed between two samples.
 fn finished_between(before: &Activity, after: &Activity) -> u64 {
     let Some(last) = before.data.last() else { return 0 };
     let since = after.data.iter().filter(|minute| minute.at >= last.at).map(|minute| minute.shards).sum::<u64>();
@@ -141,7 +133,7 @@ mod tests {
     use forge_api::activity::Minute;
 
     #[test]
-    fn the_speed_counts_over_the_end_of_a_minute() {
+    fn throughput_spans_minute_boundaries() {
         let activity = |counts: &[(&str, u64)]| {
             let minute = |(at, shards): &(&str, u64)| Minute {
                 at: (*at).into(),

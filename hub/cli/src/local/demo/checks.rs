@@ -1,14 +1,15 @@
-//! The demo's expected price, and the forged log of `--break credit`.
+//! Assertions for the demo, its reference price, and the tampered log for `--break credit`.
 
 use anyhow::{Context, Result, anyhow};
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
 use forge_event::{Event, codec};
+use serde::de::DeserializeOwned;
 
-/// A failed check. Steps return it as an error; the demo then prints it and ends with exit code 9.
+/// A failed check. The demo prints it as a `FAIL demo` line and exits with code 9.
 #[derive(Debug, thiserror::Error)]
 #[error("{check}: {seen}, {expected}")]
 pub struct Failed {
-    /// Scripts read this name.
+    /// A stable name that scripts can match on.
     pub check: &'static str,
     pub seen: String,
     pub expected: String,
@@ -20,15 +21,20 @@ impl Failed {
     }
 }
 
-/// # Errors
-/// [`Failed`] unless `holds`.
+/// Returns [`Failed`] unless `holds`.
 pub fn expect(
     holds: bool,
     check: &'static str,
     seen: impl std::fmt::Display,
     expected: impl std::fmt::Display,
 ) -> Result<(), Failed> {
-    if holds { Ok(()) } else { Err(Failed::new(check, format!("saw {seen}"), format!("expected {expected}"))) }
+    if holds { Ok(()) } else { Err(Failed::new(check, format!("got {seen}"), format!("expected {expected}"))) }
+}
+
+/// Parses a result document.
+pub fn parse<T: DeserializeOwned>(document: &[u8]) -> Result<T, Failed> {
+    serde_json::from_slice(document)
+        .map_err(|error| Failed::new("result", error.to_string(), "expected a valid result"))
 }
 
 /// A European call option.
@@ -42,7 +48,7 @@ pub struct Call {
 
 pub const CALL: Call = Call { spot: 100.0, strike: 100.0, rate: 0.05, volatility: 0.2, maturity: 1.0 };
 
-/// The Black–Scholes price of a European call without dividends.
+/// Returns the Black–Scholes price of a European call without dividends.
 ///
 /// Source: F. Black, M. Scholes, "The Pricing of Options and Corporate Liabilities", 1973, eq. 13.
 pub fn black_scholes(c: &Call) -> f64 {
@@ -52,7 +58,7 @@ pub fn black_scholes(c: &Call) -> f64 {
     c.spot * normal(d1) - c.strike * (-c.rate * c.maturity).exp() * normal(d2)
 }
 
-/// The standard normal distribution function, by its Taylor series around 0.
+/// Evaluates the standard normal CDF by its Taylor series around 0.
 ///
 /// Source: G. Marsaglia, "Evaluating the Normal Distribution", J. Stat. Softw. 11(4), 2004.
 fn normal(x: f64) -> f64 {
@@ -65,11 +71,11 @@ fn normal(x: f64) -> f64 {
     0.5 + sum * (-0.5 * x * x).exp() / (2.0 * std::f64::consts::PI).sqrt()
 }
 
-/// Changes one credit in an archive and recomputes all hashes, as an attacker would.
+/// Alters one credit in an export and recomputes all hashes, as an attacker would.
 ///
 /// # Errors
-/// If the archive cannot be read, or holds no credit.
-pub fn forge_credit(bytes: &[u8]) -> Result<Vec<u8>> {
+/// Fails if the export is malformed or contains no credits.
+pub fn tamper_with_credit(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut reader = Reader::new(bytes).map_err(|e| anyhow!("{e}"))?;
     let header: Header = reader.header.clone();
     let (mut head, before) = (header.before, header.before);
@@ -91,7 +97,7 @@ pub fn forge_credit(bytes: &[u8]) -> Result<Vec<u8>> {
         forged.extend_from_slice(&frame);
     }
     forged.extend_from_slice(&encode_trailer(&Trailer::between(&before, head)));
-    if changed { Ok(forged) } else { Err(anyhow!("the log holds no credit")) }
+    if changed { Ok(forged) } else { Err(anyhow!("the log contains no credits")) }
 }
 
 #[cfg(test)]
@@ -99,8 +105,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn black_scholes_gives_the_textbook_price() {
-        // J. Hull's parameters give 10.4506 to four places; more places from the closed form in 50 digits.
+    fn black_scholes_matches_the_textbook_price() {
+        // The closed form, evaluated with 50-digit arithmetic; textbooks quote 10.4506.
         assert!((black_scholes(&CALL) - 10.450583572185565).abs() < 1e-12);
     }
 }

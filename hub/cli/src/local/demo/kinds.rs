@@ -1,9 +1,15 @@
-//! `forge demo --kind all`: a small job of each other kind, with a known result. Each runs on the cluster and again in a
-//! new cluster of one node with shards of another size. Both results must have the same bytes.
+//! `forge demo --kind all`: a small job of every other kind, each with a known answer.
+//!
+//! Each job runs twice, on the main cluster and on a single node with a different shard size. The two result
+//! documents must be identical.
 
-use super::checks::{Failed, expect};
-use super::run::{is_final, print_progress, result, wait_for};
+use super::checks::{Failed, expect, parse};
+use super::run::{print_progress, result, succeeded};
 use anyhow::{Context, Result, bail};
+use forge_adapters::blas::result::BlasResult;
+use forge_adapters::cat_model::result::CatModelResult;
+use forge_adapters::climate_pca::result::ClimatePcaResult;
+use forge_adapters::ffmpeg::result::FfmpegResult;
 use forge_adapters::npy::{Dtype, Header};
 use forge_event::Digest;
 use forge_local_cluster::Client;
@@ -11,71 +17,60 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Frames of the video.
-const FRAMES: u64 = 75;
-/// Times and points of the climate data.
+/// Number of frames in the test video.
+const FRAMES: u32 = 75;
+/// Time steps and grid points of the climate field.
 const FIELD: (usize, usize) = (24, 30);
-/// Rows, inner length and columns of the product.
+/// The dimensions `(m, k, n)` of the matrix product.
 const PRODUCT: (usize, usize, usize) = (150, 90, 120);
 
 /// A storm that hits eight towns.
 const STORM: &[u8] = include_bytes!("storm.csv");
 const TOWNS: &[u8] = include_bytes!("towns.csv");
 
-/// Checks a result document; gives the figures to print.
-type Check = Box<dyn Fn(&Value) -> Result<String, Failed>>;
+/// Validates a result document and returns the figures to print.
+type Check = Box<dyn Fn(&[u8]) -> Result<String, Failed>>;
 
-/// A job of one kind.
 struct Case {
     kind: &'static str,
-    /// Its submission, with shards of two sizes.
+    /// The submission, once for each shard size.
     bodies: [Value; 2],
     check: Check,
 }
 
-/// A finished job.
 pub struct FinishedJob {
     pub kind: &'static str,
     pub document: Vec<u8>,
     pub line: String,
 }
 
-/// Runs a job of each kind; `second` chooses the other size of shards.
+/// Runs one job of each kind. `second` selects the alternative shard size.
 ///
 /// # Errors
-/// If a request fails, or [`Failed`] if a result is wrong.
-pub async fn run(client: &Client, folder: &Path, second: bool) -> Result<Vec<FinishedJob>> {
+/// Fails if a request fails, or with [`Failed`] if a result is wrong.
+pub async fn run(client: &Client, directory: &Path, second: bool) -> Result<Vec<FinishedJob>> {
     let mut finished = Vec::new();
-    for case in cases(client, folder).await? {
+    for case in cases(client, directory).await? {
         let [first, other] = case.bodies;
         let id = client.submit(if second { other } else { first }).await?;
-        let done = wait_for(client, &id, is_final).await?;
-        if done["state"] != "succeeded" {
-            let seen = format!("{id} {}: {}", done["state"], done["error"]);
-            return Err(Failed::new(case.kind, seen, "expected succeeded").into());
-        }
+        succeeded(client, &id, case.kind).await?;
         let (document, digest) = result(client, &id).await?;
-        let read: Value = serde_json::from_slice(&document).context("reading a result")?;
-        let shown = (case.check)(&read)?;
+        let shown = (case.check)(&document)?;
         let line = format!("OK demo kind={} {shown} digest={digest}", case.kind);
         finished.push(FinishedJob { kind: case.kind, document, line });
     }
     Ok(finished)
 }
 
-/// Checks that both clusters gave the same results.
+/// Checks that both clusters produced identical results.
 pub fn compare(jobs: &[FinishedJob], references: &[FinishedJob]) -> Result<(), Failed> {
     for (one, other) in jobs.iter().zip(references) {
-        if one.document != other.document {
-            let show = |bytes: &[u8]| Digest::of(bytes).to_string();
-            let expected = format!("expected {}", show(&other.document));
-            return Err(Failed::new(one.kind, format!("saw {}", show(&one.document)), expected));
-        }
+        expect(one.document == other.document, one.kind, Digest::of(&one.document), Digest::of(&other.document))?;
     }
     Ok(())
 }
 
-async fn cases(client: &Client, folder: &Path) -> Result<Vec<Case>> {
+async fn cases(client: &Client, directory: &Path) -> Result<Vec<Case>> {
     let upload = async |bytes: Vec<u8>| -> Result<String> {
         let digest = Digest::of(&bytes).to_string();
         client.put_blob(&digest, bytes).await?;
@@ -87,19 +82,19 @@ async fn cases(client: &Client, folder: &Path) -> Result<Vec<Case>> {
     let tracks = upload(STORM.to_vec()).await?;
     let exposure = upload(TOWNS.to_vec()).await?;
     let mut cases = vec![blas(&a, &b), climate(&field), cat(&tracks, &exposure)];
-    match video(folder)? {
+    match video(directory)? {
         Some(video) => cases.push(ffmpeg(&upload(video).await?)),
-        None => print_progress("ffmpeg is not installed: no video is transcoded"),
+        None => print_progress("skipping the video job: ffmpeg is not installed"),
     }
     Ok(cases)
 }
 
-/// A submission with shards of the usual size, and one with `shard_cells` cells in each shard.
+/// Returns two submissions: one with the default shard size, and one with `shard_cells`.
 fn bodies(kind: &str, spec: Value, shard_cells: u64) -> [Value; 2] {
     [json!({"kind": kind, "spec": spec}), json!({"kind": kind, "spec": spec, "shard_cells": shard_cells})]
 }
 
-/// A C-ordered array of doubles as `numpy.save` writes it.
+/// Encodes a C-ordered float64 array in `.npy` format.
 fn array(shape: &[usize], values: &[f64]) -> Vec<u8> {
     let shape: Vec<u64> = shape.iter().map(|length| *length as u64).collect();
     let mut bytes = Header::c_order(Dtype::F64, &shape).encode();
@@ -115,7 +110,7 @@ fn right() -> Vec<f64> {
     (0..PRODUCT.1 * PRODUCT.2).map(|i| ((i * 5 + 1) % 17) as f64 - 8.0).collect()
 }
 
-/// Multiplies matrices of integers, whose product is exact.
+/// Multiplies integer-valued matrices, so that the product is exact.
 fn blas(a: &str, b: &str) -> Case {
     let (m, k, n) = PRODUCT;
     let (left, right) = (left(), right());
@@ -128,38 +123,39 @@ fn blas(a: &str, b: &str) -> Case {
         kind: "blas",
         bodies: [body(json!([64, 32])), body(json!([37, 50]))],
         check: Box::new(move |document| {
-            let seen = document["C"]["digest"].as_str().unwrap_or_default().to_string();
+            let seen = parse::<BlasResult>(document)?.output.digest.to_string();
             expect(seen == expected, "blas", seen, expected.clone())?;
             Ok(format!("shape={m}x{n} exact=true"))
         }),
     }
 }
 
-/// Two standing waves of known strength.
+/// Generates two standing waves of known amplitude.
 fn waves() -> Vec<f64> {
     let (samples, points) = FIELD;
-    let batch = |i: usize, of: usize| 2.0 * std::f64::consts::PI * i as f64 / of as f64;
+    let phase = |i: usize, of: usize| 2.0 * std::f64::consts::PI * i as f64 / of as f64;
     let value = |s: usize, p: usize| {
-        3.0 * batch(s, samples).cos() * batch(p, points).cos()
-            + (2.0 * batch(s, samples)).sin() * (3.0 * batch(p, points)).sin()
+        3.0 * phase(s, samples).cos() * phase(p, points).cos()
+            + (2.0 * phase(s, samples)).sin() * (3.0 * phase(p, points)).sin()
     };
     (0..samples * points).map(|at| value(at / points, at % points)).collect()
 }
 
 fn climate(field: &str) -> Case {
     let (samples, points) = FIELD;
-    // The squares of a full wave of amplitude one add up to half its length, in time and in space.
-    let strength = |amplitude: f64| {
+    // The squares of a unit sinusoid over full periods sum to half its length, in both time and space.
+    let variance = |amplitude: f64| {
         amplitude * amplitude * (samples as f64 / 2.0) * (points as f64 / 2.0) / (samples as f64 - 1.0)
     };
-    let expected = [strength(3.0), strength(1.0)];
+    let expected = [variance(3.0), variance(1.0)];
     let spec = json!({"members": [field], "layout": "npy", "var": null, "lat": null, "weights": "none", "modes": 2, "mask": "nan",
         "outputs": ["eigenvalues", "eofs", "pcs"]});
     Case {
         kind: "climate_pca",
         bodies: bodies("climate_pca", spec, 7),
         check: Box::new(move |document| {
-            let seen = [0, 1].map(|mode| document["eigenvalues"][mode]["value"].as_f64().unwrap_or(f64::NAN));
+            let ClimatePcaResult { eigenvalues, .. } = parse(document)?;
+            let seen = [0, 1].map(|mode| eigenvalues.get(mode).map_or(f64::NAN, |eigenvalue| eigenvalue.0));
             let near = seen.iter().zip(&expected).all(|(seen, known)| (seen - known).abs() <= 1e-9 * known);
             expect(near, "climate_pca", format!("{seen:?}"), format!("{expected:?} to 1e-9"))?;
             Ok(format!("eigenvalues={:.6},{:.6}", seen[0], seen[1]))
@@ -167,7 +163,7 @@ fn climate(field: &str) -> Case {
     }
 }
 
-/// Every town that the storm hits is a total loss, so the result is known without a wind model.
+/// Every town that the storm hits is a total loss, so the expected result does not depend on the wind model.
 fn cat(tracks: &str, exposure: &str) -> Case {
     let spec = json!({"tracks": tracks, "tracks_format": "csv", "exposure": exposure, "members": 0, "include_original": true,
         "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3, "max_ddirection": 0.00873, "autocorr_dspeed": 0.85,
@@ -179,7 +175,7 @@ fn cat(tracks: &str, exposure: &str) -> Case {
         kind: "cat_model",
         bodies: bodies("cat_model", spec, 300),
         check: Box::new(move |document| {
-            let aal = document["aal"]["value"].as_f64().unwrap_or(f64::NAN);
+            let aal = parse::<CatModelResult>(document)?.aal.0;
             let expected = total / 10.0;
             expect((aal - expected).abs() <= 1e-9 * expected, "cat_model", aal.to_string(), expected.to_string())?;
             Ok(format!("aal={aal}"))
@@ -187,9 +183,9 @@ fn cat(tracks: &str, exposure: &str) -> Case {
     }
 }
 
-/// A video of known length; `None` without ffmpeg.
-fn video(folder: &Path) -> Result<Option<Vec<u8>>> {
-    let file = folder.join("source.mkv");
+/// Generates a test video, or returns `None` if ffmpeg is not installed.
+fn video(directory: &Path) -> Result<Option<Vec<u8>>> {
+    let file = directory.join("source.mkv");
     let source = format!("testsrc2=s=160x90:r=25:d={}", FRAMES / 25);
     let mut command = Command::new("ffmpeg");
     command.args(["-nostdin", "-v", "error", "-y", "-f", "lavfi", "-i", &source, "-c:v", "ffv1"]).arg(&file);
@@ -198,7 +194,7 @@ fn video(folder: &Path) -> Result<Option<Vec<u8>>> {
         made => made.context("starting ffmpeg")?,
     };
     if !made.status.success() {
-        bail!("ffmpeg made no video: {}", String::from_utf8_lossy(&made.stderr).trim());
+        bail!("ffmpeg failed to generate a test video: {}", String::from_utf8_lossy(&made.stderr).trim());
     }
     std::fs::read(&file).map(Some).with_context(|| format!("reading {}", file.display()))
 }
@@ -210,7 +206,7 @@ fn ffmpeg(video: &str) -> Case {
         kind: "ffmpeg",
         bodies: bodies("ffmpeg", spec, 1),
         check: Box::new(|document| {
-            let frames = document["frames"].as_u64().unwrap_or(0);
+            let FfmpegResult { frames, .. } = parse(document)?;
             expect(frames == FRAMES, "ffmpeg", frames.to_string(), FRAMES.to_string())?;
             Ok(format!("frames={frames}"))
         }),
@@ -222,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_is_padded_as_numpy_pads_it() {
+    fn array_header_is_padded_like_numpy() {
         let bytes = array(&[150, 120], &vec![0.0; 18_000]);
         assert_eq!((bytes.len() - 144_000) % 64, 0);
         assert!(

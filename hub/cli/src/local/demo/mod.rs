@@ -1,8 +1,8 @@
-//! `forge demo`: prices an option on a cluster, and checks everything.
+//! `forge demo`: an end-to-end self-test that prices an option on a local cluster.
 //!
-//! Starts three hub nodes and four agents, one of which gives wrong results, and kills the leader during the job. The hub must
-//! find and remove the liar. Then runs the job again in a new cluster
-//! of one node, compares the results bit by bit, and replays the log offline. `--kind all` adds a small job of each kind.
+//! Starts three hub nodes and four agents, one of them dishonest, and kills the leader while the job is running. The
+//! hub must detect and remove the dishonest agent. The demo then reruns the job on a fresh single-node cluster,
+//! compares the two results bit for bit, and replays the log offline. `--kind all` adds a small job of every kind.
 
 mod checks;
 mod kinds;
@@ -13,32 +13,32 @@ pub use run::run;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
-/// What `--break` damages.
+/// The fault that `--break` injects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Damage {
-    /// Flip one byte of the exported log
+pub enum Fault {
+    /// Flip one bit of the exported log
     Flip,
-    /// Change one credit in the log and recompute every hash
+    /// Alter one credit in the log and recompute all hashes
     Credit,
-    /// Change the result before it is compared
+    /// Corrupt the result before it is compared
     Result,
-    /// Change the digest before it is compared
+    /// Corrupt the digest before it is compared
     Digest,
 }
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  forge demo\n  forge demo --kind all\n  forge demo --break credit")]
 pub struct DemoOptions {
-    /// Kinds of jobs to run
+    /// Job kinds to run
     #[arg(long, default_value = "monte_carlo", value_parser = ["monte_carlo", "all"])]
     pub kind: String,
-    /// Folder for logs and exports; by default a temporary one
+    /// Directory for logs and exports (default: a temporary directory)
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Number of simulated price paths
     #[arg(long, default_value_t = 60_000_000)]
     pub samples: u64,
-    /// Damage something on purpose; the demo must then fail
+    /// Inject a fault, to show that the demo detects it
     #[arg(long = "break", value_enum)]
-    pub damage: Option<Damage>,
+    pub fault: Option<Fault>,
 }
