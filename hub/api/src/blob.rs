@@ -1,58 +1,61 @@
-//! Request and response bodies for blobs.
+//! Request and response bodies of the blob endpoints.
 
-use crate::fields::{self, integer, items, parsed, text as string};
-use crate::text;
+use crate::fields::formats::{self, valid_duration};
+use crate::fields::{self, Request, filled, request};
+use forge_adapters::faults::Faults;
+use forge_adapters::fields::{Type, list};
 use forge_event::{Digest, DurationMs};
 use forge_projections::FieldFault;
-use forge_projections::adapter::whole_number;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::collections::BTreeMap;
+use serde_json::Value;
 use utoipa::ToSchema;
 
 /// Maximum number of digests per request.
 pub const DIGESTS_MAX: usize = 1000;
-/// Maximum size in a signed URL: the largest integer that every JSON parser represents exactly.
-pub const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
-/// Default lifetime of a signed URL. Revoking the API key that signed it also invalidates it.
-pub const URL_TTL_DEFAULT: DurationMs = DurationMs(15 * 60_000);
-pub const URL_TTL_MAX: DurationMs = DurationMs(3_600_000);
+/// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
+const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
 
-/// Blobs to look up.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ExistsRequest {
-    /// At most 1000.
-    pub digests: Vec<String>,
+fn url_ttl() -> Type {
+    formats::ttl::<1, 3_600_000>("a duration between 1ms and 1h")
+}
+
+request! {
+    /// Body of `POST /v1/blobs/exists`.
+    pub struct ExistsRequest {
+        /// The blobs to look up.
+        digests: Vec<Digest> = required(list(Type::Blob, 0..=DIGESTS_MAX)),
+    }
+}
+
+request! {
+    /// Body of `POST /v1/blobs/sign`. The URL stops working early if the API key that signed it is revoked.
+    pub enum SignRequest by "op" {
+        /// Sign an upload.
+        Put = "put" {
+            /// BLAKE3 digest of the content.
+            digest: Digest = required(Type::Blob),
+            /// Size of the blob.
+            bytes: u64 = required(Type::Integer(0..=SIGNED_BYTES_MAX)),
+            /// Lifetime of the URL, at most one hour.
+            ttl: Option<String> = with_default(url_ttl(), "15m"),
+        }
+        /// Sign a download.
+        Get = "get" {
+            /// The blob to download.
+            digest: Digest = required(Type::Blob),
+            /// First and last byte that may be read.
+            range: Option<(u64, u64)> = optional(list(Type::Integer(0..=u64::MAX), 2..=2)),
+            /// Lifetime of the URL, at most one hour.
+            ttl: Option<String> = with_default(url_ttl(), "15m"),
+        }
+    }
 }
 
 /// The requested digests that the project does not have.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MissingBlobs {
     pub missing: Vec<String>,
-}
-
-/// The operation to sign a URL for.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-#[serde(tag = "op", rename_all = "lowercase")]
-pub enum SignRequest {
-    Put {
-        #[schema(example = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85")]
-        digest: String,
-        /// Size of the blob.
-        bytes: u64,
-        /// Lifetime of the URL, at most 1 hour. Default: 15 minutes.
-        #[schema(example = "15m")]
-        ttl: Option<String>,
-    },
-    Get {
-        #[schema(example = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85")]
-        digest: String,
-        /// Inclusive byte range that the URL allows reading.
-        range: Option<[u64; 2]>,
-        /// Lifetime of the URL, at most 1 hour. Default: 15 minutes.
-        #[schema(example = "15m")]
-        ttl: Option<String>,
-    },
 }
 
 /// A URL that allows one operation on one blob without an API key.
@@ -74,88 +77,34 @@ pub struct StoredBlob {
     pub bytes: u64,
 }
 
-/// The operation that a signed URL allows.
+/// The operation that a signed URL permits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SignedOperation {
     Put { bytes: u64 },
     Get { range: Option<(u64, u64)> },
 }
 
-const FROM_PUT: &str = "write what `forge blob put FILE` or `b3sum FILE` prints, behind `blake3:`";
-const SHAPE: &str = "a digest is `blake3:` and 64 lower-case hex digits";
-
+/// Validates an [`ExistsRequest`].
+///
 /// # Errors
-/// Every fault found.
+/// One fault per invalid field.
 pub fn exists(body: &Value) -> Result<Vec<Digest>, Vec<FieldFault>> {
-    fields::body(body, &["digests"], |fields| {
-        fields.required("digests", "[\"blake3:…\"]");
-        let items = items(fields, "digests");
-        if items.len() > DIGESTS_MAX {
-            let detail = format!("{} digests; at most {DIGESTS_MAX} at once", items.len());
-            fields.faults().add("/digests", "out-of-range", detail, "ask in several requests");
-        }
-        let mut digests = Vec::with_capacity(items.len());
-        for (pointer, text) in items {
-            match text.parse() {
-                Ok(digest) => digests.push(digest),
-                Err(_) => fields.faults().add(pointer, "malformed", SHAPE, FROM_PUT),
-            }
-        }
-        Some(digests)
-    })
+    Ok(ExistsRequest::read(body)?.digests)
 }
 
+/// Validates a [`SignRequest`] and returns the blob, the operation and the URL's lifetime.
+///
 /// # Errors
-/// Every fault found.
+/// One fault per invalid field.
 pub fn sign(body: &Value) -> Result<(Digest, SignedOperation, DurationMs), Vec<FieldFault>> {
-    fields::body(body, &["digest", "bytes", "op", "ttl", "range"], |fields| {
-        fields.required("digest", "\"blake3:…\"");
-        let such = "`blake3:` and 64 lower-case hex digits, as `forge blob put FILE` prints it";
-        let digest = parsed(fields, "digest", such, |text| text.parse::<Digest>().map_err(|_| SHAPE));
-        let ttl = parsed(fields, "ttl", "a span such as \"15m\"", |text| match text::duration(text) {
-            Ok(ttl) if ttl > URL_TTL_MAX || ttl.0 == 0 => Err("a URL is good for 1 ms to 1 h"),
-            other => other,
-        });
-        let bytes = integer(fields, "bytes", 0, SIGNED_BYTES_MAX);
-        let range = fields.optional("range").map(|value| {
-            let pair = value.as_array().filter(|pair| pair.len() == 2);
-            let pair = pair.and_then(|pair| Some((whole_number(&pair[0])?, whole_number(&pair[1])?)));
-            pair.filter(|(first, last)| first <= last)
-        });
-        if range == Some(None) {
-            let fix = "write [0, 1023] for the first KiB";
-            fields.faults().add("/range", "malformed", "a range is [first byte, last byte]", fix);
-        }
-        fields.required("op", "\"get\"");
-        let operation = match string(fields, "op")? {
-            "get" => SignedOperation::Get { range: range.flatten() },
-            "put" if range.is_some() => {
-                fields.faults().add("/range", "not-applicable", "a blob is put whole", "leave it out");
-                return None;
-            }
-            "put" => {
-                fields.required("bytes", "the length of the file");
-                SignedOperation::Put { bytes: bytes? }
-            }
-            _ => {
-                fields.faults().add("/op", "out-of-range", "an operation is put or get", "write \"put\" or \"get\"");
-                return None;
-            }
-        };
-        Some((digest?, operation, ttl.unwrap_or(URL_TTL_DEFAULT)))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn a_digest_that_is_none_is_pointed_at_by_its_place() {
-        let good = Digest([7; 32]).to_string();
-        let faults = exists(&json!({"digests": [good, "abc"]})).expect_err("the second is none");
-        assert_eq!((faults.len(), faults[0].pointer.as_str()), (1, "/digests/1"));
-        assert!(faults[0].fix.is_some());
+    let mut faults = Faults::default();
+    let request = SignRequest::describe().read(body, &mut faults);
+    if matches!(request, Some(SignRequest::Get { range: Some((first, last)), .. }) if first > last) {
+        let detail = "the first byte of `range` must not be greater than the last";
+        faults.add("/range", "out-of-range", detail, "use [0, 1023] for the first KiB");
     }
+    Ok(match fields::finish(faults, request)? {
+        SignRequest::Put { digest, bytes, ttl } => (digest, SignedOperation::Put { bytes }, valid_duration(&filled(ttl))),
+        SignRequest::Get { digest, range, ttl } => (digest, SignedOperation::Get { range }, valid_duration(&filled(ttl))),
+    })
 }

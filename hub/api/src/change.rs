@@ -1,23 +1,21 @@
-//! Reads the changes of a job that a client asks for.
+//! The body of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
-use crate::fields::{self, Fields, integer, label, object, parsed};
-use crate::requests::AMOUNT;
-use crate::submit::{ATTEMPTS_MAX, PRIORITY_DEFAULT, label_changes, request_of};
-use crate::text;
+use crate::fields::formats::{self, line, valid, valid_duration};
+use crate::fields::{Request, request};
+use crate::submit::{LimitsRequest, PRIORITY_DEFAULT, request_of};
+use forge_adapters::fields::Type;
 use forge_event::*;
 use forge_projections::FieldFault;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use utoipa::ToSchema;
 
-/// The label of a retried job. Its value is the id of the job that failed or was cancelled.
+/// The label that links a retry to the failed or cancelled job it repeats.
 pub const RETRY_OF: &str = "retry-of";
-/// Label with the W3C trace context of the request that submitted the job. Also the name of the header.
+/// The W3C trace context header, and the label that records it for a job's submission.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// The ids of a trace and of a span in it, if `traceparent` is well-formed: `00-TRACE-SPAN-FLAGS` in lower-case hexadecimal
-/// digits.
+/// Returns the trace ID and span ID of a well-formed `traceparent`: `00-TRACE-SPAN-FLAGS` in lowercase hex.
 pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     let is_hex = |part: &str| part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let is_id = |part: &str| is_hex(part) && part.contains(|c| c != '0');
@@ -28,25 +26,26 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     (fits && is_id(trace) && is_id(span) && is_hex(flags)).then_some((trace, span))
 }
 
-/// Changes to a job, as a JSON merge patch: an absent field is left unchanged, and null resets it to its default.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ChangeRequest {
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub name: Option<Option<String>>,
-    /// Only the listed labels change. A null value removes the label.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Object>, example = json!({"team": "ocean", "draft": null}))]
-    pub labels: Option<Option<BTreeMap<String, Option<String>>>>,
-    /// 0 to 9. Each step doubles the job's share within its project. Takes effect immediately.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub priority: Option<Option<u8>>,
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<LimitsChangeRequest>)]
-    pub limits: Option<Option<LimitsChangeRequest>>,
+request! {
+    /// Changes to a job or its retry, as a JSON merge patch: omitted fields are unchanged, and null restores the default.
+    pub struct ChangeRequest {
+        /// Display name.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        name: Option<Option<String>> = optional(line("nightly")),
+        /// Labels to set. A null value removes the label; labels that are not listed are unchanged.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        labels: Option<Option<BTreeMap<String, Option<String>>>> = optional(formats::labels(true)),
+        /// Each step doubles the job's share of the project's agents. Takes effect immediately.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        priority: Option<Option<u8>> = optional(Type::Integer(0..=9)),
+        /// Limits on cost, time and retries.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        limits: Option<Option<LimitsChangeRequest>> = optional(LimitsRequest::describe()),
+    }
 }
 
 /// Changes to a job's limits. An absent field is left unchanged, and null resets it to its default.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize)]
 pub struct LimitsChangeRequest {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub max_credits: Option<Option<String>>,
@@ -62,52 +61,27 @@ fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> R
     T::deserialize(deserializer).map(Some)
 }
 
-/// What differs from `job`, in the order of [`JobChange::order`].
+/// Returns the changes that `body` makes to `job`, sorted by [`JobChange::order`].
 ///
 /// # Errors
-/// Every fault found.
+/// One fault per invalid field.
 pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<FieldFault>> {
-    fields::body(body, &["name", "labels", "priority", "limits"], |fields| {
-        let mut changes = Vec::new();
-        if fields.names("name") {
-            changes.push(JobChange::Name(label(fields, "name")));
-        }
-        if fields.optional("labels").is_some() {
-            changes.extend(label_changes(fields).into_iter().map(|(name, value)| JobChange::Label(name, value)));
-        } else if fields.names("labels") {
-            changes.extend(job.labels.iter().map(|(name, _)| JobChange::Label(name.clone(), None)));
-        }
-        if fields.names("priority") {
-            changes.push(JobChange::Priority(
-                integer(fields, "priority", 0, 9).map_or(PRIORITY_DEFAULT, |priority| priority as u8),
-            ));
-        }
-        match object(fields, "limits", &["max_credits", "deadline", "max_attempts"], limits) {
-            Some(limits) => changes.extend(limits),
-            None if fields.names("limits") => {
-                changes.extend([JobChange::MaxCredits(None), JobChange::Deadline(None), JobChange::MaxAttempts(None)]);
-            }
-            None => {}
-        }
-        changes.retain(|change| is_new(job, change));
-        Some(changes)
-    })
-}
-
-fn limits(fields: &mut Fields<'_, '_>) -> Vec<JobChange> {
-    let mut changes = Vec::new();
-    if fields.names("max_credits") {
-        changes.push(JobChange::MaxCredits(parsed(fields, "max_credits", AMOUNT, str::parse::<Credits>)));
+    let ChangeRequest { name, labels, priority, limits } = Request::read(body)?;
+    let mut changes = Vec::from_iter(name.map(JobChange::Name));
+    if let Some(labels) = labels {
+        let labels = labels.unwrap_or_else(|| job.labels.iter().map(|(name, _)| (name.clone(), None)).collect());
+        changes.extend(labels.into_iter().map(|(name, value)| JobChange::Label(name, value)));
     }
-    if fields.names("deadline") {
-        let deadline = parsed(fields, "deadline", "a span such as \"300s\" or \"2h\"", text::duration);
-        changes.push(JobChange::Deadline(deadline.map(|span| span.0)));
+    changes.extend(priority.map(|priority| JobChange::Priority(priority.unwrap_or(PRIORITY_DEFAULT))));
+    if let Some(limits) = limits {
+        let reset = LimitsChangeRequest { max_credits: Some(None), deadline: Some(None), max_attempts: Some(None) };
+        let LimitsChangeRequest { max_credits, deadline, max_attempts } = limits.unwrap_or(reset);
+        changes.extend(max_credits.map(|credits| JobChange::MaxCredits(credits.as_deref().map(valid))));
+        changes.extend(deadline.map(|deadline| JobChange::Deadline(deadline.map(|text| valid_duration(&text).0))));
+        changes.extend(max_attempts.map(JobChange::MaxAttempts));
     }
-    if fields.names("max_attempts") {
-        let count = integer(fields, "max_attempts", 1, ATTEMPTS_MAX);
-        changes.push(JobChange::MaxAttempts(count.map(|count| count as u16)));
-    }
-    changes
+    changes.retain(|change| is_new(job, change));
+    Ok(changes)
 }
 
 fn is_new(job: &JobSubmitted, change: &JobChange) -> bool {
@@ -123,15 +97,15 @@ fn is_new(job: &JobSubmitted, change: &JobChange) -> bool {
     }
 }
 
-/// The request that submits a job again: with the changes of `body`, and labelled with the job's id.
+/// Returns the request that resubmits a job, patched with `body` and labelled with the original's ID.
 ///
 /// # Errors
-/// Every fault found in `body`.
+/// One fault per invalid field of `body`.
 pub fn retry(body: &Value, id: JobId, job: &JobSubmitted) -> Result<Value, Vec<FieldFault>> {
     read(body, job)?;
     let mut request = request_of(job);
     if let Some(labels) = request.get_mut("labels").and_then(Value::as_object_mut) {
-        // This request has a trace of its own, or none.
+        // The retry does not belong to the original's trace.
         labels.remove(TRACEPARENT);
     }
     let mut request = Value::Object(request);
@@ -152,6 +126,9 @@ fn merge(target: &mut Value, patch: &Value) {
     for (name, value) in patch {
         merge(&mut target[name], value);
     }
+    if let Value::Object(fields) = target {
+        fields.retain(|_, value| !value.is_null());
+    }
 }
 
 #[cfg(test)]
@@ -165,45 +142,45 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_a_change() {
+    fn unchanged_values_are_ignored() {
         let body = json!({"priority": 7, "name": "call", "labels": {"draft": null, "team": "ocean", "year": "2026"},
             "limits": {"deadline": "300s", "max_attempts": 2}});
-        let due = [
+        let expected = [
             JobChange::Label("draft".into(), None),
             JobChange::Label("year".into(), Some("2026".into())),
             JobChange::Priority(7),
             JobChange::MaxAttempts(Some(2)),
         ];
-        assert_eq!(read(&body, &job()).expect("it fits"), due);
-        assert!(due.windows(2).all(|pair| pair[0].order() < pair[1].order()));
+        assert_eq!(read(&body, &job()).expect("valid"), expected);
+        assert!(expected.windows(2).all(|pair| pair[0].order() < pair[1].order()));
         assert_eq!(read(&json!({}), &job()), Ok(vec![]));
     }
 
     #[test]
-    fn null_sets_the_default() {
+    fn null_restores_the_default() {
         let body = json!({"name": null, "labels": null, "priority": null, "limits": null});
-        let due = [
+        let expected = [
             JobChange::Name(None),
             JobChange::Label("draft".into(), None),
             JobChange::Label("team".into(), None),
             JobChange::Deadline(None),
         ];
-        assert_eq!(read(&body, &job()).expect("it fits"), due);
+        assert_eq!(read(&body, &job()).expect("valid"), expected);
     }
 
     #[test]
-    fn a_retry_names_the_job_and_keeps_what_the_client_does_not_change() {
+    fn retry_links_to_the_original_and_keeps_unpatched_fields() {
         let mut job = JobSubmitted { kind: "null".into(), spec: br#"{"shards":3}"#.to_vec(), ..job() };
         job.labels.push((TRACEPARENT.into(), "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into()));
         let request = retry(&json!({"limits": {"deadline": "1h"}, "labels": {"draft": null}}), JobId(7), &job);
-        let request = request.expect("it fits");
-        assert_eq!(request["labels"], json!({"team": "ocean", "draft": null, "retry-of": "j7"}));
+        let request = request.expect("valid");
+        assert_eq!(request["labels"], json!({"team": "ocean", "retry-of": "j7"}));
         assert_eq!((&request["limits"]["deadline"], &request["spec"]["shards"]), (&json!("1h"), &json!(3)));
         assert!(retry(&json!({"spec": {}}), JobId(7), &job).is_err());
     }
 
     #[test]
-    fn a_setting_that_cannot_change_is_named() {
+    fn immutable_and_invalid_fields_are_reported() {
         let faults = read(&json!({"spec": {}, "priority": 12, "labels": {"a": 5}}), &job()).expect_err("three faults");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
         assert_eq!(pointers, ["/spec", "/labels/a", "/priority"]);

@@ -32,7 +32,6 @@ pub mod readable;
 pub mod requests;
 mod schema;
 pub mod shard;
-pub mod strict;
 pub mod submit;
 pub mod summary;
 pub mod text;

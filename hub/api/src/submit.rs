@@ -1,180 +1,221 @@
-//! Reads the body of `POST /v1/jobs` and `POST /v1/plans`.
+//! The body of `POST /v1/jobs` and `POST /v1/plans`.
 
-use crate::fields::{self, Fields, integer, is_one_line, label, object, parsed, suggestion, text as string, words};
-use crate::requests::AMOUNT;
-use crate::text;
-use forge_adapters::faults::escaped;
-use forge_event::limits::{INLINE_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX};
+use crate::fields::formats::{self, format, line, valid, valid_duration};
+use crate::fields::{self, Request, filled, request};
+use forge_adapters::faults::{Faults, shown, suggestion};
+use forge_adapters::fields::{Type, list};
+use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
 use forge_event::*;
+use forge_projections::adapter::{Adapter, CheckedSpec, whole_number};
 use forge_projections::admit::QUORUM_COPIES_MAX;
 use forge_projections::export::{canonical_request, verify_mode};
 use forge_projections::{Adapters, FieldFault};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use utoipa::ToSchema;
 
-/// CPU classes, weakest first within an architecture.
+/// CPU classes, in ascending order of capability within each architecture.
 pub const CPU_CLASSES: [&str; 4] = ["sse2", "avx2", "avx512", "neon"];
 pub const PRIORITY_DEFAULT: u8 = 5;
-/// Largest `limits.max_attempts`.
-pub const ATTEMPTS_MAX: u64 = 100;
 
-/// `POST /v1/jobs` and `POST /v1/plans`. Only `kind` and `spec` are required.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct JobRequest {
-    #[schema(example = "monte_carlo")]
-    pub kind: String,
-    /// The fields depend on the kind.
-    #[schema(value_type = Object)]
-    pub spec: Value,
-    pub name: Option<String>,
-    /// Size of a shard in cells, the job's smallest units of work. Changes the plan, never the result.
-    pub shard_cells: Option<u64>,
-    pub requirements: Option<RequirementsRequest>,
-    pub verify: Option<VerifyRequest>,
-    pub limits: Option<LimitsRequest>,
-    /// 0 to 9; each step doubles the job's share of its project's agents. Default: 5.
-    pub priority: Option<u8>,
-    /// Names and values, both strings. Lists of jobs can be filtered by them.
-    #[schema(value_type = Option<Object>)]
-    pub labels: Option<BTreeMap<String, String>>,
-    /// Digest of the expected plan, or at least its first 4 hex digits. If the plan is another one, nothing is submitted.
-    pub expect_plan: Option<String>,
-    /// Wait for credits and matching agents instead of failing.
-    pub allow_wait: Option<bool>,
+request! {
+    /// Body of `POST /v1/jobs` and `POST /v1/plans`.
+    pub struct JobRequest {
+        /// The job kind.
+        kind: String = required(line("monte_carlo")),
+        /// What to compute. The fields depend on `kind`.
+        spec: Value = required(Type::Variants),
+        /// Display name.
+        name: Option<String> = optional(line("nightly")),
+        /// Shard size in cells, the kind's smallest unit of work. Affects the plan, never the result.
+        shard_cells: Option<u64> = optional(Type::Integer(1..=u64::MAX)),
+        /// Constraints on the agents that may run the job.
+        requirements: Option<RequirementsRequest> = optional(RequirementsRequest::describe()),
+        /// How results are verified. Defaults to adaptive verification with standard assurance.
+        verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
+        /// Limits on cost, time and retries.
+        limits: Option<LimitsRequest> = optional(LimitsRequest::describe()),
+        /// Each step doubles the job's share of the project's agents.
+        priority: Option<u8> = with_default(Type::Integer(0..=9), PRIORITY_DEFAULT),
+        /// Key-value pairs for filtering job lists.
+        labels: Option<BTreeMap<String, String>> = optional(formats::labels(false)),
+        /// Reject the submission unless the plan's digest starts with this value.
+        expect_plan: Option<String> = optional(plan_prefix()),
+        /// Wait for credits and eligible agents instead of failing.
+        allow_wait: Option<bool> = with_default(Type::Boolean, false),
+    }
 }
 
-/// How many results other agents compute again.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-#[serde(tag = "mode", rename_all = "lowercase")]
-pub enum VerifyRequest {
-    None,
-    /// As many as the hub's trust in the agents needs. The default, with the assurance `standard`.
-    Adaptive {
-        assurance: Option<String>,
-    },
-    /// A share of the results, drawn at random.
-    Redundant {
-        percent: u8,
-    },
-    /// Every result. `agree` of the `copies` must be equal; without it, all.
-    Quorum {
-        copies: u8,
-        agree: Option<u8>,
-    },
-}
-
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct RequirementsRequest {
-    pub cpu_class: Option<String>,
-    /// GPUs that a shard needs: a model, or `MODEL:COUNT:MEMORY` with the memory of each one. The model `any` takes all.
-    #[schema(example = "a100:2:40GiB")]
-    pub gpu: Option<String>,
-    pub mem_bytes_min: Option<u64>,
-    pub regions: Option<Vec<String>>,
-    pub software: Option<Vec<String>>,
-}
-
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct LimitsRequest {
-    #[schema(example = "25.000000")]
-    pub max_credits: Option<String>,
-    /// Time from submission until the job fails.
-    #[schema(example = "300s")]
-    pub deadline: Option<String>,
-    pub max_attempts: Option<u16>,
-}
-
-/// A valid submission.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Submission {
-    pub fact: JobSubmitted,
-    /// The expected plan's digest or its beginning, in lower-case hex.
-    pub expect_plan: Option<String>,
-}
-
-const FIELDS: [&str; 11] = [
-    "shard_cells",
-    "kind",
-    "spec",
-    "name",
-    "requirements",
-    "verify",
-    "limits",
-    "priority",
-    "labels",
-    "expect_plan",
-    "allow_wait",
-];
-
-/// Reads a submission for `project`.
-///
-/// # Errors
-/// Every fault found, in the body and in the spec.
-pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result<Submission, Vec<FieldFault>> {
-    fields::body(body, &FIELDS, |fields| {
-        let shard_cells = integer(fields, "shard_cells", 1, u64::MAX);
-        fields.required("kind", "\"monte_carlo\"");
-        let adapter = string(fields, "kind").and_then(|kind| {
-            let adapter = adapters.newest(kind);
-            if adapter.is_none() {
-                let detail = format!("there is no job kind `{kind}`");
-                fields.faults().add("/kind", "unknown-kind", detail, &suggestion(kind, &adapters.kinds()));
-            }
-            adapter
-        });
-        let spec = fields.required("spec", "{…}");
-        let checked = adapter.zip(spec).and_then(|(adapter, spec)| match adapter.check_spec(spec, shard_cells) {
-            Ok(checked) => Some(checked),
-            Err(faults) => {
-                for fault in faults {
-                    fields.faults().add(fault.pointer, fault.code, fault.detail, &fault.fix.unwrap_or_default());
-                }
-                None
-            }
-        });
-        if let Some(length) = checked.as_ref().map(|c| c.spec.len()).filter(|n| *n > INLINE_BYTES_MAX) {
-            let detail = format!("the spec has {length} bytes, the limit is {INLINE_BYTES_MAX}");
-            let fix = "ask for less in one job: several jobs with a part of it each";
-            fields.faults().add("/spec", "too-large-inline", detail, fix);
+request! {
+    /// How many results are recomputed by other agents.
+    pub enum VerifyRequest by "mode" {
+        /// Recompute nothing.
+        None = "none"
+        /// Spot-check results according to each agent's trust level.
+        Adaptive = "adaptive" {
+            /// Higher levels check more results.
+            assurance: Option<String> = with_default(Type::Enum(&["standard", "high", "critical"]), "standard"),
         }
-        let name = label(fields, "name");
-        let known = ["cpu_class", "gpu", "mem_bytes_min", "regions", "software"];
-        let mut requirements = object(fields, "requirements", &known, requirements).unwrap_or_default();
-        if let Some(adapter) = adapter {
-            // The software that this kind always needs, such as ffmpeg.
-            requirements.software.extend(adapter.software().iter().map(|name| String::from(*name)));
-            requirements.software.sort_unstable();
-            requirements.software.dedup();
+        /// Recompute a random sample of the results.
+        Redundant = "redundant" {
+            /// Percentage of results to recompute.
+            percent: u8 = required(Type::Integer(1..=100)),
         }
-        let verify = object(fields, "verify", &["mode", "assurance", "percent", "copies", "agree"], verify).flatten();
-        let limits = object(fields, "limits", &["max_credits", "deadline", "max_attempts"], limits).unwrap_or_default();
-        let priority = integer(fields, "priority", 0, 9).map_or(PRIORITY_DEFAULT, |p| p as u8);
-        let labels = labels(fields);
-        let expect_plan = parsed(fields, "expect_plan", "the `digest` that POST /v1/plans gives", plan_prefix);
-        let allow_wait = fields.flag("allow_wait", false);
-        let (adapter, checked) = (adapter?, checked?);
-        let fact = JobSubmitted {
-            project,
-            kind: adapter.kind().into(),
-            adapter_version: adapter.version(),
-            name,
-            labels,
-            spec: checked.spec,
-            shard_cells,
-            requirements,
-            limits,
-            priority,
-            allow_wait: allow_wait?,
-            verify,
-            inputs: checked.inputs,
-        };
-        Some(Submission { fact, expect_plan })
+        /// Compute every shard several times.
+        Quorum = "quorum" {
+            /// Number of agents that compute each shard.
+            copies: u8 = required(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
+            /// Number of results that must match. Defaults to `copies`.
+            agree: Option<u8> = optional(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
+        }
+    }
+}
+
+request! {
+    /// Constraints on the agents that may run a job.
+    pub struct RequirementsRequest {
+        /// Minimum CPU class.
+        cpu_class: Option<String> = optional(Type::Enum(&CPU_CLASSES)),
+        /// GPUs per shard, as `MODEL` or `MODEL:COUNT:MEMORY` with the memory per GPU. The model `any` matches all.
+        gpu: Option<String> = optional(gpus()),
+        /// Minimum memory, in bytes.
+        mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
+        /// The agent must be in one of these regions. An empty list allows any region.
+        regions: Option<Vec<String>> = optional(list(line("eu"), 0..=WORDS_MAX)),
+        /// Software that the agent must have installed.
+        software: Option<Vec<String>> = optional(list(line("ffmpeg"), 0..=WORDS_MAX)),
+    }
+}
+
+request! {
+    /// Limits on a job's cost, time and retries.
+    pub struct LimitsRequest {
+        /// Maximum cost of the job.
+        max_credits: Option<String> = optional(formats::credits()),
+        /// The job fails if it has not finished this long after submission.
+        deadline: Option<String> = optional(formats::duration()),
+        /// Maximum attempts per shard.
+        max_attempts: Option<u16> = optional(Type::Integer(1..=100)),
+    }
+}
+
+fn gpus() -> Type {
+    let keywords = json!({"minLength": 1, "maxLength": limits::NAME_BYTES_MAX});
+    let accepts = |text: &str| Gpus::parse(text).is_some_and(|gpus| gpus.count > 0);
+    format("a GPU model or MODEL:COUNT:MEMORY", "a100:2:40GiB", keywords, accepts)
+}
+
+fn plan_prefix() -> Type {
+    let keywords = json!({"pattern": "^(blake3:)?[0-9a-f]{4,64}$"});
+    format("a plan digest or at least its first 4 hex digits", "41c7", keywords, |text| {
+        let hex = hex_of(text);
+        (4..=64).contains(&hex.len()) && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
     })
 }
 
-/// The request that [`read`] turns into this submission, with all defaults filled in.
+fn hex_of(digest: &str) -> &str {
+    digest.strip_prefix("blake3:").unwrap_or(digest)
+}
+
+impl From<VerifyRequest> for Verify {
+    fn from(request: VerifyRequest) -> Verify {
+        match request {
+            VerifyRequest::None => Verify::None,
+            VerifyRequest::Adaptive { assurance } => Verify::Adaptive { assurance: Assurance::named(&filled(assurance)).expect("the level passed validation") },
+            VerifyRequest::Redundant { percent } => Verify::Redundant { percent },
+            VerifyRequest::Quorum { copies, agree } => Verify::Quorum { copies, agree: agree.unwrap_or(copies) },
+        }
+    }
+}
+
+impl From<RequirementsRequest> for Requirements {
+    fn from(request: RequirementsRequest) -> Requirements {
+        Requirements { cpu_class: request.cpu_class, gpu: request.gpu.as_deref().and_then(Gpus::parse).map(|gpus| gpus.to_string()), mem_bytes_min: request.mem_bytes_min.unwrap_or_default(), regions: request.regions.unwrap_or_default(), software: request.software.unwrap_or_default() }
+    }
+}
+
+impl From<LimitsRequest> for Limits {
+    fn from(request: LimitsRequest) -> Limits {
+        Limits {
+            max_credits: request.max_credits.as_deref().map(valid),
+            deadline_ms: request.deadline.map(|deadline| valid_duration(&deadline).0),
+            max_attempts: request.max_attempts,
+        }
+    }
+}
+
+/// A validated submission.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Submission {
+    pub fact: JobSubmitted,
+    /// A prefix of the expected plan's digest, in lowercase hex.
+    pub expect_plan: Option<String>,
+}
+
+/// Validates a submission for `project`.
+///
+/// # Errors
+/// One fault per invalid field, in the body and in the spec.
+pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result<Submission, Vec<FieldFault>> {
+    let mut faults = Faults::default();
+    let request: Option<JobRequest> = JobRequest::describe().read(body, &mut faults);
+    if let Some(JobRequest { verify: Some(VerifyRequest::Quorum { copies, agree: Some(agree) }), .. }) = request
+        && agree > copies
+    {
+        let detail = format!("`agree` must not exceed `copies` ({copies}), got {agree}");
+        faults.add("/verify/agree", "out-of-range", detail, "lower `agree` or raise `copies`");
+    }
+    let spec = check_spec(body, adapters, &mut faults);
+    let (request, (adapter, checked)) = fields::finish(faults, request.zip(spec))?;
+
+    let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
+    requirements.software.extend(adapter.software().iter().map(|name| String::from(*name)));
+    for names in [&mut requirements.regions, &mut requirements.software] {
+        names.sort_unstable();
+        names.dedup();
+    }
+    let fact = JobSubmitted {
+        project,
+        kind: adapter.kind().into(),
+        adapter_version: adapter.version(),
+        name: request.name,
+        labels: request.labels.into_iter().flatten().collect(),
+        spec: checked.spec,
+        shard_cells: request.shard_cells,
+        requirements,
+        limits: request.limits.map(Limits::from).unwrap_or_default(),
+        priority: filled(request.priority),
+        allow_wait: filled(request.allow_wait),
+        verify: request.verify.map(Verify::from),
+        inputs: checked.inputs,
+    };
+    Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })
+}
+
+/// Has the kind's adapter validate the spec. Works on the raw body so that faults in other fields do not hide those in
+/// the spec.
+fn check_spec<'a>(
+    body: &Value,
+    adapters: &'a dyn Adapters,
+    faults: &mut Faults,
+) -> Option<(&'a dyn Adapter, CheckedSpec)> {
+    let kind = body["kind"].as_str()?;
+    let Some(adapter) = adapters.newest(kind) else {
+        let kinds = adapters.kinds();
+        let detail = format!("unknown kind `{}`; expected one of {}", shown(kind), kinds.join(", "));
+        faults.add("/kind", "unknown-kind", detail, &suggestion(kind, &kinds));
+        return None;
+    };
+    let spec = body.get("spec").filter(|spec| !spec.is_null())?;
+    let checked = adapter.check_spec(spec, whole_number(&body["shard_cells"]).filter(|cells| *cells > 0));
+    let checked = checked.map_err(|found| found.into_iter().for_each(|fault| faults.push(fault))).ok()?;
+    if checked.spec.len() > INLINE_BYTES_MAX {
+        let detail = format!("spec is {} bytes; the limit is {INLINE_BYTES_MAX}", checked.spec.len());
+        faults.add("/spec", "too-large-inline", detail, "split the work into several jobs");
+    }
+    Some((adapter, checked))
+}
+
+/// Returns the request body that [`read`] turns into this submission, with all defaults filled in.
 pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     let parse = |text: &str| serde_json::from_str::<Value>(text).expect("the state holds valid JSON");
     let mut request = Map::new();
@@ -191,111 +232,4 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
         request.insert("verify".into(), parse(&verify_mode(fact.verify)));
     }
     request
-}
-
-fn requirements(fields: &mut Fields<'_, '_>) -> Requirements {
-    let classes = format!("one of {}", CPU_CLASSES.join(", "));
-    let cpu_class = parsed(fields, "cpu_class", &classes, |class| match CPU_CLASSES.contains(&class) {
-        true => Ok(class.to_string()),
-        false => Err(format!("`{class}` is not {classes}")),
-    });
-    Requirements {
-        cpu_class,
-        gpu: parsed(fields, "gpu", GPUS, gpus),
-        mem_bytes_min: integer(fields, "mem_bytes_min", 0, u64::MAX).unwrap_or(0),
-        regions: words(fields, "regions"),
-        software: words(fields, "software"),
-    }
-}
-
-/// How to write a requirement of GPUs.
-const GPUS: &str = "a model such as \"a100\", or with count and memory \"any:2:40GiB\"";
-
-fn gpus(text: &str) -> Result<String, String> {
-    let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0);
-    gpus.map(|gpus| gpus.to_string()).ok_or(format!("`{text}` is not {GPUS}"))
-}
-
-fn limits(fields: &mut Fields<'_, '_>) -> Limits {
-    Limits {
-        max_credits: parsed(fields, "max_credits", AMOUNT, str::parse::<Credits>),
-        deadline_ms: parsed(fields, "deadline", "a span such as \"300s\" or \"2h\"", text::duration).map(|d| d.0),
-        max_attempts: integer(fields, "max_attempts", 1, ATTEMPTS_MAX).map(|n| n as u16),
-    }
-}
-
-fn verify(fields: &mut Fields<'_, '_>) -> Option<Verify> {
-    fields.required("mode", "\"adaptive\"");
-    let assurance = parsed(fields, "assurance", "standard, high or critical", |name| {
-        let all = [Assurance::Standard, Assurance::High, Assurance::Critical];
-        all.into_iter().find(|a| a.name() == name).ok_or("it must be standard, high or critical")
-    });
-    let (code, detail, fix) = match string(fields, "mode")? {
-        "none" => return Some(Verify::None),
-        "adaptive" if ["percent", "copies", "agree"].iter().all(|name| fields.optional(name).is_none()) => {
-            return Some(Verify::Adaptive { assurance: assurance.unwrap_or(Assurance::Standard) });
-        }
-        "adaptive" => {
-            let fix = "leave `percent`, `copies` and `agree` out".to_string();
-            fields.faults().add("/verify", "out-of-range", "mode adaptive takes `assurance` alone", &fix);
-            return None;
-        }
-        "redundant" => {
-            fields.required("percent", "20");
-            return integer(fields, "percent", 1, 100).map(|percent| Verify::Redundant { percent: percent as u8 });
-        }
-        "quorum" => {
-            fields.required("copies", "3");
-            let copies = integer(fields, "copies", 2, QUORUM_COPIES_MAX.into())? as u8;
-            let agree = integer(fields, "agree", 2, copies.into()).map_or(copies, |agree| agree as u8);
-            return Some(Verify::Quorum { copies, agree });
-        }
-        other => {
-            let known = ["adaptive", "none", "redundant", "quorum"];
-            ("out-of-range", format!("`mode` is {}", known.join(", ")), suggestion(other, &known))
-        }
-    };
-    fields.faults().add("/verify/mode", code, detail, &fix);
-    None
-}
-
-fn labels(fields: &mut Fields<'_, '_>) -> Vec<(String, String)> {
-    let labels = label_changes(fields).into_iter();
-    // Null counts as absent.
-    labels.filter_map(|(name, value)| Some((name, value?))).collect()
-}
-
-/// The optional object `labels`, sorted by name. Its values are strings or null.
-pub(crate) fn label_changes(fields: &mut Fields<'_, '_>) -> Vec<(String, Option<String>)> {
-    let Some(value) = fields.optional("labels") else { return Vec::new() };
-    let Some(map) = fields.faults().object("/labels", value) else { return Vec::new() };
-    if map.len() > LABELS_MAX {
-        let detail = format!("a job has at most {LABELS_MAX} labels");
-        fields.faults().add("/labels", "out-of-range", detail, "leave some out");
-        return Vec::new();
-    }
-    let fits = |t: &str| t.len() <= NAME_BYTES_MAX && is_one_line(t);
-    let mut labels = Vec::with_capacity(map.len());
-    for (name, value) in map {
-        match value.as_str() {
-            Some(value) if fits(value) && fits(name) && !name.is_empty() => {
-                labels.push((name.clone(), Some(value.to_string())));
-            }
-            None if value.is_null() && fits(name) && !name.is_empty() => labels.push((name.clone(), None)),
-            _ => {
-                let code = if value.is_string() { "out-of-range" } else { "wrong-type" };
-                let detail = format!("a label's name and value are strings of at most {NAME_BYTES_MAX} bytes");
-                let fix = format!("write \"name\":\"value\", both of at most {NAME_BYTES_MAX} bytes on one line");
-                fields.faults().add(format!("/labels/{}", escaped(name)), code, detail, &fix);
-            }
-        }
-    }
-    labels.sort();
-    labels
-}
-
-fn plan_prefix(text: &str) -> Result<String, &'static str> {
-    let hex = text.strip_prefix("blake3:").unwrap_or(text);
-    let fits = (4..=64).contains(&hex.len()) && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    fits.then(|| hex.to_string()).ok_or("a plan is named by its digest, or at least 4 hex digits of it")
 }

@@ -1,15 +1,15 @@
 //! Bodies about the settings for checks of results.
 
-use crate::fields::{self, integer};
+use crate::fields::{Request, request};
 use crate::readable;
+use forge_adapters::fields::{Type, optional};
 use forge_event::{Timestamp, VerificationChanged, VerificationSetting};
 use forge_projections::alert::EXTRA_PERCENT;
 use forge_projections::{FieldFault, World};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder, SchemaType, Type};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use std::collections::BTreeMap;
+use utoipa::ToSchema;
 
 /// A number that decides how often results are checked, or how soon agents gain and lose trust.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -68,41 +68,26 @@ fn summary(world: &World, now: Timestamp) -> String {
     )
 }
 
-/// The body of `PATCH /v1/verification`, for the OpenAPI description. [`read`] reads it.
-pub struct SettingsPatch;
+/// Body of `PATCH /v1/verification`: setting values by name.
+#[derive(Deserialize)]
+pub struct SettingsPatch(BTreeMap<String, Option<u32>>);
 
-impl ToSchema for SettingsPatch {}
+request!(@impl SettingsPatch, "New values for some settings. Null restores the default.", {
+    let field = |setting: VerificationSetting| {
+        let (min, max) = setting.range().into_inner();
+        optional(setting.name(), Type::Integer(min.into()..=max.into()), setting.meaning())
+    };
+    Type::Object(VerificationSetting::ALL.map(field).into())
+});
 
-impl PartialSchema for SettingsPatch {
-    fn schema() -> RefOr<Schema> {
-        let mut all =
-            ObjectBuilder::new().description(Some("New values of some settings. Null gives one its default."));
-        for setting in VerificationSetting::ALL {
-            let (least, most) = setting.range().into_inner();
-            let one = ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::Integer, Type::Null]));
-            all = all.property(
-                setting.name(),
-                one.minimum(Some(least)).maximum(Some(most)).description(Some(setting.meaning())),
-            );
-        }
-        all.additional_properties(Some(AdditionalProperties::FreeForm(false))).into()
-    }
-}
-
-/// Reads new values of some settings. `null` stands for the default.
+/// Validates a [`SettingsPatch`].
 ///
 /// # Errors
-/// Every fault found.
+/// One fault per invalid field.
 pub fn read(body: &Value) -> Result<VerificationChanged, Vec<FieldFault>> {
-    fields::body(body, &VerificationSetting::ALL.map(VerificationSetting::name), |fields| {
-        let mut settings = Vec::new();
-        for setting in VerificationSetting::ALL {
-            if fields.names(setting.name()) {
-                let (least, most) = setting.range().into_inner();
-                let value = integer(fields, setting.name(), least.into(), most.into());
-                settings.push((setting, value.map_or(setting.default_value(), |value| value as u32)));
-            }
-        }
-        Some(VerificationChanged { settings })
-    })
+    let SettingsPatch(values) = Request::read(body)?;
+    let change = |setting: VerificationSetting| {
+        Some((setting, values.get(setting.name())?.unwrap_or(setting.default_value())))
+    };
+    Ok(VerificationChanged { settings: VerificationSetting::ALL.into_iter().filter_map(change).collect() })
 }

@@ -84,8 +84,6 @@ fn collect<'k>(
                     collect(kind, spec, &pointer, &variant.fields, is_required, found);
                 }
             }
-            // Accepted for compatibility only.
-            Type::AnyOf(types) if types.is_empty() => {}
             _ => found.push(FormField { pointer, field, is_required, is_in_example: false }),
         }
     }

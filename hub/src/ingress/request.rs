@@ -11,7 +11,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
-use forge_api::{Code, Problem, fields, fingerprint, key, strict};
+use forge_api::{Code, Problem, fields, fingerprint, key};
 use forge_event::*;
 use forge_projections::jobs::Job;
 use forge_projections::{Command, CommandError, Committed, Rejection, World};
@@ -371,7 +371,8 @@ impl ApiRequest {
                 return Err(Problem::new(Code::UnsupportedMediaType, detail).into());
             }
         }
-        strict::read(bytes).map_err(|e| Problem::new(Code::InvalidRequest, format!("the body is not JSON: {e}")).into())
+        fields::parse(bytes)
+            .map_err(|e| Problem::new(Code::InvalidRequest, format!("the body is not JSON: {e}")).into())
     }
 
     /// The API key and request that cause an event, as the log records them.

@@ -65,13 +65,12 @@ impl Checker {
                 self.object(&self.with(example, object, name, Some(sample(value))), &at, fields);
             }
             Type::List(items, _) => {
-                let Type::Object(fields) = &**items else { return };
                 let item = format!("{at}/0");
                 let example = self.with(example, object, name, Some(json!([sample(items)])));
-                // An object without required fields is a choice: it has exactly one field.
-                match fields.iter().any(|field| matches!(field.presence, Presence::Required)) {
-                    true => self.object(&example, &item, fields),
-                    false => self.names(&example, &item, fields),
+                match &**items {
+                    Type::Object(fields) => self.object(&example, &item, fields),
+                    Type::Choice(fields) => self.names(&example, &item, fields),
+                    _ => {}
                 }
             }
             Type::AnyOf(types) => {
@@ -90,7 +89,7 @@ impl Checker {
         let unknown = faults.iter().find(|fault| fault.code == "unknown-field");
         let unknown = unknown.unwrap_or_else(|| panic!("{}{object} accepts unknown fields: {faults:?}", self.kind));
         let fix = unknown.fix.as_deref().unwrap_or_default();
-        let known = fix.strip_prefix("the fields here are: ").map_or(vec![], |list| list.split(", ").collect());
+        let known = fix.strip_prefix("use one of: ").map_or(vec![], |list| list.split(", ").collect());
         let mut known: Vec<&str> = known;
         let mut described: Vec<&str> = fields.iter().map(|field| field.name).collect();
         known.sort_unstable();
@@ -172,8 +171,8 @@ impl Checker {
                 }
                 rejects(json!(17));
             }
-            Type::Boolean | Type::Blob | Type::String | Type::Object(_) | Type::Map(_) => rejects(json!(17)),
             Type::AnyOf(_) | Type::Variants => {}
+            _ => rejects(json!(17)),
         }
     }
 }
@@ -194,7 +193,8 @@ fn sample(value: &Type) -> Value {
             let required = fields.iter().filter(|field| matches!(field.presence, Presence::Required));
             required.map(|field| (field.name.to_string(), sample(&field.value))).collect::<Map<_, _>>().into()
         }
-        Type::Variants | Type::Map(_) => json!({}),
+        Type::Formatted(format) => json!(format.example),
+        Type::Choice(_) | Type::Variants | Type::Map(_) => json!({}),
         Type::AnyOf(types) => types.first().map_or(Value::Null, sample),
     }
 }

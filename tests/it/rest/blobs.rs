@@ -151,11 +151,11 @@ async fn a_signed_url_allows_one_thing_and_nothing_that_was_altered() {
     assert_eq!(late.is(403).problem(), "bad-signature");
     for (body, code) in [
         (json!({"digest": digest, "op": "put"}), "missing-field"),
-        (json!({"digest": "abc", "op": "get"}), "out-of-range"),
-        (json!({"digest": digest, "op": "get", "range": [9, 5]}), "malformed"),
+        (json!({"digest": "abc", "op": "get"}), "bad-digest"),
+        (json!({"digest": digest, "op": "get", "range": [9, 5]}), "out-of-range"),
         (json!({"digest": digest, "op": "get", "range": [0, 5000]}), "out-of-range"),
         (json!({"digest": digest, "op": "get", "ttl": "25h"}), "out-of-range"),
-        (json!({"digest": digest, "op": "look"}), "out-of-range"),
+        (json!({"digest": digest, "op": "look"}), "unknown-value"),
     ] {
         let refused = client.post("/v1/blobs/sign", body).await.is(422).json();
         assert_eq!(refused["errors"][0]["code"], code, "{refused}");

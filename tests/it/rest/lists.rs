@@ -168,15 +168,15 @@ async fn an_unknown_filter_or_state_is_refused_by_name() {
     }
     for (path, name, fix) in [
         ("/v1/jobs?state=runing", "runing", "did you mean `running`?"),
-        ("/v1/jobs?state=running,done", "done", "known are planning"),
+        ("/v1/jobs?state=running,done", "done", "use one of: planning"),
         ("/v1/jobs?kind=ffmpg", "ffmpg", "did you mean `ffmpeg`?"),
         (&*format!("/v1/jobs/{job}/shards?state=verifed"), "verifed", "did you mean `verified`?"),
-        ("/v1/keys?state=dead", "dead", "known are live"),
-        ("/v1/agents?state=idle", "idle", "known are ready"),
-        ("/v1/agents?trust_level=bad", "bad", "known are probation"),
+        ("/v1/keys?state=dead", "dead", "use one of: live"),
+        ("/v1/agents?state=idle", "idle", "use one of: ready"),
+        ("/v1/agents?trust_level=bad", "bad", "use one of: probation"),
         ("/v1/events?type=job.*,job.done", "job.done", "job."),
         (&*format!("/v1/jobs/{job}/events?type=shard"), "shard", "such as job.submitted"),
-        ("/v1/ledger/accounts?all=yes", "yes", "known are true"),
+        ("/v1/ledger/accounts?all=yes", "yes", "use one of: true"),
     ] {
         let refused = client.get(path).await.is(400).json();
         let said = |field: &str, text: &str| refused[field].to_string().contains(text);

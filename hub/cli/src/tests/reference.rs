@@ -165,7 +165,9 @@ fn row(field: &Field, object: &str, variants: Option<&str>, out: &mut String) {
 
 fn inner_rows(value: &Type, name: &str, out: &mut String) {
     match value {
-        Type::Object(fields) => fields.iter().for_each(|field| row(field, &format!("{name}."), None, out)),
+        Type::Object(fields) | Type::Choice(fields) => {
+            fields.iter().for_each(|field| row(field, &format!("{name}."), None, out))
+        }
         Type::List(items, _) => inner_rows(items, &format!("{name}[]"), out),
         Type::AnyOf(types) => types.iter().for_each(|value| inner_rows(value, name, out)),
         _ => {}
@@ -188,7 +190,7 @@ fn type_and_limits(value: &Type) -> (String, String) {
             ("number".into(), limits)
         }
         Type::Boolean => plain("boolean"),
-        Type::String => plain("string"),
+        Type::String | Type::Formatted(_) => plain("string"),
         Type::Enum(words) => {
             (words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(" "), String::new())
         }
@@ -203,7 +205,7 @@ fn type_and_limits(value: &Type) -> (String, String) {
             };
             (format!("list of {kind}"), if limits.is_empty() { items } else { format!("{items}, each {limits}") })
         }
-        Type::Object(_) | Type::Variants | Type::Map(_) => plain("object"),
+        Type::Object(_) | Type::Choice(_) | Type::Variants | Type::Map(_) => plain("object"),
         Type::AnyOf(types) => {
             let (mut kinds, mut limits): (Vec<String>, Vec<String>) = types.iter().map(type_and_limits).unzip();
             kinds.dedup();

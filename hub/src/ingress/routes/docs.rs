@@ -24,7 +24,6 @@ const WITHOUT_AT: [&str; 4] = ["/v1/activity", "/v1/cluster", "/v1/blobs/{digest
 pub fn description(derived: &OpenApi) -> Value {
     let mut description = serde_json::to_value(derived).expect("the description is JSON");
     description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
-    values::describe_bodies(&mut description["components"]["schemas"]);
     schemas::add_specs(&mut description["components"]["schemas"]);
     schemas::add_results(&mut description["components"]["schemas"]);
     description["paths"]["/v1/jobs/{id}/result"]["get"]["responses"]["200"]["content"]["application/json"]["schema"] =
@@ -100,7 +99,7 @@ fn body_schema<'s>(body: &'s Value, schemas: &'s Value) -> &'s Value {
 /// Whether a request requires a body. A missing body counts as an empty blob or, except for PUT, as `{}`.
 fn needs_body(method: &str, body: &Value, schemas: &Value) -> bool {
     let schema = body_schema(body, schemas);
-    !schema.is_null() && (method == "put" || !schema["required"].is_null() || !schema["oneOf"].is_null())
+    !schema.is_null() && (method == "put" || !schema["required"].is_null() || !schema["anyOf"].is_null())
 }
 
 pub fn pretty(description: &Value) -> String {

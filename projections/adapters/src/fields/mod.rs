@@ -1,19 +1,46 @@
-//! Descriptions of the fields of job specs. The reference of jobs and the OpenAPI schemas are generated from them.
+//! Declarative descriptions of JSON fields, for job specs and REST request bodies alike.
 //!
-//! Each family has its own in `<family>/fields.rs`. `tests/fields.rs` compares them with the specs that the families accept.
+//! A description is the single source for validation ([`Type::read`]), JSON Schema ([`Type::schema`]), the job
+//! reference, the CLI's arguments and the dashboard's form. Validation reports every error at once, each with a JSON
+//! pointer, a code, a message and a suggested fix. Unknown fields are rejected, and `null` counts as absent.
+//!
+//! # Examples
+//!
+//! ```
+//! use forge_adapters::faults::Faults;
+//! use forge_adapters::fields::{Type, required, with_default};
+//! use serde_json::{Value, json};
+//!
+//! let body = Type::Object(vec![
+//!     required("model", Type::Enum(&["european", "asian"]), "Option style."),
+//!     with_default("steps", Type::Integer(1..=1000), 252, "Number of time steps."),
+//! ]);
+//! let mut faults = Faults::default();
+//! let valid: Option<Value> = body.read(&json!({"model": "asian"}), &mut faults);
+//! assert_eq!(valid, Some(json!({"model": "asian", "steps": 252})));
+//!
+//! body.read::<Value>(&json!({"model": "american", "step": 12}), &mut faults);
+//! let faults = faults.into_vec();
+//! assert_eq!(faults[0].fix.as_deref(), Some("did you mean `steps`?"));
+//! assert_eq!(faults[1].detail, "unknown model `american`; expected one of european, asian");
+//! ```
 
+mod parse;
 mod read;
+mod schema;
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use serde_json::Value;
 
-/// A kind of job.
+pub use parse::parse;
+
+/// The description of a job kind's spec.
 #[derive(Clone, Debug)]
 pub struct Kind {
     pub name: &'static str,
-    /// What a job of this kind computes. Markdown.
+    /// What a job of this kind computes, in Markdown.
     pub summary: &'static str,
     pub fields: Vec<Field>,
     pub variants: Vec<Variant>,
@@ -21,48 +48,50 @@ pub struct Kind {
     pub example: Value,
 }
 
-/// The fields of an object that depend on another field's value.
+/// The fields that a nested object has when another field, the selector, has a given value.
 #[derive(Clone, Debug)]
 pub struct Variant {
-    /// JSON pointer of the object from the spec.
+    /// JSON pointer to the object, relative to the spec.
     pub object: &'static str,
-    /// JSON pointer and value of the field that selects this variant.
+    /// JSON pointer to the selector, relative to the spec.
     pub selector: &'static str,
+    /// The selector's value for this variant.
     pub value: &'static str,
     pub summary: &'static str,
     pub fields: Vec<Field>,
-    /// A valid spec of this variant.
+    /// A valid spec that uses this variant.
     pub example: Value,
 }
 
-/// A field of an object.
+/// A field of a JSON object.
 #[derive(Clone, Debug)]
 pub struct Field {
     pub name: &'static str,
     pub value: Type,
     pub presence: Presence,
-    /// Empty if the value has none.
+    /// Empty for dimensionless values.
     pub unit: &'static str,
-    /// Markdown.
+    /// User documentation, in Markdown.
     pub description: &'static str,
 }
 
-/// What an absent field means.
+/// Whether a field may be omitted.
 #[derive(Clone, Debug)]
 pub enum Presence {
     Required,
-    /// The description says what happens without it.
+    /// The field's description says what happens if it is omitted.
     Optional,
     Default(Value),
 }
 
-/// JSON type and limits of a value.
+/// The JSON type of a value and the constraints on it.
 #[derive(Clone, Debug)]
 pub enum Type {
+    /// An integer. Exact floats such as `1e6` are accepted too.
     Integer(RangeInclusive<u64>),
-    /// An integer of 64 bits, or the same as a decimal string.
+    /// An unsigned 64-bit integer, written as a number or a decimal string.
     Seed,
-    /// `above`: the lower limit itself is excluded.
+    /// A finite number. With `above`, the lower bound is exclusive.
     Number {
         min: f64,
         max: f64,
@@ -70,17 +99,44 @@ pub enum Type {
     },
     Boolean,
     String,
+    /// A string with a syntax of its own, such as a duration or an ID.
+    Formatted(Format),
+    /// One of a fixed set of strings.
     Enum(&'static [&'static str]),
     /// The digest of an uploaded blob.
     Blob,
-    /// The range limits the number of items.
+    /// An array, with the allowed range of lengths.
     List(Box<Type>, RangeInclusive<usize>),
     Object(Vec<Field>),
-    /// An object whose [`Variant`]s list its fields.
+    /// An object with exactly one of these optional fields.
+    Choice(Vec<Field>),
+    /// An object whose fields depend on another field and are described separately, usually by [`Variant`]s.
     Variants,
-    /// Names chosen by the client, each with a value of one type.
-    Map(Box<Type>),
+    /// An object with arbitrary keys.
+    Map(Box<Entries>),
+    /// One of several types. Objects are distinguished by their first field, an [`Type::Enum`] with a single value.
     AnyOf(Vec<Type>),
+}
+
+/// The syntax of a [`Type::Formatted`] string.
+#[derive(Clone, Debug)]
+pub struct Format {
+    /// Completes the sentence "`field` must be …".
+    pub expected: &'static str,
+    pub example: &'static str,
+    pub accepts: fn(&str) -> bool,
+    /// An object of JSON Schema keywords that express the syntax, such as `pattern`.
+    pub keywords: Value,
+}
+
+/// The entries of a [`Type::Map`].
+#[derive(Clone, Debug)]
+pub struct Entries {
+    pub key: Type,
+    pub value: Type,
+    pub count_max: usize,
+    /// Whether values may be `null`, as in a merge patch.
+    pub nullable: bool,
 }
 
 impl Field {
@@ -106,6 +162,7 @@ pub fn number() -> Type {
     between(f64::NEG_INFINITY, f64::INFINITY)
 }
 
+/// A number in `min..=max`.
 pub fn between(min: f64, max: f64) -> Type {
     Type::Number { min, max, above: false }
 }

@@ -1,208 +1,374 @@
-//! Reads a client's spec by the description of its fields: checks types and limits, and fills in defaults.
+//! Validates JSON against field descriptions and fills in defaults.
 
-use crate::faults::{Faults, escaped, name};
-use crate::fields::{Field, Kind, Presence, Type, Variant};
+use super::{Entries, Field, Format, Kind, Presence, Type, Variant};
+use crate::faults::{Faults, shown, suggestion};
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::ops::RangeInclusive;
+use forge_event::Digest;
+use forge_projections::adapter::whole_number;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-impl Kind {
-    /// The spec as the family's own type, which has the described fields. Adds an error for every wrong value.
+/// Maximum number of unknown fields reported per object.
+const UNKNOWN_FIELDS_MAX: usize = 64;
+
+impl Type {
+    /// Validates a request body and deserializes it into `T`, adding one fault per invalid or unknown field.
     ///
-    /// Rules that concern several fields are for the family to check.
+    /// May return a value despite faults, so that the caller can go on to check rules that span several fields.
+    ///
+    /// # Panics
+    /// If `T` does not match the description.
+    pub fn read<T: DeserializeOwned>(&self, body: &Value, faults: &mut Faults) -> Option<T> {
+        let node = Node { pointer: String::new(), value: body, unit: "", example: &Value::Null, keeps_null: true };
+        node.read(self, faults).map(typed)
+    }
+}
+
+impl Kind {
+    /// Like [`Type::read`], for the `spec` of a job submission.
     pub fn read<S: DeserializeOwned>(&self, spec: &Value, faults: &mut Faults) -> Option<S> {
-        let place = Place { pointer: "/spec".into(), value: spec, unit: "", example: &self.example };
-        let mut read = object(&self.fields, &place, faults);
+        let node = Node { pointer: "/spec".into(), value: spec, unit: "", example: &self.example, keeps_null: false };
+        let mut valid = node.object(&self.fields, faults);
         for variant in &self.variants {
             if spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value) {
-                let fields = variant.read(spec, faults);
-                read = read.zip(fields).map(|(mut read, fields)| {
-                    *read.pointer_mut(variant.object).expect("a described field") = fields;
-                    read
+                valid = valid.zip(variant.read(spec, faults)).map(|(mut valid, fields)| {
+                    *valid.pointer_mut(variant.object).expect("a variant's object is a described field") = fields;
+                    valid
                 });
             }
         }
-        Some(serde_json::from_value(read?).expect("the family's type has the described fields"))
+        valid.map(typed)
     }
 }
 
 impl Variant {
-    /// The fields of this variant. Without required ones, its object may be absent.
+    /// Validates this variant's object, which may be omitted if it has no required fields.
     fn read(&self, spec: &Value, faults: &mut Faults) -> Option<Value> {
-        let (pointer, none) = (format!("/spec{}", self.object), Value::Object(Map::new()));
+        let (pointer, empty) = (format!("/spec{}", self.object), Value::Object(Map::new()));
         let example = self.example.pointer(self.object).unwrap_or(&Value::Null);
         let given = spec.pointer(self.object).filter(|value| !value.is_null());
         if given.is_none() && self.fields.iter().any(|field| matches!(field.presence, Presence::Required)) {
-            faults.missing(&pointer, &format!("{example}"));
+            faults.missing(&pointer, &example.to_string());
             return None;
         }
-        object(&self.fields, &Place { pointer, value: given.unwrap_or(&none), unit: "", example }, faults)
+        Node { pointer, value: given.unwrap_or(&empty), unit: "", example, keeps_null: false }.object(&self.fields, faults)
     }
 }
 
-/// A value, where it is, and a valid example of it.
-struct Place<'a> {
+fn typed<T: DeserializeOwned>(valid: Value) -> T {
+    serde_json::from_value(valid).expect("the Rust type matches its description")
+}
+
+/// Like `collect`, but visits every item even after a `None`, so that all faults are reported.
+fn collect_all<T, C: FromIterator<T>>(items: impl Iterator<Item = Option<T>>) -> Option<C> {
+    let items: Vec<Option<T>> = items.collect();
+    items.into_iter().collect()
+}
+
+/// A JSON value under validation. The methods return its normalized form, or add a fault and return `None`.
+struct Node<'a> {
     pointer: String,
     value: &'a Value,
     unit: &'static str,
-    /// Null if there is none.
+    /// A valid value for this location, or `null` if none is known.
     example: &'a Value,
+    /// Whether an optional field that is explicitly `null` stays in the output, for merge patches.
+    keeps_null: bool,
 }
 
-fn object(fields: &[Field], place: &Place<'_>, faults: &mut Faults) -> Option<Value> {
-    let map = faults.object(&place.pointer, place.value)?;
-    let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
-    faults.unknown_fields(&place.pointer, map, &names);
-    let is_choice = !fields.is_empty() && fields.iter().all(|field| matches!(field.presence, Presence::Optional));
-    if is_choice && map.values().filter(|value| !value.is_null()).count() != 1 {
-        let detail = format!("exactly one of these fields is taken here: {}", names.join(", "));
-        faults.add(&*place.pointer, "wrong-type", detail, "write one of them");
-        return None;
+impl<'a> Node<'a> {
+    fn read(&self, expected: &Type, faults: &mut Faults) -> Option<Value> {
+        match expected {
+            Type::Integer(range) => self.integer(range, faults),
+            Type::Seed => self.seed(faults),
+            Type::Number { min, max, above } => self.number(*min, *max, *above, faults),
+            Type::Boolean => self.cast("true or false", Value::as_bool, faults).map(Value::from),
+            Type::String => self.cast("a string", Value::as_str, faults).map(Value::from),
+            Type::Formatted(format) => self.formatted(format, faults),
+            Type::Enum(values) => self.index_in(values, faults).map(|index| values[index].into()),
+            Type::Blob => self.blob(faults),
+            Type::List(items, count) => self.list(items, count, faults),
+            Type::Object(fields) => self.object(fields, faults),
+            Type::Choice(fields) => self.choice(fields, faults),
+            Type::Variants => Some(self.value.clone()),
+            Type::Map(entries) => self.map(entries, faults),
+            Type::AnyOf(types) => self.read(self.select(types, faults)?, faults),
+        }
     }
-    let read = fields.iter().filter_map(|field| {
-        let pointer = format!("{}/{}", place.pointer, field.name);
-        let example = &place.example[field.name];
-        let value = match (map.get(field.name).filter(|value| !value.is_null()), &field.presence) {
-            // Read as a variant.
-            _ if matches!(field.value, Type::Variants) => return Some(Some((field.name.into(), Value::Null))),
-            (Some(value), _) | (None, Presence::Default(value)) => value,
-            (None, Presence::Optional) => return None,
-            (None, Presence::Required) => {
-                faults.missing(&pointer, &shown(&field.value, example));
-                return Some(None);
+
+    /// The field's name or, for an array item, the array's name.
+    fn name(&self) -> &str {
+        let is_index = |token: &&str| token.bytes().all(|b| b.is_ascii_digit());
+        self.pointer.rsplit('/').find(|token| !is_index(token)).unwrap_or_default()
+    }
+
+    /// The node under `key`, which is truncated and escaped (RFC 6901) for the pointer.
+    fn child<'c>(&self, key: &str, value: &'c Value) -> Node<'c> {
+        let pointer = format!("{}/{}", self.pointer, shown(key).replace('~', "~0").replace('/', "~1"));
+        Node { pointer, value, unit: self.unit, example: &Value::Null, keeps_null: self.keeps_null }
+    }
+
+    fn reject<T>(&self, code: &'static str, detail: String, fix: &str, faults: &mut Faults) -> Option<T> {
+        faults.add(&*self.pointer, code, detail, fix);
+        None
+    }
+
+    fn cast<T>(&self, expected: &str, cast: impl Fn(&'a Value) -> Option<T>, faults: &mut Faults) -> Option<T> {
+        cast(self.value).or_else(|| {
+            let found = match self.value {
+                Value::Null => "null",
+                Value::Bool(_) => "a boolean",
+                Value::Number(_) => "a number",
+                Value::String(_) => "a string",
+                Value::Array(_) => "an array",
+                Value::Object(_) => "an object",
+            };
+            self.reject("wrong-type", format!("expected {expected}, found {found}"), &format!("use {expected}"), faults)
+        })
+    }
+
+    fn integer(&self, range: &RangeInclusive<u64>, faults: &mut Faults) -> Option<Value> {
+        let float = self.cast("an integer", Value::as_f64, faults)?;
+        let (name, value, min, max) = (self.name(), self.value, *range.start(), *range.end());
+        let nearest = match whole_number(value) {
+            Some(number) if range.contains(&number) => return Some(number.into()),
+            Some(number) => number.clamp(min, max),
+            None if float < min as f64 => min,
+            None if float > max as f64 => max,
+            None if float >= (1u64 << 53) as f64 => {
+                let detail = format!("`{name}` is too large to be exact in floating-point notation: {value}");
+                return self.reject("wrong-type", detail, "write it without a decimal point or exponent", faults);
+            }
+            None => {
+                let fix = format!("use {}", ((float + 0.5) as u64).clamp(min, max));
+                return self.reject("wrong-type", format!("`{name}` must be an integer, got {value}"), &fix, faults);
             }
         };
-        let read = read(&field.value, &Place { pointer, value, unit: field.unit, example }, faults);
-        Some(read.map(|read| (field.name.into(), read)))
-    });
-    // All fields are read before the first that cannot be ends it.
-    let read: Vec<Option<(String, Value)>> = read.collect();
-    let read: Option<Map<String, Value>> = read.into_iter().collect();
-    read.filter(|read| !is_choice || !read.is_empty()).map(Value::Object)
+        let detail = format!("`{name}` must be between {min} and {max}, got {value}");
+        self.reject("out-of-range", detail, &format!("the nearest allowed value is {nearest}"), faults)
+    }
+
+    fn seed(&self, faults: &mut Faults) -> Option<Value> {
+        let cast = |value: &Value| match value {
+            Value::Number(_) => Some(whole_number(value)),
+            Value::String(text) => Some(text.parse().ok().filter(|_| !text.starts_with('+'))),
+            _ => None,
+        };
+        self.cast("an integer or a decimal string", cast, faults)?.map(Value::from).or_else(|| {
+            let detail = format!("`{}` must be an integer between 0 and {}", self.name(), u64::MAX);
+            let fix = "write values of 2^53 or more without an exponent, or as a decimal string";
+            self.reject("out-of-range", detail, fix, faults)
+        })
+    }
+
+    fn number(&self, min: f64, max: f64, above: bool, faults: &mut Faults) -> Option<Value> {
+        let number = self.cast("a number", Value::as_f64, faults)?;
+        if (min..=max).contains(&number) && !(above && number == min) {
+            return Some(number.into());
+        }
+        let mut rule = match (above, max.is_finite()) {
+            (false, true) => format!("between {min} and {max}"),
+            (false, false) => format!("at least {min}"),
+            (true, true) => format!("greater than {min} and at most {max}"),
+            (true, false) => format!("greater than {min}"),
+        };
+        if !self.unit.is_empty() {
+            rule.push_str(&format!(" ({})", self.unit));
+        }
+        let detail = format!("`{}` must be {rule}, got {}", self.name(), self.value);
+        self.reject("out-of-range", detail, &format!("use a number that is {rule}"), faults)
+    }
+
+    fn formatted(&self, format: &Format, faults: &mut Faults) -> Option<Value> {
+        let text = self.cast("a string", Value::as_str, faults)?;
+        if (format.accepts)(text) {
+            return Some(text.into());
+        }
+        let detail = format!("`{}` must be {}, got {:?}", self.name(), format.expected, shown(text));
+        self.reject("out-of-range", detail, &format!("use a value such as \"{}\"", format.example), faults)
+    }
+
+    fn index_in(&self, values: &[&str], faults: &mut Faults) -> Option<usize> {
+        // Numeric values, such as an encoder's presets, need no quotes.
+        let text = match self.value.is_number() && values.iter().all(|value| value.parse::<u32>().is_ok()) {
+            true => &self.value.to_string(),
+            false => self.cast("a string", Value::as_str, faults)?,
+        };
+        values.iter().position(|value| *value == text).or_else(|| {
+            let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
+            let detail = format!("unknown {noun} `{}`; expected one of {}", shown(text), values.join(", "));
+            self.reject("unknown-value", detail, &suggestion(text, values), faults)
+        })
+    }
+
+    fn blob(&self, faults: &mut Faults) -> Option<Value> {
+        let text = self.cast("a blob digest", Value::as_str, faults)?;
+        if text.parse::<Digest>().is_ok() {
+            return Some(text.into());
+        }
+        let detail = format!("invalid digest `{}`; expected `blake3:` and 64 lowercase hex digits", shown(text));
+        self.reject("bad-digest", detail, "use the digest that `forge blob put FILE` prints", faults)
+    }
+
+    fn list(&self, items: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {
+        let list = self.cast("an array", Value::as_array, faults)?;
+        let (min, max, found) = (*count.start(), *count.end(), list.len());
+        let code = match items {
+            // A long list of numbers belongs in a blob. A short one is reported by the adapter, which knows the length
+            // that the other fields imply.
+            Type::Number { .. } => (found > max).then_some("too-large-inline"),
+            _ if count.contains(&found) => None,
+            _ if min == max => Some("wrong-type"),
+            _ => Some("out-of-range"),
+        };
+        if let Some(code) = code {
+            let rule = if min == max { format!("exactly {max}") } else { format!("{min} to {max}") };
+            let detail = format!("`{}` must have {rule} items, got {found}", self.name());
+            return self.reject(code, detail, if found > max { "remove items" } else { "add items" }, faults);
+        }
+        collect_all(list.iter().enumerate().map(|(i, value)| self.child(&i.to_string(), value).read(items, faults)))
+    }
+
+    fn map(&self, entries: &Entries, faults: &mut Faults) -> Option<Value> {
+        let map = self.cast("an object", Value::as_object, faults)?;
+        if map.len() > entries.count_max {
+            let detail =
+                format!("`{}` must have at most {} entries, got {}", self.name(), entries.count_max, map.len());
+            return self.reject("out-of-range", detail, "remove entries", faults);
+        }
+        collect_all(map.iter().map(|(key, value)| {
+            self.child(key, &key.as_str().into()).read(&entries.key, faults)?;
+            let value = match value {
+                Value::Null if entries.nullable => Value::Null,
+                _ => self.child(key, value).read(&entries.value, faults)?,
+            };
+            Some((key.clone(), value))
+        }))
+    }
+
+    fn object(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
+        let map = self.cast("an object", Value::as_object, faults)?;
+        let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
+        for (key, value) in map.iter().filter(|(key, _)| !names.contains(&key.as_str())).take(UNKNOWN_FIELDS_MAX) {
+            let (expected, fix) = match names.is_empty() {
+                true => (format!("`{}` has no fields", self.name()), "remove it".into()),
+                false => (format!("expected one of {}", names.join(", ")), suggestion(key, &names)),
+            };
+            let detail = format!("unknown field `{}`; {expected}", shown(key));
+            faults.add(self.child(key, value).pointer, "unknown-field", detail, &fix);
+        }
+        let valid: Option<Vec<_>> = collect_all(fields.iter().map(|field| {
+            let (pointer, example) = (format!("{}/{}", self.pointer, field.name), &self.example[field.name]);
+            let value = match (map.get(field.name).filter(|value| !value.is_null()), &field.presence) {
+                (Some(value), _) | (None, Presence::Default(value)) => value,
+                // A placeholder that `Kind::read` replaces with the variant's defaults.
+                (None, Presence::Optional) if matches!(field.value, Type::Variants) => &Value::Null,
+                (None, Presence::Optional) => {
+return Some((self.keeps_null && map.contains_key(field.name)).then_some((field.name, Value::Null)));
+}
+                (None, Presence::Required) => {
+                    faults.missing(&pointer, &placeholder(&field.value, example));
+                    return None;
+                }
+            };
+            let value = Node { pointer, value, unit: field.unit, example, ..*self }.read(&field.value, faults)?;
+            Some(Some((field.name, value)))
+        }));
+        Some(valid?.into_iter().flatten().collect())
+    }
+
+    fn choice(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
+        let given = self.cast("an object", Value::as_object, faults)?.values().filter(|value| !value.is_null()).count();
+        let valid = self.object(fields, faults);
+        if given != 1 {
+            let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
+            let detail = format!("expected exactly one of the fields {}, got {given}", names.join(", "));
+            return self.reject("wrong-type", detail, "use one field per object", faults);
+        }
+        valid.filter(|valid| valid.as_object().is_some_and(|map| !map.is_empty()))
+    }
+
+    /// Picks the alternative to validate against: by tag for objects, by JSON type otherwise.
+    fn select<'t>(&self, types: &'t [Type], faults: &mut Faults) -> Option<&'t Type> {
+        let tags = types.iter().filter_map(|alternative| match alternative {
+            Type::Object(fields) => match &fields[..] {
+                [Field { name, value: Type::Enum([tag]), .. }, ..] => Some((*name, *tag)),
+                _ => None,
+            },
+            _ => None,
+        });
+        let (names, tags): (Vec<&str>, Vec<&str>) = tags.unzip();
+        if let Some(name) = names.first().filter(|_| self.value.is_object()) {
+            let tag = self.child(name, &self.value[name]);
+            if tag.value.is_null() {
+                faults.missing(&tag.pointer, &alternatives(&tags));
+                return None;
+            }
+            return tag.index_in(&tags, faults).map(|index| &types[index]);
+        }
+        let found = types.iter().find(|alternative| match (alternative, self.value) {
+            (Type::Enum(values), Value::String(text)) => values.contains(&text.as_str()),
+            (Type::Blob, Value::String(_)) | (Type::List(..), Value::Array(_)) => true,
+            _ => false,
+        });
+        found.or(types.first())
+    }
 }
 
-/// An example for an error message.
-fn shown(value: &Type, example: &Value) -> String {
+/// The value to suggest for a missing field.
+fn placeholder(value: &Type, example: &Value) -> String {
     match value {
         Type::Blob => "\"blake3:…\"".into(),
-        Type::Enum(words) => format!("\"{}\"", words.join("\" or \"")),
-        Type::List(items, _) => format!("[{}]", shown(items, &example[0])),
+        Type::Enum(values) => alternatives(values),
+        Type::Formatted(format) => format!("\"{}\"", format.example),
+        Type::List(items, _) => format!("[{}]", placeholder(items, &example[0])),
         _ if example.is_null() => "…".into(),
-        _ => format!("{example}"),
+        _ => example.to_string(),
     }
 }
 
-fn read(expected: &Type, place: &Place<'_>, faults: &mut Faults) -> Option<Value> {
-    let Place { pointer, value, .. } = place;
-    match expected {
-        Type::Integer(range) => faults.integer(pointer, value, range).map(Value::from),
-        Type::Seed => faults.seed(pointer, value).map(Value::from),
-        Type::Number { min, max, above } => number(place, *min, *max, *above, faults).map(Value::from),
-        Type::Boolean => faults.flag(pointer, value).map(Value::from),
-        Type::String => faults.text(pointer, value).map(Value::from),
-        Type::Enum(words) => {
-            // Words that are numbers may be written as such.
-            let is_number = value.is_number() && words.iter().all(|word| word.parse::<u32>().is_ok());
-            let number = is_number.then(|| Value::from(format!("{value}")));
-            faults.word(pointer, number.as_ref().unwrap_or(value), words).map(|at| words[at].into())
-        }
-        Type::Blob => faults.digest(pointer, value).map(|_| (*value).clone()),
-        Type::List(items, count) => list(items, count, place, faults),
-        Type::Object(fields) => object(fields, place, faults),
-        Type::AnyOf(types) if types.is_empty() => Some((*value).clone()),
-        Type::AnyOf(types) => read(meant(types, place, faults)?, place, faults),
-        Type::Map(values) => {
-            let map = faults.object(pointer, value)?.iter().map(|(name, value)| {
-                let pointer = format!("{pointer}/{}", escaped(name));
-                Some((name.clone(), read(values, &Place { pointer, value, example: &Value::Null, ..*place }, faults)?))
-            });
-            let map: Vec<Option<(String, Value)>> = map.collect();
-            map.into_iter().collect::<Option<Map<String, Value>>>().map(Value::Object)
-        }
-        Type::Variants => Some((*value).clone()),
-    }
+fn alternatives(values: &[&str]) -> String {
+    format!("\"{}\"", values.join("\" or \""))
 }
 
-fn number(place: &Place<'_>, min: f64, max: f64, above: bool, faults: &mut Faults) -> Option<f64> {
-    let Some(number) = place.value.as_f64() else {
-        faults.wrong_type(&place.pointer, "a number", place.value);
-        return None;
-    };
-    if (min..=max).contains(&number) && !(above && number == min) {
-        return Some(number);
-    }
-    let mut rule = match (above, max.is_finite()) {
-        (false, true) => format!("from {min} to {max}"),
-        (false, false) => format!("{min} or more"),
-        (true, true) => format!("above {min}, and at most {max}"),
-        (true, false) => format!("above {min}"),
-    };
-    if !place.unit.is_empty() {
-        rule.push_str(&format!(" ({})", place.unit));
-    }
-    let detail = format!("`{}` must be {rule}, it is {number:?}", name(&place.pointer));
-    faults.add(&*place.pointer, "out-of-range", detail, &format!("write a number {rule}"));
-    None
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fields::{list, optional, required};
+    use alloc::vec;
+    use serde_json::json;
 
-fn list(
-    items: &Type,
-    count: &core::ops::RangeInclusive<usize>,
-    place: &Place<'_>,
-    faults: &mut Faults,
-) -> Option<Value> {
-    let Value::Array(list) = place.value else {
-        faults.wrong_type(&place.pointer, "an array", place.value);
-        return None;
-    };
-    let (least, most, found) = (count.start(), count.end(), list.len());
-    let code = match items {
-        // Long lists can be blobs. Lists that are too short are those that do not fit another list.
-        Type::Number { .. } if found > *most => Some("too-large-inline"),
-        Type::Number { .. } => None,
-        _ if least == most => Some("wrong-type"),
-        _ => Some("out-of-range"),
-    };
-    if let Some(code) = code.filter(|_| !count.contains(&found)) {
-        let detail = format!("`{}` has from {least} to {most} items, here are {found}", name(&place.pointer));
-        let fix =
-            if found > *most { "leave some out, or cut the work into several jobs" } else { "add what is missing" };
-        faults.add(&*place.pointer, code, detail, fix);
-        return None;
+    /// Returns "pointer code fix" for each fault.
+    fn faults(expected: &Type, body: Value) -> Vec<String> {
+        let mut faults = Faults::default();
+        expected.read::<Value>(&body, &mut faults);
+        faults.into_vec().into_iter().map(|f| format!("{} {} {}", f.pointer, f.code, f.fix.expect("a fix"))).collect()
     }
-    let read: Vec<Option<Value>> = list
-        .iter()
-        .enumerate()
-        .map(|(i, value)| {
-            let pointer = format!("{}/{i}", place.pointer);
-            read(items, &Place { pointer, value, example: &Value::Null, ..*place }, faults)
-        })
-        .collect();
-    read.into_iter().collect::<Option<Vec<Value>>>().map(Value::Array)
-}
 
-/// The type among several that a value is meant to have.
-fn meant<'t>(types: &'t [Type], place: &Place<'_>, faults: &mut Faults) -> Option<&'t Type> {
-    // Objects are told apart by their first field, a word.
-    let words = types.iter().filter_map(|other| match other {
-        Type::Object(fields) => match &fields[..] {
-            [Field { name, value: Type::Enum([word]), .. }, ..] => Some((*name, *word)),
-            _ => None,
-        },
-        _ => None,
-    });
-    let (names, words): (Vec<&str>, Vec<&str>) = words.unzip();
-    if let Some(name) = names.first()
-        && let Some(value) = place.value.get(name)
-    {
-        return faults.word(&format!("{}/{name}", place.pointer), value, &words).map(|at| &types[at]);
+    #[test]
+    fn invalid_integer_suggests_the_nearest_valid_one() {
+        let integers = list(Type::Integer(1..=1000), 0..=9);
+        let expected = [
+            "/2 wrong-type use 100",
+            "/3 out-of-range the nearest allowed value is 1000",
+            "/4 out-of-range the nearest allowed value is 1",
+            "/5 wrong-type use an integer",
+        ];
+        assert_eq!(faults(&integers, json!([5, 1e2, 99.5, 1e30, -0.5, "5"])), expected);
     }
-    let found = types.iter().find(|other| match (other, place.value) {
-        (Type::Enum(words), Value::String(text)) => words.contains(&text.as_str()),
-        (Type::Blob, Value::String(_)) | (Type::List(..), Value::Array(_)) => true,
-        _ => false,
-    });
-    found.or(types.first())
+
+    #[test]
+    fn all_faults_are_reported_with_escaped_pointers() {
+        let limits = Type::Object(vec![optional("credits", Type::String, "")]);
+        let body = Type::Object(vec![required("kind", Type::Enum(&["null"]), ""), optional("limits", limits, "")]);
+        let expected = [
+            "/knid unknown-field did you mean `kind`?",
+            "/kind missing-field add \"kind\": \"null\"",
+            "/limits/a~1b~0c unknown-field use one of: credits",
+        ];
+        assert_eq!(faults(&body, json!({"knid": "null", "limits": {"a/b~c": 1}})), expected);
+    }
 }

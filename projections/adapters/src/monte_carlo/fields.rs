@@ -5,7 +5,7 @@ use super::expr::{CONSTANTS_MAX, VARIABLES_MAX};
 use super::spec::{SAMPLES_MAX, STEPS_MAX};
 use super::tail::TAIL_LENGTH_MAX;
 use crate::fields::{
-    Field, Kind, Presence, Type, Variant, above, between, list, number, optional, required, with_default,
+    Entries, Field, Kind, Type, Variant, above, between, list, number, optional, required, with_default,
 };
 use alloc::boxed::Box;
 use alloc::vec;
@@ -29,6 +29,7 @@ pub fn describe() -> Kind {
         "v0": 0.04, "kappa": 2, "theta": 0.04, "xi": 0.3, "rho": -0.7});
     let bounds = || list(number(), 1..=VARIABLES_MAX as usize);
     let assets = || list(number(), 1..=ASSETS_MAX);
+    let constants = Entries { key: Type::String, value: number(), count_max: CONSTANTS_MAX, nullable: false };
     let variants = vec![
         model(
             "pi",
@@ -94,7 +95,7 @@ pub fn describe() -> Kind {
                     Type::String,
                     "In `u0`, `u1`, … (uniform in 0 to 1), `z0`, `z1`, … (standard normal) and the constants.",
                 ),
-                with_default("constants", Type::Map(Box::new(number())), json!({}), "Constants by name; at most 256."),
+                with_default("constants", Type::Map(Box::new(constants)), json!({}), "Constants by name; at most 256."),
             ],
             json!({"expression": "exp(s * z0)", "constants": {"s": 0.2}}),
         ),
@@ -215,10 +216,6 @@ fn heston_fields() -> Vec<Field> {
         required("theta", positive(), "Long-run variance.").unit("1/year"),
         required("xi", positive(), "Volatility of the variance."),
         required("rho", between(-1.0, 1.0), "Correlation of price and variance."),
-        Field {
-            presence: Presence::Optional,
-            ..required("volatility", Type::AnyOf(vec![]), "Accepted and ignored: `v0` takes its place.")
-        },
     ]);
     fields
 }

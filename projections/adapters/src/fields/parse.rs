@@ -1,14 +1,17 @@
-//! A JSON parser that rejects objects with duplicate names.
+//! A JSON parser that rejects duplicate object keys.
 
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
-use std::fmt;
 
 /// Parses `bytes` as one JSON value. Skips a UTF-8 byte order mark, as RFC 8259 §8.1 allows.
 ///
 /// # Errors
-/// If it is not JSON, or an object names a field twice.
-pub fn read(bytes: &[u8]) -> serde_json::Result<Value> {
+/// If the input is not valid JSON or an object has a duplicate key.
+pub fn parse(bytes: &[u8]) -> serde_json::Result<Value> {
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let value = Strict.deserialize(&mut reader)?;
@@ -50,7 +53,7 @@ impl<'de> Visitor<'de> for Strict {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
-        Number::from_f64(value).map(Value::Number).ok_or_else(|| E::custom("a number is finite"))
+        Number::from_f64(value).map(Value::Number).ok_or_else(|| E::custom("number is not finite"))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Value, E> {
@@ -74,7 +77,7 @@ impl<'de> Visitor<'de> for Strict {
         while let Some(name) = items.next_key::<String>()? {
             let value = items.next_value_seed(Strict)?;
             if map.contains_key(&name) {
-                return Err(A::Error::custom(format!("`{name}` is given twice")));
+                return Err(A::Error::custom(format!("duplicate field `{name}`")));
             }
             map.insert(name, value);
         }
@@ -85,35 +88,36 @@ impl<'de> Visitor<'de> for Strict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloc::string::ToString;
     use serde_json::json;
 
     #[test]
-    fn values_are_read_as_they_stand() {
+    fn values_are_parsed_unchanged() {
         let text = r#"{"a":[1,-2,1.5,"x",null,true],"b":{"c":{}},"d":18446744073709551615}"#;
         let expected = json!({"a": [1, -2, 1.5, "x", null, true], "b": {"c": {}}, "d": u64::MAX});
-        assert_eq!(read(text.as_bytes()).expect("JSON"), expected);
+        assert_eq!(parse(text.as_bytes()).expect("JSON"), expected);
     }
 
     #[test]
-    fn a_byte_order_mark_before_the_value_is_skipped() {
-        assert_eq!(read("\u{feff}{\"a\":1}".as_bytes()).expect("JSON"), json!({"a": 1}));
-        assert!(read("\u{feff}\u{feff}{}".as_bytes()).is_err());
+    fn leading_byte_order_mark_is_skipped() {
+        assert_eq!(parse("\u{feff}{\"a\":1}".as_bytes()).expect("JSON"), json!({"a": 1}));
+        assert!(parse("\u{feff}\u{feff}{}".as_bytes()).is_err());
     }
 
     #[test]
-    fn a_name_given_twice_is_refused_wherever_it_stands() {
+    fn duplicate_key_is_rejected_at_any_depth() {
         for text in [r#"{"a":1,"a":1}"#, r#"[{"b":{"a":1,"a":2}}]"#] {
-            let error = read(text.as_bytes()).expect_err("twice").to_string();
-            assert!(error.contains("`a` is given twice"), "{error}");
+            let error = parse(text.as_bytes()).expect_err("duplicate key").to_string();
+            assert!(error.contains("duplicate field `a`"), "{error}");
         }
     }
 
     #[test]
-    fn what_is_not_one_json_value_is_refused() {
+    fn malformed_json_is_rejected() {
         for text in ["", "{", "{} {}", "1e999", "nul", "[1,]"] {
-            assert!(read(text.as_bytes()).is_err(), "{text}");
+            assert!(parse(text.as_bytes()).is_err(), "{text}");
         }
         let deep = "[".repeat(100_000);
-        assert!(read(deep.as_bytes()).is_err());
+        assert!(parse(deep.as_bytes()).is_err());
     }
 }

@@ -1,0 +1,119 @@
+//! Declares request bodies with the field descriptions of [`forge_adapters::fields`].
+
+pub(crate) mod formats;
+
+use forge_adapters::faults::Faults;
+use forge_adapters::fields::Type;
+use forge_projections::FieldFault;
+use serde::de::DeserializeOwned;
+
+pub use forge_adapters::faults::suggestion;
+pub use forge_adapters::fields::parse;
+
+/// A request body, declared with the `request!` macro.
+pub trait Request: DeserializeOwned {
+    /// Returns the description that drives both validation and the OpenAPI schema.
+    fn describe() -> Type;
+
+    /// Validates a body and fills in its defaults.
+    ///
+    /// # Errors
+    /// One fault per invalid, missing or unknown field.
+    fn read(body: &serde_json::Value) -> Result<Self, Vec<FieldFault>> {
+        let mut faults = Faults::default();
+        let request = Self::describe().read(body, &mut faults);
+        finish(faults, request)
+    }
+}
+
+/// Returns `value` if there are no faults.
+pub(crate) fn finish<T>(faults: Faults, value: Option<T>) -> Result<T, Vec<FieldFault>> {
+    faults.finish(value).map_err(|faults| faults.into_iter().map(FieldFault::from).collect())
+}
+
+/// Unwraps a field that has a default. It is an `Option` so that clients can omit it, but validation fills it in.
+pub(crate) fn filled<T>(field: Option<T>) -> T {
+    field.expect("validation fills in defaults")
+}
+
+/// Declares a request body: its Rust type, its validation and its OpenAPI schema.
+///
+/// Each field has the form `name: RustType = presence(type)`, where `presence` is `required`, `optional` or
+/// `with_default` from [`forge_adapters::fields`]. Its doc comment becomes the description in the schema. An enum is
+/// internally tagged by the field named after `by`. The `@impl` form attaches a description to an existing type.
+macro_rules! request {
+    ($(#[doc = $doc:literal])* pub struct $type:ident {
+        $(
+            $(#[doc = $field_doc:literal])* $(#[serde $serde:tt])?
+            $field:ident: $rust:ty = $presence:ident($($argument:expr),+),
+        )*
+    }) => {
+        $(#[doc = $doc])*
+        #[derive(Clone, PartialEq, Default, Debug, serde::Serialize, serde::Deserialize)]
+        pub struct $type {
+            $($(#[doc = $field_doc])* $(#[serde $serde])? pub $field: $rust,)*
+        }
+
+        $crate::fields::request!(@impl $type, concat!($($doc),*), forge_adapters::fields::Type::Object(vec![$(
+            forge_adapters::fields::$presence(stringify!($field), $($argument,)+ concat!($($field_doc),*).trim()),
+        )*]));
+    };
+    ($(#[doc = $doc:literal])* pub enum $type:ident by $tag:literal {
+        $($(#[doc = $variant_doc:literal])* $variant:ident = $name:literal $({
+            $($(#[doc = $field_doc:literal])* $field:ident: $rust:ty = $presence:ident($($argument:expr),+),)*
+        })?)*
+    }) => {
+        $(#[doc = $doc])*
+        #[derive(Clone, PartialEq, Debug, serde::Serialize, serde::Deserialize)]
+        #[serde(tag = $tag)]
+        pub enum $type {
+            $($(#[doc = $variant_doc])* #[serde(rename = $name)] $variant $({
+                $($(#[doc = $field_doc])* $field: $rust,)*
+            })?,)*
+        }
+
+        $crate::fields::request!(@impl $type, concat!($($doc),*), {
+            use forge_adapters::fields::{self, Type};
+            Type::AnyOf(vec![$(Type::Object(vec![
+                fields::required($tag, Type::Enum(&[$name]), concat!($($variant_doc),*).trim()),
+                $($(fields::$presence(stringify!($field), $($argument,)+ concat!($($field_doc),*).trim()),)*)?
+            ]),)*])
+        });
+    };
+    (@impl $type:ident, $doc:expr, $description:expr) => {
+        impl $crate::fields::Request for $type {
+            fn describe() -> forge_adapters::fields::Type {
+                $description
+            }
+        }
+
+        impl utoipa::ToSchema for $type {}
+
+        impl utoipa::PartialSchema for $type {
+            fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+                let mut schema = <$type as $crate::fields::Request>::describe().schema();
+                schema["description"] = $doc.trim().into();
+                serde_json::from_value(schema).expect("field descriptions yield valid schemas")
+            }
+        }
+    };
+}
+pub(crate) use request;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{blob::SignRequest, requests::KeyRequest, submit::JobRequest};
+
+    #[test]
+    fn utoipa_preserves_every_schema_keyword() {
+        fn check<R: Request + utoipa::PartialSchema>() {
+            let (mut expected, actual) = (R::describe().schema(), serde_json::json!(R::schema()));
+            expected["description"] = actual["description"].clone();
+            assert_eq!(actual, expected);
+        }
+        check::<JobRequest>();
+        check::<KeyRequest>();
+        check::<SignRequest>();
+    }
+}
