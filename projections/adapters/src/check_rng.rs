@@ -1,12 +1,12 @@
-//! Pseudo-random numbers for checks, derived from the result, so that every hub draws the same.
+//! Pseudorandom numbers for result checks, seeded from the result so that every node draws the same ones.
 //!
-//! An agent can predict them once it has its result, and could search for a wrong result that passes. Redundant
-//! execution protects against that, not this check.
+//! An agent can predict them from its own result, and could search for a wrong result that passes. Spot checks, not
+//! these checks, defend against that.
 
 use alloc::vec::Vec;
 use forge_event::Digest;
 
-/// BLAKE3 of (result blob, tile, product, counter).
+/// BLAKE3 in counter mode over (result blob, tile, product).
 #[derive(Clone, Debug)]
 pub struct CheckRng {
     seed: Vec<u8>,
@@ -16,7 +16,7 @@ pub struct CheckRng {
 }
 
 impl CheckRng {
-    /// The sequence for one product of a tile.
+    /// Returns the stream for one product of a tile.
     pub fn new(blob: &Digest, tile: u64, product: u64) -> CheckRng {
         let seed = [&blob.0[..], &tile.to_le_bytes(), &product.to_le_bytes()].concat();
         CheckRng { seed, block: 0, words: [0; 32], used: 32 }
@@ -33,7 +33,7 @@ impl CheckRng {
         u32::from_le_bytes(word)
     }
 
-    /// A nearly uniform number below `end`, which must not be 0.
+    /// Returns a nearly uniform number in `0..end`. `end` must not be 0.
     pub fn next_below(&mut self, end: usize) -> usize {
         let word = (u64::from(self.next_u32()) << 32) | u64::from(self.next_u32());
         ((u128::from(word) * end as u128) >> 64) as usize

@@ -1,20 +1,28 @@
 //! Exact sums of doubles and of their products, rounded once at the end.
 //!
-//! Adding is exact, so a sum does not depend on the order or the grouping of its terms: shards can be merged in any order.
-//! Source: R. M. Neal, "Fast exact summation using small and large superaccumulators", arXiv 1505.05571.
+//! Because addition is exact, a sum does not depend on the order or grouping of its terms, and shards can be merged in
+//! any order. Source: R. M. Neal, "Fast exact summation using small and large superaccumulators", arXiv 1505.05571.
+//!
+//! # Examples
+//!
+//! ```
+//! let terms = [1e300, 1.0, -1e300];
+//! assert_eq!(terms.iter().sum::<f64>(), 0.0);
+//! assert_eq!(forge_adapters::exact_sum::total(terms.into_iter()), 1.0);
+//! ```
 
 use alloc::vec::Vec;
 use dashu_int::ops::{BitTest, DivRem};
 use dashu_int::{IBig, Sign, UBig};
 use serde::{Deserialize, Serialize};
 
-/// Limbs of a sum: 2046 exponents, 53 bits, 2⁴⁰ terms, a sign.
+/// Limbs in a sum: enough for 2046 exponents, a 53-bit significand, 2⁴⁰ terms and a sign.
 pub const SUM_LIMBS: usize = 68;
-/// Limbs of a sum of squares.
+/// Limbs in a sum of squares.
 pub const SQUARE_LIMBS: usize = 136;
-/// The unit of a sum is 2 to this power: the smallest subnormal.
+/// Base-2 exponent of a sum's unit, which is the smallest subnormal.
 pub const SUM_UNIT: i32 = -1074;
-/// The unit of a sum of squares is 2 to this power.
+/// Base-2 exponent of the unit of a sum of squares.
 pub const SQUARE_UNIT: i32 = -2148;
 
 /// A sum of doubles.
@@ -22,10 +30,11 @@ pub type Sum = Superaccumulator<SUM_LIMBS>;
 /// A sum of products of two doubles.
 pub type SquareSum = Superaccumulator<SQUARE_LIMBS>;
 
-/// Additions after which carries are passed on; a limb takes 2³¹ of them.
+/// Additions between carry propagations. A limb can absorb 2³¹ of them.
 const ADDITIONS_MAX: u32 = 1 << 30;
 
-/// `Σ limbs[i] · 2^(32·i)` units. Each limb may pass 32 bits and be negative until carries are passed on.
+/// A fixed-point number, `Σ limbs[i] · 2^(32·i)` units. Limbs may exceed 32 bits or be negative until carries are
+/// propagated.
 #[derive(Clone, Debug)]
 pub struct Superaccumulator<const LIMBS: usize> {
     limbs: [i64; LIMBS],
@@ -51,10 +60,10 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         self.count_addition();
     }
 
-    /// Adds a sum in its canonical form.
+    /// Adds another sum.
     ///
     /// # Panics
-    /// If it does not fit, which [`CanonicalSum::is_canonical`] excludes.
+    /// If it overflows the limbs, which [`CanonicalSum::is_canonical`] rules out.
     pub fn add_sum(&mut self, other: &CanonicalSum) {
         for (i, limb) in other.limbs.iter().enumerate() {
             self.add_to_limb(usize::from(other.lowest) + i, other.negative, u32::from_le_bytes(*limb));
@@ -62,7 +71,7 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         self.count_addition();
     }
 
-    /// The canonical form.
+    /// Returns the canonical form.
     pub fn canonical(&self) -> CanonicalSum {
         let mut limbs = self.limbs;
         carry(&mut limbs);
@@ -99,7 +108,7 @@ impl Sum {
         self.add_scaled(negative, u128::from(size), bit);
     }
 
-    /// The nearest double; infinite if the sum is beyond all of them.
+    /// Rounds to the nearest double, overflowing to infinity.
     pub fn rounded(&self) -> f64 {
         self.canonical().rounded_mean(1)
     }
@@ -109,12 +118,12 @@ impl SquareSum {
     /// Adds the product of two finite doubles.
     pub fn add_product(&mut self, a: f64, b: f64) {
         let ((a_negative, a, a_bit), (b_negative, b, b_bit)) = (decompose(a), decompose(b));
-        // 53 bits by 53 bits.
+        // A 53-bit by 53-bit product fits in a u128.
         self.add_scaled(a_negative != b_negative, u128::from(a) * u128::from(b), a_bit + b_bit);
     }
 }
 
-/// Brings all limbs but the highest into 0..2³².
+/// Propagates carries so that every limb but the highest is in 0..2³².
 fn carry(limbs: &mut [i64]) {
     let mut carried = 0;
     let top = limbs.len() - 1;
@@ -126,20 +135,20 @@ fn carry(limbs: &mut [i64]) {
     limbs[top] += carried;
 }
 
-/// A sum in the one form that equal sums share.
+/// The canonical form of a sum: equal sums have equal representations.
 ///
-/// Invariant: neither the first nor the last limb is zero; zero is not negative, has no limb and `lowest` 0.
+/// Neither the first nor the last limb is zero. Zero is non-negative, has no limbs, and has `lowest == 0`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CanonicalSum {
     negative: bool,
-    /// Units: limbs of 32 bits.
+    /// Index of the first stored limb.
     lowest: u16,
     /// Little-endian bytes of each limb, lowest limb first.
     limbs: Vec<[u8; 4]>,
 }
 
 impl CanonicalSum {
-    /// True if the invariant holds and the number leaves room for 2⁴⁰ more of its size in `limbs_max` limbs.
+    /// Returns whether the form is canonical and leaves headroom in `limbs_max` limbs for further additions.
     pub fn is_canonical(&self, limbs_max: usize) -> bool {
         match (self.limbs.first(), self.limbs.last()) {
             (Some(first), Some(last)) => {
@@ -149,14 +158,14 @@ impl CanonicalSum {
         }
     }
 
-    /// The number. Units: those of the accumulator.
+    /// Returns the sum as an integer, in the accumulator's units.
     pub fn integer(&self) -> IBig {
         self.significant() << (32 * usize::from(self.lowest))
     }
 
-    /// A sum of doubles divided by `count`, rounded once.
+    /// Divides a sum of doubles by `count`, rounding once.
     pub fn rounded_mean(&self, count: u64) -> f64 {
-        // Without the zero limbs below, the number usually needs no memory of its own.
+        // Skipping the low zero limbs usually avoids a heap allocation.
         rounded_quotient(self.significant(), &UBig::from(count), SUM_UNIT + 32 * i32::from(self.lowest))
     }
 
@@ -165,9 +174,10 @@ impl CanonicalSum {
     }
 }
 
-/// A finite double as an integer times 2^bit units of a [`Sum`]: `(negative, size below 2⁵³, bit)`.
+/// Decomposes a double into `(negative, significand, bit)`, so that its magnitude is `significand · 2^bit` units of a
+/// [`Sum`].
 ///
-/// The bit of an infinity or NaN is 2046, one more than of any finite double.
+/// For infinities and NaN, `bit` is 2046, one more than for any finite double.
 #[inline]
 pub fn decompose(value: f64) -> (bool, u64, u32) {
     let bits = value.to_bits();
@@ -177,27 +187,27 @@ pub fn decompose(value: f64) -> (bool, u64, u32) {
     (bits >> 63 == 1, fraction | hidden, exponent.saturating_sub(1))
 }
 
-/// A finite double in units of a [`Sum`].
+/// Converts a finite double to units of a [`Sum`].
 pub fn integer_of(value: f64) -> IBig {
     let (negative, size, bit) = decompose(value);
     IBig::from_parts(Sign::from(negative), UBig::from(size)) << bit as usize
 }
 
-/// The sum of finite doubles, rounded once.
+/// Returns the correctly rounded sum of finite doubles.
 pub fn total(values: impl Iterator<Item = f64>) -> f64 {
     let mut total = Sum::default();
     values.for_each(|value| total.add(value));
     total.rounded()
 }
 
-/// The sum of products of finite doubles, rounded once.
+/// Returns the correctly rounded dot product of finite doubles.
 pub fn total_of_products(pairs: impl Iterator<Item = (f64, f64)>) -> f64 {
     let mut total = SquareSum::default();
     pairs.for_each(|(a, b)| total.add_product(a, b));
     rounded_quotient(total.canonical().integer(), &UBig::ONE, SQUARE_UNIT)
 }
 
-/// `numerator / denominator · 2^exponent`, rounded once to the nearest double, ties to even.
+/// Returns `numerator / denominator · 2^exponent`, rounded to the nearest double, ties to even.
 ///
 /// # Panics
 /// If the denominator is zero.
@@ -206,7 +216,7 @@ pub fn rounded_quotient(numerator: IBig, denominator: &UBig, exponent: i32) -> f
     if size.is_zero() {
         return 0.0;
     }
-    // Scaled so that the quotient has 62 or 63 bits; the remainder then only says whether it is exact.
+    // Scale so that the quotient has 62 or 63 bits. The remainder then serves only as a sticky bit.
     let shift = 62 + denominator.bit_len() as i32 - size.bit_len() as i32;
     let (quotient, rest) = if shift >= 0 {
         (size << shift as usize).div_rem(denominator)
@@ -218,7 +228,7 @@ pub fn rounded_quotient(numerator: IBig, denominator: &UBig, exponent: i32) -> f
     if sign == Sign::Negative { -value } else { value }
 }
 
-/// `quotient · 2^exponent` as a double, or a little more than that if it is not `exact`. The quotient has at least 54 bits.
+/// Rounds `quotient · 2^exponent` to a double, with `inexact` as the sticky bit. `quotient` has at least 54 bits.
 fn round(quotient: u64, inexact: bool, exponent: i32) -> f64 {
     let top = exponent + 63 - quotient.leading_zeros() as i32;
     if top > 1023 {
@@ -232,7 +242,7 @@ fn round(quotient: u64, inexact: bool, exponent: i32) -> f64 {
     let (kept, low) = (quotient >> dropped, quotient & ((1u64 << dropped) - 1));
     let half = 1u64 << (dropped - 1);
     let up = low > half || (low == half && (inexact || kept & 1 == 1));
-    // A carry out of the fraction moves into the exponent by itself, up to infinity.
+    // A carry out of the fraction increments the exponent, overflowing to infinity if need be.
     f64::from_bits(kept + u64::from(up) + (((last - SUM_UNIT) as u64) << 52))
 }
 
@@ -251,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_term_survives_cancellation() {
+    fn small_term_survives_cancellation() {
         assert_eq!(sum(&[1e300, 1.0, -1e300]).rounded(), 1.0);
         assert_eq!(sum(&[f64::MAX, f64::MAX, -f64::MAX]).rounded(), f64::MAX);
         assert_eq!(sum(&[5e-324, -1.0, 1.0]).rounded(), 5e-324);
@@ -261,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn products_are_exact_until_the_end() {
+    fn products_are_rounded_only_once() {
         let tiny = 2f64.powi(-30);
         let pairs = [(1.0 + tiny, 1.0 + tiny), (-1.0, 1.0), (-2.0, tiny)];
         assert_eq!(total_of_products(pairs.into_iter()), tiny * tiny);
@@ -278,14 +288,14 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_sum_is_sign_and_size() {
+    fn negative_sum_is_stored_as_sign_and_magnitude() {
         let form = sum(&[-1.0]).canonical();
         assert!(form.negative && form.is_canonical(SUM_LIMBS));
         assert_eq!(form.integer(), integer_of(-1.0));
     }
 
     #[test]
-    fn a_quotient_of_small_numbers_is_the_one_of_the_cpu() {
+    fn small_quotients_match_hardware_division() {
         for a in [1u64, 2, 3, 7, 10, 1 << 52, (1 << 53) - 1, 12345678901] {
             for b in [1u64, 3, 7, 10, 49, (1 << 53) - 1, 99999999977] {
                 assert_eq!(ratio(a, b, 0), a as f64 / b as f64, "{a}/{b}");
@@ -294,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_go_to_even_unless_something_is_left() {
+    fn only_exact_ties_round_to_even() {
         let tie = (1u64 << 54) + 2;
         assert_eq!(ratio(tie, 1, 0), (1u64 << 54) as f64);
         assert_eq!(ratio(tie + 4, 1, 0), ((1u64 << 54) + 8) as f64);
@@ -303,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_of_the_range_round_as_ieee_says() {
+    fn underflow_and_overflow_follow_ieee_754() {
         assert_eq!(ratio(1, 1, -1074), f64::from_bits(1));
         assert_eq!(ratio(1, 2, -1074), 0.0);
         assert_eq!(ratio(3, 2, -1074), f64::from_bits(2));

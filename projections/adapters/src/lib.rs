@@ -1,7 +1,22 @@
-//! The workload families: planner, checks and reducer of each. The kernels that run shards are in `forge-kernels`, on
-//! which the hub does not depend.
+//! The hub's side of each job kind: spec validation, planning, result checks and reduction.
 //!
-//! Pure: bytes in, bytes out.
+//! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does not
+//! depend on.
+//!
+//! # Examples
+//!
+//! ```
+//! use forge_adapters::Registry;
+//! use forge_projections::adapter::Adapters;
+//! use serde_json::json;
+//!
+//! let adapter = Registry.newest("null").expect("a built-in kind");
+//! let checked = adapter.check_spec(&json!({"shards": 1e3}), None).expect("a valid spec");
+//! assert_eq!(checked.spec, br#"{"shards":1000,"sleep_us":0,"payload_bytes":0}"#);
+//!
+//! let faults = adapter.check_spec(&json!({"shard": 1000}), None).expect_err("a misspelled field");
+//! assert_eq!(faults[0].fix.as_deref(), Some("did you mean `shards`?"));
+//! ```
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -66,7 +81,7 @@ pub fn result_format(kind: &str) -> Option<ResultFormat> {
     find(kind).map(|registered| registered.result)
 }
 
-/// Every family of this build.
+/// The adapters built into this binary.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Registry;
 
@@ -89,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_found_in_its_version_only() {
+    fn adapter_lookup_requires_a_matching_version() {
         for kind in Registry.kinds() {
             let adapter = Registry.newest(kind).expect("kinds are known");
             assert_eq!(adapter.kind(), kind);

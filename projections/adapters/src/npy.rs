@@ -1,6 +1,6 @@
-//! `.npy`: the header of an array of numbers, read (v1 to v3) and written (v1.0, as `numpy.save` does).
+//! Reads `.npy` headers (versions 1 to 3) and writes them exactly as `numpy.save` does (version 1.0).
 //!
-//! Source: NumPy, `numpy/lib/_format_impl.py`. Floats of 4 and 8 bytes, integers and booleans are read, in either byte order.
+//! Supports 4- and 8-byte floats, integers and booleans in either byte order. Source: `numpy/lib/_format_impl.py`.
 
 use crate::faults::{FileFault, shown};
 use crate::json;
@@ -14,20 +14,20 @@ use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Longest header that can be read. Units: bytes.
+/// Maximum supported header size.
 pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
-/// Most axes, as in NumPy.
+/// Maximum number of dimensions, as in NumPy.
 pub const AXES_MAX: usize = 64;
 
 const MAGIC: &[u8; 6] = b"\x93NUMPY";
-/// The longest prefix before the text: magic, version, length. Units: bytes.
+/// Maximum size of the binary prefix: magic, version and header length.
 const PREFIX_BYTES_MAX: u64 = 12;
-/// The header, prefix included, is a multiple of this. Units: bytes.
+/// The header, including the prefix, is padded to a multiple of this many bytes.
 const ALIGN: usize = 64;
 /// NumPy pads the header so that the first axis can grow to this many digits.
 const GROWTH_DIGITS: usize = 21;
 
-/// The type in which a job computes and writes; little-endian.
+/// The floating-point type that a job computes in. Outputs are little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Dtype {
@@ -36,7 +36,7 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    /// The type of the entries in a file.
+    /// Returns the corresponding storage type.
     pub fn number(self) -> Number {
         match self {
             Dtype::F32 => Number::F32,
@@ -44,12 +44,13 @@ impl Dtype {
         }
     }
 
-    /// Size of an entry. Units: bytes.
+    /// Returns the size of one element.
     pub fn bytes(self) -> u64 {
         self.number().bytes()
     }
 
-    /// True if every number of a stored type is exact in this type. As in NumPy, 64-bit integers count as doubles.
+    /// Returns whether arrays of `number` are accepted for this dtype: floats of the same width, and integers that NumPy
+    /// casts safely.
     pub fn holds(self, number: Number) -> bool {
         match number {
             Number::F32 | Number::BigF32 => self == Dtype::F32,
@@ -59,10 +60,10 @@ impl Dtype {
     }
 }
 
-/// Gives the array with entries of `dtype`: the blob itself, or a converted copy.
+/// Returns the digest of the array converted to `dtype`, storing a copy only if a conversion is needed.
 ///
 /// # Errors
-/// The blob cannot be read, or the copy cannot be stored.
+/// If the blob cannot be read or the copy cannot be stored.
 pub fn with_dtype(blobs: &dyn Blobs, blob: &Digest, dtype: Dtype) -> Result<Digest, Fault> {
     const PIECE_ENTRIES: u64 = 1 << 18;
     let header = Header::of_blob(blobs, blob)?;
@@ -87,30 +88,28 @@ pub fn with_dtype(blobs: &dyn Blobs, blob: &Digest, dtype: Dtype) -> Result<Dige
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
     pub number: Number,
-    /// Entries along each axis; none for a single number.
+    /// Length of each dimension. Empty for a scalar.
     pub shape: Vec<u64>,
-    /// The first axis varies fastest (Fortran order) instead of the last one.
+    /// Whether the array is in Fortran (column-major) order.
     pub fortran: bool,
-    /// Start of the entries in the file. Units: bytes.
+    /// Byte offset of the array data.
     pub data_start: u64,
 }
 
-const SAVE: &str = "write it with numpy.save";
+const SAVE: &str = "save the array with numpy.save";
 
 fn bad_header(why: impl fmt::Display) -> FileFault {
-    // The reason may repeat long pieces of the file.
+    // The reason may quote long stretches of the file.
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(200).collect();
-    FileFault::new("npy-header", format!("the header is not one that numpy writes: {why}"), SAVE)
+    FileFault::new("npy-header", format!("invalid .npy header: {why}"), SAVE)
 }
 
 fn truncated() -> FileFault {
-    FileFault::new("npy-truncated", "the file ends inside its header", "upload the file again, whole")
+    FileFault::new("npy-truncated", "the .npy header is truncated", "upload the complete file again")
 }
 
 impl Header {
-    /// An array in C order, as [`Header::encode`] writes it.
-    ///
-    /// Shape: `data_start` is set to where [`Header::encode`] ends.
+    /// Returns the header of a C-order array, with `data_start` at the end of [`Header::encode`].
     pub fn c_order(dtype: Dtype, shape: &[u64]) -> Header {
         let number = dtype.number();
         let data_start = text(number, false, shape).len() as u64;
@@ -120,7 +119,7 @@ impl Header {
     /// Reads the header of an array in memory.
     ///
     /// # Errors
-    /// It is not an array that can be read.
+    /// If the bytes are not a supported `.npy` array.
     pub fn of_slice(bytes: &[u8]) -> Result<Header, FileFault> {
         read(bytes.len() as u64, &mut |first, buffer| {
             let part = bytes.get(first as usize..).and_then(|b| b.get(..buffer.len()));
@@ -132,20 +131,20 @@ impl Header {
     /// Reads the header of a blob.
     ///
     /// # Errors
-    /// The blob cannot be read, or it is not an array that can be read.
+    /// If the blob cannot be read or is not a supported `.npy` array.
     pub fn of_blob(blobs: &dyn Blobs, digest: &Digest) -> Result<Header, FileFault> {
         read(blobs.bytes(digest)?, &mut |first, buffer| Ok(blobs.read(digest, first, buffer)?))
     }
 
-    /// The header as bytes: version 1.0, padded to 64 bytes, as `numpy.save` writes it.
+    /// Encodes the header as `numpy.save` does: version 1.0, padded to a multiple of 64 bytes.
     pub fn encode(&self) -> Vec<u8> {
         text(self.number, self.fortran, &self.shape)
     }
 
-    /// Stores an array. `parts` are its entries.
+    /// Stores this header followed by `parts` as a blob, and returns its digest and size.
     ///
     /// # Errors
-    /// The first error of `parts`, or the array cannot be stored.
+    /// If a part is an error or the blob cannot be stored.
     pub fn store(
         &self,
         parts: impl Iterator<Item = Result<Vec<u8>, Fault>>,
@@ -154,12 +153,12 @@ impl Header {
         blobs.put(&mut core::iter::once(Ok(self.encode())).chain(parts))
     }
 
-    /// Number of entries. It cannot overflow: reading the header has checked it.
+    /// Returns the number of elements. Overflow was ruled out when the header was read.
     pub fn count(&self) -> u64 {
         self.shape.iter().product()
     }
 
-    /// Length of the whole file. Units: bytes.
+    /// Returns the size of the whole file.
     pub fn file_bytes(&self) -> u64 {
         self.data_start + self.count() * self.number.bytes()
     }
@@ -173,20 +172,20 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
     let first = &mut prefix[..bytes.min(PREFIX_BYTES_MAX) as usize];
     part(0, first)?;
     if !first.iter().zip(MAGIC).all(|(found, magic)| found == magic) || first.is_empty() {
-        let detail = "this is not a .npy file: it does not begin with \\x93NUMPY";
+        let detail = "not a .npy file: it does not start with \\x93NUMPY";
         return Err(FileFault::new("not-npy", detail, SAVE));
     }
     let (start, length) = match first {
         [_, _, _, _, _, _, 1, _, low, high, ..] => (10, u64::from(u16::from_le_bytes([*low, *high]))),
         [_, _, _, _, _, _, 2 | 3, _, a, b, c, d] => (12, u64::from(u32::from_le_bytes([*a, *b, *c, *d]))),
         [_, _, _, _, _, _, major, ..] if !(1..=3).contains(major) => {
-            let detail = format!("version {major} of .npy is not known here; 1 to 3 are");
+            let detail = format!("unsupported .npy version {major}; expected 1 to 3");
             return Err(FileFault::new("npy-version", detail, SAVE));
         }
         _ => return Err(truncated()),
     };
     if length > HEADER_BYTES_MAX {
-        let detail = format!("the header has {length} bytes; at most {HEADER_BYTES_MAX} are read");
+        let detail = format!("the header is {length} bytes; the limit is {HEADER_BYTES_MAX}");
         return Err(FileFault::new("npy-header-too-long", detail, SAVE));
     }
     if bytes < start + length {
@@ -196,21 +195,21 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
     part(start, &mut text)?;
     let header = parse(&text, start + length)?;
     let data = header.shape.iter().try_fold(header.number.bytes(), |product, n| product.checked_mul(*n));
-    // The product without empty axes must be addressable too, or an empty axis would hide an overflow.
+    // Also check the product of the nonzero dimensions, since a zero would mask an overflow.
     let others = header.shape.iter().filter(|n| **n > 0).try_fold(header.number.bytes(), |p, n| p.checked_mul(*n));
     let (Some(data), Some(_)) = (data, others.filter(|p| *p <= i64::MAX as u64)) else {
-        let detail = "the shape has more entries than can be addressed";
-        return Err(FileFault::new("npy-shape-overflow", detail, "cut the array into several"));
+        let detail = "the array's size overflows a 64-bit integer";
+        return Err(FileFault::new("npy-shape-overflow", detail, "split the array into several files"));
     };
     let expected = header.data_start + data;
     if bytes != expected {
-        let detail = format!("dtype and shape ask for a file of {expected} bytes; it has {bytes}");
-        return Err(FileFault::new("npy-length", detail, "upload the file again, whole"));
+        let detail = format!("the header implies a file of {expected} bytes, but it is {bytes} bytes");
+        return Err(FileFault::new("npy-length", detail, "upload the complete file again"));
     }
     Ok(header)
 }
 
-/// Parses the text of a header: a Python dictionary.
+/// Parses the header's Python dict literal.
 fn parse(text: &[u8], data_start: u64) -> Result<Header, FileFault> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -219,7 +218,7 @@ fn parse(text: &[u8], data_start: u64) -> Result<Header, FileFault> {
         fortran_order: bool,
         shape: Vec<u64>,
     }
-    // JSON has other quotes, brackets and constants, and no comma at the end. Python 2 wrote long integers as `3L`.
+    // Rewrite Python syntax as JSON: quotes, brackets, booleans, trailing commas and Python 2 longs such as `3L`.
     const JSON: [(&str, &str); 11] = [
         ("'", "\""),
         ("(", "["),
@@ -237,27 +236,27 @@ fn parse(text: &[u8], data_start: u64) -> Result<Header, FileFault> {
     let json = JSON.iter().fold(String::from(text), |text, (python, json)| text.replace(python, json));
     let Dictionary { descr, fortran_order, shape } = serde_json::from_str(&json).map_err(bad_header)?;
     if shape.len() > AXES_MAX {
-        return Err(bad_header("shape has too many axes"));
+        return Err(bad_header("shape has too many dimensions"));
     }
-    let unusable = |code, detail| FileFault::new(code, detail, "write it as numpy.save(file, a.astype('f8'))");
+    let unusable = |code, detail| FileFault::new(code, detail, "save it with numpy.save(file, a.astype('f8'))");
     let descr = match &descr {
         Value::String(descr) if descr.starts_with("|O") => {
-            return Err(unusable("npy-object", "entries are Python objects; only numbers are read".into()));
+            return Err(unusable("npy-object", "object arrays are not supported".into()));
         }
         Value::String(descr) if !descr.starts_with("|V") => descr,
         _ => {
-            let detail = "entries have several fields; only single numbers are read";
+            let detail = "structured arrays are not supported";
             return Err(unusable("npy-structured", detail.into()));
         }
     };
     let number = Number::of_descr(descr).ok_or_else(|| {
-        let detail = format!("entries are {}; floats of 4 and 8 bytes, integers and booleans are read", shown(descr));
+        let detail = format!("unsupported dtype {}; expected float32, float64, an integer type or bool", shown(descr));
         unusable("npy-dtype", detail)
     })?;
     Ok(Header { number, shape, fortran: fortran_order, data_start })
 }
 
-/// The whole header in version 1.0.
+/// Encodes a complete version 1.0 header.
 fn text(number: Number, fortran: bool, shape: &[u64]) -> Vec<u8> {
     let mut axes = String::new();
     for (i, axis) in shape.iter().enumerate() {
@@ -269,11 +268,11 @@ fn text(number: Number, fortran: bool, shape: &[u64]) -> Vec<u8> {
     let order = if fortran { "True" } else { "False" };
     let mut text = format!("{{'descr': '{}', 'fortran_order': {order}, 'shape': ({axes}), }}", number.descr());
     let growth = shape.first().map_or(0, |axis| GROWTH_DIGITS - axis.to_string().len());
-    // NumPy adds a whole unit of padding where none is needed.
+    // NumPy adds a full block of padding even if the header is already aligned.
     let unpadded = 10 + text.len() + growth + 1;
     let padding = growth + ALIGN - unpadded % ALIGN;
     text.extend(core::iter::repeat_n(' ', padding));
     text.push('\n');
-    let length = u16::try_from(text.len()).expect("an array of a few axes has a short header");
+    let length = u16::try_from(text.len()).expect("the header fits in 64 KiB");
     [MAGIC.as_slice(), &[1, 0], &length.to_le_bytes(), text.as_bytes()].concat()
 }

@@ -1,13 +1,13 @@
-//! How files store numbers.
+//! The numeric storage types of input files.
 
 use alloc::format;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A row: name, name in NumPy, type, and the functions for its byte order.
+/// Each row has the variant, its NumPy type string, the Rust type and the byte-order conversions.
 macro_rules! numbers {
     ($($number:ident $descr:literal $type:ty, $from:ident $to:ident;)*) => {
-        /// The type of a stored number. `Big` means big-endian, except for single bytes. Plans contain the index of a variant: add new ones at the end.
+        /// The type of a stored number. `Big` means big-endian, which makes no difference for single bytes.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub enum Number {
             $($number,)*
@@ -16,21 +16,21 @@ macro_rules! numbers {
         impl Number {
             const ALL: &[Number] = &[$(Number::$number,)*];
 
-            /// Size of a number. Units: bytes.
+            /// Returns the size of one number.
             pub fn bytes(self) -> u64 {
                 match self {
                     $(Number::$number => size_of::<$type>() as u64,)*
                 }
             }
 
-            /// The name in NumPy.
+            /// Returns the NumPy type string.
             pub fn descr(self) -> &'static str {
                 match self {
                     $(Number::$number => $descr,)*
                 }
             }
 
-            /// Decodes numbers as doubles. Only integers beyond 2⁵³ are rounded, as NumPy does.
+            /// Decodes numbers as doubles. As in NumPy, integers above 2⁵³ are rounded.
             pub fn decode(self, bytes: &[u8], out: &mut [f64]) {
                 match self {
                     $(Number::$number => {
@@ -41,7 +41,7 @@ macro_rules! numbers {
                 }
             }
 
-            /// Encodes a double as the nearest number of this type.
+            /// Casts a double to this type and encodes it.
             pub fn encode(self, value: f64) -> Vec<u8> {
                 match self {
                     $(Number::$number => (value as $type).$to().into(),)*
@@ -73,7 +73,7 @@ numbers! {
 }
 
 impl Number {
-    /// The type with this name in NumPy. Booleans are read as bytes.
+    /// Parses a NumPy type string. Booleans are read as bytes.
     pub fn of_descr(descr: &str) -> Option<Number> {
         let name = match descr.trim_start_matches(['|', '<', '=', '>']) {
             "b1" | "u1" => "|u1".into(),

@@ -1,7 +1,7 @@
 //! An accumulator that keeps the results of all shards.
 //!
-//! It is for families whose results name blobs: later stages and the reduction read these. A shard that was resumed from a
-//! checkpoint has several results, in the order of its cells.
+//! Used by kinds whose results reference blobs that later stages or the reduction read. A shard that was resumed from a
+//! checkpoint has several results, in cell order.
 
 use crate::encoding::{decode, encode};
 use alloc::boxed::Box;
@@ -10,10 +10,10 @@ use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_projections::adapter::{Accumulator, FinishedStage};
 
-/// Approximate memory of a result besides its own bytes. Units: bytes.
+/// Approximate memory overhead per result.
 pub const ENTRY_BYTES: usize = 48;
 
-/// The results by shard and, for resumed shards, by position.
+/// Results keyed by shard and, for resumed shards, by position.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardResults {
     parts: BTreeMap<(ShardIndex, u32), Vec<u8>>,
@@ -21,7 +21,7 @@ pub struct ShardResults {
 }
 
 impl ShardResults {
-    /// Decodes [`Accumulator::encode`]; `None` for other bytes.
+    /// Decodes the output of [`Accumulator::encode`]. Returns `None` for anything else.
     pub fn decode(bytes: &[u8]) -> Option<ShardResults> {
         let parts: Vec<(ShardIndex, Vec<u8>)> = decode(bytes)?;
         let mut results = ShardResults::default();
@@ -29,15 +29,15 @@ impl ShardResults {
         parts.is_sorted_by_key(|(shard, _)| *shard).then_some(results)
     }
 
-    /// The results of a finished stage.
+    /// Returns the results of a finished stage.
     ///
     /// # Panics
-    /// If the stage has another accumulator.
+    /// If the stage uses a different accumulator type.
     pub fn of(stage: &FinishedStage<'_>) -> ShardResults {
         ShardResults::decode(&stage.accumulator.encode()).expect("this stage keeps its results")
     }
 
-    /// The results in the order of shards.
+    /// Returns the results in shard order.
     pub fn parts(&self) -> impl Iterator<Item = &[u8]> {
         self.parts.values().map(Vec::as_slice)
     }
@@ -60,9 +60,9 @@ impl Accumulator for ShardResults {
     }
 
     fn merge(&mut self, other: &[u8]) {
-        let other = ShardResults::decode(other).expect("merged accumulators are of one stage");
+        let other = ShardResults::decode(other).expect("merged accumulators belong to the same stage");
         let is_spread = other.parts.keys().any(|part| self.parts.contains_key(part));
-        assert!(!is_spread, "the parts of a shard are in one accumulator");
+        assert!(!is_spread, "a shard's results are split across accumulators");
         self.bytes += other.bytes;
         self.parts.extend(other.parts);
     }

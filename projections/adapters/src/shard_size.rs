@@ -1,17 +1,17 @@
-//! How many cells a shard gets where all cells cost about the same.
+//! Chooses the shard size for jobs whose cells all cost about the same.
 
 use forge_event::ShardIndex;
 use forge_projections::adapter::PlanHints;
 use serde::{Deserialize, Serialize};
 
-/// Target run time of a shard. Units: nanoseconds of the cost model.
+/// Target run time per shard, according to the cost model.
 const SHARD_NS: u64 = 1_000_000_000;
-/// Shards are not made shorter than this to give every slot several. Units: nanoseconds of the cost model.
+/// Minimum run time per shard when splitting further to keep all slots busy.
 const SHARD_NS_MIN: u64 = 20_000_000;
 /// Target number of shards per slot, so that slots finish at about the same time.
 const SHARDS_PER_SLOT: u64 = 4;
 
-/// Cells cut into shards of equal size; the last shard may be smaller.
+/// Cells split into shards of equal size; the last shard may be smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EqualShards {
     pub cells: u64,
@@ -24,17 +24,16 @@ impl EqualShards {
         self.cells.div_ceil(self.cells_per_shard)
     }
 
-    /// First cell and number of cells of a shard; `None` past the last shard.
+    /// Returns a shard's first cell and cell count, or `None` if the shard is out of range.
     pub fn range(self, shard: ShardIndex) -> Option<(u64, u64)> {
         let first = self.cells_per_shard.checked_mul(u64::from(shard)).filter(|first| *first < self.cells)?;
         Some((first, self.cells_per_shard.min(self.cells - first)))
     }
 }
 
-/// Cells per shard for `cells` cells that take `cell_ns` each. Unless the client has chosen, shards run for about a second, and every slot
-/// gets several.
+/// Returns the shard size for `cells` cells that take `cell_ns` each: a value in `1..=cells` if `cells` is nonzero.
 ///
-/// Shape: from 1 to `cells`, if there is a cell.
+/// Unless the client set a size, shards run for about a second and every slot gets several.
 pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
     if let Some(chosen) = hints.shard_cells {
         return chosen.clamp(1, cells.max(1));
@@ -45,7 +44,7 @@ pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
     cells.div_ceil(shards(SHARD_NS).max(for_slots).max(1))
 }
 
-/// The largest number below `limit` that `fits`, where 0 fits, and nothing fits beyond the first number that does not.
+/// Returns the largest number below `limit` that `fits`, by binary search. `fits` must be monotonic and hold for 0.
 pub fn largest_fit(limit: u64, fits: impl Fn(u64) -> bool) -> u64 {
     let (mut good, mut bad) = (0, limit);
     while bad - good > 1 {
@@ -64,12 +63,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_takes_a_second_or_an_even_share_of_the_slots() {
+    fn shards_take_a_second_unless_slots_would_idle() {
         let cells_per_shard =
             |cells, cell_ns, slots| cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, slots });
-        assert_eq!(cells_per_shard(10_000_000, 1000, 1), 1_000_000, "ten seconds are ten shards");
-        assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "a second is four shards per slot");
-        assert_eq!(cells_per_shard(10_000, 1000, 64), 10_000, "ten milliseconds are one shard");
+        assert_eq!(cells_per_shard(10_000_000, 1000, 1), 1_000_000, "ten seconds make ten shards");
+        assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "one second makes four shards per slot");
+        assert_eq!(cells_per_shard(10_000, 1000, 64), 10_000, "ten milliseconds make one shard");
         assert_eq!(cells_per_shard(7, u64::MAX, 1), 1);
         assert_eq!(cells_per_shard(7, 0, 0), 7);
     }

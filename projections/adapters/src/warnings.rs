@@ -1,7 +1,7 @@
-//! Problems of an input that can be worked around, as the established tools of the field do.
+//! Recoverable problems in an input, handled the way the domain's established tools handle them.
 //!
-//! A result lists them in `warnings`, with their number and the place of the first one. A spec with `"strict": true` turns them into
-//! errors. Specs and results without either have no such field; only results of `cat_model` always have `warnings`.
+//! A result lists them under `warnings`, each with a count and the location of its first occurrence. With
+//! `"strict": true` in the spec they are errors instead.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -13,22 +13,22 @@ use forge_projections::adapter::Fault;
 struct Kind {
     code: &'static str,
     text: String,
-    /// Number of occurrences, and the place of the first one; `None` for a single remark.
+    /// The number of occurrences and the location of the first. `None` for a one-off warning.
     count: Option<(u64, String)>,
 }
 
-/// The warnings of an input by kind, in the order found.
+/// An input's warnings, grouped by kind, in order of discovery.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Warnings(Vec<Kind>);
 
 impl Warnings {
-    /// Adds a single remark. `code` is the error code under `strict`.
+    /// Adds a one-off warning. `code` is the error code under `strict`.
     pub fn add(&mut self, code: &'static str, text: impl Into<String>) {
         self.0.push(Kind { code, text: text.into(), count: None });
     }
 
-    /// Counts another occurrence. The text becomes "3 nodes without a pressure: interpolated (the first in line 9)": `text` follows the
-    /// number, and `place` is "in line 9".
+    /// Counts an occurrence. The message is "{count} {text} (the first {place})", where `place` is a phrase such as
+    /// "on line 9".
     pub fn count(&mut self, code: &'static str, text: &str, place: impl Display) {
         match self.0.iter_mut().find(|kind| kind.code == code && kind.text == text) {
             Some(Kind { count: Some((count, _)), .. }) => *count += 1,
@@ -41,12 +41,12 @@ impl Warnings {
         self.0.extend(other.0);
     }
 
-    /// The sentences for the result, one for each kind.
+    /// Returns one message per kind of warning, for the result.
     pub fn texts(&self) -> Vec<String> {
         self.faults().map(|fault| fault.detail).collect()
     }
 
-    /// The errors under `strict`, one for each kind.
+    /// Returns one error per kind of warning, for `strict` jobs.
     pub fn faults(&self) -> impl Iterator<Item = Fault> + '_ {
         self.0.iter().map(|kind| match &kind.count {
             None => Fault::new(kind.code, &*kind.text),
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_of_a_kind_are_counted_and_the_first_is_placed() {
+    fn warnings_are_counted_with_their_first_location() {
         let mut warnings = Warnings::default();
         (7..10).for_each(|line| {
-            warnings.count("no-wind", "nodes without a wind: left out", format_args!("in line {line}"))
+            warnings.count("no-wind", "points without wind speed were skipped", format_args!("in line {line}"))
         });
         warnings.add("odd", "the file is \"odd\"");
         let texts = warnings.texts();
-        assert_eq!(texts, ["3 nodes without a wind: left out (the first in line 7)", "the file is \"odd\""]);
+        assert_eq!(texts, ["3 points without wind speed were skipped (the first in line 7)", "the file is \"odd\""]);
         assert_eq!(warnings.faults().map(|fault| fault.code).collect::<Vec<_>>(), ["no-wind", "odd"]);
     }
 }

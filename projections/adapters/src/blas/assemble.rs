@@ -1,4 +1,4 @@
-//! Streams tiles into one output array.
+//! Streams computed tiles into a single output array.
 
 use super::grid::{Grid, length};
 use super::payload::TileResult;
@@ -9,20 +9,22 @@ use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// Rows held in memory at a time. Units: bytes.
-const HELD_BYTES: u64 = 8 << 20;
+/// Buffer size for output rows.
+const BUFFER_BYTES: u64 = 8 << 20;
 
-/// Tiles side by side.
+/// A row of tiles.
 pub struct Band {
     pub height: u64,
-    /// The blob and the columns of each tile.
+    /// Each tile's blob and column range.
     pub tiles: Vec<(Digest, Range<u64>)>,
 }
 
-/// Stores bands below each other as `numpy.save` would write them. `complete` gets some rows and the index of the first.
+/// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size.
+///
+/// `complete` post-processes each chunk of rows, given the index of its first row.
 ///
 /// # Errors
-/// A blob cannot be read or stored.
+/// If a blob cannot be read or stored.
 pub fn store(
     dtype: Dtype,
     shape: &[u64],
@@ -32,7 +34,7 @@ pub fn store(
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
     let (entry, line) = (dtype.bytes(), (cols * dtype.bytes()) as usize);
-    let held = (HELD_BYTES / line as u64).max(1);
+    let held = (BUFFER_BYTES / line as u64).max(1);
     let mut above = 0;
     let complete = &complete;
     let rows = bands.flat_map(|Band { height, tiles }| {
@@ -57,9 +59,7 @@ pub fn store(
     Header::c_order(dtype, shape).store(rows, blobs)
 }
 
-/// Stores a product.
-///
-/// Shape: `parts` in the order of the tiles.
+/// Stores a matrix product. `parts` must be in tile order.
 ///
 /// # Errors
 /// See [`store`].
@@ -74,13 +74,13 @@ pub fn product(grid: &Grid, parts: &[TileResult], shape: &[u64], blobs: &dyn Blo
     store(grid.dtype, shape, grid.cols, bands, complete, blobs)
 }
 
-/// Fills the entries above the diagonal in the rows from `from` on with their mirror images.
+/// Fills the upper triangle of the rows starting at `from` by mirroring the lower triangle.
 fn mirror(grid: &Grid, parts: &[TileResult], from: u64, out: &mut [u8], blobs: &dyn Blobs) -> Result<(), Fault> {
     let entry = grid.dtype.bytes() as usize;
     let line = grid.cols as usize * entry;
     let to = from + (out.len() / line) as u64;
     for below in from + 1..grid.rows {
-        // Entries (below, from..to) left of the diagonal, tile by tile.
+        // Copy entries (below, from..to) of the strict lower triangle, one tile at a time.
         let mut at = from;
         let end = to.min(below);
         while at < end {

@@ -1,8 +1,8 @@
-//! Plan of a Cholesky factorisation, `A = L·Lᵀ`, by columns of square tiles.
+//! Plans a tiled, left-looking Cholesky factorization `A = L·Lᵀ`.
 //!
-//! Each column takes two stages: the diagonal tile, then the tiles below it. An entry starts as `s = a_ij`, then `s =
-//! RN(s - RN(l_ik·l_jk))` for `k` ascending; it is `RN(s / l_jj)`, or `RN(√s)` on the diagonal. The order never
-//! depends on tiles. Only the lower triangle of A is read.
+//! Each column of tiles takes two stages: the diagonal tile, then the tiles below it. An entry starts as `s = a_ij`, is
+//! updated as `s = RN(s - RN(l_ik·l_jk))` for ascending `k`, and finishes as `RN(s / l_jj)`, or `RN(√s)` on the
+//! diagonal. This order is independent of the tiling. Only the lower triangle of A is read.
 
 use super::assemble::{self, Band};
 use super::grid::length;
@@ -20,11 +20,11 @@ use forge_projections::adapter::{Blobs, Fault, FinishedStage};
 use forge_projections::price::ShardCosts;
 use serde::{Deserialize, Serialize};
 
-/// Most tiles along the diagonal. A plan lists up to 32 × 32 earlier tiles inline.
+/// Maximum number of tiles along the diagonal. A plan lists up to 32 × 32 finished tiles inline.
 pub const TILES_ACROSS_MAX: u64 = 64;
 /// Target number of tiles along the diagonal.
 const TILES_ACROSS: u64 = 16;
-/// Shortest and longest side that the planner chooses.
+/// Minimum and maximum tile size chosen by the planner.
 const SIDES: [u64; 2] = [64, 2048];
 const TILE_ENTRIES_MAX: u64 = super::grid::TILE_ENTRIES_MAX;
 
@@ -35,30 +35,30 @@ pub struct CholeskyStage {
     a: MatrixView,
     pub order: u64,
     side: u64,
-    /// Index of the column of tiles.
+    /// Index of the tile column.
     col: u64,
-    /// Finished tiles left of this column, row by row, from row `col` on.
+    /// Finished tiles to the left of this column, in row-major order starting at row `col`.
     left: Vec<Digest>,
     /// The column's diagonal tile; `None` if this stage computes it.
     diagonal: Option<Digest>,
 }
 
 impl CholeskyStage {
-    /// Plans the stage after `done`.
+    /// Plans the stage that follows `done`.
     ///
     /// # Errors
-    /// `too-many-tiles`, `tile-too-large`.
+    /// `too-many-tiles` or `tile-too-large`.
     pub fn next(spec: &Spec, operands: Operands, done: &[FinishedStage<'_>]) -> Result<CholeskyStage, Fault> {
         let order = operands.rows;
         let chosen = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
         let side = spec.tile.map_or(chosen.max(order.div_ceil(TILES_ACROSS_MAX)), |tile| tile[0]).min(order);
         if side.saturating_mul(side) > TILE_ENTRIES_MAX {
-            let detail = format!("tiles of {side} by {side}; one has at most {TILE_ENTRIES_MAX} entries");
+            let detail = format!("a {side}×{side} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new("tile-too-large", detail));
         }
         if order.div_ceil(side) > TILES_ACROSS_MAX {
-            let detail = format!("tiles of {side} give {} along the diagonal", order.div_ceil(side));
-            return Err(Fault::new("too-many-tiles", format!("{detail}; at most {TILES_ACROSS_MAX}")));
+            let detail = format!("tile size {side} yields {} tiles along the diagonal", order.div_ceil(side));
+            return Err(Fault::new("too-many-tiles", format!("{detail}; the limit is {TILES_ACROSS_MAX}")));
         }
         let tiles = Tiles::of(done);
         let col = done.len() as u64 / 2;
@@ -79,7 +79,7 @@ impl CholeskyStage {
         if self.diagonal.is_some() { self.tiles_across() - self.col - 1 } else { 1 }
     }
 
-    /// Number of stages of the whole factorisation.
+    /// Number of stages in the whole factorization.
     pub fn stage_count(&self) -> u32 {
         u32::try_from(2 * self.tiles_across() - 1).unwrap_or(u32::MAX)
     }
@@ -88,7 +88,7 @@ impl CholeskyStage {
         self.col + 1 == self.tiles_across()
     }
 
-    /// The payload's data for a tile.
+    /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> FactorTile {
         let of_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();
         let below = if self.diagonal.is_some() { index + 1 } else { 0 };
@@ -106,26 +106,24 @@ impl CholeskyStage {
         }
     }
 
-    /// Whether the result has the index and shape of this tile.
+    /// Returns whether `result` has the index and shape of this tile.
     pub fn accepts(&self, index: u64, result: &TileResult) -> bool {
         let work = self.work(index);
         result.fits(index, length(&work.range(work.row)), length(&work.range(work.col)), self.dtype)
     }
 
-    /// Rows and columns of tiles that are not at an edge.
+    /// Shape of a full tile. Edge tiles may be smaller.
     pub fn tile_shape(&self) -> [u64; 2] {
         [self.side; 2]
     }
 
-    /// Estimated time of a tile. Units: nanoseconds.
+    /// Estimated run time per tile.
     pub fn tile_cost_ns(&self) -> u64 {
         let products = self.side * self.side * (self.side * (self.col + 1) + 16);
         products.saturating_mul(super::grid::PRODUCT_PS) / 1000
     }
-}
 
-impl CholeskyStage {
-    /// Cost of each tile: an entry in column `j` is a sum of `j` products.
+    /// Returns the cost of each tile. An entry in column `j` is a sum of `j` products.
     pub fn costs(&self) -> ShardCosts {
         let range = |tile: u64| tile * self.side..((tile + 1) * self.side).min(self.order);
         let rows = if self.diagonal.is_some() { self.col + 1..self.tiles_across() } else { self.col..self.col + 1 };
@@ -137,7 +135,7 @@ impl CholeskyStage {
     }
 }
 
-/// Finished tiles by stage.
+/// Finished tiles, indexed by stage.
 struct Tiles(Vec<Vec<Digest>>);
 
 impl Tiles {
@@ -154,10 +152,10 @@ impl Tiles {
     }
 }
 
-/// Stores L as `numpy.save` would write it, with zeros above the diagonal.
+/// Stores L as a `.npy` blob, with zeros above the diagonal.
 ///
 /// # Errors
-/// A blob cannot be read or stored.
+/// If a blob cannot be read or stored.
 pub fn factor(last: &CholeskyStage, done: &[FinishedStage<'_>], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
     let tiles = Tiles::of(done);
     let range = |at: u64| at * last.side..((at + 1) * last.side).min(last.order);

@@ -1,4 +1,4 @@
-//! A tile of a Cholesky factor: the data it depends on, and its check.
+//! Reads the inputs of a Cholesky tile and checks a computed tile.
 
 use super::freivalds::{self, Equation};
 use super::payload::{FactorTile, TileResult};
@@ -14,7 +14,7 @@ use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
 impl FactorTile {
-    /// Matrix indices covered by a row or column of tiles.
+    /// Returns the matrix indices covered by tile row or column `at`.
     pub fn range(&self, at: u64) -> Range<u64> {
         (at * self.side).min(self.order)..((at + 1) * self.side).min(self.order)
     }
@@ -23,23 +23,23 @@ impl FactorTile {
         self.row == self.col
     }
 
-    /// Length of the sums that come from earlier columns of tiles.
+    /// Inner dimension of the update from earlier tile columns.
     pub fn inner(&self) -> u64 {
         self.col * self.side
     }
 
-    /// Entries of A in this tile, with the lower triangle mirrored.
+    /// Reads this tile of A, mirroring the lower triangle.
     pub fn entries<T: Real, E>(&self, read: Read<'_, E>) -> Result<Vec<T>, E> {
         self.a.symmetric(0, self.range(self.row), self.range(self.col), read)
     }
 
-    /// Columns `inner` of the factor's rows in this tile.
+    /// Reads columns `inner` of L, for this tile's rows.
     pub fn left<T: Real, E>(&self, inner: Range<u64>, read: Read<'_, E>) -> Result<Vec<T>, E> {
         let rows = self.range(self.row);
         tile_columns(&self.left, self.side, rows.end - rows.start, inner, read)
     }
 
-    /// Columns `inner` of the factor's rows in the diagonal tile, transposed.
+    /// Reads columns `inner` of L, for the diagonal tile's rows, and transposes them.
     pub fn above_transposed<T: Real, E>(&self, inner: Range<u64>, read: Read<'_, E>) -> Result<Vec<T>, E> {
         let cols = self.range(self.col);
         let above = if self.is_diagonal() { &self.left } else { &self.above };
@@ -47,7 +47,7 @@ impl FactorTile {
         Ok(transposed(&rows, (inner.end - inner.start) as usize))
     }
 
-    /// The column's diagonal tile; empty if this is it.
+    /// Reads the column's diagonal tile. Returns an empty vector if this is the diagonal tile.
     pub fn diagonal<T: Real, E>(&self, read: Read<'_, E>) -> Result<Vec<T>, E> {
         let cols = self.range(self.col);
         let width = cols.end - cols.start;
@@ -58,7 +58,7 @@ impl FactorTile {
     }
 }
 
-/// Columns `inner` of a row of square tiles.
+/// Reads columns `inner` from a row of square tiles.
 fn tile_columns<T: Real, E>(
     tiles: &[Digest],
     side: u64,
@@ -94,10 +94,10 @@ pub fn negated<T: Real>(mut matrix: Vec<T>) -> Vec<T> {
     matrix
 }
 
-/// Checks a tile; returns a bit for each failed check.
+/// Checks a tile and returns a bit mask of the failed checks.
 ///
 /// # Errors
-/// A blob cannot be read. That does not mean that the result is wrong.
+/// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn check<T: Real>(work: &FactorTile, result: &TileResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let Some(tile) = tile::<T>(result, blobs)? else { return Ok(CHECK_LENGTH) };
     let (height, width) = (result.rows as usize, result.cols as usize);
@@ -111,12 +111,12 @@ pub fn check<T: Real>(work: &FactorTile, result: &TileResult, blobs: &dyn Blobs)
     let entries: Vec<T> = work.entries(&mut { read })?;
     let diagonal = work.diagonal::<T, Fault>(&mut { read })?;
     let above = transposed(if on_diagonal { &tile } else { &diagonal }, width);
-    // The inner axis ends with the columns of this tile.
+    // The inner dimension extends through this tile's own columns.
     let inner = work.inner();
     let left = |piece: Range<u64>| {
         let own = columns(&tile, width, piece.start.max(inner) - inner..piece.end.max(inner) - inner);
         let before = work.left(piece.start.min(inner)..piece.end.min(inner), &mut { read })?;
-        Ok(beside(&before, &own, height))
+        Ok(hstack(&before, &own, height))
     };
     let right = |piece: Range<u64>| {
         let mut rows: Vec<T> = work.above_transposed(piece.start.min(inner)..piece.end.min(inner), &mut { read })?;
@@ -134,7 +134,7 @@ pub fn check<T: Real>(work: &FactorTile, result: &TileResult, blobs: &dyn Blobs)
         beta: 0.0,
         c: &[],
         target: &entries,
-        // An underflow in a quotient is multiplied by the divisor again.
+        // The residual multiplies a quotient's underflow error by the divisor.
         underflow_factor: (0..width).map(|at| above[at * width + at].to_f64().abs()).fold(1.0, f64::max),
     };
     let mut rng = CheckRng::new(&result.blob, result.tile, 0);
@@ -143,7 +143,7 @@ pub fn check<T: Real>(work: &FactorTile, result: &TileResult, blobs: &dyn Blobs)
         return Ok(CHECK_RESIDUAL);
     }
     let chosen = EntriesToRecompute::new(&found, &tile, width, inner + width as u64, &mut rng);
-    // Recomputes each entry from the other entries of the tile.
+    // Recompute each entry from the tile's other entries.
     let finish = |row: usize, col: usize, mut sum: T| {
         if on_diagonal && col > row {
             return T::ZERO;
@@ -165,8 +165,8 @@ fn columns<T: Real>(matrix: &[T], width: usize, cols: Range<u64>) -> Vec<T> {
     matrix.chunks_exact(width).flat_map(|row| &row[cols.clone()]).copied().collect()
 }
 
-/// Two matrices of `rows` rows, side by side.
-fn beside<T: Real>(left: &[T], right: &[T], rows: usize) -> Vec<T> {
+/// Concatenates two matrices with `rows` rows horizontally.
+fn hstack<T: Real>(left: &[T], right: &[T], rows: usize) -> Vec<T> {
     let (a, b) = (left.len() / rows, right.len() / rows);
     let row = |row: usize| left[row * a..(row + 1) * a].iter().chain(&right[row * b..(row + 1) * b]);
     (0..rows).flat_map(row).copied().collect()

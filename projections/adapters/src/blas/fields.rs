@@ -9,27 +9,27 @@ pub fn describe() -> Kind {
     let blob = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
     Kind {
         name: "blas",
-        summary: "Operations on large matrices in `.npy` blobs:\n\n\
+        summary: "Dense linear algebra on matrices stored as `.npy` blobs:\n\n\
             | `op` | result |\n|---|---|\n\
             | `gemm` | alpha·A·B + beta·C |\n\
             | `syrk` | alpha·A·Aᵀ + beta·C |\n\
             | `gemv` | alpha·A·b + beta·c, where `B` and `C` are vectors |\n\
-            | `gemm_batched` | `gemm` for each item of the first of three axes |\n\
+            | `gemm_batched` | `gemm` on 3-D arrays, batched along the first axis |\n\
             | `cholesky` | the lower triangular L with A = L·Lᵀ |",
         fields: vec![
-            required("op", Type::Enum(&OPS), "The operation."),
-            required("dtype", Type::Enum(&DTYPES), "Type of the entries, and of the arithmetic."),
-            with_default("transA", Type::Boolean, false, "Transposes A. Not for `cholesky`."),
-            with_default("transB", Type::Boolean, false, "Transposes B. For `gemm` and `gemm_batched`."),
-            with_default("alpha", number(), 1.0, "Factor of the product. Not for `cholesky`."),
-            with_default("beta", number(), 0.0, "Factor of C. Not for `cholesky`."),
+            required("op", Type::Enum(&OPS), "The operation to perform."),
+            required("dtype", Type::Enum(&DTYPES), "Precision of the output and of all arithmetic."),
+            with_default("transA", Type::Boolean, false, "Transpose A. Not valid for `cholesky`."),
+            with_default("transB", Type::Boolean, false, "Transpose B. Only valid for `gemm` and `gemm_batched`."),
+            with_default("alpha", number(), 1.0, "Scalar multiplier of the product. Not valid for `cholesky`."),
+            with_default("beta", number(), 0.0, "Scalar multiplier of C. Not valid for `cholesky`."),
             required("A", Type::Blob, "First matrix."),
-            optional("B", Type::Blob, "Second matrix or vector. Required for `gemm`, `gemm_batched` and `gemv`, else not allowed."),
-            optional("C", Type::Blob, "Matrix or vector that is added. Required if `beta` is not 0."),
+            optional("B", Type::Blob, "Second matrix or vector. Required for `gemm`, `gemm_batched` and `gemv`; not valid otherwise."),
+            optional("C", Type::Blob, "Matrix or vector to add. Required if `beta` is nonzero."),
             optional(
                 "tile",
                 list(Type::Integer(1..=TILE_SIDE_MAX), 2..=2),
-                "Rows and columns that one shard computes. Without it the hub chooses. Changes the plan, never the result.",
+                "Height and width of the tile that each shard computes. Chosen automatically by default. Affects the plan, never the result.",
             )
             .unit("entries"),
         ],

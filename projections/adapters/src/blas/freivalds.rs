@@ -1,12 +1,12 @@
 //! Freivalds' probabilistic check of a matrix product.
 //!
-//! Multiplies the tile and its factors by random vectors of ±1 and compares `C·x` with `A·(B·x)`, both summed in f64.
-//! A residual beyond the rigorous rounding bound proves the tile wrong. One that is merely unlikely makes its row
-//! suspicious; [`super::recompute`] then decides exactly. The statistical bound alone must never reject a tile:
-//! correct results for constant or all-positive data exceed it.
+//! Multiplies the tile and its factors by random ±1 vectors and compares `C·x` with `A·(B·x)`, both accumulated in f64.
+//! A residual above the worst-case rounding error bound proves the tile wrong. A residual that exceeds only the
+//! probabilistic bound marks its row as suspicious, and [`super::recompute`] then decides exactly. The probabilistic
+//! bound alone must never reject a tile, because correct results for constant or all-positive data exceed it.
 //!
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3; N.
-//! Higham and T. Mary 2019 for the statistical bound.
+//! Higham and T. Mary 2019 for the probabilistic bound.
 
 use super::gemm::{Gemm, ReferenceGemm, inner_blocks};
 use super::real::Real;
@@ -16,13 +16,13 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_projections::adapter::Fault;
 
-/// Number of vectors. A row whose error is four times the threshold passes one vector with probability at most
-/// 0.8125, and all of them with 1.3e-3. A single wrong entry shows in each.
+/// Number of random vectors. A row whose error is four times the threshold passes one trial with probability at most
+/// 0.8125, and all trials with probability at most 1.3e-3. A single wrong entry is visible in every trial.
 pub const TRIALS: usize = 32;
-/// Multiple of the statistical bound above which a row is suspicious.
+/// Multiple of the probabilistic bound above which a row is suspicious.
 const SUSPICIOUS: f64 = 8.0;
 
-/// Reads a factor for a range of the inner axis, in row-major order.
+/// Reads the panel of a factor for a range of the inner dimension, in row-major order.
 pub type Panel<'a, T> = &'a mut dyn FnMut(Range<u64>) -> Result<Vec<T>, Fault>;
 
 /// The equation `target = alpha·left·right + beta·c` to be checked.
@@ -38,23 +38,23 @@ pub struct Equation<'a, T> {
     pub beta: f64,
     pub c: &'a [T],
     pub target: &'a [T],
-    /// Largest factor by which an underflow error is multiplied on its way into a residual, at least 1.
+    /// Maximum amplification of an underflow error in the residual. At least 1.
     pub underflow_factor: f64,
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct FreivaldsResult {
-    /// A residual cannot be explained by rounding.
+    /// Whether some residual exceeds the worst-case rounding error.
     pub wrong: bool,
-    /// Rows with NaN or infinities, about which the check says nothing.
+    /// Rows with NaN or infinities, for which the check is inconclusive.
     pub non_finite_rows: Vec<usize>,
-    /// Columns of the right factor with NaN or infinities, which are left out.
+    /// Columns of the right factor with NaN or infinities, which are excluded from the check.
     pub non_finite_cols: Vec<usize>,
-    /// Rows with an unlikely residual, the least likely first.
+    /// Rows with an improbably large residual, worst first.
     pub suspicious_rows: Vec<usize>,
 }
 
-/// For each row: products with the vectors, sum of magnitudes, sum of squares.
+/// Per-row products with the random vectors, 1-norms and squared 2-norms.
 #[derive(Clone)]
 struct Sums {
     products: Vec<f64>,
@@ -67,7 +67,7 @@ impl Sums {
         Sums { products: vec![0.0; rows * TRIALS], absolute: vec![0.0; rows], squares: vec![0.0; rows] }
     }
 
-    /// Sums of `matrix · x`. Excluded columns count as zeros.
+    /// Computes the sums for `matrix · x`, treating excluded columns as zero.
     fn of<T: Real>(matrix: &[T], excluded: &[bool], x: &[f64]) -> Sums {
         let cols = excluded.len();
         let rows = matrix.len() / cols;
@@ -99,13 +99,13 @@ impl Sums {
 /// Runs the check.
 ///
 /// # Errors
-/// A panel cannot be read.
+/// If a panel cannot be read.
 pub fn run<T: Real>(equation: &mut Equation<'_, T>, rng: &mut CheckRng) -> Result<FreivaldsResult, Fault> {
     let (rows, cols) = (equation.rows, equation.cols);
     let signs: Vec<u32> = (0..cols).map(|_| rng.next_u32()).collect();
     let mut excluded = vec![false; cols];
     let (product, x) = loop {
-        // Leave out columns with NaN or infinities: 0 · infinity is NaN.
+        // Exclude non-finite columns, since 0 · ∞ is NaN.
         let sign = |col: usize, trial: usize| match (excluded[col], signs[col] >> trial & 1) {
             (true, _) => 0.0,
             (false, 0) => 1.0,
@@ -160,14 +160,14 @@ pub fn run<T: Real>(equation: &mut Equation<'_, T>, rng: &mut CheckRng) -> Resul
     Ok(found)
 }
 
-/// Largest residual of a correct row: rounding of the tile in its type, rounding of this check in f64, and underflow.
-/// `size` is the row's `|alpha| |A| |B| 1 + |beta| |C| 1`, `tile` its `|T| 1`.
+/// Bounds the residual of a correct row: rounding in the tile's dtype, rounding of this check in f64, and underflow.
+/// `size` is the row's entry of `|alpha| |A| |B| 1 + |beta| |C| 1`, and `tile` its entry of `|T| 1`.
 fn rounding_bound<T: Real>(equation: &Equation<'_, T>, size: f64, tile: f64) -> f64 {
     let gamma = |count: f64, unit: f64| count * unit / (1.0 - count * unit);
     let (inner, cols) = (equation.inner as f64, equation.cols as f64);
     let in_tile = gamma(inner + 4.0, T::UNIT_ROUNDOFF) * size;
     let in_check = gamma(inner + cols + 16.0, f64::UNIT_ROUNDOFF) * (size + tile);
     let underflow = T::SMALLEST * cols * (inner + 4.0) * (2.0 + equation.underflow_factor);
-    // The bound itself is rounded as well.
+    // Allow for rounding in the bound itself.
     1.001 * (in_tile + in_check + underflow)
 }

@@ -5,31 +5,31 @@ use core::ops::Range;
 
 /// Matrix multiplication, `acc += a·b`.
 ///
-/// Invariant: `acc[r][c] = RN(acc[r][c] + RN(a[r][l]·b[l][c]))` for `l` ascending, each operation rounded on its own,
-/// never fused. The bits then depend neither on blocking nor on vector instructions.
+/// Implementations must compute `acc[r][c] = RN(acc[r][c] + RN(a[r][l]·b[l][c]))` for ascending `l`, without fused
+/// multiply-add. The result is then bit-identical regardless of blocking and SIMD width.
 pub trait Gemm {
-    /// Shape: `[rows, inner, cols]`; `a` is rows × inner, `b` inner × cols, `acc` rows × cols, all in row-major
-    /// order.
+    /// `shape` is `[rows, inner, cols]`. `a` is rows × inner, `b` is inner × cols and `acc` is rows × cols, all
+    /// row-major.
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]);
     /// See [`Gemm::f64`].
     fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]);
 }
 
-/// Plain loops. Every faster implementation must give the same bits.
+/// The naive triple loop. Optimized implementations must match it bit for bit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReferenceGemm;
 
 impl Gemm for ReferenceGemm {
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]) {
-        plain(shape, a, b, acc);
+        naive(shape, a, b, acc);
     }
 
     fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]) {
-        plain(shape, a, b, acc);
+        naive(shape, a, b, acc);
     }
 }
 
-fn plain<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T]) {
+fn naive<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T]) {
     if inner == 0 || cols == 0 {
         return;
     }
@@ -42,9 +42,7 @@ fn plain<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T])
     }
 }
 
-/// Splits the inner axis, so that a block takes milliseconds and its panels a few megabytes.
-///
-/// Invariant: ascending, disjoint, covering `0..inner`.
+/// Partitions `0..inner` into ascending blocks that take milliseconds to multiply and have panels of a few megabytes.
 pub fn inner_blocks(rows: u64, cols: u64, inner: u64) -> impl Iterator<Item = Range<u64>> {
     const PRODUCTS: u64 = 1 << 27;
     const PANEL_ENTRIES: u64 = 1 << 23;

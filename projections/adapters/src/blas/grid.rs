@@ -1,4 +1,4 @@
-//! Divides the output of a matrix product into tiles. Used by all operations except `cholesky`.
+//! Tiles the output of a matrix product. Used by every operation except `cholesky`.
 
 use super::payload::{ProductTile, TileResult};
 use super::real::{Real, Scaling};
@@ -14,31 +14,31 @@ use serde::{Deserialize, Serialize};
 
 pub const TILES_MAX: u64 = 65_536;
 pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
-/// Target size of a shard: about a second on one core. Units: multiplications.
+/// Target number of multiplications per shard: about one second on one core.
 const SHARD_PRODUCTS: u64 = 10_000_000_000;
-/// Longest side of a tile that the planner chooses.
+/// Maximum tile size chosen by the planner.
 const SIDE_MAX: u64 = 2048;
-/// Longest single-column tile that the planner chooses.
+/// Maximum height of a single-column tile chosen by the planner.
 const COLUMN_MAX: u64 = 1 << 18;
-/// The planner makes no smaller tiles to occupy more agents.
+/// The planner does not shrink tiles below this size to occupy more agents.
 const SIDE_MIN: u64 = 128;
 /// Target number of tiles per slot.
-const TILES_A_SLOT: u64 = 4;
-/// Time of a multiply-add on one core with 256-bit vectors. Units: picoseconds.
+const TILES_PER_SLOT: u64 = 4;
+/// Picoseconds per multiply-add on one core with 256-bit SIMD.
 pub const PRODUCT_PS: u64 = 60;
 
-/// A batch of products, divided into tiles. Small products are grouped instead, several per tile.
+/// The tiling of a batch of products. Small products are grouped, several to a tile.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grid {
     pub dtype: Dtype,
-    /// Bits of an f64, which is rounded to `dtype` before use.
+    /// The bit pattern of an f64, rounded to `dtype` before use. Likewise `beta`.
     pub alpha: u64,
     pub beta: u64,
     pub inner: u64,
     pub a: MatrixView,
     pub b: MatrixView,
     pub c: Option<MatrixView>,
-    /// Compute only tiles that touch the lower triangle, and read C only there.
+    /// Whether to compute only the tiles that intersect the lower triangle, and read only that triangle of C.
     pub lower_only: bool,
     pub products: u64,
     pub rows: u64,
@@ -58,16 +58,16 @@ pub struct Tile {
 }
 
 impl Grid {
-    /// Chooses tiles, unless the spec gives their size.
+    /// Tiles the output, choosing a tile size unless the spec sets one.
     ///
     /// # Errors
-    /// `too-many-tiles`, `tile-too-large`.
+    /// `too-many-tiles` or `tile-too-large`.
     pub fn new(spec: &Spec, operands: Operands, slots: u32) -> Result<Grid, Fault> {
         let Operands { products, rows, cols, inner, a, b, c } = operands;
-        let [tile_rows, tile_cols] = spec.tile.unwrap_or_else(|| chosen_tile(products, rows, cols, inner, slots));
+        let [tile_rows, tile_cols] = spec.tile.unwrap_or_else(|| choose_tile(products, rows, cols, inner, slots));
         let (tile_rows, tile_cols) = (tile_rows.min(rows), tile_cols.min(cols));
         let whole = tile_rows == rows && tile_cols == cols;
-        let products_per_tile = if whole { chosen_run(products, rows * cols, inner, slots) } else { 1 };
+        let products_per_tile = if whole { choose_group_size(products, rows * cols, inner, slots) } else { 1 };
         let (alpha, beta) = (spec.alpha.to_bits(), spec.beta.to_bits());
         let (dtype, lower_only) = (spec.dtype, spec.op == Op::Syrk);
         let c = c.filter(|_| spec.beta != 0.0);
@@ -89,19 +89,19 @@ impl Grid {
         };
         let entries = tile_rows.saturating_mul(tile_cols);
         if entries > TILE_ENTRIES_MAX {
-            let detail = format!("tiles of {tile_rows} by {tile_cols}; one has at most {TILE_ENTRIES_MAX} entries");
+            let detail = format!("a {tile_rows}×{tile_cols} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new("tile-too-large", detail));
         }
         let [runs, down, across] = grid.counts();
         let count = runs.checked_mul(down).and_then(|tiles| tiles.checked_mul(across));
         if count.is_none_or(|count| count > TILES_MAX) {
-            let detail = format!("tiles of {tile_rows} by {tile_cols} give more than {TILES_MAX} of them");
+            let detail = format!("tile size {tile_rows}×{tile_cols} exceeds the limit of {TILES_MAX} tiles");
             return Err(Fault::new("too-many-tiles", detail));
         }
         Ok(grid)
     }
 
-    /// Groups of products, tiles per column, tiles per row.
+    /// Returns the number of product groups, tile rows and tile columns.
     fn counts(&self) -> [u64; 3] {
         [
             self.products.div_ceil(self.products_per_tile),
@@ -110,7 +110,7 @@ impl Grid {
         ]
     }
 
-    /// Number of tiles in a row of tiles.
+    /// Number of tiles in tile row `down`.
     fn tiles_in_band(&self, down: u64) -> u64 {
         match self.lower_only {
             true => ((down + 1) * self.tile_rows).min(self.rows).div_ceil(self.tile_cols),
@@ -126,8 +126,8 @@ impl Grid {
         }
     }
 
-    /// First tile and number of tiles of each row of tiles. Tiles are numbered along rows, so consecutive shards
-    /// reuse a cached panel of A.
+    /// Yields the first tile and the tile count of each tile row. Tiles are numbered in row-major order so that
+    /// consecutive shards reuse a cached panel of A.
     pub fn tile_bands(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let [runs, down, _] = self.counts();
         let mut first = 0;
@@ -138,16 +138,16 @@ impl Grid {
         })
     }
 
-    /// Index of the tile that holds an entry of the lower triangle.
+    /// Returns the index of the tile that contains an entry of the lower triangle.
     pub fn lower_tile(&self, row: u64, col: u64) -> u64 {
         let down = row / self.tile_rows;
         (0..down).map(|down| self.tiles_in_band(down)).sum::<u64>() + col / self.tile_cols
     }
 
-    /// Position of a tile.
+    /// Returns the position of tile `index`.
     ///
     /// # Panics
-    /// If `index` is too large.
+    /// If `index` is out of range.
     pub fn tile(&self, index: u64) -> Tile {
         let [_, down_count, _] = self.counts();
         let (band, across) = match self.lower_only {
@@ -169,12 +169,12 @@ impl Grid {
         };
         assert!(
             !tile.products.is_empty() && !tile.rows.is_empty() && !tile.cols.is_empty(),
-            "there is no tile {index}"
+            "tile {index} is out of range"
         );
         tile
     }
 
-    /// The payload's data for a tile.
+    /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> ProductTile {
         let Tile { products, rows, cols } = self.tile(index);
         ProductTile {
@@ -193,26 +193,24 @@ impl Grid {
         }
     }
 
-    /// Whether the result has the index and shape of this tile.
+    /// Returns whether `result` has the index and shape of this tile.
     pub fn accepts(&self, index: u64, result: &TileResult) -> bool {
         let Tile { products, rows, cols } = self.tile(index);
         let rows = (products.end - products.start) * (rows.end - rows.start);
         result.fits(index, rows, cols.end - cols.start, self.dtype)
     }
 
-    /// Rows and columns of tiles that are not at an edge.
+    /// Shape of a full tile. Edge tiles may be smaller.
     pub fn tile_shape(&self) -> [u64; 2] {
         [self.tile_rows, self.tile_cols]
     }
 
-    /// Estimated time of a tile. Units: nanoseconds.
+    /// Estimated run time per tile.
     pub fn tile_cost_ns(&self) -> u64 {
         cost_ns(self.products_per_tile * self.tile_rows * self.tile_cols, self.inner + 16)
     }
-}
 
-impl Grid {
-    /// Cost of each tile. Of a symmetric output, only entries on and below the diagonal count.
+    /// Returns the cost of each tile. For a symmetric output, only the lower triangle counts.
     pub fn costs(&self) -> ShardCosts {
         let [runs, down, _] = self.counts();
         let cut = |at: u64, length: u64, end: u64| (at * length).min(end)..((at + 1) * length).min(end);
@@ -241,31 +239,31 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     }
 }
 
-/// Time of `entries` sums of `products` terms. Units: nanoseconds.
+/// Estimated time to compute `entries` dot products of length `products`.
 pub fn cost_ns(entries: u64, products: u64) -> u64 {
     let picoseconds = u128::from(entries) * u128::from(products) * u128::from(PRODUCT_PS);
     u64::try_from(picoseconds / 1000).unwrap_or(u64::MAX)
 }
 
 impl ProductTile {
-    /// `alpha` and `beta` in the job's type.
+    /// Returns `alpha` and `beta` rounded to the job's dtype.
     pub fn scaling<T: Real>(&self) -> Scaling<T> {
         let scalar = |bits| T::from_f64(f64::from_bits(bits));
         Scaling { alpha: scalar(self.alpha), beta: scalar(self.beta) }
     }
 }
 
-/// Square tiles of about a second, smaller ones if there are many slots.
-fn chosen_tile(products: u64, rows: u64, cols: u64, inner: u64, slots: u32) -> [u64; 2] {
+/// Chooses square tiles that take about a second, or smaller ones if there are many slots.
+fn choose_tile(products: u64, rows: u64, cols: u64, inner: u64, slots: u32) -> [u64; 2] {
     let entries = (SHARD_PRODUCTS / inner.max(1)).clamp(SIDE_MIN * SIDE_MIN, SIDE_MAX * SIDE_MAX);
     let mut side = entries.isqrt().next_multiple_of(64).min(SIDE_MAX);
     if cols == 1 {
-        // A matrix-vector product is limited by reading A: use 64 MiB of it per tile.
+        // A matrix-vector product is bound by reading A, so size tiles to read 64 MiB of it.
         let side = (TILE_ENTRIES_MAX / inner.max(1)).clamp(1, COLUMN_MAX).max(rows.div_ceil(TILES_MAX));
         return [side, 1];
     }
     let tiles = |side: u64| products.saturating_mul(rows.div_ceil(side)).saturating_mul(cols.div_ceil(side));
-    while side > SIDE_MIN && tiles(side) < TILES_A_SLOT * u64::from(slots.max(1)) {
+    while side > SIDE_MIN && tiles(side) < TILES_PER_SLOT * u64::from(slots.max(1)) {
         side /= 2;
     }
     while tiles(side) > TILES_MAX && side < SIDE_MAX {
@@ -274,10 +272,10 @@ fn chosen_tile(products: u64, rows: u64, cols: u64, inner: u64, slots: u32) -> [
     [side, side]
 }
 
-/// Number of whole products per tile.
-fn chosen_run(products: u64, entries: u64, inner: u64, slots: u32) -> u64 {
+/// Chooses the number of whole products per tile.
+fn choose_group_size(products: u64, entries: u64, inner: u64, slots: u32) -> u64 {
     let cost = entries.saturating_mul(inner + 16);
     let products_per_tile =
-        (SHARD_PRODUCTS / cost.max(1)).min(products.div_ceil(TILES_A_SLOT * u64::from(slots.max(1))));
+        (SHARD_PRODUCTS / cost.max(1)).min(products.div_ceil(TILES_PER_SLOT * u64::from(slots.max(1))));
     products_per_tile.max(products.div_ceil(TILES_MAX)).min(TILE_ENTRIES_MAX / entries.max(1)).max(1)
 }

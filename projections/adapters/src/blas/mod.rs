@@ -1,7 +1,8 @@
-//! `blas`: matrix products and Cholesky factors that are bit-identical on every machine and for every tiling.
+//! The `blas` kind: matrix products and Cholesky factorizations that are bit-identical across machines and tilings.
 //!
-//! An entry of a product is `acc = +0`, then `acc = RN(acc + RN(a_ik·b_kj))` for `k` ascending, then
-//! `RN(RN(alpha·acc) + RN(beta·c))`, all in the job's dtype. One shard computes one tile of the output.
+//! An entry of a product starts as `acc = +0`, is updated as `acc = RN(acc + RN(a_ik·b_kj))` for ascending `k`, and
+//! finishes as `RN(RN(alpha·acc) + RN(beta·c))`, where `RN` rounds to nearest in the job's dtype. Each shard computes one
+//! tile of the output.
 
 pub mod assemble;
 pub mod cholesky;
@@ -43,11 +44,11 @@ use serde_json::Value;
 use shape::Operands;
 use spec::{Op, Spec};
 
-/// The workload family `blas`.
+/// The adapter for `blas` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Blas;
 
-/// Body of a plan.
+/// The body of a plan.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Stage {
     Product(Grid),
@@ -62,7 +63,7 @@ impl Stage {
         let (b, c) = (spec.b.as_ref().map(plain).transpose()?, spec.c.as_ref().map(plain).transpose()?);
         let spec = &Spec { a: plain(&spec.a)?, b, c, ..spec.clone() };
         let Some(operands) = Operands::read(spec, blobs, &mut faults) else {
-            let first = faults.into_vec().into_iter().next().expect("operands that do not fit have a fault");
+            let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
             return Err(Fault::new(first.code, format!("{}: {}", first.pointer, first.detail)));
         };
         match spec.op {
@@ -72,7 +73,7 @@ impl Stage {
     }
 
     fn decode(plan: &[u8]) -> Stage {
-        postcard::from_bytes(plan).expect("the body of a plan of this version")
+        postcard::from_bytes(plan).expect("the plan was encoded by this adapter")
     }
 
     fn tile_count(&self) -> u64 {
@@ -120,13 +121,8 @@ impl Adapter for Blas {
         let mut faults = Faults::default();
         let read = Spec::read(spec, &mut faults);
         if shard_cells.is_some() {
-            let detail = "a matrix job is cut into tiles, so `shard_cells` does not apply";
-            faults.add(
-                "/shard_cells",
-                "not-applicable",
-                detail,
-                "leave it out; `tile` in the spec gives rows and columns",
-            );
+            let detail = "`shard_cells` does not apply to matrix jobs, which are split into tiles";
+            faults.add("/shard_cells", "not-applicable", detail, "remove it, and set `tile` in the spec instead");
         }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
@@ -142,7 +138,7 @@ impl Adapter for Blas {
             };
             if let Err(fault) = first {
                 let pointer = if spec.tile.is_some() { "/spec/tile" } else { "/spec/A" };
-                faults.add(pointer, fault.code, fault.detail, "leave `tile` out to let the planner choose");
+                faults.add(pointer, fault.code, fault.detail, "omit `tile` to let the planner choose");
             }
         }
         faults.finish(Some(()))
@@ -192,8 +188,7 @@ impl Adapter for Blas {
     fn advice(&self, code: &str) -> &'static str {
         match code {
             "not-positive-definite" => {
-                "the matrix has no Cholesky factor; see that A is the symmetric positive definite matrix you mean, \
-                 or add a small multiple of the identity to it"
+                "check that A is symmetric positive definite, or add a small multiple of the identity to it"
             }
             _ => adapter::DEFAULT_ADVICE,
         }

@@ -1,4 +1,4 @@
-//! Payloads sent to agents, and their results.
+//! Shard payloads and results.
 
 use super::real::Real;
 use super::view::{MatrixView, Read};
@@ -9,7 +9,7 @@ use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Longest encoded [`TileResult`]. Units: bytes.
+/// Maximum size of an encoded [`TileResult`].
 pub const TILE_RESULT_BYTES_MAX: u64 = 32 + 4 * 10;
 
 /// The work of one shard.
@@ -19,19 +19,19 @@ pub enum Payload {
     Factor(FactorTile),
 }
 
-/// A tile of `alpha·A·B + beta·C`, or several whole products below each other.
+/// A tile of `alpha·A·B + beta·C`, or several whole products stacked vertically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProductTile {
     pub tile: u64,
     pub dtype: Dtype,
-    /// Bits of an f64, which is rounded to `dtype` before use.
+    /// The bit pattern of an f64, rounded to `dtype` before use. Likewise `beta`.
     pub alpha: u64,
     pub beta: u64,
     pub inner: u64,
     pub a: MatrixView,
     pub b: MatrixView,
     pub c: Option<MatrixView>,
-    /// C is symmetric: read its lower triangle only.
+    /// Whether C is symmetric, in which case only its lower triangle is read.
     pub symmetric: bool,
     pub products: Range<u64>,
     pub rows: Range<u64>,
@@ -44,25 +44,25 @@ pub struct FactorTile {
     pub tile: u64,
     pub dtype: Dtype,
     pub a: MatrixView,
-    /// Order of the matrix, and side length of its tiles.
+    /// Order of the matrix.
     pub order: u64,
     pub side: u64,
-    /// Row and column of the tile, counted in tiles.
+    /// Row index of the tile, in tiles. Likewise `col`.
     pub row: u64,
     pub col: u64,
-    /// Finished tiles left of this one.
+    /// Finished tiles to the left of this one.
     pub left: Vec<Digest>,
-    /// Finished tiles left of the column's diagonal tile; empty if this is the diagonal tile.
+    /// Finished tiles to the left of the column's diagonal tile. Empty for the diagonal tile itself.
     pub above: Vec<Digest>,
-    /// The column's diagonal tile, unless this is it.
+    /// The column's diagonal tile. `None` for the diagonal tile itself.
     pub diagonal: Option<Digest>,
 }
 
-/// A computed tile: its blob holds little-endian entries in row-major order, without a header.
+/// A computed tile. Its blob holds little-endian entries in row-major order, without a header.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TileResult {
     pub tile: u64,
-    /// Rows of all products of the shard.
+    /// Total rows across all products in the shard.
     pub rows: u64,
     pub cols: u64,
     pub blob: Digest,
@@ -70,17 +70,17 @@ pub struct TileResult {
 }
 
 impl TileResult {
-    /// Whether index, shape and length are as planned.
+    /// Returns whether the index, shape and size match the plan.
     pub fn fits(&self, tile: u64, rows: u64, cols: u64, dtype: Dtype) -> bool {
         (self.tile, self.rows, self.cols) == (tile, rows, cols) && self.bytes == rows * cols * dtype.bytes()
     }
 }
 
 impl ProductTile {
-    /// Entries of C in this tile; zeros if C is not used.
+    /// Reads this tile of C, or returns zeros if C is unused.
     ///
     /// # Errors
-    /// The first error of `read`.
+    /// Propagates errors from `read`.
     pub fn c_entries<T: Real, E>(&self, product: u64, read: Read<'_, E>) -> Result<Vec<T>, E> {
         let (rows, cols) = (self.rows.clone(), self.cols.clone());
         match &self.c {

@@ -1,4 +1,4 @@
-//! The number types `f32` and `f64`, and how an entry is scaled.
+//! An abstraction over `f32` and `f64`, and the `alpha`/`beta` scaling of an entry.
 
 use super::gemm::Gemm;
 use crate::json::CANONICAL_NAN;
@@ -7,17 +7,16 @@ use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::{Add, Div, Mul, Neg};
 
-/// `f32` or `f64`. Every operation rounds to nearest even in the type itself.
+/// `f32` or `f64`. Every operation rounds to nearest, ties to even, in the type's own precision.
 pub trait Real:
     Copy + PartialEq + Debug + Add<Output = Self> + Mul<Output = Self> + Div<Output = Self> + Neg<Output = Self>
 {
     const ZERO: Self;
     const DTYPE: Dtype;
-    /// Units: bytes.
     const BYTES: usize;
-    /// Half the distance from 1 to the next number.
+    /// Half the machine epsilon.
     const UNIT_ROUNDOFF: f64;
-    /// Smallest positive number.
+    /// The smallest positive subnormal.
     const SMALLEST: f64;
 
     fn from_f64(value: f64) -> Self;
@@ -25,7 +24,7 @@ pub trait Real:
     fn square_root(self) -> Self;
     /// `bytes` must have length [`Real::BYTES`].
     fn from_le(bytes: &[u8]) -> Self;
-    /// Little-endian. All NaNs are written as the canonical NaN.
+    /// Appends the little-endian encoding, canonicalizing NaN.
     fn to_le(self, out: &mut Vec<u8>);
     /// `acc += a·b`, see [`Gemm`].
     fn multiply(gemm: &dyn Gemm, shape: [usize; 3], a: &[Self], b: &[Self], acc: &mut [Self]);
@@ -34,7 +33,7 @@ pub trait Real:
         self.to_f64().is_finite()
     }
 
-    /// Whether both are written as the same bytes.
+    /// Returns whether both values have the same encoding.
     fn same_bits(self, other: Self) -> bool {
         let (x, y) = (self.to_f64(), other.to_f64());
         x.to_bits() == y.to_bits() || (x.is_nan() && y.is_nan())
@@ -63,7 +62,7 @@ macro_rules! real {
             }
 
             fn from_le(bytes: &[u8]) -> $number {
-                $number::from_le_bytes(bytes.try_into().expect("the bytes of a number"))
+                $number::from_le_bytes(bytes.try_into().expect("the slice has the size of the type"))
             }
 
             fn to_le(self, out: &mut Vec<u8>) {
@@ -81,10 +80,10 @@ macro_rules! real {
 real!(f64, Dtype::F64, sqrt, CANONICAL_NAN);
 real!(f32, Dtype::F32, sqrtf, 0x7fc0_0000);
 
-/// Scaling of an entry: `RN(RN(alpha·acc) + RN(beta·c))`.
+/// The final scaling of an entry: `RN(RN(alpha·acc) + RN(beta·c))`.
 ///
-/// With `beta` 0, C is not read. With `alpha` 0 and `beta` not 0, A and B are not read. Unread operands cannot spread
-/// NaN.
+/// If `beta` is 0, C is not read. If `alpha` is 0 and `beta` is not, A and B are not read. NaNs in unread operands do
+/// not propagate.
 #[derive(Clone, Copy, Debug)]
 pub struct Scaling<T> {
     pub alpha: T,
@@ -102,7 +101,7 @@ impl<T: Real> Scaling<T> {
         self.beta != T::ZERO
     }
 
-    /// The finished entry.
+    /// Returns the scaled entry.
     pub fn finish(self, acc: T, c: T) -> T {
         match (self.uses_product(), self.uses_c()) {
             (_, false) => self.alpha * acc,
@@ -112,9 +111,7 @@ impl<T: Real> Scaling<T> {
     }
 }
 
-/// Decodes little-endian numbers.
-///
-/// Shape: the length of `bytes` is a multiple of [`Real::BYTES`].
+/// Decodes little-endian numbers. The length of `bytes` must be a multiple of [`Real::BYTES`].
 pub fn numbers<T: Real>(bytes: &[u8]) -> Vec<T> {
     bytes.chunks_exact(T::BYTES).map(T::from_le).collect()
 }

@@ -1,8 +1,8 @@
-//! Recomputes selected entries of a tile exactly, where Freivalds' check is unsure or cannot tell.
+//! Recomputes selected entries of a tile exactly, where Freivalds' check is inconclusive.
 //!
-//! The budget equals the cost of Freivalds' check, so the whole check stays linear in the bytes read. Selected in
-//! this order: columns and rows with non-finite values, suspicious rows, zeros (a residual does not show their sign),
-//! and always a few random entries. Rows beyond the budget are covered by the rigorous rounding bound alone.
+//! The budget equals the cost of Freivalds' check, so the total stays linear in the bytes read. It is spent on
+//! non-finite columns and rows first, then on suspicious rows, then on zeros, whose sign does not affect a residual. A
+//! few random entries are always included. Rows beyond the budget are covered only by the worst-case rounding bound.
 
 use super::freivalds::{FreivaldsResult, Panel, TRIALS};
 use super::gemm::{ReferenceGemm, inner_blocks};
@@ -11,10 +11,10 @@ use crate::check_rng::CheckRng;
 use alloc::vec::Vec;
 use forge_projections::adapter::Fault;
 
-/// Random entries. A tile with a fraction p of wrong entries passes with probability (1 - p)^8.
-const ENTRIES_DRAWN: usize = 8;
+/// Number of random entries. A tile with a fraction p of wrong entries passes with probability (1 - p)^8.
+const RANDOM_ENTRIES: usize = 8;
 
-/// The selected entries.
+/// The rows, columns and single entries selected for recomputation.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct EntriesToRecompute {
     rows: Vec<usize>,
@@ -35,19 +35,19 @@ impl EntriesToRecompute {
         let inner = inner.max(1) as usize;
         let mut budget = TRIALS * (rows * inner + inner * cols + tile.len());
         let mut chosen = EntriesToRecompute::default();
-        // If not all of them fit into the budget, start at a random one.
-        let mut turned = |list: &[usize]| {
+        // Start at a random offset in case the budget does not cover them all.
+        let mut rotated = |list: &[usize]| {
             let first = if list.is_empty() { 0 } else { rng.next_below(list.len()) };
             [&list[first..], &list[..first]].concat()
         };
-        for col in turned(&found.non_finite_cols) {
+        for col in rotated(&found.non_finite_cols) {
             spend(&mut budget, rows * inner, || chosen.cols.push(col));
         }
-        for row in turned(&found.non_finite_rows).iter().chain(&found.suspicious_rows) {
+        for row in rotated(&found.non_finite_rows).iter().chain(&found.suspicious_rows) {
             spend(&mut budget, inner * cols, || chosen.rows.push(*row));
         }
         let zeros: Vec<usize> = (0..tile.len()).filter(|at| tile[*at] == T::ZERO).collect();
-        let drawn: Vec<usize> = (0..ENTRIES_DRAWN).map(|_| rng.next_below(tile.len())).collect();
+        let drawn: Vec<usize> = (0..RANDOM_ENTRIES).map(|_| rng.next_below(tile.len())).collect();
         let first = if zeros.is_empty() { 0 } else { rng.next_below(zeros.len()) };
         for at in zeros[first..].iter().chain(&zeros[..first]) {
             spend(&mut budget, inner, || chosen.entries.push((at / cols, at % cols)));
@@ -56,11 +56,11 @@ impl EntriesToRecompute {
         chosen
     }
 
-    /// Recomputes the selected entries, and returns whether all bits agree with `tile`. An entry starts as
-    /// `start(row, col)`, products over `inner` are added, and `finish` completes it.
+    /// Recomputes the selected entries and returns whether they match `tile` bit for bit. An entry starts as
+    /// `start(row, col)`, accumulates the products over `inner`, and is completed by `finish`.
     ///
     /// # Errors
-    /// A panel cannot be read.
+    /// If a panel cannot be read.
     pub fn matches<T: Real>(
         &self,
         tile: &[T],
@@ -97,7 +97,7 @@ impl EntriesToRecompute {
     }
 }
 
-/// Calls `then` if `cost` is within the budget.
+/// Deducts `cost` and calls `then`, if the budget allows.
 fn spend(budget: &mut usize, cost: usize, then: impl FnOnce()) {
     if *budget >= cost {
         *budget -= cost;

@@ -1,4 +1,4 @@
-//! Reads the shapes of the operands from their headers, and checks that they fit together.
+//! Reads the operands' shapes from their headers and checks that they are conformable.
 
 use super::spec::{Op, Spec, dtype_word};
 use super::view::MatrixView;
@@ -9,10 +9,10 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::Blobs;
 
-/// The output's length in bytes must fit an i64.
+/// Keeps the output's size in bytes within an `i64`.
 const ENTRIES_MAX: u64 = 1 << 59;
 
-/// `products` products of a (rows × inner) and an (inner × cols) matrix.
+/// The operands of `products` multiplications of a rows × inner matrix by an inner × cols matrix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operands {
     pub products: u64,
@@ -26,7 +26,7 @@ pub struct Operands {
 }
 
 impl Operands {
-    /// Reads the headers of all operands. Faults point to the spec fields that name the blobs.
+    /// Reads the headers of all operands. Faults point to the spec fields that reference the blobs.
     pub fn read(spec: &Spec, blobs: &dyn Blobs, faults: &mut Faults) -> Option<Operands> {
         let mut read = |name, blob: Digest| operand(name, &blob, spec, blobs, faults).ok_or(());
         let a = read("A", spec.a);
@@ -46,7 +46,7 @@ impl Operands {
                 let (b_rows, cols) = matrix(b, spec.trans_b);
                 if b_rows != inner {
                     let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
-                    faults.add("/spec/B", "shape-mismatch", detail, "is a `transA` or `transB` missing?");
+                    faults.add("/spec/B", "shape-mismatch", detail, "check `transA` and `transB`");
                 }
                 (cols, view(blob, b, spec.trans_b))
             }
@@ -54,26 +54,26 @@ impl Operands {
         };
         let products = a.shape[..a.shape.len() - 2].first().copied().unwrap_or(1);
         if b.as_ref().is_some_and(|b| b.shape.len() == 3 && b.shape[0] != products) {
-            let detail = format!("A has {products} matrices along its first axis, B another number");
-            faults.add("/spec/B", "shape-mismatch", detail, "give both as many matrices");
+            let detail = format!("A has a batch size of {products}, but B does not");
+            faults.add("/spec/B", "shape-mismatch", detail, "use the same batch size for both");
         }
         let shape = spec.op.shape(products, rows, cols);
         if let Some(c) = c.as_ref().filter(|c| c.shape != shape) {
-            let detail = format!("C has shape {:?}, the product has {shape:?}", c.shape);
-            faults.add("/spec/C", "shape-mismatch", detail, "give C the product's shape, or leave it out");
+            let detail = format!("C has shape {:?}, but the product has {shape:?}", c.shape);
+            faults.add("/spec/C", "shape-mismatch", detail, "reshape C to match the product, or omit it");
         }
         if spec.op == Op::Cholesky && rows != inner {
-            let detail = format!("A must be square, it is {rows} by {inner}");
-            faults.add("/spec/A", "shape-mismatch", detail, "only square matrices have this factorisation");
+            let detail = format!("A must be square, got {rows}×{inner}");
+            faults.add("/spec/A", "shape-mismatch", detail, "use a symmetric positive definite matrix");
         }
         if shape.contains(&0) {
-            let detail = format!("the output has shape {shape:?}: there is nothing to compute");
-            faults.add("/spec/A", "empty", detail, "give matrices with rows and columns");
+            let detail = format!("the output would be empty, with shape {shape:?}");
+            faults.add("/spec/A", "empty", detail, "use matrices with at least one row and column");
         }
         let count = shape.iter().try_fold(1u64, |count, axis| count.checked_mul(*axis));
         if count.is_none_or(|count| count > ENTRIES_MAX) {
-            let detail = format!("the output would have shape {shape:?}");
-            faults.add("/spec/A", "too-large", detail, "cut the matrices, and submit a job for each part");
+            let detail = format!("an output of shape {shape:?} exceeds the limit of 2^59 entries");
+            faults.add("/spec/A", "too-large", detail, "split the matrices across several jobs");
         }
         let c = c.zip(spec.c).map(|(c, blob)| view(blob, &c, false));
         faults.is_empty().then_some(Operands { products, rows, cols, inner, a: a_view, b: b_view, c })
@@ -81,7 +81,7 @@ impl Operands {
 }
 
 impl Op {
-    /// Axes of the output.
+    /// Returns the shape of the output.
     pub fn shape(self, products: u64, rows: u64, cols: u64) -> Vec<u64> {
         match self {
             Op::Gemm | Op::Syrk | Op::Cholesky => [rows, cols].to_vec(),
@@ -99,27 +99,27 @@ impl Op {
     }
 }
 
-/// Reads an operand's header, and checks its type and number of axes.
+/// Reads an operand's header and checks its dtype and number of dimensions.
 fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &mut Faults) -> Option<Header> {
     let pointer = format!("/spec/{name}");
     let header = Header::of_blob(blobs, blob).map_err(|fault| faults.add_file(&pointer, fault)).ok()?;
     if header.fortran && header.shape.len() > 2 {
-        let detail = "the array is in Fortran order; only C order is read here";
-        let fix = "write it as numpy.save(file, numpy.ascontiguousarray(a))";
+        let detail = "Fortran order is not supported for arrays with more than 2 dimensions";
+        let fix = "save it with numpy.save(file, numpy.ascontiguousarray(a))";
         faults.add(pointer, "npy-fortran-order", detail, fix);
         return None;
     }
     if !spec.dtype.holds(header.number) {
         let (found, asked) = (header.number.descr(), dtype_word(spec.dtype));
-        let detail = format!("`{name}` holds {found}, the job's dtype is {asked}");
-        let fix = "give all of them one dtype: numpy.save(file, a.astype('f8')) writes f64, 'f4' writes f32";
+        let detail = format!("`{name}` has dtype {found}, but the job's dtype is {asked}");
+        let fix = "convert it with a.astype('f8') for f64, or a.astype('f4') for f32";
         faults.add(pointer, "dtype-mismatch", detail, fix);
         return None;
     }
     let axes = spec.op.axes(name);
     if header.shape.len() != axes {
-        let detail = format!("{} takes `{name}` with {axes} axes, it has {}", spec.op.word(), header.shape.len());
-        faults.add(pointer, "shape-mismatch", detail, "numpy.reshape gives an array other axes");
+        let detail = format!("{} requires `{name}` to be {axes}-D, got {}-D", spec.op.word(), header.shape.len());
+        faults.add(pointer, "shape-mismatch", detail, "reshape it with numpy.reshape");
         return None;
     }
     Some(header)

@@ -1,4 +1,4 @@
-//! The job spec.
+//! The spec of a `blas` job.
 
 use super::fields::describe;
 use crate::faults::Faults;
@@ -9,19 +9,18 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Units: entries.
+/// Maximum tile height or width, in entries.
 pub const TILE_SIDE_MAX: u64 = 1 << 32;
 
 pub(super) const OPS: [&str; 5] = ["gemm", "syrk", "gemv", "gemm_batched", "cholesky"];
 pub(super) const DTYPES: [&str; 2] = ["f32", "f64"];
 
-/// The operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
     /// `alpha·op(A)·op(B) + beta·C`.
     Gemm,
-    /// `alpha·op(A)·op(A)ᵀ + beta·C`, of which the lower triangle is computed.
+    /// `alpha·op(A)·op(A)ᵀ + beta·C`. Only the lower triangle is computed.
     Syrk,
     /// `alpha·op(A)·b + beta·c`.
     Gemv,
@@ -32,13 +31,13 @@ pub enum Op {
 }
 
 impl Op {
-    /// Value of the field `op`.
+    /// Returns the name used in specs.
     pub fn word(self) -> &'static str {
         OPS[self as usize]
     }
 }
 
-/// A valid spec, in the order of its canonical JSON.
+/// A validated spec. The field order is that of the canonical JSON.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Spec {
     pub op: Op,
@@ -47,7 +46,7 @@ pub struct Spec {
     pub trans_a: bool,
     #[serde(rename = "transB")]
     pub trans_b: bool,
-    /// Finite, also in `dtype`, to which it is rounded before use.
+    /// Rounded to `dtype` before use, and finite after rounding. Likewise `beta`.
     pub alpha: f64,
     pub beta: f64,
     #[serde(rename = "A")]
@@ -56,17 +55,17 @@ pub struct Spec {
     pub b: Option<Digest>,
     #[serde(rename = "C")]
     pub c: Option<Digest>,
-    /// Rows and columns.
+    /// Tile height and width.
     pub tile: Option<[u64; 2]>,
 }
 
 impl Spec {
-    /// Reads a spec sent by a client.
+    /// Validates a client's spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let spec: Spec = describe().read(value, faults)?;
         for (name, number) in [("alpha", spec.alpha), ("beta", spec.beta)] {
             if spec.dtype == Dtype::F32 && !(number as f32).is_finite() {
-                let detail = format!("`{name}` must be finite in the job's dtype: at most {:?} in size", f32::MAX);
+                let detail = format!("`{name}` overflows f32; its magnitude must be at most {:?}", f32::MAX);
                 faults.add(format!("/spec/{name}"), "out-of-range", detail, "scale the matrix instead");
             }
         }
@@ -74,7 +73,7 @@ impl Spec {
         Some(spec)
     }
 
-    /// Input blobs, ascending, without duplicates.
+    /// Returns the input blobs, sorted and deduplicated.
     pub fn inputs(&self) -> Vec<Digest> {
         let mut inputs: Vec<Digest> = [Some(self.a), self.b, self.c].into_iter().flatten().collect();
         inputs.sort_unstable();
@@ -82,13 +81,13 @@ impl Spec {
         inputs
     }
 
-    /// Adds faults for fields that the operation needs or does not use.
+    /// Adds faults for operands that are missing or do not apply to the operation.
     fn check_operands(&self, faults: &mut Faults) {
         let op = self.op.word();
         let mut unused = |name: &str, used: bool, why: &str| {
             if used {
-                let detail = format!("{op} takes no `{name}`: {why}");
-                faults.add(format!("/spec/{name}"), "not-applicable", detail, "leave it out");
+                let detail = format!("`{name}` does not apply to {op}: {why}");
+                faults.add(format!("/spec/{name}"), "not-applicable", detail, "remove it");
             }
         };
         let factor = self.op == Op::Cholesky;
@@ -103,12 +102,12 @@ impl Spec {
             faults.missing("/spec/B", "\"blake3:…\"");
         }
         if !factor && self.beta != 0.0 && self.c.is_none() {
-            let detail = "`beta` is not 0, so there must be a `C` that it multiplies";
-            faults.add("/spec/C", "missing-field", detail, "add \"C\": \"blake3:…\", or leave `beta` out");
+            let detail = "`C` is required when `beta` is nonzero";
+            faults.add("/spec/C", "missing-field", detail, "add \"C\": \"blake3:…\", or omit `beta`");
         }
         if factor && self.tile.is_some_and(|[rows, cols]| rows != cols) {
-            let detail = "the tiles of a factorisation are square";
-            faults.add("/spec/tile", "out-of-range", detail, "give rows and columns the same length");
+            let detail = "cholesky requires square tiles";
+            faults.add("/spec/tile", "out-of-range", detail, "use the same height and width");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Checks of a tile that read blobs.
+//! Checks a computed tile against its input blobs.
 
 use super::freivalds::{self, Equation};
 use super::payload::{ProductTile, TileResult};
@@ -11,21 +11,21 @@ use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// The result cannot be decoded, or has the index or shape of another tile.
+/// The result is malformed, or its index or shape does not match the plan.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The blob's length differs from the result's.
+/// The blob's size differs from the size reported in the result.
 pub const CHECK_LENGTH: u32 = 1 << 1;
-/// A residual is larger than rounding can explain.
+/// A residual exceeds the worst-case rounding error.
 pub const CHECK_RESIDUAL: u32 = 1 << 2;
-/// A recomputed entry has other bits.
+/// A recomputed entry is not bit-identical.
 pub const CHECK_BITS: u32 = 1 << 3;
 /// A factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and finite.
 pub const CHECK_TRIANGLE: u32 = 1 << 4;
 
-/// Reads a tile; `None` if its length is wrong or it has a NaN other than the canonical one.
+/// Reads a tile. Returns `None` if it has the wrong size or contains a non-canonical NaN.
 ///
 /// # Errors
-/// The blob cannot be read.
+/// If the blob cannot be read.
 pub fn tile<T: Real>(result: &TileResult, blobs: &dyn Blobs) -> Result<Option<Vec<T>>, Fault> {
     if blobs.bytes(&result.blob)? != result.bytes {
         return Ok(None);
@@ -36,10 +36,10 @@ pub fn tile<T: Real>(result: &TileResult, blobs: &dyn Blobs) -> Result<Option<Ve
     Ok((super::real::bytes(&tile) == raw).then_some(tile))
 }
 
-/// Checks a tile of a product; returns a bit for each failed check.
+/// Checks a product tile and returns a bit mask of the failed checks.
 ///
 /// # Errors
-/// A blob cannot be read. That does not mean that the result is wrong.
+/// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn product<T: Real>(work: &ProductTile, result: &TileResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let Some(all) = tile::<T>(result, blobs)? else { return Ok(CHECK_LENGTH) };
     let (rows, cols) = (work.rows.end - work.rows.start, (work.cols.end - work.cols.start) as usize);

@@ -8,17 +8,17 @@ use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Where the entries of `op(X)` are stored.
+/// The storage layout of `op(X)`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MatrixView {
     pub blob: Digest,
-    /// Offset of the first entry. Units: bytes.
+    /// Byte offset of the first entry.
     first: u64,
-    /// From one matrix of a batch to the next. Units: entries.
+    /// Batch stride, in entries.
     stride: u64,
-    /// From one stored row to the next. Units: entries.
+    /// Leading dimension: the stride between stored rows, in entries.
     row: u64,
-    /// Stored rows are the columns of `op(X)`.
+    /// Whether the stored rows are the columns of `op(X)`.
     transposed: bool,
 }
 
@@ -26,9 +26,9 @@ pub struct MatrixView {
 pub type Read<'a, E> = &'a mut dyn FnMut(&Digest, u64, &mut [u8]) -> Result<(), E>;
 
 impl MatrixView {
-    /// The last two axes of an array; a vector is one column.
+    /// Views the last two dimensions of an array, treating a vector as a single column.
     ///
-    /// Shape: one to three axes; at most two in Fortran order.
+    /// The array must have one to three dimensions, or at most two in Fortran order.
     pub fn new(blob: Digest, header: &Header, transposed: bool) -> MatrixView {
         let (stored, row) = match (header.shape.as_slice(), header.fortran) {
             (&[n], _) => (n, 1),
@@ -41,7 +41,7 @@ impl MatrixView {
         MatrixView { blob, first: header.data_start, stride: stored, row, transposed }
     }
 
-    /// A tile stored by an earlier shard, without a header.
+    /// Views a headerless tile stored by an earlier shard.
     pub fn tile(blob: Digest, cols: u64, transposed: bool) -> MatrixView {
         MatrixView { blob, first: 0, stride: 0, row: cols, transposed }
     }
@@ -53,7 +53,7 @@ impl MatrixView {
     /// Reads a block of `op(X)` in row-major order.
     ///
     /// # Errors
-    /// The first error of `read`.
+    /// Propagates errors from `read`.
     pub fn block<T: Real, E>(
         &self,
         product: u64,
@@ -81,19 +81,19 @@ impl MatrixView {
         if !self.transposed {
             return Ok(stored);
         }
-        let mut turned = vec![T::ZERO; stored.len()];
+        let mut transposed = vec![T::ZERO; stored.len()];
         for (c, column) in stored.chunks_exact(height).enumerate() {
             for (r, entry) in column.iter().enumerate() {
-                turned[r * width + c] = *entry;
+                transposed[r * width + c] = *entry;
             }
         }
-        Ok(turned)
+        Ok(transposed)
     }
 
     /// Reads a block of a symmetric matrix from its lower triangle.
     ///
     /// # Errors
-    /// The first error of `read`.
+    /// Propagates errors from `read`.
     pub fn symmetric<T: Real, E>(
         &self,
         product: u64,

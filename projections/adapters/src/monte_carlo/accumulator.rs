@@ -1,4 +1,4 @@
-//! The accumulator of a job: the merged summaries of its shards.
+//! Merges shard summaries into the job's accumulator.
 
 use super::document;
 use super::hist::Histogram;
@@ -17,24 +17,25 @@ use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_projections::adapter::{Accumulator, Estimate};
 
-/// What is known of the samples so far.
+/// The statistics of all samples merged so far.
 #[derive(Clone, Debug)]
 pub(super) struct SampleAccumulator {
     spec: Arc<Spec>,
-    /// Without the sums and the tail, which are kept in forms that are faster to merge.
+    /// Everything except the sums and the tail, which are kept in forms that merge faster.
     merged: Summary,
     sum: Sum,
     squares: SquareSum,
-    /// The length of the tail, and its values in descending order.
+    /// The tail's maximum length and its values in descending order.
     tail: Option<(usize, BTreeSet<TailValue>)>,
 }
 
-/// Approximate size of an accumulator and its spec, without their heap memory. Units: bytes.
+/// Approximate size of an accumulator and its spec, excluding heap memory.
 ///
-/// Invariant: never changes. [`bytes_max`] is part of the logged state, so it must not depend on the compiler or on new fields.
+/// A constant rather than `size_of`, because [`bytes_max`] is part of the replicated state and must not depend on the
+/// compiler.
 const FIXED_BYTES: usize = 2008;
 
-/// Upper bound of [`Accumulator::bytes`]. Units: bytes.
+/// Returns an upper bound on [`Accumulator::bytes`].
 pub(super) fn bytes_max(spec: &Spec) -> u64 {
     let hist = spec.edges().map_or(0, |edges| 8 * edges.len() as u64);
     let keys = if spec.model().is_payoff() { 1 } else { 2 } * u64::from(KEYS);
@@ -63,7 +64,7 @@ impl SampleAccumulator {
             && summary.sketch.is_some() == accumulator.merged.sketch.is_some()
             && summary.tail.is_some() == accumulator.tail.is_some();
         let sums = summary.sum.is_canonical(SUM_LIMBS) && summary.squares.is_canonical(SQUARE_LIMBS);
-        // Every value is counted once. This also keeps later sums from overflowing.
+        // Each value must be counted exactly once, which also keeps later sums from overflowing.
         let finite = verify::finite_count(&summary)?;
         let counts = summary.hist.as_ref().is_none_or(|h| h.total() == Some(summary.count - summary.nan))
             && summary.sketch.as_ref().is_none_or(|s| s.total() == Some(finite));
@@ -101,7 +102,7 @@ impl Accumulator for SampleAccumulator {
         assert!(self.merged.count <= self.spec.samples, "a shard is folded once");
     }
 
-    /// An accumulator is encoded as a result is: the summary of all its samples.
+    /// An encoded accumulator has the same format as a shard result.
     fn merge(&mut self, other: &[u8]) {
         self.fold(0, other);
     }
@@ -119,14 +120,14 @@ impl Accumulator for SampleAccumulator {
     }
 
     fn finish(&self) -> Option<Vec<u8>> {
-        assert_eq!(self.merged.count, self.spec.samples, "a document is of all samples");
+        assert_eq!(self.merged.count, self.spec.samples, "all samples have been folded");
         Some(document::document(&self.spec, &self.summary()).encode())
     }
 
     fn estimate(&self) -> Option<Estimate> {
         let Summary { count, nan, positive_infinite, negative_infinite, .. } = self.merged;
         let (sum, squares) = (self.sum.canonical(), self.squares.canonical());
-        // Without histogram, sketches and tail, which may be large.
+        // Skip the histogram, sketches and tail, which may be large.
         let summary = Summary { count, nan, positive_infinite, negative_infinite, sum, squares, ..Summary::default() };
         let value = document::mean(&summary);
         let error = document::standard_error(document::variance(&summary)?, summary.count);

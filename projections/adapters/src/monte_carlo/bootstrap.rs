@@ -1,4 +1,4 @@
-//! The column of the model `bootstrap`: an array with one axis, without NaN.
+//! Reads the data column of the `bootstrap` model: a 1-D array without NaN.
 
 use crate::faults::FileFault;
 use crate::npy::Header;
@@ -8,32 +8,32 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::Blobs;
 
-/// Most values of a column. Resampling takes about ten nanoseconds for each value of each sample.
+/// Maximum column length. Each resample takes about 10 ns per value.
 pub const VALUES_MAX: u64 = 1 << 22;
-/// Number of values read at once.
-const PIECE_VALUES: u64 = 1 << 16;
+/// Number of values read at a time.
+const CHUNK_VALUES: u64 = 1 << 16;
 
-/// The header of a column and its number of values.
+/// Returns a column's header and length.
 ///
 /// # Errors
-/// The blob cannot be read, or is not a column.
+/// If the blob cannot be read or is not a valid column.
 pub fn header(blobs: &dyn Blobs, column: &Digest) -> Result<(Header, u64), FileFault> {
     let header = Header::of_blob(blobs, column)?;
     match header.shape[..] {
-        [0] => Err(FileFault::new("empty-column", "the column has no values", "upload one with values")),
+        [0] => Err(FileFault::new("empty-column", "the column is empty", "upload a non-empty array")),
         [count] if count > VALUES_MAX => {
-            let detail = format!("the column has {count} values; at most {VALUES_MAX} are resampled");
-            Err(FileFault::new("out-of-range", detail, "take fewer values"))
+            let detail = format!("the column has {count} values; the limit is {VALUES_MAX}");
+            Err(FileFault::new("out-of-range", detail, "use fewer values"))
         }
         [count] => Ok((header, count)),
         _ => {
-            let detail = format!("the column has {} axes; it must have one", header.shape.len());
-            Err(FileFault::new("npy-shape", detail, "write one column, as in numpy.save(file, a[:, 0])"))
+            let detail = format!("the column must be 1-D, got {}-D", header.shape.len());
+            Err(FileFault::new("npy-shape", detail, "save a single column, as in numpy.save(file, a[:, 0])"))
         }
     }
 }
 
-/// The values of a column, in pieces.
+/// Reads a column in chunks.
 ///
 /// # Errors
 /// See [`header`].
@@ -42,8 +42,8 @@ pub fn pieces(
     column: &Digest,
 ) -> Result<impl Iterator<Item = Result<Vec<f64>, FileFault>>, FileFault> {
     let (Header { number, data_start, .. }, count) = header(blobs, column)?;
-    Ok((0..count).step_by(PIECE_VALUES as usize).map(move |first| {
-        let mut values = vec![0.0; PIECE_VALUES.min(count - first) as usize];
+    Ok((0..count).step_by(CHUNK_VALUES as usize).map(move |first| {
+        let mut values = vec![0.0; CHUNK_VALUES.min(count - first) as usize];
         let mut bytes = vec![0; values.len() * number.bytes() as usize];
         blobs.read(column, data_start + first * number.bytes(), &mut bytes)?;
         number.decode(&bytes, &mut values);
@@ -51,17 +51,17 @@ pub fn pieces(
     }))
 }
 
-/// Checks every value of a column when the job is submitted.
+/// Validates a column at submission.
 ///
 /// # Errors
-/// The first error.
+/// If the column cannot be read or contains NaN.
 pub fn check(blobs: &dyn Blobs, column: &Digest) -> Result<(), FileFault> {
     let mut first = 0;
     for piece in pieces(blobs, column)? {
         let piece = piece?;
         if let Some(i) = piece.iter().position(|value| value.is_nan()) {
-            let detail = format!("value {} of the column, counted from 0, is not a number", first + i);
-            return Err(FileFault::new("nan-in-column", detail, "leave out what is missing"));
+            let detail = format!("the column contains NaN at index {}", first + i);
+            return Err(FileFault::new("nan-in-column", detail, "drop the missing values"));
         }
         first += piece.len();
     }

@@ -33,45 +33,45 @@ pub fn describe() -> Kind {
     let variants = vec![
         model(
             "pi",
-            "Estimates π: 4 if a random point of the unit square lies in the unit circle, else 0.",
+            "Estimates π. A sample is 4 if a random point in the unit square lies inside the unit circle, and 0 otherwise.",
             vec![],
             json!({}),
         ),
         model(
             "european",
-            "Discounted payoff of a European option, by geometric Brownian motion.",
+            "Discounted payoff of a European option under geometric Brownian motion.",
             gbm(vec![]),
             option.clone(),
         ),
         model(
             "asian",
-            "An option on the average price at equally spaced times.",
+            "Asian option on the average price over equally spaced fixings.",
             gbm(vec![
                 steps(),
                 with_default(
                     "averaging",
                     Type::Enum(&["arithmetic", "geometric"]),
                     "arithmetic",
-                    "Kind of the average.",
+                    "Averaging method.",
                 ),
             ]),
             with(json!({"steps": 252})),
         ),
         model(
             "barrier",
-            "An option that starts or ends to exist when the price reaches a barrier.",
+            "Discretely monitored knock-in or knock-out barrier option.",
             gbm(vec![
                 steps(),
-                required("barrier", above(0.0), "Price that is observed, at the end of each step."),
+                required("barrier", above(0.0), "Barrier level, monitored at the end of each step."),
                 required(
                     "direction",
                     Type::Enum(&["up", "down"]),
-                    "Whether the price must reach the barrier from below or above.",
+                    "Whether the barrier is hit from below (`up`) or from above (`down`).",
                 ),
                 required(
                     "knock",
                     Type::Enum(&["in", "out"]),
-                    "`in`: worth something only if reached; `out`: only if not.",
+                    "Whether hitting the barrier activates (`in`) or cancels (`out`) the option.",
                 ),
             ]),
             with(json!({"steps": 252, "barrier": 120, "direction": "up", "knock": "out"})),
@@ -80,99 +80,99 @@ pub fn describe() -> Kind {
             "integral",
             "Integral of an expression over a box.",
             vec![
-                required("expression", Type::String, "In `x0`, `x1`, …, one for each dimension."),
+                required("expression", Type::String, "The integrand, in the variables `x0`, `x1`, … (one per dimension)."),
                 required("lower", bounds(), "Lower bound of each dimension."),
-                required("upper", bounds(), "Upper bound of each dimension, above the lower one."),
+                required("upper", bounds(), "Upper bound of each dimension. Must exceed the lower bound."),
             ],
             json!({"expression": "x0^2 + x1", "lower": [0, 0], "upper": [1, 2]}),
         ),
         model(
             "expr",
-            "Expected value of an expression of random numbers.",
+            "Expected value of an expression in random variables.",
             vec![
                 required(
                     "expression",
                     Type::String,
-                    "In `u0`, `u1`, … (uniform in 0 to 1), `z0`, `z1`, … (standard normal) and the constants.",
+                    "An expression in `u0`, `u1`, … (standard uniform), `z0`, `z1`, … (standard normal) and the constants.",
                 ),
-                with_default("constants", Type::Map(Box::new(constants)), json!({}), "Constants by name; at most 256."),
+                with_default("constants", Type::Map(Box::new(constants)), json!({}), "Up to 256 named constants."),
             ],
             json!({"expression": "exp(s * z0)", "constants": {"s": 0.2}}),
         ),
-        model("heston", "A European option with the stochastic volatility of Heston.", heston_fields(), heston),
+        model("heston", "European option under the Heston stochastic volatility model.", heston_fields(), heston),
         model(
             "portfolio_var",
-            "Return of a portfolio whose assets are normally distributed. The 99 % value at risk is minus the quantile 0.01.",
+            "Return of a portfolio with jointly normal asset returns. The 99% value at risk (VaR) is the negated 0.01 quantile.",
             vec![
                 required("weights", assets(), "Weight of each asset."),
-                optional("mean", assets(), "Mean return of each asset; without it 0."),
+                optional("mean", assets(), "Expected return of each asset. Defaults to 0."),
                 required(
                     "covariance",
                     Type::AnyOf(vec![list(list(number(), 1..=ASSETS_MAX), 1..=ASSETS_MAX), Type::Blob]),
-                    "Covariance matrix of the returns: rows, or those of the lower triangle, or a `.npy` blob.",
+                    "Covariance matrix of the returns: full rows, lower-triangular rows, or a `.npy` blob.",
                 ),
             ],
             json!({"weights": [0.6, 0.4], "covariance": [[0.04, 0.01], [0.01, 0.09]]}),
         ),
         model(
             "bootstrap",
-            "Distribution of a statistic over random resamples of data.",
+            "Bootstrap distribution of a statistic.",
             vec![
-                required("column", Type::Blob, "A `.npy` blob with one axis."),
-                with_default("statistic", Type::Enum(&["mean", "median"]), "mean", "Statistic of each resample."),
+                required("column", Type::Blob, "The data, as a 1-D `.npy` blob."),
+                with_default("statistic", Type::Enum(&["mean", "median"]), "mean", "Statistic to compute on each resample."),
             ],
             json!({"column": "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"}),
         ),
     ];
-    const { assert!(CONSTANTS_MAX == 256 && TAIL_LENGTH_MAX == 1_000_000, "the texts here say so") };
+    const { assert!(CONSTANTS_MAX == 256 && TAIL_LENGTH_MAX == 1_000_000, "update the limits in the descriptions") };
     Kind {
         name: "monte_carlo",
-        summary: "Mean, spread and quantiles of a random value over many samples.",
+        summary: "Monte Carlo estimates of a model's mean, variance, histogram and quantiles.",
         fields: vec![
-            required("model", Type::Enum(&MODELS), "What is sampled."),
-            optional("params", Type::Variants, "Parameters of the model, below. Only `pi` needs none."),
-            required("samples", Type::Integer(1..=SAMPLES_MAX), "Number of samples; with `antithetic`, of pairs."),
-            required("seed", Type::Seed, "Seed of the random numbers. The same seed gives the same result."),
+            required("model", Type::Enum(&MODELS), "The model to sample."),
+            optional("params", Type::Variants, "Model parameters. Required for every model except `pi`."),
+            required("samples", Type::Integer(1..=SAMPLES_MAX), "Number of samples, or of pairs if `antithetic` is set."),
+            required("seed", Type::Seed, "Random seed. The same seed reproduces the same result."),
             with_default(
                 "stream",
                 Type::Seed,
                 0,
-                "Selects an independent sequence of random numbers of the same seed.",
+                "Selects an independent random stream for the same seed.",
             ),
             with_default(
                 "antithetic",
                 Type::Boolean,
                 false,
-                "Averages each sample with its mirror image, for a more exact mean. \
-                 Use it for the mean only: variance, histogram and quantiles then describe the averages. Not for `bootstrap`.",
+                "Use antithetic variates to reduce the standard error of the mean. \
+                 The variance, histogram and quantiles then describe the pair averages. Not valid for `bootstrap`.",
             ),
             optional(
                 "outputs",
                 list(Type::Enum(&OUTPUTS), 0..=OUTPUTS.len()),
-                "What the result contains. Without it `mean` and `stderr`, and `hist` or `quantiles` if these fields are given.",
+                "Statistics to compute. Defaults to `mean` and `stderr`, plus `hist` and `quantiles` if those fields are set.",
             ),
             optional(
                 "hist",
                 Type::Object(vec![required(
                     "edges",
                     list(number(), 2..=usize::MAX),
-                    "Ascending; n edges make n − 1 bins.",
+                    "Strictly increasing bin edges; n edges define n − 1 bins.",
                 )]),
-                "Bins of the histogram.",
+                "Histogram bins.",
             ),
             optional(
                 "quantiles",
                 list(between(0.0, 1.0), 0..=usize::MAX),
-                "Quantiles to compute; 0.99 is the 99 % quantile.",
+                "Quantiles to compute, such as 0.99 for p99.",
             ),
             with_default(
                 "exact_tail",
                 Type::Boolean,
                 false,
-                "Computes quantiles above 0.5 exactly if fewer than a million samples lie above them. \
-                 Others have a relative error of at most 2⁻⁸.",
+                "Compute quantiles above 0.5 exactly if fewer than a million samples lie above them. \
+                 Other quantiles have a relative error of at most 2⁻⁸.",
             ),
-            with_default("strict", Type::Boolean, false, "Rejects the job if its result would have warnings."),
+            with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
         ],
         variants,
         example: json!({"model": "european", "params": option, "samples": 1_000_000, "seed": 42}),
@@ -190,18 +190,18 @@ fn steps() -> Field {
 
 fn market() -> Vec<Field> {
     vec![
-        required("spot", above(0.0), "Price of the underlying today."),
+        required("spot", above(0.0), "Spot price of the underlying."),
         required("strike", above(0.0), "Strike price."),
         required("rate", number(), "Risk-free interest rate, continuously compounded.").unit("1/year"),
         with_default("dividend_yield", number(), 0.0, "Continuous dividend yield.").unit("1/year"),
         required("maturity", above(0.0), "Time to maturity.").unit("years"),
-        required("option", Type::Enum(&["call", "put"]), "Kind of the option."),
+        required("option", Type::Enum(&["call", "put"]), "Option type."),
     ]
 }
 
 fn gbm(more: Vec<Field>) -> Vec<Field> {
     let mut fields = market();
-    fields.insert(4, required("volatility", between(0.0, f64::INFINITY), "Annual volatility.").unit("1/√year"));
+    fields.insert(4, required("volatility", between(0.0, f64::INFINITY), "Annualized volatility.").unit("1/√year"));
     fields.extend(more);
     fields
 }
@@ -211,11 +211,11 @@ fn heston_fields() -> Vec<Field> {
     let mut fields = market();
     fields.extend([
         steps(),
-        required("v0", positive(), "Variance today.").unit("1/year"),
-        required("kappa", positive(), "Speed at which the variance returns to `theta`.").unit("1/year"),
+        required("v0", positive(), "Initial variance.").unit("1/year"),
+        required("kappa", positive(), "Mean-reversion speed of the variance.").unit("1/year"),
         required("theta", positive(), "Long-run variance.").unit("1/year"),
-        required("xi", positive(), "Volatility of the variance."),
-        required("rho", between(-1.0, 1.0), "Correlation of price and variance."),
+        required("xi", positive(), "Volatility of the variance (vol of vol)."),
+        required("rho", between(-1.0, 1.0), "Correlation between the price and variance processes."),
     ]);
     fields
 }

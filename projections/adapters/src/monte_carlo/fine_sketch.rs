@@ -1,26 +1,26 @@
-//! A finer quantile sketch for values that lie close together and far from zero, such as 10⁹ ± 10⁵.
+//! A finer quantile sketch for tightly clustered values far from zero, such as 10⁹ ± 10⁵.
 //!
-//! The buckets of [`super::sketch`] have a fixed relative width, so all of these values would fall into one or two. The fine sketch is
-//! used while all values lie within [`SPAN`] of those buckets. Its buckets are as narrow as [`BUCKETS_MAX`] allows. Their width depends
-//! on the set of values alone, so the sketch is the same for any shards and any order of merging.
+//! The buckets of [`super::sketch`] have a fixed relative width, so such values would all fall into one or two of them.
+//! The fine sketch applies while all values lie within [`SPAN`] coarse buckets, and uses the narrowest buckets that
+//! [`BUCKETS_MAX`] allows. The width depends only on the set of values, not on sharding or merge order.
 
 use super::sketch::{FRACTION_BITS, Sketch, is_normal};
 use super::summary::Summary;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Largest distance of values that are close together, in buckets of [`super::sketch`].
+/// Maximum spread of clustered values, in coarse buckets.
 pub const SPAN: u64 = 32;
-/// Most buckets. When there are more, pairs of them are joined.
+/// Maximum number of buckets. Above it, adjacent buckets are merged pairwise.
 pub const BUCKETS_MAX: usize = 512;
-/// Lowest bits of a double that a bucket of [`super::sketch`] ignores.
+/// Number of low bits that a coarse bucket ignores.
 const COARSE: u8 = (52 - FRACTION_BITS) as u8;
-/// Lowest bits that every bucket ignores: such small differences are rounding errors.
+/// Number of low bits that are always ignored, as rounding noise.
 const FINEST: u8 = 12;
 
-/// Number of values in each bucket. The key is the value's bits, sign included, without the `shift` lowest.
+/// Counts per bucket, keyed by a value's bit pattern (including the sign) without the low `shift` bits.
 ///
-/// Invariant: keys ascend, no count is zero, and `shift` is the smallest with at most [`BUCKETS_MAX`] buckets.
+/// Keys ascend, counts are nonzero, and `shift` is the smallest that yields at most [`BUCKETS_MAX`] buckets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FineSketch {
     shift: u8,
@@ -34,7 +34,7 @@ impl Default for FineSketch {
 }
 
 impl FineSketch {
-    /// The fine sketch of a summary. A summary leaves it out if all values are in one bucket.
+    /// Returns a summary's fine sketch, reconstructing it if it was omitted because all values share one bucket.
     pub fn of(summary: &Summary) -> Option<FineSketch> {
         if summary.fine_sketch.is_some() {
             return summary.fine_sketch.clone();
@@ -44,7 +44,7 @@ impl FineSketch {
         (count > 0 && one.is_close()).then_some(one)
     }
 
-    /// Adds the counts of `other`; `None` if the values are too far apart.
+    /// Adds the counts of `other`. Returns `None` if the values are too far apart.
     pub fn merged(mut self, other: &FineSketch) -> Option<FineSketch> {
         let shift = self.shift.max(other.shift);
         let down = shift - other.shift;
@@ -61,7 +61,7 @@ impl FineSketch {
         self.is_close().then_some(self)
     }
 
-    /// Adds finite values; `None` if they are too far apart.
+    /// Adds finite values. Returns `None` if they are too far apart.
     pub fn with_values(self, values: &[f64]) -> Option<FineSketch> {
         let buckets = values.iter().map(|value| (value.to_bits() >> FINEST, 1)).collect();
         self.merged(&FineSketch { shift: FINEST, buckets })
@@ -74,7 +74,7 @@ impl FineSketch {
         self.join();
     }
 
-    /// Joins neighbours with the same key. The counts may come from a malicious agent, so they must not overflow.
+    /// Merges adjacent buckets with equal keys. Saturates, because the counts may come from a malicious agent.
     fn join(&mut self) {
         self.buckets.dedup_by(|next, kept| {
             let same = next.0 == kept.0;
@@ -89,7 +89,7 @@ impl FineSketch {
         last - first < SPAN && is_normal(first << COARSE)
     }
 
-    /// The middle of the bucket that holds the value of this rank, from 0, in ascending order.
+    /// Returns the midpoint of the bucket that contains the value of zero-based `rank`.
     pub fn at_rank(&self, rank: u64) -> Option<f64> {
         let half = 1 << (self.shift - 1);
         let mut left = rank;
@@ -98,7 +98,7 @@ impl FineSketch {
             left = left.saturating_sub(*count);
             found.then_some(f64::from_bits(key << self.shift | half))
         };
-        // The bits of negative numbers descend as the numbers ascend.
+        // Negative numbers sort in the reverse order of their bit patterns.
         let negative = self.buckets.first().is_some_and(|(key, _)| key >> (63 - self.shift) == 1);
         if negative {
             self.buckets.iter().rev().find_map(|b| holds(&b))
@@ -107,7 +107,7 @@ impl FineSketch {
         }
     }
 
-    /// A bound of the relative error of a bucket's middle.
+    /// Returns a bound on the relative error of a bucket's midpoint.
     pub fn relative_error(&self) -> f64 {
         f64::from_bits(u64::from(1023 - 53 + u32::from(self.shift)) << 52)
     }
@@ -121,18 +121,18 @@ impl FineSketch {
         self.buckets.is_empty()
     }
 
-    /// True if a summary with this sketch must have a fine one: its values lie close together, but not in one bucket.
+    /// Returns whether a summary must include a fine sketch: its values are clustered but span several fine buckets.
     pub fn is_needed(summary: &Summary, sketch: &Sketch) -> bool {
         let side = if sketch.positive.is_empty() { &sketch.negative } else { &sketch.positive };
         let one_side = sketch.zero == 0 && (sketch.positive.is_empty() || sketch.negative.is_empty());
         let close = summary.positive_infinite + summary.negative_infinite == 0
             && side.first().zip(side.last()).is_some_and(|((first, _), (last, _))| {
-                one_side && u64::from(last - first) < SPAN && is_normal(super::sketch::middle(*first).to_bits())
+                one_side && u64::from(last - first) < SPAN && is_normal(super::sketch::midpoint(*first).to_bits())
             });
         close && one_bucket(summary).is_none()
     }
 
-    /// True if a summary's fine sketch agrees with the coarse one.
+    /// Returns whether a summary's fine sketch is consistent with the coarse one.
     pub fn fits(summary: &Summary, sketch: &Sketch) -> bool {
         let Some(found) = &summary.fine_sketch else { return true };
         let sorted = found.buckets.is_sorted_by(|a, b| a.0 < b.0) && found.buckets.iter().all(|(_, count)| *count > 0);
@@ -152,14 +152,14 @@ impl FineSketch {
     }
 }
 
-/// The bucket of all values of a summary, if they share one.
+/// Returns the fine bucket that contains all of a summary's values, if there is one.
 fn one_bucket(summary: &Summary) -> Option<u64> {
     let (min, max) = (summary.min.value(), summary.max.value());
     let key = |value: f64| value.to_bits() >> FINEST;
     (min.is_finite() && max.is_finite() && key(min) == key(max)).then(|| key(min))
 }
 
-/// The serialized form: keys as differences, so that they ascend whatever the bytes are.
+/// The wire format. Keys are delta-encoded, so any input decodes to ascending keys.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     shift: u8,
@@ -188,7 +188,7 @@ impl<'de> Deserialize<'de> for FineSketch {
             Some((last, count))
         };
         let buckets = gaps.into_iter().map(key).collect::<Option<Vec<_>>>();
-        let buckets = buckets.ok_or_else(|| serde::de::Error::custom("no such bucket"))?;
+        let buckets = buckets.ok_or_else(|| serde::de::Error::custom("bucket key out of range"))?;
         Ok(FineSketch { shift, buckets })
     }
 }
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_of_any_size_are_joined() {
+    fn merged_counts_saturate() {
         let mut fine = FineSketch { shift: FINEST, buckets: alloc::vec![(2, u64::MAX), (3, 1)] };
         fine.coarsen(COARSE);
         assert_eq!(fine.buckets, [(0, u64::MAX)]);

@@ -1,17 +1,17 @@
-//! A histogram with given edges.
+//! A histogram with fixed bin edges.
 
 use alloc::vec;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The number of values in each bin. A bin contains its left edge; the last bin contains its right edge as well.
+/// Counts per bin. As in NumPy, bins are half-open except the last, which includes its right edge.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Histogram {
     /// Values below the first edge.
     pub under: u64,
     /// Values above the last edge.
     pub over: u64,
-    /// Shape: one less than edges.
+    /// One count per bin, so one fewer than there are edges.
     pub counts: Vec<u64>,
 }
 
@@ -20,11 +20,11 @@ impl Histogram {
         Histogram { under: 0, over: 0, counts: vec![0; edge_count - 1] }
     }
 
-    /// Counts values; NaN is ignored.
+    /// Counts `values`, ignoring NaN.
     pub fn add(&mut self, edges: &[f64], values: &[f64]) {
         let last = edges[edges.len() - 1];
         for value in values {
-            // Computing the bin as `(value - first) / width` would be wrong by one at times.
+            // Computing the bin as `(value - first) / width` would sometimes be off by one.
             let reached = edges.partition_point(|edge| edge <= value);
             if reached == 0 {
                 self.under += u64::from(!value.is_nan());
@@ -48,7 +48,7 @@ impl Histogram {
         }
     }
 
-    /// The number of values, or `None` if it overflows.
+    /// Returns the total count, or `None` on overflow.
     pub fn total(&self) -> Option<u64> {
         self.counts.iter().try_fold(self.under.checked_add(self.over)?, |sum, count| sum.checked_add(*count))
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_right_most_edge_is_closed_and_the_others_open() {
+    fn only_the_last_bin_includes_its_right_edge() {
         let edges = [0.0, 1.0, 2.0];
         let mut hist = Histogram::new(3);
         let inf = f64::INFINITY;

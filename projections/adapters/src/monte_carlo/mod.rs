@@ -1,4 +1,6 @@
-//! `monte_carlo`: mean, variance, histogram and quantiles of samples. The value of a sample depends on its index alone.
+//! The `monte_carlo` kind: mean, variance, histogram and quantiles of a sampled model.
+//!
+//! A sample's value depends only on the spec and the sample's index, so the result is independent of sharding.
 
 mod accumulator;
 pub mod bootstrap;
@@ -42,7 +44,7 @@ use spec::Spec;
 pub struct MonteCarlo;
 
 fn layout(plan: &[u8]) -> ShardLayout {
-    ShardLayout::decode(plan).expect("the body of a plan of this version")
+    ShardLayout::decode(plan).expect("the plan was encoded by this adapter")
 }
 
 impl Adapter for MonteCarlo {
@@ -61,12 +63,12 @@ impl Adapter for MonteCarlo {
         if let Some(read) = read.as_ref().filter(|_| faults.is_empty()) {
             plan::check_sizes(read, shard_cells, &mut faults);
             if matches!(read.model(), Model::PortfolioVar { .. }) && read.canonical().len() > INLINE_BYTES_MAX {
-                let detail = format!("a spec has at most {INLINE_BYTES_MAX} bytes, and this covariance takes more");
-                let fix = "write it with numpy.save, upload the file and name its digest here";
+                let detail = format!("the covariance makes the spec exceed {INLINE_BYTES_MAX} bytes");
+                let fix = "save it with numpy.save, upload the file, and pass its digest instead";
                 faults.add("/spec/params/covariance", "too-large-inline", detail, fix);
             }
             for fault in read.warnings().faults().filter(|_| read.strict) {
-                faults.add("/spec/params/barrier", fault.code, fault.detail, "change it, or leave out `strict`");
+                faults.add("/spec/params/barrier", fault.code, fault.detail, "change the barrier, or disable `strict`");
             }
         }
         let read = faults.finish(read)?;
@@ -132,7 +134,7 @@ impl Adapter for MonteCarlo {
 
     fn plan_of_cells(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {
         let whole = layout(plan);
-        let (first, _) = whole.range(parse_checked::<Spec>(spec).samples, shard).expect("a shard of the plan");
+        let (first, _) = whole.range(parse_checked::<Spec>(spec).samples, shard).expect("the shard is in the plan");
         ShardLayout { part: Some((first + cells.start, cells.end - cells.start)), ..whole }.encode()
     }
 

@@ -1,6 +1,6 @@
-//! The models of a sample's value, with their parameters.
+//! The models and their parameters, in the form sent to agents.
 //!
-//! The kernels compute them, in an order of operations that is part of each model: another order would give other bits.
+//! The order in which a kernel evaluates a model is part of the model's definition, since it determines the rounding.
 
 use super::covariance::{self, triangle_index};
 use super::expr::{self, Names, Program};
@@ -10,17 +10,15 @@ use alloc::vec::Vec;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// What an option is the right to do.
+/// Whether an option is a put or a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Right {
-    /// To sell.
     Put,
-    /// To buy.
     Call,
 }
 
-/// An option on an asset whose price is a geometric Brownian motion.
+/// An option on an asset that follows geometric Brownian motion.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Gbm {
     pub spot: f64,
@@ -28,25 +26,25 @@ pub struct Gbm {
     pub rate: f64,
     pub dividend_yield: f64,
     pub volatility: f64,
-    /// Units: years.
+    /// In years.
     pub maturity: f64,
     pub option: Right,
 }
 
-/// An option on an asset with stochastic variance.
+/// An option on an asset with Heston stochastic volatility.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Heston {
     pub spot: f64,
     pub strike: f64,
     pub rate: f64,
     pub dividend_yield: f64,
-    /// Units: years.
+    /// In years.
     pub maturity: f64,
     pub option: Right,
     pub steps: u32,
-    /// Initial variance. Units: 1/year, as all variances here.
+    /// Initial variance. All variances are annualized.
     pub v0: f64,
-    /// Speed of mean reversion. Units: 1/year.
+    /// Mean-reversion speed, per year.
     pub kappa: f64,
     /// Long-run variance.
     pub theta: f64,
@@ -57,7 +55,7 @@ pub struct Heston {
 }
 
 impl Heston {
-    /// The payoff alone, as an option at constant volatility.
+    /// Returns the option's contract terms, with the volatility set to zero.
     pub fn option(&self) -> Gbm {
         let Heston { spot, strike, rate, dividend_yield, maturity, option, .. } = *self;
         Gbm { spot, strike, rate, dividend_yield, volatility: 0.0, maturity, option }
@@ -87,7 +85,7 @@ pub enum Model {
         lower: Vec<f64>,
         upper: Vec<f64>,
     },
-    /// An expression of uniforms, normals and constants. The constants are sorted by name.
+    /// An expression in uniform and normal variates and constants. The constants are sorted by name.
     Expr {
         expression: String,
         constants: Vec<(String, f64)>,
@@ -96,7 +94,7 @@ pub enum Model {
     PortfolioVar {
         weights: Vec<f64>,
         mean: Vec<f64>,
-        /// Lower triangle, row by row.
+        /// The packed lower triangle, in row-major order.
         covariance: Vec<f64>,
     },
     /// A statistic of a resampled column.
@@ -104,7 +102,7 @@ pub enum Model {
         column: Digest,
         median: bool,
     },
-    /// As `PortfolioVar`, with the covariance in a `.npy` blob.
+    /// Like `PortfolioVar`, but with the covariance in a `.npy` blob.
     PortfolioVarBlob {
         weights: Vec<f64>,
         mean: Vec<f64>,
@@ -113,7 +111,7 @@ pub enum Model {
 }
 
 impl Model {
-    /// Steps of a path; 1 for models without paths.
+    /// Returns the number of time steps per path, or 1 for models without paths.
     pub fn steps(&self) -> u32 {
         match self {
             Model::Asian { steps, .. } | Model::Barrier { steps, .. } => *steps,
@@ -122,7 +120,7 @@ impl Model {
         }
     }
 
-    /// The option, if the model has constant volatility.
+    /// Returns the option's parameters, if the model has constant volatility.
     pub fn gbm(&self) -> Option<&Gbm> {
         match self {
             Model::European(gbm) | Model::Asian { gbm, .. } | Model::Barrier { gbm, .. } => Some(gbm),
@@ -130,7 +128,7 @@ impl Model {
         }
     }
 
-    /// The compiled expression; `None` for models without one, and for text that does not compile.
+    /// Compiles the model's expression. Returns `None` if it has none or it does not compile.
     pub fn program(&self) -> Option<Program> {
         let (text, names) = match self {
             Model::Expr { expression, constants } => (expression, Names::Draws(constants)),
@@ -140,7 +138,7 @@ impl Model {
         Program::compile(text, names).ok()
     }
 
-    /// The blob that the model needs: a column or a covariance.
+    /// Returns the model's input blob: a data column or a covariance matrix.
     pub fn blob(&self) -> Option<&Digest> {
         match self {
             Model::Bootstrap { column: blob, .. } | Model::PortfolioVarBlob { covariance: blob, .. } => Some(blob),
@@ -148,7 +146,7 @@ impl Model {
         }
     }
 
-    /// True if the barrier is already reached at the start.
+    /// Returns whether the spot has already breached the barrier at time zero.
     pub fn is_breached(&self) -> bool {
         match self {
             Model::Barrier { gbm, barrier, up, .. } => {
@@ -162,8 +160,8 @@ impl Model {
         }
     }
 
-    /// The model for agents. They check a barrier only after each step, so a barrier that is reached at the start is moved to where any price
-    /// reaches it.
+    /// Returns the model to send to agents. Kernels monitor a barrier only at the end of each step, so one that is
+    /// already breached is moved to a level that every price breaches.
     pub fn monitored(&self) -> Model {
         let mut model = self.clone();
         if let Model::Barrier { barrier, up, .. } = &mut model
@@ -174,13 +172,13 @@ impl Model {
         model
     }
 
-    /// True if no value can be negative.
+    /// Returns whether the model's values are always non-negative.
     pub fn is_payoff(&self) -> bool {
         self.gbm().is_some() || matches!(self, Model::Pi | Model::Heston(_))
     }
 
-    /// True if a kernel can run the model. Payloads are checked with this, because they may come from anywhere.
-    pub fn is_sound(&self) -> bool {
+    /// Returns whether a kernel can run the model. Used to validate untrusted payloads.
+    pub fn is_valid(&self) -> bool {
         match self {
             Model::Expr { .. } => self.program().is_some(),
             Model::Integral { lower, upper, .. } => {
@@ -203,7 +201,7 @@ impl Model {
     }
 }
 
-/// The volume of a box. The sides are multiplied in order.
+/// Returns the volume of a box, multiplying the side lengths in order.
 pub fn volume(lower: &[f64], upper: &[f64]) -> f64 {
     lower.iter().zip(upper).fold(1.0, |volume, (lower, upper)| volume * (upper - lower))
 }

@@ -1,6 +1,6 @@
-//! The total order of doubles for minima and tails: −∞ … −0, +0 … +∞.
+//! The IEEE 754 total order on doubles, used for extremes and tails: −∞ … −0, +0 … +∞.
 
-/// An integer with the same order as the doubles.
+/// Maps a double's bit pattern to an integer with the same ordering.
 #[inline]
 pub fn key(bits: u64) -> i64 {
     let bits = bits as i64;
@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_order_as_doubles_do_and_read_back() {
+    fn keys_preserve_order_and_round_trip() {
         let ascending = [f64::NEG_INFINITY, -1e300, -1.0, -5e-324, -0.0, 0.0, 5e-324, 1.0, 1e300, f64::INFINITY];
         let keys = ascending.map(|v| key(v.to_bits()));
         assert!(keys.is_sorted_by(|a, b| a < b));

@@ -1,4 +1,4 @@
-//! The parameters of each model in a spec.
+//! The `params` of each model, as written in a spec.
 
 use super::covariance::{self, ASSETS_MAX};
 use super::expr::{self, Names, Program};
@@ -13,7 +13,7 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A model with its parameters, as a spec has them. [`Params::model`] gives the form that agents use.
+/// A model and its parameters as written in a spec. [`Params::model`] converts them to the form sent to agents.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(tag = "model", content = "params", rename_all = "snake_case")]
 pub enum Params {
@@ -45,7 +45,7 @@ pub enum Params {
     Heston(Heston),
     PortfolioVar {
         weights: Vec<f64>,
-        /// `None` only while a client's spec is read.
+        /// Always `Some` after validation.
         mean: Option<Vec<f64>>,
         covariance: Covariance,
     },
@@ -59,14 +59,14 @@ pub enum Params {
 #[serde(untagged)]
 pub enum Covariance {
     Blob(Digest),
-    /// Whole rows, or those of the lower triangle.
+    /// The rows of the full matrix or of its lower triangle.
     Rows(Vec<Vec<f64>>),
 }
 
 impl Params {
     /// The model's name.
     pub fn name(&self) -> Value {
-        serde_json::to_value(self).expect("parameters have a JSON form")["model"].take()
+        serde_json::to_value(self).expect("parameters serialize to JSON")["model"].take()
     }
 
     pub fn model(&self) -> Model {
@@ -96,14 +96,14 @@ impl Params {
         }
     }
 
-    /// Keeps only the lower triangle of a covariance. False if there is none.
+    /// Reduces an inline covariance to its lower triangle. Returns `false` if there is no inline covariance.
     pub fn keep_triangle(&mut self) -> bool {
         let Params::PortfolioVar { covariance: Covariance::Rows(rows), .. } = self else { return false };
         rows.iter_mut().enumerate().for_each(|(i, row)| row.truncate(i + 1));
         true
     }
 
-    /// Adds the errors that concern several parameters, and fills in what depends on others.
+    /// Checks the rules that span several parameters and fills in dependent defaults.
     pub fn check(&mut self, faults: &mut Faults) {
         match self {
             Params::Integral { expression, lower, upper } => check_integral(expression, lower, upper, faults),
@@ -111,8 +111,8 @@ impl Params {
             Params::PortfolioVar { weights, mean, covariance } => {
                 let count = weights.len();
                 if !(1..=ASSETS_MAX).contains(&count) {
-                    let detail = format!("a portfolio has 1 to {ASSETS_MAX} assets, this one {count}");
-                    faults.add("/spec/params/weights", "out-of-range", detail, "merge assets that move together");
+                    let detail = format!("a portfolio must have 1 to {ASSETS_MAX} assets, got {count}");
+                    faults.add("/spec/params/weights", "out-of-range", detail, "provide one weight per asset");
                     return;
                 }
                 let mean = mean.get_or_insert_with(|| vec![0.0; count]);
@@ -129,16 +129,16 @@ impl Params {
 fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut Faults) {
     const UPPER: &str = "/spec/params/upper";
     if !(1..=expr::VARIABLES_MAX as usize).contains(&lower.len()) {
-        let detail = format!("a box has 1 to {} dimensions, this one {}", expr::VARIABLES_MAX, lower.len());
-        faults.add("/spec/params/lower", "out-of-range", detail, "give a bound for each x in the expression");
+        let detail = format!("the domain must have 1 to {} dimensions, got {}", expr::VARIABLES_MAX, lower.len());
+        faults.add("/spec/params/lower", "out-of-range", detail, "provide a bound for each variable in the expression");
     } else if !lengths_agree(faults, UPPER, "bounds", lower.len(), upper.len()) {
     } else if let Some(i) = lower.iter().zip(upper).position(|(lower, upper)| lower >= upper) {
         let detail =
-            format!("x{i} runs from {:?} to {:?}; the upper bound must be above the lower", lower[i], upper[i]);
-        faults.add(format!("{UPPER}/{i}"), "out-of-range", detail, "swap them, and the sign of the result");
+            format!("the upper bound of x{i} must exceed the lower bound, got [{:?}, {:?}]", lower[i], upper[i]);
+        faults.add(format!("{UPPER}/{i}"), "out-of-range", detail, "swap the bounds and negate the result");
     } else if !volume(lower, upper).is_normal() {
-        let detail = format!("the box's volume is {:?}, beyond what a double can say", volume(lower, upper));
-        faults.add(UPPER, "out-of-range", detail, "take other units for some of the coordinates");
+        let detail = format!("the domain's volume overflows or underflows a double: {:?}", volume(lower, upper));
+        faults.add(UPPER, "out-of-range", detail, "rescale some of the coordinates");
     } else {
         compile(expression, Names::Box(lower.len() as u32), faults);
     }
@@ -147,12 +147,9 @@ fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut F
 fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults: &mut Faults) {
     const CONSTANTS: &str = "/spec/params/constants";
     let bad_name = constants.keys().find_map(|name| Some((name, expr::check_name(name).err()?)));
-    if constants.len() > expr::CONSTANTS_MAX {
-        let detail = format!("there are {} constants; at most {} are taken", constants.len(), expr::CONSTANTS_MAX);
-        faults.add(CONSTANTS, "out-of-range", detail, "write some of them into the expression");
-    } else if let Some((name, rule)) = bad_name {
-        let detail = format!("`{}` cannot name a constant: {rule}", shown(name));
-        faults.add(CONSTANTS, "bad-name", detail, "give it another name");
+    if let Some((name, rule)) = bad_name {
+        let detail = format!("invalid constant name `{}`: {rule}", shown(name));
+        faults.add(CONSTANTS, "bad-name", detail, "rename the constant");
     } else {
         let constants: Vec<(String, f64)> = constants.clone().into_iter().collect();
         compile(expression, Names::Draws(&constants), faults);
@@ -162,7 +159,7 @@ fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults:
 fn compile(expression: &str, names: Names<'_>, faults: &mut Faults) {
     if let Err(fault) = Program::compile(expression, names) {
         let detail = format!("at character {}: {}", fault.position, fault.detail);
-        let usual = "join numbers, names and functions by operators, as in max(exp(0.2*z0) - 1, 0)";
+        let usual = "use an arithmetic expression such as max(exp(0.2*z0) - 1, 0)";
         let fix = if fault.fix.is_empty() { usual } else { &fault.fix };
         faults.add("/spec/params/expression", fault.code, detail, fix);
     }

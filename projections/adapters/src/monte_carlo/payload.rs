@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Version of the encoding and of the models' arithmetic.
 pub const FORMAT: u8 = 1;
 
-/// The samples of a shard, and the statistics to compute.
+/// The samples that a shard covers and the statistics to compute.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Payload {
     pub format: u8,
@@ -19,26 +19,26 @@ pub struct Payload {
     pub first: u64,
     /// Number of samples, at least 1.
     pub count: u64,
-    /// Edges of the histogram, if one is needed.
+    /// Histogram bin edges, if a histogram is requested.
     pub edges: Option<Vec<f64>>,
-    /// Whether quantile sketches are needed.
+    /// Whether to build quantile sketches.
     pub sketch: bool,
-    /// Length of the exact upper tail, if it is needed.
+    /// Length of the exact upper tail, if one is requested.
     pub keep: Option<u64>,
 }
 
 impl Payload {
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a payload has no value that postcard cannot write")
+        postcard::to_allocvec(self).expect("payloads are serializable")
     }
 
-    /// Decodes a payload; `None` if a kernel could not run it.
+    /// Decodes a payload. Returns `None` if it is malformed or a kernel could not run it.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         let (payload, rest) = postcard::take_from_bytes::<Payload>(bytes).ok()?;
         let edges = payload.edges.as_ref().is_none_or(|e| e.len() >= 2 && e.is_sorted_by(|a, b| a < b));
         let counts = payload.count >= 1 && payload.first.checked_add(payload.count).is_some();
         let keep = payload.keep.is_none_or(|k| (1..=super::tail::TAIL_LENGTH_MAX).contains(&k));
-        (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && payload.model.is_sound())
+        (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && payload.model.is_valid())
             .then_some(payload)
     }
 }

@@ -1,4 +1,4 @@
-//! Cuts samples into shards, and keeps results and documents small enough to be stored inline.
+//! Splits samples into shards whose results are small enough to store inline.
 
 use super::covariance::triangle_index;
 use super::expr::Variable;
@@ -16,13 +16,14 @@ use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_projections::adapter::{Plan, PlanHints};
+use serde::{Deserialize, Serialize};
 
-/// Most shards that the planner chooses by itself.
+/// Maximum number of shards when the planner chooses the shard size.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
 
-/// Estimated run time of a sample. `values` is the length of the model's column. Units: nanoseconds, at least 1.
+/// Returns the estimated run time per sample, at least 1 ns. `values` is the length of the bootstrap column.
 pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
-    // Measured on one core at 2.8 GHz: a draw is Philox and AS241, a step is an exp (and a log).
+    // Measured on one 2.8 GHz core. A draw costs Philox plus AS241; a step costs an exp, and sometimes a log.
     let signs = if antithetic { 2 } else { 1 };
     let steps = u64::from(model.steps());
     match model {
@@ -31,7 +32,7 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
         Model::Asian { geometric, .. } => 20 + steps * (16 + signs * if *geometric { 14 } else { 8 }),
         Model::Heston(_) => 30 + steps * (32 + signs * 4),
         Model::Integral { .. } | Model::Expr { .. } => {
-            let program = model.program().expect("a model that is planned or run is sound");
+            let program = model.program().expect("the model has been validated");
             let draw = |v: &Variable| if matches!(v, Variable::Normal(_)) { 16 } else { 5 };
             20 + program.variables().iter().map(draw).sum::<u64>() + signs * program.cost_ns()
         }
@@ -46,46 +47,27 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
     }
 }
 
-/// How the samples are cut into shards: the body of a plan.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The body of a plan: how samples map to shards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardLayout {
     /// Samples per shard; the last shard may have fewer.
     pub cells: u64,
-    /// Length of the model's column; 0 for models without one.
+    /// Length of the bootstrap column, or 0 for other models.
     pub values: u64,
-    /// First sample and number of samples, if the plan is a part of a shard that is being resumed. It has only shard 0.
+    /// The first sample and sample count, if this plan covers part of a resumed shard. Such a plan has only shard 0.
     pub part: Option<(u64, u64)>,
 }
 
 impl ShardLayout {
-    /// Encodes the body: `cells`, then `values` unless it is 0 and the last, then the part. Older plans have only `cells`.
     pub fn encode(self) -> Vec<u8> {
-        let (first, count) = self.part.unwrap_or_default();
-        let numbers = [self.cells, self.values, first, count];
-        let written = match (self.part, self.values) {
-            (Some(_), _) => &numbers[..],
-            (None, 0) => &numbers[..1],
-            (None, _) => &numbers[..2],
-        };
-        written.iter().flat_map(|n| postcard::to_allocvec(n).expect("a number has no failure")).collect()
+        crate::encoding::encode(&self)
     }
 
-    /// Decodes the body of a plan.
     pub fn decode(body: &[u8]) -> Option<ShardLayout> {
-        let mut rest = body;
-        let mut next = || {
-            let (number, behind) = postcard::take_from_bytes::<u64>(rest).ok()?;
-            rest = behind;
-            Some(number)
-        };
-        let (cells, values) = (next()?, next());
-        let part = next().map(|first| Some((first, next()?)));
-        let layout =
-            ShardLayout { cells, values: values.unwrap_or(0), part: part.map_or(Some(None), |p| p.map(Some))? };
-        (cells > 0 && layout.encode() == body).then_some(layout)
+        crate::encoding::decode(body).filter(|layout: &ShardLayout| layout.cells > 0)
     }
 
-    /// First sample and number of samples of a shard; `None` past the last shard.
+    /// Returns a shard's first sample and sample count, or `None` if the shard is out of range.
     pub fn range(self, samples: u64, shard: ShardIndex) -> Option<(u64, u64)> {
         if let Some((first, count)) = self.part {
             let fits = count > 0 && first.checked_add(count).is_some_and(|end| end <= samples);
@@ -95,25 +77,25 @@ impl ShardLayout {
     }
 }
 
-/// Plans a job. `values` is the length of the model's column.
+/// Plans a job. `values` is the length of the bootstrap column.
 pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
     let cells = match hints.shard_cells {
         Some(cells) => cells.clamp(1, spec.samples),
-        None => chosen_cells(spec, values, hints),
+        None => choose_cells(spec, values, hints),
     };
     let body = ShardLayout { cells, values, part: None }.encode();
     Plan { shard_count: spec.samples.div_ceil(cells), body, last: true }
 }
 
-fn chosen_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
+fn choose_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
     let cost = cell_cost_ns(&spec.model(), spec.antithetic, values);
     let cells = cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(SHARDS_PLANNED_MAX));
     cells.min(cells_max(spec).expect("a checked spec fits inline"))
 }
 
-/// The payload of a shard.
+/// Returns the payload of a shard.
 pub fn payload(spec: &Spec, layout: ShardLayout, shard: ShardIndex) -> Payload {
-    let (first, count) = layout.range(spec.samples, shard).expect("a shard of the plan");
+    let (first, count) = layout.range(spec.samples, shard).expect("the shard is in the plan");
     Payload {
         format: payload::FORMAT,
         model: spec.model().monitored(),
@@ -128,15 +110,15 @@ pub fn payload(spec: &Spec, layout: ShardLayout, shard: ShardIndex) -> Payload {
     }
 }
 
-/// The rank from 0 of the quantile `q` of `count` values, as NumPy's method `lower` defines it.
+/// Returns the zero-based rank of quantile `q` among `count` values, as defined by NumPy's `lower` method.
 ///
-/// The product is rounded to a double first, as NumPy does: 0.7 of 11 values is rank 7, not 6.
+/// Like NumPy, this rounds the product to a double first, so quantile 0.7 of 11 values has rank 7, not 6.
 pub fn rank(q: f64, count: u64) -> u64 {
     let last = count.saturating_sub(1);
     ((q * last as f64) as u64).min(last)
 }
 
-/// Length of the exact upper tail; `None` if it is not needed.
+/// Returns the length of the exact upper tail, or `None` if no tail is needed.
 pub fn keep(spec: &Spec) -> Option<u64> {
     if !spec.exact_tail {
         return None;
@@ -146,7 +128,7 @@ pub fn keep(spec: &Spec) -> Option<u64> {
     Some(kept.min(spec.samples))
 }
 
-/// Most samples of a shard whose result is certainly small enough to be inline; `None` if one sample is too many.
+/// Returns the largest shard size whose result is guaranteed to fit inline, or `None` if not even one sample does.
 pub fn cells_max(spec: &Spec) -> Option<u64> {
     let fits = |cells: u64| result_bytes_max(spec, cells) <= INLINE_BYTES_MAX as u64;
     if fits(spec.samples) {
@@ -155,42 +137,42 @@ pub fn cells_max(spec: &Spec) -> Option<u64> {
     Some(largest_fit(spec.samples, fits)).filter(|cells| *cells > 0)
 }
 
-/// Adds an error if the document or the results could be too large to be inline, or if there would be too many shards.
+/// Adds a fault if the result document or a shard result might not fit inline, or if there would be too many shards.
 pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
     let inline = INLINE_BYTES_MAX;
     if document_bytes_max(spec) > inline as u64 {
         let edges = spec.edges().map_or(0, Vec::len);
         let pointer = if edges >= spec.quantiles().len() { "/spec/hist/edges" } else { "/spec/quantiles" };
-        let detail = format!("the result document could pass {inline} bytes");
-        faults.add(pointer, "too-large-inline", detail, "ask for about 600 edges or 200 quantiles at most");
+        let detail = format!("the result document could exceed {inline} bytes");
+        faults.add(pointer, "too-large-inline", detail, "request at most about 600 edges or 200 quantiles");
         return;
     }
     let most = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
     let Some(most) = most else {
         let (pointer, fix) = match (keep(spec), spec.edges()) {
-            (Some(_), _) => ("/spec/exact_tail", "set it to false, or ask for quantiles nearer to 1"),
-            (None, Some(_)) => ("/spec/hist/edges", "ask for fewer bins or fewer samples"),
+            (Some(_), _) => ("/spec/exact_tail", "disable `exact_tail`, or request quantiles closer to 1"),
+            (None, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
             (None, None) => (
                 "/spec/quantiles",
-                "ask for fewer samples, for a lower volatility where there is one, or for no quantiles",
+                "use fewer samples or a lower volatility, or omit `quantiles`",
             ),
         };
-        let detail = format!("a shard's result could pass {inline} bytes in any of {SHARDS_PLANNED_MAX} shards");
+        let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
         faults.add(pointer, "too-large-inline", detail, fix);
         return;
     };
     let Some(cells) = shard_cells else { return };
     let least = spec.samples.div_ceil(JOB_SHARDS_MAX).max(1);
     if cells < least {
-        let detail = format!("{cells} cells a shard make more than {JOB_SHARDS_MAX} shards");
-        faults.add("/shard_cells", "out-of-range", detail, &format!("take at least {least}"));
+        let detail = format!("{cells} cells per shard would exceed the limit of {JOB_SHARDS_MAX} shards");
+        faults.add("/shard_cells", "out-of-range", detail, &format!("use at least {least}"));
     } else if cells.min(spec.samples) > most {
-        let detail = format!("the result of {cells} cells could pass {inline} bytes");
-        faults.add("/shard_cells", "too-large-inline", detail, &format!("take at most {most}, or leave it out"));
+        let detail = format!("the result of a shard with {cells} cells could exceed {inline} bytes");
+        faults.add("/shard_cells", "too-large-inline", detail, &format!("use at most {most}, or omit it"));
     }
 }
 
-/// Upper bound of the size of a shard's result. Units: bytes.
+/// Returns an upper bound on the size of a shard's result.
 pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
     // Six numbers of at most six bytes, two doubles, three tags, and the two sums with their headers.
     let fixed = 64 + 4 * (SUM_LIMBS + SQUARE_LIMBS) as u64 + 16;
@@ -203,9 +185,9 @@ pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
 fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
     let keys = keys_max(model);
     let buckets = keys.min(cells);
-    // A difference of keys takes one byte, a second one from 128 on, and a third one from 16384 on.
+    // A key delta takes one byte below 128, two below 16384, and three otherwise.
     let gaps = buckets + (keys / 128).min(buckets) + (keys / 16_384).min(buckets);
-    // The counts add up to `cells`. The worst case makes as many of them long as possible.
+    // The counts sum to `cells`. In the worst case, as many as possible need an extra varint byte.
     let mut counts = buckets;
     let mut left = cells - buckets;
     for bits in [7, 14, 21, 28, 35] {
@@ -223,7 +205,7 @@ fn keys_max(model: &Model) -> u64 {
         return match model {
             Model::Pi => 3,
             Model::Heston(_) => u64::from(KEYS),
-            // Values of any sign and size.
+            // Values of any sign and magnitude.
             _ => 2 * u64::from(KEYS),
         };
     };
@@ -232,10 +214,10 @@ fn keys_max(model: &Model) -> u64 {
     ((octaves * 128.0) as u64 + 1).min(u64::from(KEYS))
 }
 
-/// Exponents (base 2) of the smallest and the largest payoff, with a margin.
+/// Returns base-2 exponents that bound the nonzero payoffs, with a safety margin.
 fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
     const LOG2_E: f64 = core::f64::consts::LOG2_E;
-    // No normal is above 8.3; the rest is for rounding.
+    // No normal variate exceeds 8.3. The rest is a margin for rounding.
     const NORMAL_MAX: f64 = 8.5;
     let log2 = |x: f64| core_math::log(x) * LOG2_E;
     let (n, v) = (f64::from(steps), gbm.volatility);
@@ -243,7 +225,7 @@ fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
     let spread = NORMAL_MAX * v * libm::sqrt(gbm.maturity * n) * LOG2_E;
     let discount = -gbm.rate * gbm.maturity * LOG2_E;
     let highest = if gbm.option == Right::Call { log2(gbm.spot) + drift + spread } else { log2(gbm.strike) };
-    // A payoff above zero is at least one unit in the last place of the strike, and half of that for an antithetic pair.
+    // A positive payoff is at least one ulp of the strike, or half that for an antithetic pair.
     let lowest = log2(gbm.strike) - 54.0;
     let clamp = |octave: f64| if octave.is_nan() { 1024.0 } else { octave.clamp(-1075.0, 1024.0) };
     let high = clamp(highest + discount + 3.0);
@@ -251,7 +233,7 @@ fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
     if (lowest + discount).is_nan() { (-1075.0, 1024.0) } else { (low, high.max(low)) }
 }
 
-/// Upper bound of the size of the document. Units: bytes.
+/// Returns an upper bound on the size of the result document.
 fn document_bytes_max(spec: &Spec) -> u64 {
     const COUNT_DIGITS_MAX: u64 = 13;
     let edges = spec.edges().map_or(0, |e| e.len() as u64);
@@ -263,7 +245,7 @@ fn document_bytes_max(spec: &Spec) -> u64 {
         + spec.quantiles().len() as u64 * quantile
 }
 
-/// Length of a number up to `most` in postcard. Units: bytes.
+/// Returns the size of a postcard varint that can hold values up to `most`.
 fn number_bytes(most: u64) -> u64 {
     u64::from(64 - most.max(1).leading_zeros()).div_ceil(7)
 }
@@ -279,7 +261,7 @@ mod tests {
         for (key, field) in more.as_object().expect("fields") {
             value[key] = field.clone();
         }
-        Spec::read(&value, &mut Faults::default()).expect("the test's specs have no fault")
+        Spec::read(&value, &mut Faults::default()).expect("valid spec")
     }
 
     fn hints(slots: u32) -> PlanHints {
@@ -303,10 +285,10 @@ mod tests {
         for (samples, cells) in [(10, 3), (9, 3), (1, 1), (7, 100)] {
             let spec = spec(0.2, json!({"samples": samples}));
             let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), slots: 1 });
-            let layout = ShardLayout::decode(&plan.body).expect("a plan's body");
+            let layout = ShardLayout::decode(&plan.body).expect("valid plan");
             let mut next = 0;
             for shard in 0..plan.shard_count as u32 {
-                let (first, count) = layout.range(samples, shard).expect("a shard of the plan");
+                let (first, count) = layout.range(samples, shard).expect("the shard is in the plan");
                 assert!(first == next && count > 0);
                 next += count;
             }
@@ -315,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_is_numpys() {
+    fn rank_matches_numpy() {
         assert_eq!(rank(0.7, 11), 7);
         assert_eq!([rank(0.0, 5), rank(1.0, 5), rank(0.5, 1), rank(0.5, 0)], [0, 4, 0, 0]);
         assert_eq!(rank(1.0, 1 << 40), (1 << 40) - 1);

@@ -1,30 +1,29 @@
-//! A mergeable quantile sketch with exact counts. Buckets follow from the bits of a double, without logarithms.
+//! A mergeable quantile sketch with exact counts. Bucket keys come from a double's bit pattern, without logarithms.
 //!
-//! There are 128 buckets for each power of two, so the middle of a bucket is within 2⁻⁸ of all its values. The same holds for
-//! subnormal numbers.
+//! Each octave (power of two) has 128 buckets, so a bucket's midpoint has a relative error of at most 2⁻⁸. This also
+//! holds for subnormals.
 
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// Number of fraction bits in a bucket's key.
 pub(super) const FRACTION_BITS: u32 = 7;
-/// Buckets per power of two.
-pub const BUCKETS_AN_OCTAVE: usize = 1 << FRACTION_BITS;
-/// Powers of two of finite doubles, from 2⁻¹⁰⁷⁴ on.
+pub const BUCKETS_PER_OCTAVE: usize = 1 << FRACTION_BITS;
+/// Number of octaves spanned by finite doubles, starting at 2⁻¹⁰⁷⁴.
 pub const OCTAVES: usize = 1074 + 1024;
-/// Difference between the octave and the exponent field of a normal double.
+/// Offset from a normal double's exponent field to its octave.
 const OCTAVE_OF_FIELD: u32 = 1074 - 1023;
 /// Number of possible keys.
-pub const KEYS: u32 = (OCTAVES * BUCKETS_AN_OCTAVE) as u32;
-/// Bound of the relative error of a bucket's middle.
+pub const KEYS: u32 = (OCTAVES * BUCKETS_PER_OCTAVE) as u32;
+/// Bound on the relative error of a bucket's midpoint.
 pub const RELATIVE_ERROR: f64 = 1.0 / 256.0;
 
-/// True for normal numbers: neither zero nor subnormal.
+/// Returns whether a bit pattern is neither zero nor subnormal.
 pub(super) fn is_normal(bits: u64) -> bool {
     (bits & (u64::MAX >> 1)) >> 52 != 0
 }
 
-/// The bucket of a finite double that is not zero.
+/// Returns the bucket key of a finite, nonzero double.
 #[inline]
 pub fn key(value: f64) -> u32 {
     let size = value.to_bits() & (u64::MAX >> 1);
@@ -41,28 +40,26 @@ pub fn key(value: f64) -> u32 {
     octave << FRACTION_BITS | fraction as u32
 }
 
-/// The middle of a bucket, as a positive double.
-pub fn middle(key: u32) -> f64 {
+/// Returns a bucket's midpoint as a positive double.
+pub fn midpoint(key: u32) -> f64 {
     let octave = key >> FRACTION_BITS;
-    let fraction = u64::from(key) & (BUCKETS_AN_OCTAVE as u64 - 1);
+    let fraction = u64::from(key) & (BUCKETS_PER_OCTAVE as u64 - 1);
     if octave > OCTAVE_OF_FIELD {
         let field = u64::from(octave - OCTAVE_OF_FIELD);
         return f64::from_bits(field << 52 | fraction << (52 - FRACTION_BITS) | 1 << (51 - FRACTION_BITS));
     }
     // In units of the smallest subnormal. Some buckets are narrower than one unit.
-    let doubled = ((BUCKETS_AN_OCTAVE as u64 | fraction) << 1 | 1) << octave;
+    let doubled = ((BUCKETS_PER_OCTAVE as u64 | fraction) << 1 | 1) << octave;
     f64::from_bits((doubled >> (FRACTION_BITS + 1)).max(1))
 }
 
-/// The number of values in each bucket.
-///
-/// Invariant: keys ascend, no count is zero.
+/// Counts per bucket. Keys ascend and counts are nonzero.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sketch {
     pub zero: u64,
-    /// Key and count of the buckets above zero.
+    /// Key and count of each positive bucket.
     pub positive: Vec<(u32, u64)>,
-    /// Key and count of the buckets below zero. The key is that of the absolute value.
+    /// Key and count of each negative bucket, keyed by absolute value.
     pub negative: Vec<(u32, u64)>,
 }
 
@@ -74,16 +71,16 @@ impl Sketch {
         merge_side(&mut self.negative, &other.negative);
     }
 
-    /// The number of values, or `None` if it overflows.
+    /// Returns the total count, or `None` on overflow.
     pub fn total(&self) -> Option<u64> {
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         counts.into_iter().try_fold(self.zero, u64::checked_add)
     }
 
-    /// The middle of the bucket that holds the value of this rank, from 0, in ascending order.
+    /// Returns the midpoint of the bucket that contains the value of zero-based `rank`.
     pub fn at_rank(&self, rank: u64) -> Option<f64> {
-        let negative = self.negative.iter().rev().map(|(key, count)| (-middle(*key), *count));
-        let positive = self.positive.iter().map(|(key, count)| (middle(*key), *count));
+        let negative = self.negative.iter().rev().map(|(key, count)| (-midpoint(*key), *count));
+        let positive = self.positive.iter().map(|(key, count)| (midpoint(*key), *count));
         let mut passed = 0;
         for (value, count) in negative.chain(core::iter::once((0.0, self.zero))).chain(positive) {
             passed += count;
@@ -94,7 +91,7 @@ impl Sketch {
         None
     }
 
-    /// Number of buckets without the one of zero.
+    /// Number of buckets, excluding the zero bucket.
     pub fn len(&self) -> usize {
         self.positive.len() + self.negative.len()
     }
@@ -121,7 +118,7 @@ fn merge_side(into: &mut Vec<(u32, u64)>, other: &[(u32, u64)]) {
     }
 }
 
-/// The serialized form: keys as differences, so that they ascend whatever the bytes are.
+/// The wire format. Keys are delta-encoded, so any input decodes to ascending keys.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     zero: u64,
@@ -158,7 +155,7 @@ impl<'de> Deserialize<'de> for Sketch {
             Some(buckets)
         };
         let sides = keys(stored.positive).zip(keys(stored.negative));
-        let (positive, negative) = sides.ok_or_else(|| serde::de::Error::custom("no such bucket"))?;
+        let (positive, negative) = sides.ok_or_else(|| serde::de::Error::custom("invalid bucket"))?;
         Ok(Sketch { zero: stored.zero, positive, negative })
     }
 }
@@ -182,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_middle_is_within_the_promised_error_of_its_bucket() {
+    fn midpoint_is_within_the_error_bound() {
         let in_octave = |e: u64| [1, (1 << 45) - 1, 0xfffff << 32].map(|fraction: u64| (e << 52) | fraction);
         let ends = (1..4000u64).chain((0..2046).flat_map(in_octave));
         for bits in ends {
             let value = f64::from_bits(bits);
-            let middle = middle(key(value));
-            assert_eq!(key(middle), key(value), "{value:e}");
-            assert!((middle - value).abs() <= value * RELATIVE_ERROR, "{value:e} {middle:e}");
+            let midpoint = midpoint(key(value));
+            assert_eq!(key(midpoint), key(value), "{value:e}");
+            assert!((midpoint - value).abs() <= value * RELATIVE_ERROR, "{value:e} {midpoint:e}");
         }
     }
 }

@@ -12,12 +12,12 @@ use forge_event::limits::INLINE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Most samples of a job.
+/// Maximum number of samples per job.
 pub const SAMPLES_MAX: u64 = 1 << 40;
-/// Most monitoring steps of a path.
+/// Maximum number of time steps per path.
 pub const STEPS_MAX: u64 = 65_536;
 
-/// What a result contains.
+/// A statistic that a job can request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Output {
@@ -31,29 +31,28 @@ pub enum Output {
 /// The bins of a histogram.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Bins {
-    /// Ascending.
+    /// Strictly increasing.
     pub edges: Vec<f64>,
 }
 
-/// A spec without faults, in the order of its canonical JSON.
+/// A validated spec. The field order is that of the canonical JSON.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Spec {
     #[serde(flatten)]
     pub params: Params,
-    /// Number of samples; with `antithetic`, of pairs.
+    /// Number of samples, or of pairs if `antithetic` is set.
     pub samples: u64,
     pub seed: u64,
     pub stream: u64,
     pub antithetic: bool,
-    /// Ascending. `None` only while a client's spec is read.
+    /// Sorted. Always `Some` after validation.
     outputs: Option<Vec<Output>>,
     /// `None` if no histogram was requested.
     hist: Option<Bins>,
-    /// In the given order; empty if quantiles were not requested.
+    /// In the client's order. Empty if quantiles were not requested.
     quantiles: Option<Vec<f64>>,
     pub exact_tail: bool,
-    /// Turn warnings into errors.
-    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    /// Whether warnings are treated as errors.
     pub strict: bool,
 }
 
@@ -62,7 +61,7 @@ impl Spec {
         self.outputs.iter().flatten().any(|wanted| *wanted == output)
     }
 
-    /// Edges of the histogram, if there is one.
+    /// Returns the bin edges, if a histogram was requested.
     pub fn edges(&self) -> Option<&Vec<f64>> {
         self.hist.as_ref().map(|hist| &hist.edges)
     }
@@ -75,7 +74,7 @@ impl Spec {
         self.params.model()
     }
 
-    /// Reads a spec sent by a client.
+    /// Validates a client's spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let read = describe().read(value, faults);
         for fault in faults.iter_mut() {
@@ -89,7 +88,7 @@ impl Spec {
         let mut spec: Spec = read?;
         spec.params.check(faults);
         if spec.antithetic && matches!(spec.params, Params::Bootstrap { .. }) {
-            let (detail, fix) = ("a resample has no mirror image", "set it to false, or leave it out");
+            let (detail, fix) = ("antithetic sampling does not apply to the bootstrap", "remove `antithetic`");
             faults.add("/spec/antithetic", "out-of-range", detail, fix);
         }
         spec.fill_outputs(faults);
@@ -98,7 +97,7 @@ impl Spec {
         Some(spec)
     }
 
-    /// Without `outputs`, a histogram or quantiles are computed if the spec describes them.
+    /// Defaults `outputs` to the mean and standard error, plus the histogram and quantiles if they are configured.
     fn fill_outputs(&mut self, faults: &mut Faults) {
         let described =
             [(Output::Hist, self.hist.is_some()), (Output::Quantiles, !self.quantiles().is_empty())].into_iter();
@@ -109,7 +108,7 @@ impl Spec {
         let outputs = self.outputs.get_or_insert_with(usual);
         for (i, output) in outputs.iter().enumerate() {
             if outputs[..i].contains(output) {
-                faults.add(format!("/spec/outputs/{i}"), "duplicate", "this output stands twice", "leave one out");
+                faults.add(format!("/spec/outputs/{i}"), "duplicate", "duplicate output", "remove it");
             }
         }
         outputs.sort_unstable();
@@ -118,12 +117,12 @@ impl Spec {
     fn check_edges(&mut self, faults: &mut Faults) {
         match self.edges() {
             None if self.wants(Output::Hist) => {
-                let detail = "`outputs` asks for `hist`, so `hist` must give its edges";
+                let detail = "`hist` is required when `outputs` includes `hist`";
                 faults.add("/spec/hist", "missing-field", detail, "add \"hist\": {\"edges\": [0.0, 10.0, 20.0]}");
             }
             Some(edges) if edges.len() < 2 => {
-                let detail = format!("a histogram needs at least 2 edges, there are {}", edges.len());
-                faults.add("/spec/hist/edges", "out-of-range", detail, "n edges make n - 1 bins");
+                let detail = format!("a histogram needs at least 2 edges, got {}", edges.len());
+                faults.add("/spec/hist/edges", "out-of-range", detail, "provide n + 1 edges for n bins");
             }
             Some(edges) => faults.check_ascending("/spec/hist/edges", edges),
             None => {}
@@ -136,7 +135,7 @@ impl Spec {
     fn check_quantiles(&mut self, faults: &mut Faults) {
         let is_wanted = self.wants(Output::Quantiles);
         if is_wanted && self.quantiles().is_empty() {
-            let detail = "`outputs` asks for `quantiles`, so `quantiles` must name at least one";
+            let detail = "`quantiles` must not be empty when `outputs` includes `quantiles`";
             faults.add("/spec/quantiles", "missing-field", detail, "add \"quantiles\": [0.01, 0.99]");
         }
         let quantiles = self.quantiles.take().filter(|_| is_wanted).unwrap_or_default();
@@ -145,7 +144,7 @@ impl Spec {
         self.exact_tail &= is_wanted;
     }
 
-    /// Warnings for the result.
+    /// Returns the warnings to include in the result.
     pub fn warnings(&self) -> Warnings {
         let mut warnings = Warnings::default();
         let model = self.model();
@@ -153,17 +152,17 @@ impl Spec {
             && model.is_breached()
         {
             let worth = if *knock_in {
-                "it is knocked in, and worth what it is without a barrier"
+                "the option is knocked in and priced as a vanilla option"
             } else {
-                "it is knocked out, and worth 0"
+                "the option is knocked out and worthless"
             };
-            let text = format!("the spot {:?} has breached the barrier {barrier:?} from the start: {worth}", gbm.spot);
+            let text = format!("the spot {:?} already breaches the barrier {barrier:?}: {worth}", gbm.spot);
             warnings.add("barrier-breached", text);
         }
         warnings
     }
 
-    /// Canonical JSON. The lower triangle of a large covariance is enough.
+    /// Returns the canonical JSON, keeping only the lower triangle of a covariance that would not fit otherwise.
     pub fn canonical(&self) -> Vec<u8> {
         let whole = canonical(self);
         let mut small = self.clone();

@@ -1,6 +1,6 @@
-//! Summary statistics of a set of samples: the result of a shard, and the encoded accumulator of a job.
+//! Summary statistics of a set of samples, used both as a shard's result and as a job's encoded accumulator.
 //!
-//! Merging is exact, because every part is an integer, a count or a set.
+//! Merging is exact because every component is an integer, a count or a set.
 
 use super::fine_sketch::FineSketch;
 use super::hist::Histogram;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// Version of the encoding.
 pub const FORMAT: u8 = 1;
 
-/// The bits of a double, little-endian.
+/// The little-endian bit pattern of a double.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FloatBits([u8; 8]);
 
@@ -35,11 +35,11 @@ impl FloatBits {
     }
 }
 
-/// Encoded with postcard, in this order. `min` and `max` include infinities, but not NaN; they are NaN if there is no other value.
+/// Encoded with postcard in field order. `min` and `max` include infinities and ignore NaN, unless all values are NaN.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub format: u8,
-    /// Number of samples, with NaN and infinities.
+    /// Number of samples, including NaN and infinities.
     pub count: u64,
     pub nan: u64,
     pub positive_infinite: u64,
@@ -53,17 +53,17 @@ pub struct Summary {
     pub hist: Option<Histogram>,
     /// Quantile sketch of the finite values.
     pub sketch: Option<Sketch>,
-    /// The largest values without NaN, in descending order.
+    /// The largest non-NaN values, in descending order.
     pub tail: Option<Vec<TailValue>>,
-    /// A finer sketch if the values lie close together, but not in one bucket. It is encoded after the other fields, and only if it is there.
+    /// Present if the values are clustered but span several fine buckets. Appended to the encoding only if present.
     #[serde(skip)]
     pub fine_sketch: Option<FineSketch>,
 }
 
 impl Summary {
-    /// Adds the samples of another summary, but neither its sums nor its tail.
+    /// Merges another summary, except for its sums and tail.
     pub(super) fn merge(&mut self, more: &Summary) {
-        // Whether there were numbers before, and whether there are new ones.
+        // Whether each side has any non-NaN values.
         let (before, new) = (self.count > self.nan, more.count > more.nan);
         self.count += more.count;
         self.nan += more.nan;
@@ -86,23 +86,23 @@ impl Summary {
         }
     }
 
-    /// The canonical encoding.
+    /// Returns the canonical encoding.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_allocvec(self).expect("a summary has no value that postcard cannot write");
+        let mut bytes = postcard::to_allocvec(self).expect("summaries are serializable");
         if let Some(fine) = &self.fine_sketch {
-            bytes.extend(postcard::to_allocvec(fine).expect("a sketch has no value that postcard cannot write"));
+            bytes.extend(postcard::to_allocvec(fine).expect("sketches are serializable"));
         }
         bytes
     }
 
-    /// Decodes a summary; `None` if the bytes are not its canonical encoding.
+    /// Decodes a summary. Returns `None` unless `bytes` is a canonical encoding.
     pub fn decode(bytes: &[u8]) -> Option<Summary> {
         let summary = Summary::decode_checked(bytes)?;
-        // Postcard accepts more than one encoding of a number.
+        // Postcard accepts overlong varints.
         (summary.encode() == bytes).then_some(summary)
     }
 
-    /// Decodes bytes that [`Summary::decode`] has accepted before.
+    /// Decodes bytes that [`Summary::decode`] has already accepted.
     pub fn decode_checked(bytes: &[u8]) -> Option<Summary> {
         let (mut summary, mut rest) = postcard::take_from_bytes::<Summary>(bytes).ok()?;
         if !rest.is_empty() {
@@ -113,7 +113,7 @@ impl Summary {
     }
 }
 
-/// The smallest and the largest value so far.
+/// A running minimum and maximum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MinMax {
     min: i64,
@@ -127,12 +127,12 @@ impl Default for MinMax {
 }
 
 impl MinMax {
-    /// Adds values; NaN is ignored.
+    /// Adds values, ignoring NaN.
     #[inline]
     pub fn add(&mut self, values: &[f64]) {
         for value in values {
             let key = order::key(value.to_bits());
-            // In this order, NaN lies outside of the infinities.
+            // In the total order, NaNs sort beyond the infinities.
             if (LOWEST..=HIGHEST).contains(&key) {
                 self.min = self.min.min(key);
                 self.max = self.max.max(key);
@@ -140,7 +140,7 @@ impl MinMax {
         }
     }
 
-    /// The smallest value; NaN if there is none.
+    /// Returns the minimum, or NaN if no value was added.
     pub fn min(self) -> FloatBits {
         if self.min > self.max {
             FloatBits::new(f64::NAN)
@@ -149,7 +149,7 @@ impl MinMax {
         }
     }
 
-    /// The largest value; NaN if there is none.
+    /// Returns the maximum, or NaN if no value was added.
     pub fn max(self) -> FloatBits {
         if self.min > self.max {
             FloatBits::new(f64::NAN)
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_skips_nan_and_holds_infinities() {
+    fn range_ignores_nan_and_includes_infinities() {
         let mut range = MinMax::default();
         assert!(range.min().value().is_nan() && range.max().value().is_nan());
         range.add(&[f64::NAN, -f64::NAN, 2.0, -1.0]);

@@ -1,16 +1,16 @@
-//! The largest values with their samples: exact quantiles of the upper tail.
+//! The top order statistics, for exact quantiles in the upper tail.
 
 use super::order;
 use alloc::collections::BTreeSet;
 use core::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
-/// Longest tail. Quantiles that would need a longer one come from the sketch.
+/// Maximum tail length. Quantiles that would need a longer tail are estimated from the sketch.
 pub const TAIL_LENGTH_MAX: u64 = 1_000_000;
 
-/// A value of the tail, with the index of its sample in the job. Tails of different shards therefore have no value in common.
+/// A tail value, tagged with its sample index so that the tails of different shards are disjoint.
 ///
-/// The largest value comes first; of equal values, the lowest sample.
+/// Sorts by descending value, then by ascending sample index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TailValue {
     value: Reverse<i64>,
@@ -44,7 +44,7 @@ impl<'de> Deserialize<'de> for TailValue {
     }
 }
 
-/// Adds a tail that is in order to a merged one, which keeps the `keep` largest values.
+/// Merges a sorted `tail` into `merged`, retaining the `keep` largest values.
 pub fn merge(merged: &mut BTreeSet<TailValue>, keep: usize, tail: &[TailValue]) {
     for value in tail {
         if merged.len() >= keep && merged.last().is_some_and(|worst| worst < value) {

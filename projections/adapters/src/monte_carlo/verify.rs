@@ -1,4 +1,4 @@
-//! Checks of a shard's result. They take time linear in its size, have no tolerance, and never reject an honest result.
+//! Consistency checks on a shard's result. They are exact, run in linear time, and never reject an honest result.
 
 use super::fine_sketch::FineSketch;
 use super::model::Model;
@@ -12,9 +12,9 @@ use dashu_int::IBig;
 use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;
 
-/// The result is not a canonical summary, or too long.
+/// The result is not a canonical summary, or is too large.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The number of samples is wrong, or smaller than the number of NaN and infinities.
+/// The sample count is wrong, or less than the number of non-finite values.
 pub const CHECK_COUNT: u32 = 1 << 1;
 /// The histogram is missing, was not requested, has the wrong shape, or does not count every value once.
 pub const CHECK_HIST: u32 = 1 << 2;
@@ -28,14 +28,14 @@ pub const CHECK_RANGE: u32 = 1 << 5;
 pub const CHECK_SUM_BOUNDS: u32 = 1 << 6;
 /// `n·Σx² ≥ (Σx)²` does not hold.
 pub const CHECK_CAUCHY_SCHWARZ: u32 = 1 << 7;
-/// The tail is missing, was not requested, is out of order, or belongs to another shard.
+/// The tail is missing, was not requested, is unsorted, or belongs to another shard.
 pub const CHECK_TAIL: u32 = 1 << 8;
-/// The model cannot give such a value.
+/// A value is outside the model's range.
 pub const CHECK_MODEL: u32 = 1 << 9;
-/// The fine sketch is missing although the values lie close together. Checked since version 2 of the policy.
+/// The values are clustered, but the fine sketch is missing.
 pub const CHECK_FINE_SKETCH: u32 = 1 << 10;
 
-/// Runs all checks. Gives a bit for each that failed.
+/// Runs all checks and returns a bit mask of those that failed.
 pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8]) -> u32 {
     let summary = if result.len() <= INLINE_BYTES_MAX { Summary::decode(result) } else { None };
     let Some((summary, (first, count))) = summary.zip(layout.range(spec.samples, shard)) else { return CHECK_FORM };
@@ -45,26 +45,26 @@ pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8])
     }
     let mut bits = 0;
     let mut check = |bit: u32, passed: bool| bits |= if passed { 0 } else { bit };
-    check(CHECK_HIST, hist_fits(spec, &summary));
-    check(CHECK_SKETCH, sketch_fits(spec, &summary, finite));
+    check(CHECK_HIST, hist_is_consistent(spec, &summary));
+    check(CHECK_SKETCH, sketch_is_consistent(spec, &summary, finite));
     let is_fine_sketch_missing = summary.fine_sketch.is_none()
         && summary.sketch.as_ref().is_some_and(|sketch| FineSketch::is_needed(&summary, sketch));
     check(CHECK_FINE_SKETCH, !is_fine_sketch_missing);
-    check(CHECK_RANGE, range_fits(&summary, finite));
+    check(CHECK_RANGE, range_is_consistent(&summary, finite));
     check(CHECK_SUM_BOUNDS, sum_is_bounded(&summary, finite));
     check(CHECK_CAUCHY_SCHWARZ, cauchy_schwarz_holds(&summary, finite));
-    check(CHECK_TAIL, tail_fits(spec, &summary, first));
+    check(CHECK_TAIL, tail_is_consistent(spec, &summary, first));
     check(CHECK_MODEL, model_allows(&spec.model(), &summary));
     bits
 }
 
-/// Number of finite values; `None` if there are more NaN and infinities than samples.
+/// Returns the number of finite values, or `None` if the non-finite counts exceed the sample count.
 pub(super) fn finite_count(summary: &Summary) -> Option<u64> {
     let others = [summary.nan, summary.positive_infinite, summary.negative_infinite];
     others.into_iter().try_fold(summary.count, u64::checked_sub)
 }
 
-fn hist_fits(spec: &Spec, summary: &Summary) -> bool {
+fn hist_is_consistent(spec: &Spec, summary: &Summary) -> bool {
     match (spec.edges(), &summary.hist) {
         (None, None) => true,
         (Some(edges), Some(hist)) => {
@@ -74,7 +74,7 @@ fn hist_fits(spec: &Spec, summary: &Summary) -> bool {
     }
 }
 
-fn sketch_fits(spec: &Spec, summary: &Summary, finite: u64) -> bool {
+fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     match &summary.sketch {
         None => !spec.wants(Output::Quantiles) && summary.fine_sketch.is_none(),
         Some(sketch) => {
@@ -83,24 +83,24 @@ fn sketch_fits(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     }
 }
 
-fn range_fits(summary: &Summary, finite: u64) -> bool {
+fn range_is_consistent(summary: &Summary, finite: u64) -> bool {
     let (min, max) = (summary.min.value(), summary.max.value());
     if summary.count == summary.nan {
         return min.is_nan() && max.is_nan();
     }
     let ordered = !min.is_nan() && !max.is_nan() && order::key(min.to_bits()) <= order::key(max.to_bits());
-    // The minimum is −∞ exactly if that value occurs, and the maximum is +∞ exactly if that one does. Without finite values, both are infinite.
+    // An extreme is infinite if and only if that infinity was counted. With no finite values, both must be infinite.
     let low = (min == f64::NEG_INFINITY) == (summary.negative_infinite > 0);
     let high = (max == f64::INFINITY) == (summary.positive_infinite > 0);
     let inner = finite > 0
         || ((min.is_infinite() && max.is_infinite())
             && (min > 0.0) == (summary.negative_infinite == 0)
             && (max < 0.0) == (summary.positive_infinite == 0));
-    ordered && low && high && inner && summary.sketch.as_ref().is_none_or(|s| ends_fit(s, min, max, finite))
+    ordered && low && high && inner && summary.sketch.as_ref().is_none_or(|s| extremes_match(s, min, max, finite))
 }
 
-/// The outermost buckets must hold the minimum and the maximum, if these are finite.
-fn ends_fit(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
+/// Checks that the outermost buckets contain the minimum and the maximum, where these are finite.
+fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
     let fits = |value: f64, lowest: bool| {
         if !value.is_finite() || finite == 0 {
             return true;
@@ -109,7 +109,7 @@ fn ends_fit(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
             true => (&sketch.negative, &sketch.positive),
             false => (&sketch.positive, &sketch.negative),
         };
-        // The outermost bucket on the value's own side, or else zero, or else the innermost bucket of the other side.
+        // The outermost bucket on this side; failing that zero; failing that the innermost bucket on the other side.
         let outermost = match (near.last(), sketch.zero, far.first()) {
             (Some((key, _)), _, _) => Some((lowest, *key)),
             (None, 0, Some((key, _))) => Some((!lowest, *key)),
@@ -143,11 +143,11 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
         }
         _ => finite > 0 || squares.is_zero(),
     };
-    // Units agree: the unit of squares is the square of the unit of sums.
+    // The units match: `SQUARE_UNIT` is the square of `SUM_UNIT`.
     bounded && squares * finite >= IBig::from(sum.sqr())
 }
 
-fn tail_fits(spec: &Spec, summary: &Summary, first: u64) -> bool {
+fn tail_is_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
     let (keep, tail) = match (plan::keep(spec), &summary.tail) {
         (None, None) => return true,
         (Some(keep), Some(tail)) => (keep, tail),
@@ -163,7 +163,7 @@ fn tail_fits(spec: &Spec, summary: &Summary, first: u64) -> bool {
 fn model_allows(model: &Model, summary: &Summary) -> bool {
     let (min, max) = (summary.min.value(), summary.max.value());
     match model {
-        // An antithetic pair gives 2 if only one of its points is inside.
+        // An antithetic pair averages to 2 if only one of its points is inside the circle.
         Model::Pi => {
             summary.count == finite_count(summary).unwrap_or(0)
                 && [min, max].iter().all(|v| [0.0, 2.0, 4.0].contains(v))

@@ -1,4 +1,4 @@
-//! The accumulator of a null job: the number of results.
+//! The accumulator of a null job, which only counts results.
 
 use super::result::NullResult;
 use crate::results::Document;
@@ -36,7 +36,7 @@ impl Accumulator for Counter {
     }
 
     fn merge(&mut self, other: &[u8]) {
-        let other = Counter::decode(self.shards, other).expect("merged accumulators are of one stage");
+        let other = Counter::decode(self.shards, other).expect("merged accumulators belong to the same stage");
         self.folded += other.folded;
         assert!(self.folded <= self.shards, "a shard is folded once");
     }

@@ -9,15 +9,15 @@ use serde_json::json;
 pub fn describe() -> Kind {
     Kind {
         name: "null",
-        summary: "Shards that compute nothing, to measure the hub itself.",
+        summary: "No-op shards for benchmarking the hub.",
         fields: vec![
             required("shards", Type::Integer(1..=JOB_SHARDS_MAX), "Number of shards."),
-            with_default("sleep_us", Type::Integer(0..=SLEEP_US_MAX), 0, "How long each shard takes.").unit("µs"),
+            with_default("sleep_us", Type::Integer(0..=SLEEP_US_MAX), 0, "Time that each shard sleeps.").unit("µs"),
             with_default(
                 "payload_bytes",
                 Type::Integer(0..=INLINE_BYTES_MAX as u64),
                 0,
-                "Length of each shard's result, which consists of zeros.",
+                "Size of each shard's result, which is all zeros.",
             )
             .unit("bytes"),
         ],

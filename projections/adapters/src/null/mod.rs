@@ -1,7 +1,6 @@
-//! `null`: shards that do nothing, to measure the hub.
+//! The `null` kind: no-op shards for benchmarking the hub.
 //!
-//! A job may have 2³² of these shards, so nothing is parsed per shard: the body of the plan is the payload of
-//! every shard.
+//! A job may have 2³² shards, so nothing is parsed per shard: the plan's body doubles as every shard's payload.
 
 mod counter;
 pub(crate) mod fields;
@@ -20,12 +19,12 @@ use forge_projections::adapter::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Longest sleep of a shard. Units: microseconds.
+/// Maximum time that a shard may sleep.
 pub const SLEEP_US_MAX: u64 = 60_000_000;
 
-/// Check bit: the result has another length than the spec says.
+/// The result's size differs from the spec.
 pub const CHECK_LENGTH: u32 = 1 << 0;
-/// Check bit: the result contains a byte that is not zero.
+/// The result contains a nonzero byte.
 pub const CHECK_ZERO: u32 = 1 << 1;
 
 const PAYLOAD_BYTES: usize = 9;
@@ -34,16 +33,16 @@ const PAYLOAD_FORMAT: u8 = 1;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Null;
 
-/// A shard sleeps, then returns zeros.
+/// Tells a shard to sleep and then return zeros.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Payload {
     pub sleep_us: u32,
-    /// Length of the result. The spec calls it `payload_bytes`.
+    /// Size of the result (`payload_bytes` in the spec).
     pub result_bytes: u32,
 }
 
 impl Payload {
-    /// Shape: format byte, `sleep_us`, `result_bytes`, both little-endian u32.
+    /// Encodes a format byte followed by `sleep_us` and `result_bytes` as little-endian `u32`s.
     pub fn encode(self) -> [u8; PAYLOAD_BYTES] {
         let mut bytes = [PAYLOAD_FORMAT; PAYLOAD_BYTES];
         bytes[1..5].copy_from_slice(&self.sleep_us.to_le_bytes());
@@ -51,7 +50,7 @@ impl Payload {
         bytes
     }
 
-    /// Decodes [`Payload::encode`].
+    /// Decodes the output of [`Payload::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         let bytes: &[u8; PAYLOAD_BYTES] = bytes.try_into().ok()?;
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -90,8 +89,8 @@ impl Adapter for Null {
         let mut faults = Faults::default();
         let read = fields::describe().read::<Spec>(spec, &mut faults);
         if shard_cells.is_some() {
-            let detail = "a null shard is one cell, so `shard_cells` does not apply";
-            faults.add("/shard_cells", "not-applicable", detail, "leave it out; `shards` says how many there are");
+            let detail = "`shard_cells` does not apply to null jobs";
+            faults.add("/shard_cells", "not-applicable", detail, "remove it, and set `shards` in the spec instead");
         }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::new() })
@@ -103,7 +102,7 @@ impl Adapter for Null {
     }
 
     fn shard_cost_ns(&self, _: &[u8], plan: &Plan) -> u64 {
-        // An empty shard costs the messages to the agent and back.
+        // Even an empty shard costs a round trip to the agent.
         const ROUND_TRIP_NS: u64 = 100_000;
         ROUND_TRIP_NS + u64::from(payload_of(&plan.body).sleep_us) * 1000
     }
@@ -152,8 +151,8 @@ mod tests {
     use alloc::string::String;
 
     fn check(text: &str) -> Result<String, Vec<(String, &'static str)>> {
-        let value = serde_json::from_str(text).expect("the test writes JSON");
-        let text = |c: CheckedSpec| String::from_utf8(c.spec).expect("canonical JSON is text");
+        let value = serde_json::from_str(text).expect("valid JSON");
+        let text = |c: CheckedSpec| String::from_utf8(c.spec).expect("UTF-8");
         Null.check_spec(&value, None).map(text).map_err(|f| f.into_iter().map(|f| (f.pointer, f.code)).collect())
     }
 
@@ -166,7 +165,7 @@ mod tests {
 
     #[test]
     fn each_fault_has_its_pointer_and_code() {
-        let one = |text: &str| check(text).map_err(|f| f[0].clone()).expect_err("the spec is bad");
+        let one = |text: &str| check(text).map_err(|f| f[0].clone()).expect_err("invalid spec");
         assert_eq!(one("[]"), ("/spec".into(), "wrong-type"));
         assert_eq!(one("{}"), ("/spec/shards".into(), "missing-field"));
         assert_eq!(one(r#"{"shards":0}"#), ("/spec/shards".into(), "out-of-range"));
@@ -178,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn shard_cells_are_refused() {
-        let value = serde_json::from_str(r#"{"shards":7}"#).expect("the test writes JSON");
+    fn shard_cells_is_rejected() {
+        let value = serde_json::from_str(r#"{"shards":7}"#).expect("valid JSON");
         let faults = Null.check_spec(&value, Some(1)).expect_err("shard_cells does not apply");
         assert_eq!((&*faults[0].pointer, faults.len()), ("/shard_cells", 1));
     }
 
     #[test]
-    fn a_result_of_other_bytes_is_flagged() {
+    fn wrong_result_is_flagged() {
         let plan = Payload { sleep_us: 0, result_bytes: 3 }.encode();
         assert_eq!(Null.check_result(b"", &plan, 0, &[0, 0, 0]), 0);
         assert_eq!(Null.check_result(b"", &plan, 0, &[0, 0]), CHECK_LENGTH);

@@ -2,7 +2,7 @@
 //!
 //! Each sample draws n indices from its own random words of purpose 1. Lemire's method skips some words to keep the indices uniform.
 //! The mean is a plain sum in the order drawn: the same bits everywhere, with a rounding error far below the spread of the samples.
-//! The median of an even number of values is the mean of the two middle ones.
+//! The median of an even number of values is the mean of the two midpoint ones.
 
 use super::draws::Draws;
 use super::evaluator::Engine;
@@ -44,9 +44,9 @@ impl Engine for Resample {
 
 /// The median of at least one value. Changes their order.
 fn median(values: &mut [f64]) -> f64 {
-    let middle = values.len() / 2;
+    let midpoint = values.len() / 2;
     let even = values.len().is_multiple_of(2);
-    let (below, upper, _) = values.select_nth_unstable_by(middle, f64::total_cmp);
+    let (below, upper, _) = values.select_nth_unstable_by(midpoint, f64::total_cmp);
     let upper = *upper;
     match below.iter().copied().max_by(f64::total_cmp).filter(|_| even) {
         Some(lower) => (lower + upper) / 2.0,

@@ -25,7 +25,7 @@ impl Machine {
         let mut height = 0;
         for op in self.program.ops() {
             // The result replaces the first operand.
-            let place = height - op.takes();
+            let place = height - op.arity();
             let (low, high) = self.stack.split_at_mut(place + 1);
             step(*op, &mut low[place][..count], high, inputs);
             height = place + 1;

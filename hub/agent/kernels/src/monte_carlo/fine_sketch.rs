@@ -58,15 +58,15 @@ mod tests {
         builder.finish()
     }
 
-    /// `count` evenly spaced values in `middle` ± `spread`, shuffled.
-    fn level(middle: f64, spread: f64, count: usize) -> Vec<f64> {
-        (0..count).map(|i| middle + spread * ((i * 7919 % count) as f64 / count as f64 * 2.0 - 1.0)).collect()
+    /// `count` evenly spaced values in `midpoint` ± `spread`, shuffled.
+    fn level(midpoint: f64, spread: f64, count: usize) -> Vec<f64> {
+        (0..count).map(|i| midpoint + spread * ((i * 7919 % count) as f64 / count as f64 * 2.0 - 1.0)).collect()
     }
 
     #[test]
     fn ranks_are_within_the_stated_error_and_a_hundredth_of_the_spread() {
-        for (middle, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 5.0), (-1.0, 1e-9), (2.0, 1e-3), (1e300, 1e290)] {
-            let mut values = level(middle, spread, 30_000);
+        for (midpoint, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 5.0), (-1.0, 1e-9), (2.0, 1e-3), (1e300, 1e290)] {
+            let mut values = level(midpoint, spread, 30_000);
             let fine = filled(&values).expect("close together");
             values.sort_by(f64::total_cmp);
             let mut last = f64::NEG_INFINITY;

@@ -61,13 +61,13 @@ pub fn fill<const N: usize>(key: &Key, first: u64, number: u64, count: usize, wo
     }
 }
 
-/// A uniform number in (0, 1), never 0 or 1: the middle of one of 2⁵³ equal intervals.
+/// A uniform number in (0, 1), never 0 or 1: the midpoint of one of 2⁵³ equal intervals.
 #[inline]
 pub fn uniform(word: u64) -> f64 {
     // Converting from i64 takes one instruction, from u64 several.
-    let middle = ((word >> 11) as i64 as f64 + 0.5) * (1.0 / 9_007_199_254_740_992.0);
-    // Only the middle of the last interval rounds to 1.
-    if middle < 1.0 { middle } else { 1.0 - f64::EPSILON / 2.0 }
+    let midpoint = ((word >> 11) as i64 as f64 + 0.5) * (1.0 / 9_007_199_254_740_992.0);
+    // Only the midpoint of the last interval rounds to 1.
+    if midpoint < 1.0 { midpoint } else { 1.0 - f64::EPSILON / 2.0 }
 }
 
 /// A sequence of random words: those of the counters `[1, …]`, `[2, …]` and so on.

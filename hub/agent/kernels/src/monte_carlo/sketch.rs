@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_adapters::monte_carlo::sketch::{BUCKETS_AN_OCTAVE, OCTAVES, Sketch, key};
+use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, OCTAVES, Sketch, key};
 
 /// The quantile sketch of a shard. Each power of two has a page of counters, which is allocated when it is first needed.
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub struct SketchBuilder {
     zero: u64,
     /// Index of each octave's page plus one, or 0. Positive octaves come first.
     places: Box<[u32]>,
-    pages: Vec<[u64; BUCKETS_AN_OCTAVE]>,
+    pages: Vec<[u64; BUCKETS_PER_OCTAVE]>,
 }
 
 impl Default for SketchBuilder {
@@ -30,12 +30,12 @@ impl SketchBuilder {
             }
             let key = key(*value) as usize;
             let side = if *value < 0.0 { OCTAVES } else { 0 };
-            let place = &mut self.places[side + key / BUCKETS_AN_OCTAVE];
+            let place = &mut self.places[side + key / BUCKETS_PER_OCTAVE];
             if *place == 0 {
-                self.pages.push([0; BUCKETS_AN_OCTAVE]);
+                self.pages.push([0; BUCKETS_PER_OCTAVE]);
                 *place = self.pages.len() as u32;
             }
-            self.pages[*place as usize - 1][key % BUCKETS_AN_OCTAVE] += 1;
+            self.pages[*place as usize - 1][key % BUCKETS_PER_OCTAVE] += 1;
         }
     }
 
@@ -44,7 +44,7 @@ impl SketchBuilder {
             let mut buckets = Vec::new();
             for (octave, place) in self.places[from..from + OCTAVES].iter().enumerate().filter(|(_, p)| **p != 0) {
                 for (i, count) in self.pages[*place as usize - 1].iter().enumerate().filter(|(_, c)| **c != 0) {
-                    buckets.push(((octave * BUCKETS_AN_OCTAVE + i) as u32, *count));
+                    buckets.push(((octave * BUCKETS_PER_OCTAVE + i) as u32, *count));
                 }
             }
             buckets

@@ -4,7 +4,6 @@ use super::ExprFault;
 use alloc::format;
 use alloc::string::String;
 
-/// A token.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Token<'a> {
     Number(f64),
@@ -16,15 +15,14 @@ pub(super) enum Token<'a> {
 /// Longer operators first, so that `<=` is not parsed as `<`.
 const SYMBOLS: [&str; 16] = ["<=", ">=", "==", "!=", "&&", "||", "+", "-", "*", "/", "^", "(", ")", ",", "<", ">"];
 
-/// Operators of other languages, and their equivalents here.
+/// Operators from other languages and their equivalents.
 const FOREIGN: [(&str, &str); 8] =
     [("**", "^"), ("=", "=="), ("&", "&&"), ("|", "||"), ("!", "!="), ("?", "if(c, a, b)"), ("[", "("), ("]", ")")];
 
-/// The tokens of a text, one by one.
 #[derive(Debug)]
 pub(super) struct Lexer<'a> {
     text: &'a str,
-    /// Position in the text. Units: bytes.
+    /// Byte offset into `text`.
     at: usize,
 }
 
@@ -33,7 +31,7 @@ impl<'a> Lexer<'a> {
         Lexer { text, at: 0 }
     }
 
-    /// The next token and its position.
+    /// Returns the next token and its byte offset.
     pub fn next(&mut self) -> Result<(Token<'a>, usize), ExprFault> {
         let rest = self.text[self.at..].trim_start_matches([' ', '\t', '\r', '\n']);
         let start = self.text.len() - rest.len();
@@ -55,10 +53,10 @@ impl<'a> Lexer<'a> {
         }
         let foreign = FOREIGN.iter().find(|(theirs, _)| rest.starts_with(theirs));
         let (shown, fix) = match foreign {
-            Some((theirs, ours)) => (String::from(*theirs), format!("write `{ours}`")),
+            Some((theirs, ours)) => (String::from(*theirs), format!("use `{ours}`")),
             None => (first.escape_debug().collect(), String::new()),
         };
-        Err(self.fault(start, format!("`{shown}` means nothing here"), &fix))
+        Err(self.fault(start, format!("unexpected `{shown}`"), &fix))
     }
 
     fn number(&mut self, rest: &'a str, start: usize) -> Result<(Token<'a>, usize), ExprFault> {
@@ -70,24 +68,24 @@ impl<'a> Lexer<'a> {
         if rest[length..].starts_with(['e', 'E']) {
             let sign = usize::from(rest[length + 1..].starts_with(['+', '-']));
             match digits(length + 1 + sign) {
-                0 => return Err(self.fault(start, "a number's exponent has no digits".into(), "write 1e-3")),
+                0 => return Err(self.fault(start, "exponent has no digits".into(), "add digits, as in 1e-3")),
                 count => length += 1 + sign + count,
             }
         }
         if rest[length..].starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.') {
-            let detail = format!("a number runs into `{}`", rest[length..].chars().next().unwrap_or(' '));
-            return Err(self.fault(start + length, detail, "put an operator or a space between them"));
+            let detail = format!("unexpected `{}` after a number", rest[length..].chars().next().unwrap_or(' '));
+            return Err(self.fault(start + length, detail, "insert an operator"));
         }
         let number = rest[..length].parse::<f64>();
-        let Ok(number) = number else { return Err(self.fault(start, "a point alone is no number".into(), "")) };
+        let Ok(number) = number else { return Err(self.fault(start, "expected a digit next to `.`".into(), "")) };
         if number.is_infinite() {
-            return Err(self.fault(start, "this number is beyond the largest double".into(), ""));
+            return Err(self.fault(start, "number is too large for a double".into(), ""));
         }
         self.at = start + length;
         Ok((Token::Number(number), start))
     }
 
-    /// An error `bad-expression` at a position.
+    /// Returns a `bad-expression` error at byte offset `at`.
     pub fn fault(&self, at: usize, detail: String, fix: &str) -> ExprFault {
         self.fault_of("bad-expression", at, detail, fix)
     }

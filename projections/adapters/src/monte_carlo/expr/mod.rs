@@ -1,12 +1,12 @@
-//! The expression language of `integral` and `expr`. Text is compiled to typed code for a stack machine.
+//! The expression language of the `integral` and `expr` models, compiled to typed code for a stack machine.
 //!
-//! Operators from lowest to highest precedence: `||`, `&&`, `== !=`, `< <= > >=`, `+ -`, `* /`, unary `-`, `^`. All group to the left,
-//! except `^`: `-2^2` is −4, `2^3^2` is 512, `2^-1` is 0.5. Numbers and truth values are different types, so `a < b < c` is an error. Both
-//! branches of an `if` are evaluated.
+//! Operators from lowest to highest precedence: `||`, `&&`, `== !=`, `< <= > >=`, `+ -`, `* /`, unary `-`, `^`. All are
+//! left-associative except `^`: `-2^2` is −4, `2^3^2` is 512 and `2^-1` is 0.5. Numbers and booleans are distinct types,
+//! so `a < b < c` is an error. Both branches of an `if` are evaluated.
 //!
-//! `+ - * /` and `sqrt` follow IEEE 754; `exp ln sin cos tanh pow` are correctly rounded. `min` and `max` give NaN if either argument is
-//! NaN, and order −0 below +0. `^` is repeated squaring if its exponent is an integer constant below 2³¹, otherwise `pow`. The text decides
-//! this, and not the value of a sample, so that rounding does not change from sample to sample.
+//! `+ - * /` and `sqrt` follow IEEE 754, and `exp ln sin cos tanh pow` are correctly rounded. `min` and `max` propagate
+//! NaN and order −0 below +0. `^` uses repeated squaring if its exponent is an integer constant below 2³¹, and `pow`
+//! otherwise. The choice is made at compile time so that all samples round the same way.
 
 mod lexer;
 mod parser;
@@ -14,20 +14,19 @@ mod parser;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Longest text. Units: bytes.
+/// Maximum length of an expression.
 pub const TEXT_BYTES_MAX: usize = 4096;
-/// Deepest nesting.
+/// Maximum nesting depth.
 pub const DEPTH_MAX: u32 = 64;
-/// Most operations of a program.
+/// Maximum number of operations in a program.
 pub const OPS_MAX: usize = 1024;
-/// Limit of the indices of variables.
+/// Exclusive upper bound on variable indices.
 pub const VARIABLES_MAX: u32 = 1024;
-/// Most named constants.
+/// Maximum number of named constants.
 pub const CONSTANTS_MAX: usize = 256;
-/// Longest name of a constant. Units: bytes.
+/// Maximum length of a constant's name.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Names of the functions.
 const FUNCTIONS: [(&str, Op); 11] = [
     ("min", Op::Min),
     ("max", Op::Max),
@@ -42,14 +41,14 @@ const FUNCTIONS: [(&str, Op); 11] = [
     ("if", Op::If),
 ];
 
-/// A variable.
+/// A random input of an expression.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variable {
     /// `u0`, `u1`, …: uniform in (0, 1).
     Uniform(u32),
     /// `z0`, `z1`, …: standard normal.
     Normal(u32),
-    /// `x0`, `x1`, …: a coordinate of a point in the box.
+    /// `x0`, `x1`, …: a coordinate of a point in the integration domain.
     Coordinate(u32),
 }
 
@@ -65,17 +64,16 @@ pub enum Names<'a> {
 /// A syntax or type error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExprFault {
-    /// Position in the text. Units: characters, from 1.
+    /// One-based character position in the expression.
     pub position: usize,
     /// `bad-expression`, `unknown-name` or `expression-too-large`.
     pub code: &'static str,
-    /// Explanation.
     pub detail: String,
-    /// Suggestion; may be empty.
+    /// A suggested fix. May be empty.
     pub fix: String,
 }
 
-/// An operation of the stack machine. Truth values are 1 and 0.
+/// An operation of the stack machine. Booleans are represented as 1 and 0.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Op {
     Constant(f64),
@@ -111,7 +109,7 @@ pub enum Op {
 
 impl Op {
     /// Number of operands on the stack. Each operation pushes one result.
-    pub fn takes(self) -> usize {
+    pub fn arity(self) -> usize {
         match self {
             Op::Constant(_) | Op::Variable(_) => 0,
             Op::Negate | Op::Abs | Op::Exp | Op::Ln | Op::Sqrt | Op::Sin | Op::Cos | Op::Tanh | Op::Power(_) => 1,
@@ -120,7 +118,7 @@ impl Op {
         }
     }
 
-    /// Estimated time for one value. Units: tenths of a nanosecond.
+    /// Estimated time per value, in tenths of a nanosecond.
     fn cost(self) -> u64 {
         match self {
             Op::Exp => 65,
@@ -139,7 +137,7 @@ impl Op {
 
 /// A compiled expression.
 ///
-/// Invariant: the code is well typed, leaves one number, and never needs more than `stack` places.
+/// The code is well typed, leaves one number on the stack, and never needs more than `stack` slots.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Program {
     ops: Vec<Op>,
@@ -148,59 +146,58 @@ pub struct Program {
 }
 
 impl Program {
-    /// Compiles a text.
+    /// Compiles an expression.
     ///
     /// # Errors
-    /// The first error.
+    /// The first syntax or type error.
     pub fn compile(text: &str, names: Names<'_>) -> Result<Program, ExprFault> {
         let (ops, variables) = parser::parse(text, names)?;
         let (mut height, mut stack) = (0, 0);
         for op in &ops {
-            height = height + 1 - op.takes();
+            height = height + 1 - op.arity();
             stack = stack.max(height);
         }
         assert_eq!(height, 1, "an expression leaves one value");
         Ok(Program { ops, variables, stack })
     }
 
-    /// The operations in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// Highest number of values on the stack.
+    /// Maximum stack depth.
     pub fn stack(&self) -> usize {
         self.stack
     }
 
-    /// The variables, in the order of their first use.
+    /// The variables, in order of first use.
     pub fn variables(&self) -> &[Variable] {
         &self.variables
     }
 
-    /// Estimated time for one sample, without random numbers. Units: nanoseconds.
+    /// Estimated time per sample, excluding random number generation.
     pub fn cost_ns(&self) -> u64 {
         self.ops.iter().map(|op| op.cost()).sum::<u64>().div_ceil(10)
     }
 }
 
-/// Checks the name of a constant.
+/// Validates a constant's name.
 ///
 /// # Errors
-/// An explanation for the client.
+/// The reason why the name is invalid.
 pub fn check_name(name: &str) -> Result<(), &'static str> {
     let word = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     if !word || name.is_empty() || name.as_bytes()[0].is_ascii_digit() {
-        return Err("a constant's name is a letter or `_`, then letters, digits and `_`");
+        return Err("it must start with a letter or `_` and contain only letters, digits and `_`");
     }
     if name.len() > NAME_BYTES_MAX {
-        return Err("a constant's name has at most 64 bytes");
+        return Err("it must be at most 64 bytes long");
     }
     if FUNCTIONS.iter().any(|(function, _)| *function == name) {
-        return Err("this is the name of a function");
+        return Err("it is the name of a function");
     }
     if parser::numbered(name, "u").is_some() || parser::numbered(name, "z").is_some() {
-        return Err("`u` and `z` with a number are the draws");
+        return Err("`u` or `z` followed by a number is reserved for random variables");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Compiles tokens to code, with Pratt's operator precedence parser.
+//! A Pratt parser that compiles tokens to stack machine code.
 //!
 //! Source: V. R. Pratt, "Top down operator precedence", POPL 1973.
 
@@ -12,45 +12,45 @@ use alloc::vec::Vec;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Type {
     Number,
-    Truth,
+    Boolean,
 }
 
 impl Type {
     fn name(self) -> &'static str {
         match self {
             Type::Number => "a number",
-            Type::Truth => "a truth value",
+            Type::Boolean => "a boolean",
         }
     }
 }
 
-/// The binding powers of an operator to its left and right.
+/// An infix operator with its left and right binding powers.
 #[derive(Clone, Copy, Debug)]
 struct Infix {
     symbol: &'static str,
     left: u8,
     right: u8,
     op: Op,
-    takes: Type,
-    gives: Type,
+    operand: Type,
+    result: Type,
 }
 
-/// Between `*` and `^`.
-const MINUS_BINDS: u8 = 13;
+/// Binding power of unary minus, between `*` and `^`.
+const MINUS_POWER: u8 = 13;
 
-const fn infix(symbol: &'static str, left: u8, right: u8, op: Op, takes: Type, gives: Type) -> Infix {
-    Infix { symbol, left, right, op, takes, gives }
+const fn infix(symbol: &'static str, left: u8, right: u8, op: Op, operand: Type, result: Type) -> Infix {
+    Infix { symbol, left, right, op, operand, result }
 }
 
 const INFIX: [Infix; 13] = [
-    infix("||", 1, 2, Op::Or, Type::Truth, Type::Truth),
-    infix("&&", 3, 4, Op::And, Type::Truth, Type::Truth),
-    infix("==", 5, 6, Op::Equal, Type::Number, Type::Truth),
-    infix("!=", 5, 6, Op::NotEqual, Type::Number, Type::Truth),
-    infix("<", 7, 8, Op::Less, Type::Number, Type::Truth),
-    infix("<=", 7, 8, Op::LessOrEqual, Type::Number, Type::Truth),
-    infix(">", 7, 8, Op::Greater, Type::Number, Type::Truth),
-    infix(">=", 7, 8, Op::GreaterOrEqual, Type::Number, Type::Truth),
+    infix("||", 1, 2, Op::Or, Type::Boolean, Type::Boolean),
+    infix("&&", 3, 4, Op::And, Type::Boolean, Type::Boolean),
+    infix("==", 5, 6, Op::Equal, Type::Number, Type::Boolean),
+    infix("!=", 5, 6, Op::NotEqual, Type::Number, Type::Boolean),
+    infix("<", 7, 8, Op::Less, Type::Number, Type::Boolean),
+    infix("<=", 7, 8, Op::LessOrEqual, Type::Number, Type::Boolean),
+    infix(">", 7, 8, Op::Greater, Type::Number, Type::Boolean),
+    infix(">=", 7, 8, Op::GreaterOrEqual, Type::Number, Type::Boolean),
     infix("+", 9, 10, Op::Add, Type::Number, Type::Number),
     infix("-", 9, 10, Op::Subtract, Type::Number, Type::Number),
     infix("*", 11, 12, Op::Multiply, Type::Number, Type::Number),
@@ -58,32 +58,32 @@ const INFIX: [Infix; 13] = [
     infix("^", 16, 15, Op::Pow, Type::Number, Type::Number),
 ];
 
-/// The index of a variable such as `u7`; `None` for other names, and for `u07`.
+/// Returns the index of a variable such as `u7`, or `None` for any other name, including `u07`.
 pub(super) fn numbered(name: &str, letter: &str) -> Option<u64> {
     let digits = name.strip_prefix(letter)?;
     let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let canonical = plain && (digits == "0" || !digits.starts_with('0'));
-    // An index that overflows is still a variable's, but too large.
+    // Saturate, so that an overflowing index is reported as out of range.
     canonical.then(|| digits.parse().unwrap_or(u64::MAX))
 }
 
-/// The code so far, and its variables.
+/// Returns the code and its variables.
 pub(super) fn parse(text: &str, names: Names<'_>) -> Result<(Vec<Op>, Vec<Variable>), ExprFault> {
     let mut lexer = Lexer::new(text);
     if text.len() > TEXT_BYTES_MAX {
-        let detail = format!("the text has {} bytes; at most {TEXT_BYTES_MAX} are taken", text.len());
+        let detail = format!("expression is {} bytes; the limit is {TEXT_BYTES_MAX}", text.len());
         return Err(lexer.fault_of("expression-too-large", 0, detail, "shorten it"));
     }
     let (next, at) = lexer.next()?;
     let mut parser = Parser { lexer, next, at, names, ops: Vec::new(), variables: Vec::new(), depth: 0 };
     let found = parser.expression(0)?;
     if parser.next != Token::End {
-        let detail = format!("an operator or the end is expected before {}", parser.shown());
-        return Err(parser.fault(&detail, if parser.next == Token::Symbol(")") { "a `(` is missing" } else { "" }));
+        let detail = format!("expected an operator, found {}", parser.describe_next());
+        return Err(parser.fault(&detail, if parser.next == Token::Symbol(")") { "add the matching `(`" } else { "" }));
     }
-    if found == Type::Truth {
-        let detail = "the whole is a truth value; a sample's value is a number".into();
-        return Err(parser.lexer.fault(0, detail, "write if(…, 1, 0)"));
+    if found == Type::Boolean {
+        let detail = "the expression must evaluate to a number, not a boolean".into();
+        return Err(parser.lexer.fault(0, detail, "use if(…, 1, 0)"));
     }
     Ok((parser.ops, parser.variables))
 }
@@ -91,7 +91,7 @@ pub(super) fn parse(text: &str, names: Names<'_>) -> Result<(Vec<Op>, Vec<Variab
 struct Parser<'a> {
     lexer: Lexer<'a>,
     next: Token<'a>,
-    /// The position of `next`. Units: bytes.
+    /// Byte offset of `next`.
     at: usize,
     names: Names<'a>,
     ops: Vec<Op>,
@@ -100,21 +100,21 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// Parses an operand and all following operators that bind at least this tightly.
-    fn expression(&mut self, least: u8) -> Result<Type, ExprFault> {
+    /// Parses an operand and all following operators with a binding power of at least `min_power`.
+    fn expression(&mut self, min_power: u8) -> Result<Type, ExprFault> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(self.too_large(format!("it is nested more than {DEPTH_MAX} deep here")));
+            return Err(self.too_large(format!("nesting exceeds {DEPTH_MAX} levels")));
         }
         let mut left = self.operand()?;
         while let Token::Symbol(symbol) = self.next {
-            let Some(infix) = INFIX.iter().find(|i| i.symbol == symbol && i.left >= least) else { break };
+            let Some(infix) = INFIX.iter().find(|i| i.symbol == symbol && i.left >= min_power) else { break };
             let at = self.at;
-            self.expect_type(infix.takes, left, &format!("left of `{symbol}`"), at)?;
+            self.expect_type(infix.operand, left, &format!("on the left of `{symbol}`"), at)?;
             self.advance()?;
             let (start, right_at) = (self.ops.len(), self.at);
             let right = self.expression(infix.right)?;
-            self.expect_type(infix.takes, right, &format!("right of `{symbol}`"), right_at)?;
+            self.expect_type(infix.operand, right, &format!("on the right of `{symbol}`"), right_at)?;
             match self.literal_power(start).filter(|_| infix.op == Op::Pow) {
                 Some(power) => {
                     self.ops.truncate(start);
@@ -122,13 +122,13 @@ impl<'a> Parser<'a> {
                 }
                 None => self.emit(infix.op)?,
             }
-            left = infix.gives;
+            left = infix.result;
         }
         self.depth -= 1;
         Ok(left)
     }
 
-    /// The value of the code from `start` on, if it is an integer constant in the range of i32.
+    /// Returns the value of the code from `start` on, if it is an integer constant that fits in an `i32`.
     fn literal_power(&self, start: usize) -> Option<i32> {
         let exponent = match self.ops[start..] {
             [Op::Constant(number)] => number,
@@ -161,13 +161,13 @@ impl<'a> Parser<'a> {
             Token::Symbol("-") => {
                 self.advance()?;
                 let at = self.at;
-                let inner = self.expression(MINUS_BINDS)?;
-                self.expect_type(Type::Number, inner, "behind `-`", at)?;
+                let inner = self.expression(MINUS_POWER)?;
+                self.expect_type(Type::Number, inner, "after `-`", at)?;
                 self.emit(Op::Negate)?;
                 Ok(Type::Number)
             }
-            Token::Symbol("+") => Err(self.fault("an operand is expected before `+`", "leave out a leading `+`")),
-            _ => Err(self.fault(&format!("an operand is expected before {}", self.shown()), "")),
+            Token::Symbol("+") => Err(self.fault("expected an operand, found `+`", "remove the unary `+`")),
+            _ => Err(self.fault(&format!("expected an operand, found {}", self.describe_next()), "")),
         }
     }
 
@@ -178,29 +178,29 @@ impl<'a> Parser<'a> {
             let fix = match (name, nearest(name, &functions)) {
                 ("log", _) => "did you mean `ln`?".into(),
                 (_, Some(near)) => format!("did you mean `{near}`?"),
-                (_, None) => format!("the functions are: {}", functions.join(", ")),
+                (_, None) => format!("available functions: {}", functions.join(", ")),
             };
-            let detail = format!("there is no function `{}`", shown(name));
+            let detail = format!("unknown function `{}`", shown(name));
             return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
         };
-        let takes = op.takes();
+        let arity = op.arity();
         self.advance()?;
-        for i in 0..takes {
+        for i in 0..arity {
             let argument_at = self.at;
             if self.next == Token::Symbol(")") {
-                return Err(self.fault(&format!("`{name}` takes {takes} arguments, there are {i}"), ""));
+                return Err(self.fault(&format!("`{name}` takes {arity} argument(s), got {i}"), ""));
             }
             let found = self.expression(0)?;
-            let wanted = if name == "if" && i == 0 { Type::Truth } else { Type::Number };
+            let wanted = if name == "if" && i == 0 { Type::Boolean } else { Type::Number };
             self.expect_type(wanted, found, &format!("as argument {} of `{name}`", i + 1), argument_at)?;
-            if i + 1 < takes && self.next == Token::Symbol(",") {
+            if i + 1 < arity && self.next == Token::Symbol(",") {
                 self.advance()?;
-            } else if i + 1 < takes && self.next != Token::Symbol(")") {
-                return Err(self.fault(&format!("`,` is expected before {}", self.shown()), ""));
+            } else if i + 1 < arity && self.next != Token::Symbol(")") {
+                return Err(self.fault(&format!("expected `,`, found {}", self.describe_next()), ""));
             }
         }
         if self.next == Token::Symbol(",") {
-            return Err(self.fault(&format!("`{name}` takes no more than {takes} arguments"), ""));
+            return Err(self.fault(&format!("`{name}` takes only {arity} argument(s)"), ""));
         }
         self.close()?;
         self.emit(*op)?;
@@ -223,8 +223,8 @@ impl<'a> Parser<'a> {
         let Some((number, variable)) = variable else { return Err(self.unknown(name, at)) };
         if number >= u64::from(limit) {
             let letter = &name[..1];
-            let detail = format!("there is no variable `{}` here", shown(name));
-            let fix = format!("the last one is {letter}{}", limit - 1);
+            let detail = format!("variable `{}` is out of range", shown(name));
+            let fix = format!("the last variable is {letter}{}", limit - 1);
             return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
         }
         let variable = variable(number as u32);
@@ -238,26 +238,26 @@ impl<'a> Parser<'a> {
 
     fn unknown(&self, name: &str, at: usize) -> ExprFault {
         if FUNCTIONS.iter().any(|(function, _)| *function == name) {
-            return self.lexer.fault(at, format!("`{name}` is a function"), &format!("write {name}(…)"));
+            return self.lexer.fault(at, format!("`{name}` is a function"), &format!("call it as {name}(…)"));
         }
         let (variables, mut candidates): (&str, Vec<&str>) = match self.names {
             Names::Draws(constants) => {
                 let names = constants.iter().map(|(constant, _)| constant.as_str());
                 ("u0, u1, … (uniform), z0, z1, … (normal) and the names in `constants`", names.collect())
             }
-            Names::Box(_) => ("x0, x1, …, one a dimension of the box", Vec::new()),
+            Names::Box(_) => ("x0, x1, … (one per dimension)", Vec::new()),
         };
         candidates.extend(FUNCTIONS.map(|(function, _)| function));
         let fix = match nearest(name, &candidates) {
             Some(near) => format!("did you mean `{near}`?"),
-            None => format!("the variables here are {variables}"),
+            None => format!("available variables: {variables}"),
         };
-        self.lexer.fault_of("unknown-name", at, format!("there is no name `{}` here", shown(name)), &fix)
+        self.lexer.fault_of("unknown-name", at, format!("unknown name `{}`", shown(name)), &fix)
     }
 
     fn emit(&mut self, op: Op) -> Result<(), ExprFault> {
         if self.ops.len() >= OPS_MAX {
-            return Err(self.too_large(format!("it has more than {OPS_MAX} operations, numbers and variables")));
+            return Err(self.too_large(format!("expression has more than {OPS_MAX} operations, numbers and variables")));
         }
         self.ops.push(op);
         Ok(())
@@ -270,7 +270,7 @@ impl<'a> Parser<'a> {
 
     fn close(&mut self) -> Result<(), ExprFault> {
         if self.next != Token::Symbol(")") {
-            return Err(self.fault(&format!("`)` is expected before {}", self.shown()), ""));
+            return Err(self.fault(&format!("expected `)`, found {}", self.describe_next()), ""));
         }
         self.advance()
     }
@@ -280,15 +280,15 @@ impl<'a> Parser<'a> {
             return Ok(());
         }
         let fix = match wanted {
-            Type::Number => "comparisons do not chain: write a < b && b < c, or if(c, 1, 0) for a number",
-            Type::Truth => "compare it with something, as in x > 0",
+            Type::Number => "comparisons do not chain: use a < b && b < c, or if(c, 1, 0) to get a number",
+            Type::Boolean => "use a comparison such as x > 0",
         };
-        Err(self.lexer.fault(at, format!("{} is needed {place}, this is {}", wanted.name(), found.name()), fix))
+        Err(self.lexer.fault(at, format!("expected {} {place}, found {}", wanted.name(), found.name()), fix))
     }
 
-    fn shown(&self) -> String {
+    fn describe_next(&self) -> String {
         match self.next {
-            Token::End => "the end".into(),
+            Token::End => "end of input".into(),
             Token::Symbol(symbol) => format!("`{symbol}`"),
             Token::Name(name) => format!("`{}`", shown(name)),
             Token::Number(number) => format!("{number:?}"),
