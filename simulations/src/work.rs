@@ -19,7 +19,7 @@ pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
 pub fn half_result(kind: &str, payload: &[u8]) -> Option<(u64, Vec<u8>)> {
     let mut run = (kind == "monte_carlo").then(|| ShardRun::new(payload, &mut Bare).ok()).flatten()?;
     let half = run.payload.count / 2;
-    (half > 0 && run.advance(half)).then(|| (half, run.so_far()))
+    (half > 0 && run.advance(half)).then(|| (half, run.result()))
 }
 
 /// How long an honest agent takes. Units: ms.

@@ -1,7 +1,7 @@
-//! Compares the agent's matrix multiplication with the crate `matrixmultiply` (through `ndarray`): f64, one thread.
+//! Benchmarks the agent's single-threaded f64 GEMM against the `matrixmultiply` crate (via `ndarray`).
 //!
-//! Prints one line per round, and the best times with their ratio. Measures CPU time of the thread where available,
-//! so other load matters less. Run with `cargo bench --workspace --bench gemm`.
+//! Prints one line per round, then the best throughputs and their ratio. Uses thread CPU time where available, to
+//! reduce noise from other load. Run with `cargo bench --workspace --bench gemm`.
 
 use forge_adapters::blas::gemm::{Gemm, ReferenceGemm};
 use forge_agent::executors::blas::SimdGemm;
@@ -40,11 +40,11 @@ fn main() {
     );
 }
 
-/// Checks the bits against plain loops, and returns their speed.
+/// Checks `found` bit for bit against the reference implementation, and returns the reference's GFLOP/s.
 fn check(shape: [usize; 3], a: &[f64], b: &[f64], found: &[f64]) -> f64 {
     let mut acc = vec![0.0; SIDE * SIDE];
     let speed = gflops(|| ReferenceGemm.f64(shape, a, b, &mut acc));
-    assert!(acc.iter().zip(found).all(|(x, y)| x.to_bits() == y.to_bits()), "the bits are those of the plain loops");
+    assert!(acc.iter().zip(found).all(|(x, y)| x.to_bits() == y.to_bits()), "result differs from the reference");
     speed
 }
 

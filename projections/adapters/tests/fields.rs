@@ -1,11 +1,11 @@
-//! The descriptions in `src/*/fields.rs` match the specs that the families accept: names, defaults and limits.
+//! The descriptions in `src/*/fields.rs` match what the adapters accept: names, defaults and limits.
 
 use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_adapters::{Registry, descriptions};
 use forge_projections::adapter::{Adapters, CheckedSpec, SpecFault};
 use serde_json::{Map, Value, json};
 
-/// Codes of faults that blame a value for itself, not for its relation to other fields.
+/// Codes of faults in a value itself, as opposed to its relation to other fields.
 const VALUE_FAULTS: [&str; 7] =
     ["out-of-range", "wrong-type", "unknown-value", "unknown-model", "unknown-field", "too-large-inline", "bad-digest"];
 
@@ -23,7 +23,7 @@ impl Checker {
         self.check(spec).err().unwrap_or_default()
     }
 
-    /// `example` with another value at a pointer; `None` removes the field.
+    /// Returns `example` with one field replaced, or removed if `value` is `None`.
     fn with(&self, example: &Value, object: &str, name: &str, value: Option<Value>) -> Value {
         let mut spec = example.clone();
         let map = spec.pointer_mut(object).and_then(Value::as_object_mut);
@@ -35,7 +35,7 @@ impl Checker {
         spec
     }
 
-    /// The faults that blame the value of one field.
+    /// Returns the faults caused by setting one field to `value`.
     fn blamed(&self, example: &Value, object: &str, name: &str, value: Value) -> Vec<SpecFault> {
         let at = format!("/spec{object}/{name}");
         let is_blamed = |fault: &SpecFault| {
@@ -56,7 +56,7 @@ impl Checker {
         }
     }
 
-    /// Checks the objects that a field holds.
+    /// Checks the objects nested in a field.
     fn nested(&self, example: &Value, object: &str, name: &str, value: &Type) {
         let at = format!("{object}/{name}");
         match value {
@@ -83,7 +83,7 @@ impl Checker {
         }
     }
 
-    /// The fault for an unknown field lists the known ones.
+    /// Checks that the fault for an unknown field lists exactly the described ones.
     fn names(&self, example: &Value, object: &str, fields: &[Field]) {
         let faults = self.faults(&self.with(example, object, "qqqqqqqqqqqq", Some(json!(1))));
         let unknown = faults.iter().find(|fault| fault.code == "unknown-field");
@@ -94,7 +94,7 @@ impl Checker {
         let mut described: Vec<&str> = fields.iter().map(|field| field.name).collect();
         known.sort_unstable();
         described.sort_unstable();
-        assert_eq!(described, known, "{}{object}: described fields, and fields that the family accepts", self.kind);
+        assert_eq!(described, known, "{}{object}: described and accepted fields differ", self.kind);
     }
 
     fn presence(&self, example: &Value, object: &str, field: &Field) {
@@ -105,18 +105,18 @@ impl Checker {
         let context =
             format!("{}{object}/{}: {:?}, faults without it: {faults:?}", self.kind, field.name, field.presence);
         match &field.presence {
-            Presence::Required => assert!(is_missing, "it may be left out: {context}"),
+            Presence::Required => assert!(is_missing, "required field can be omitted: {context}"),
             // Whether it is needed depends on other fields.
             Presence::Optional => {}
             Presence::Default(default) => {
-                assert!(!is_missing, "it is required: {context}");
+                assert!(!is_missing, "field with a default is required: {context}");
                 let explicit = self.with(example, object, field.name, Some(default.clone()));
                 let specs = (self.check(&without), self.check(&explicit));
                 let text = |spec: &Result<CheckedSpec, _>| {
                     spec.as_ref().ok().map(|s| String::from_utf8_lossy(&s.spec).into_owned())
                 };
                 assert!(specs.0.is_ok() || !faults.is_empty(), "{context}");
-                assert_eq!(text(&specs.0), text(&specs.1), "the default is another one: {context}");
+                assert_eq!(text(&specs.0), text(&specs.1), "actual default differs: {context}");
             }
         }
     }
@@ -163,7 +163,7 @@ impl Checker {
             Type::List(items, count) => {
                 let item = sample(items);
                 accepts(vec![item.clone(); *count.start()].into());
-                // Too short or too long a list may be blamed on another one of the same length.
+                // A wrong length may be reported on another list that must have the same length.
                 let too_many = count.end().checked_add(1);
                 for length in count.start().checked_sub(1).into_iter().chain(too_many) {
                     let spec = self.with(example, object, field.name, Some(vec![item.clone(); length].into()));
@@ -177,7 +177,7 @@ impl Checker {
     }
 }
 
-/// A value of a type.
+/// Returns a valid value of a type.
 fn sample(value: &Type) -> Value {
     match value {
         Type::Integer(range) => json!(range.start()),

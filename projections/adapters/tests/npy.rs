@@ -1,4 +1,4 @@
-//! Headers of `.npy` files: valid ones, invalid ones, and those of NumPy itself.
+//! Parsing and writing of `.npy` headers.
 
 use forge_adapters::npy::{Dtype, Header};
 use forge_adapters::number::Number;
@@ -15,11 +15,11 @@ fn file(version: u8, text: &str, data: usize) -> Vec<u8> {
 }
 
 fn fault(text: &str, data: usize) -> &'static str {
-    Header::of_slice(&file(1, text, data)).expect_err("the file is bad").code
+    Header::of_slice(&file(1, text, data)).expect_err("invalid file").code
 }
 
 #[test]
-fn headers_are_parsed_as_written() {
+fn headers_round_trip() {
     for shape in [&[][..], &[0], &[7], &[3, 4], &[2, 0, 5], &[123_456, 789]] {
         for dtype in [Dtype::F32, Dtype::F64] {
             let header = Header::c_order(dtype, shape);
@@ -33,9 +33,9 @@ fn headers_are_parsed_as_written() {
     }
 }
 
-/// Written by `numpy.save` of NumPy 2.4: the text without padding, and the length.
+/// The expected values come from `numpy.save` in NumPy 2.4.
 #[test]
-fn headers_equal_those_of_numpy() {
+fn headers_match_numpy() {
     for (shape, text, length) in [
         (&[][..], "{'descr': '<f8', 'fortran_order': False, 'shape': (), }", 128),
         (&[3], "{'descr': '<f8', 'fortran_order': False, 'shape': (3,), }", 128),
@@ -48,7 +48,7 @@ fn headers_equal_those_of_numpy() {
         assert_eq!(core::str::from_utf8(&bytes[10..]).map(str::trim_end), Ok(text));
         assert!(bytes[10 + text.len()..length - 1].iter().all(|b| *b == b' ') && bytes[length - 1] == b'\n');
     }
-    // 10 + 98 + 20 + 1 exceeds 128, so the room for growth takes another unit of padding.
+    // 10 + 98 + 20 + 1 exceeds 128, so the space reserved for growth adds another block.
     assert_eq!(Header::c_order(Dtype::F64, &[1; 15]).encode().len(), 192);
 }
 
@@ -56,17 +56,16 @@ fn headers_equal_those_of_numpy() {
 fn versions_orders_and_quotes_are_read() {
     let text = r#"{"shape": (2,3,), 'fortran_order':True,"descr":'<f4'}   "#;
     for version in [1, 2, 3] {
-        let header = Header::of_slice(&file(version, text, 24)).expect("a good header");
+        let header = Header::of_slice(&file(version, text, 24)).expect("valid header");
         assert_eq!((header.number, &*header.shape, header.fortran), (Number::F32, &[2, 3][..], true));
         assert_eq!(header.data_start, if version == 1 { 10 } else { 12 } + text.len() as u64);
     }
 }
 
-/// Written by Python 2, on big-endian machines, or with other types.
 #[test]
-fn headers_of_old_and_foreign_arrays_are_read() {
+fn python_2_big_endian_and_integer_headers_are_read() {
     let old = "{'descr': '>f4', 'fortran_order': False, 'shape': (3L, 4L), }  \n";
-    let header = Header::of_slice(&file(1, old, 48)).expect("a good header");
+    let header = Header::of_slice(&file(1, old, 48)).expect("valid header");
     assert_eq!((header.number, &*header.shape), (Number::BigF32, &[3, 4][..]));
     for (descr, bytes, value) in [
         ("|b1", &[1][..], 1.0),
@@ -79,7 +78,7 @@ fn headers_of_old_and_foreign_arrays_are_read() {
         (">f8", &[0x3f, 0xf8, 0, 0, 0, 0, 0, 0], 1.5),
     ] {
         let text = format!("{{'descr': '{descr}', 'fortran_order': False, 'shape': (1L,), }}\n");
-        let header = Header::of_slice(&file(1, &text, bytes.len())).expect("a good header");
+        let header = Header::of_slice(&file(1, &text, bytes.len())).expect("valid header");
         let mut found = [0.0];
         header.number.decode(bytes, &mut found);
         assert_eq!((found[0], header.number.descr()), (value, descr.replace("|b1", "|u1").as_str()), "{descr}");
@@ -87,7 +86,7 @@ fn headers_of_old_and_foreign_arrays_are_read() {
 }
 
 #[test]
-fn each_bad_file_has_its_code() {
+fn invalid_files_have_specific_codes() {
     let with = |descr: &str, shape: &str| format!("{{'descr': {descr}, 'fortran_order': False, 'shape': {shape}, }}\n");
     assert_eq!(fault(&with("'|O'", "(1,)"), 8), "npy-object");
     assert_eq!(fault(&with("[('a', '<f8')]", "(1,)"), 8), "npy-structured");
@@ -115,7 +114,7 @@ fn truncated_files_are_rejected() {
     let mut bytes = Header::c_order(Dtype::F64, &[1]).encode();
     bytes.extend([0; 8]);
     for cut in 0..bytes.len() {
-        let code = Header::of_slice(&bytes[..cut]).expect_err("it is cut").code;
+        let code = Header::of_slice(&bytes[..cut]).expect_err("truncated file").code;
         let expected = match cut {
             0 => "not-npy",
             1..128 => "npy-truncated",
@@ -130,7 +129,7 @@ fn truncated_files_are_rejected() {
 }
 
 #[test]
-fn a_fault_points_at_its_field() {
+fn fault_points_at_its_field() {
     let fault = Header::of_slice(b"").expect_err("it is empty").at("/spec/A");
     assert_eq!((&*fault.pointer, fault.code, fault.fix.is_some()), ("/spec/A", "not-npy", true));
 }

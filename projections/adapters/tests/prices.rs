@@ -1,4 +1,4 @@
-//! A job costs the same however it is cut, except for rounding up each shard.
+//! A job's price is independent of sharding, apart from rounding up each shard.
 
 use forge_adapters::Registry;
 use forge_event::Rate;
@@ -7,17 +7,17 @@ use forge_projections::price::{Price, PriceUnit};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-/// The charge for a job's first stage in micro-credits, and its number of shards.
+/// Returns the charge for a job's first stage in micro-credits, and its shard count.
 fn charge(kind: &str, spec: &Value, hints: PlanHints, price: Price) -> (u128, u64) {
     let adapter = Registry.newest(kind).expect("the kind is known");
-    let spec = adapter.check_spec(spec, hints.shard_cells).expect("the spec has no fault").spec;
-    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("it is planned without blobs");
+    let spec = adapter.check_spec(spec, hints.shard_cells).expect("valid spec").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
     (price.of_stage(&adapter.shard_costs(&spec, &plan)), plan.shard_count)
 }
 
 proptest! {
     #[test]
-    fn any_cut_of_a_job_is_charged_alike(
+    fn charge_is_independent_of_sharding(
         samples in 1u64..1 << 36,
         cells in prop::option::of(1u64..1 << 36),
         slots in 0u32..5000,
@@ -39,7 +39,7 @@ proptest! {
 }
 
 #[test]
-fn a_shard_that_sleeps_is_charged_for_its_time() {
+fn sleeping_shard_is_charged_for_its_time() {
     let price = Price { unit: PriceUnit::CoreSecond, rate: Rate { num: 10_000, den: 1 } };
     let of = |shards: u64, sleep_us: u64| {
         charge("null", &json!({"shards": shards, "sleep_us": sleep_us}), PlanHints::default(), price).0

@@ -1,18 +1,18 @@
-//! The services that an agent offers to a running kernel: cancellation, blobs, checkpoints.
+//! The services that an agent provides to a running kernel: cancellation, blobs and checkpoints.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
-/// Why a shard has no result.
+/// Why a shard stopped without a result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stop {
     /// The hub no longer wants the result.
     Cancelled,
     /// The payload cannot be decoded.
     BadPayload,
-    /// Kebab-case code and explanation.
+    /// The shard failed, with a kebab-case code and a message.
     Failed { code: &'static str, detail: String },
 }
 
@@ -29,45 +29,45 @@ impl<F: Into<Fault>> From<F> for Stop {
     }
 }
 
-/// What a kernel can ask of its agent.
+/// A kernel's interface to its agent.
 pub trait Host {
     /// Reports progress. A kernel must call this every few milliseconds.
     ///
     /// # Errors
-    /// [`Stop::Cancelled`]: the kernel must return it.
+    /// [`Stop::Cancelled`], which the kernel must propagate.
     fn progress(&mut self, cells_done: u64) -> Result<(), Stop>;
 
-    /// The blobs that the payload names. Those that the kernel stores are durable when [`Blobs::put`] returns.
+    /// Returns the blob store. A stored blob is durable once [`Blobs::put`] returns.
     fn blobs(&self) -> &dyn Blobs;
 
-    /// Fills `buffer` from byte `first` of a blob.
+    /// Fills `buffer` from a blob, starting at offset `first`.
     ///
     /// # Errors
-    /// [`Stop::Failed`] if the blob is not available or too short.
+    /// [`Stop::Failed`] if the blob is unavailable or too short.
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Stop> {
         Ok(self.blobs().read(digest, first, buffer)?)
     }
 
-    /// Stores a blob for the result.
+    /// Stores an output blob.
     ///
     /// # Errors
-    /// [`Stop::Failed`] if no hub accepted it.
+    /// [`Stop::Failed`] if no hub node accepted the upload.
     fn put(&self, bytes: &[u8]) -> Result<Digest, Stop> {
         let (digest, _) = self.blobs().put(&mut core::iter::once(Ok(bytes.to_vec())))?;
         Ok(digest)
     }
 
-    /// Whether a checkpoint is due. Only for shards that can be resumed, see
-    /// [`resumable_cells`](forge_projections::family::Family::resumable_cells).
+    /// Returns whether a checkpoint is due. Applies only to resumable shards; see
+    /// [`resumable_cells`](forge_projections::adapter::Adapter::resumable_cells).
     fn wants_checkpoint(&mut self, _cells_done: u64, _cells: u64) -> bool {
         false
     }
 
-    /// Sends the result of the first `cells_done` cells. If this agent is lost, another one continues from there.
+    /// Sends the result of the first `cells_done` cells, so that another agent can resume from there.
     fn checkpoint(&mut self, _cells_done: u64, _result: Vec<u8>) {}
 }
 
-/// A host without blobs that never cancels.
+/// A host that has no blobs and never cancels.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bare;
 

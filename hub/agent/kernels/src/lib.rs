@@ -1,7 +1,22 @@
-//! Kernels: the code that runs shards. Only agents and tests depend on this crate; the hub never computes.
+//! Kernels compute shards. Only agents and tests depend on this crate; the hub does not.
 //!
-//! Pure: a payload goes in, a result comes out, and blobs go through the [`host::Host`]. Specs, plans, checks and
-//! reductions are in `forge-adapters`, with the formats that both sides share.
+//! Kernels are pure: a payload goes in, a result comes out, and blobs are accessed through [`host::Host`]. Specs, plans,
+//! checks, reductions and the shared wire formats are in `forge-adapters`.
+//!
+//! # Examples
+//!
+//! ```
+//! use forge_adapters::monte_carlo::{model::Model, payload::Payload, summary::Summary};
+//! use forge_kernels::{host::Bare, monte_carlo};
+//!
+//! let payload = Payload {
+//!     format: 1, model: Model::Pi, seed: 42, stream: 0, antithetic: false,
+//!     first: 0, count: 10_000, edges: None, sketch: false, keep: None,
+//! };
+//! let result = monte_carlo::run(&payload.encode(), &mut Bare).expect("a valid payload");
+//! let summary = Summary::decode(&result).expect("a valid result");
+//! assert!((summary.sum.rounded_mean(summary.count) - 3.14).abs() < 0.1);
+//! ```
 #![no_std]
 #![forbid(unsafe_code)]
 

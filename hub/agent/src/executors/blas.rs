@@ -1,8 +1,8 @@
-//! `blas` with a fast matrix multiplication that gives the same bits as the reference.
+//! The `blas` executor, with a SIMD matrix multiplication that is bit-identical to the reference.
 //!
-//! Vector instructions process several rows and columns at once, never several terms of a sum, and products are not
-//! fused with sums. BLAS libraries and the crates `gemm` and `matrixmultiply` fuse or reorder depending on the CPU,
-//! so agents would disagree.
+//! It vectorizes across rows and columns, never across the terms of a sum, and does not use fused multiply-add. BLAS
+//! libraries and the `gemm` and `matrixmultiply` crates fuse or reorder operations depending on the CPU, so agents using
+//! them would disagree.
 //!
 //! Source: K. Goto and R. van de Geijn, *Anatomy of High-Performance Matrix Multiplication*, 2008.
 
@@ -12,13 +12,13 @@ use pulp::{Arch, Scalar128b, Simd, WithSimd};
 use std::array;
 use std::ops::Range;
 
-/// Rows of the block of sums held in registers.
+/// Height of the register block.
 const HEIGHT: usize = 6;
-/// Vectors per row of that block: 12 sums, 2 vectors of B, an entry of A and a product fill 16 registers.
+/// Vectors per row of the register block. Its 12 accumulators, 2 vectors of B, 1 of A and a product fill 16 registers.
 const VECTORS: usize = 2;
-/// Length of a packed panel along the inner axis, so that it fits the L1 cache.
+/// Depth of a packed panel, sized for the L1 cache.
 const INNER: usize = 256;
-/// Rows of A packed at a time, a multiple of `HEIGHT`, to fit the L2 cache.
+/// Rows of A packed at a time, sized for the L2 cache. A multiple of `HEIGHT`.
 const ROWS: usize = 96;
 /// Columns of B packed at a time.
 const COLS: usize = 2048;
@@ -31,7 +31,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     forge_kernels::blas::run_with(payload, host, &SimdGemm::default())
 }
 
-/// Uses the widest vector instructions of this CPU.
+/// A [`Gemm`] that uses the widest SIMD instructions available.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimdGemm(Arch);
 
@@ -55,14 +55,14 @@ impl SimdGemm {
     }
 }
 
-/// A number type and its vectors.
+/// A scalar type and its SIMD vectors.
 trait Lanes: Copy + Default {
     type Vector<S: Simd>: Copy;
 
-    /// Numbers per vector.
+    /// Number of lanes per vector.
     fn count<S: Simd>() -> usize;
     fn splat<S: Simd>(simd: S, x: Self) -> Self::Vector<S>;
-    /// `sum + x·y`, rounded after each operation.
+    /// Returns `sum + x·y`, rounding after each operation.
     fn plus_product<S: Simd>(simd: S, sum: Self::Vector<S>, x: Self::Vector<S>, y: Self::Vector<S>) -> Self::Vector<S>;
     fn vectors<S: Simd>(x: &[Self]) -> &[Self::Vector<S>];
     fn vectors_mut<S: Simd>(x: &mut [Self]) -> &mut [Self::Vector<S>];
@@ -124,7 +124,7 @@ impl<T: Lanes> WithSimd for Product<'_, T> {
         let mut b_panels = vec![T::default(); COLS.min(cols.next_multiple_of(width)) * INNER.min(inner)];
         let mut edge = vec![T::default(); HEIGHT * width];
         for across in pieces(cols, COLS) {
-            // Ascending, because the sums of a block continue in the next one.
+            // The order must be ascending, because each block continues the sums of the previous one.
             for along in pieces(inner, INNER) {
                 self.pack_b(&mut b_panels, along.clone(), across.clone(), width);
                 for down in pieces(rows, ROWS) {
@@ -171,27 +171,27 @@ impl<T: Lanes> Product<'_, T> {
         }
     }
 
-    /// Adds the product of two packed panels to a block of sums. Incomplete blocks use the buffer `edge`.
+    /// Adds the product of two packed panels to a register block. Partial blocks go through the `edge` buffer.
     #[inline(always)]
     fn block<S: Simd>(&mut self, simd: S, a: &[T], b: &[T], rows: Range<usize>, cols: Range<usize>, edge: &mut [T]) {
         let (line, width) = (self.shape[2], VECTORS * T::count::<S>());
         if rows.len() == HEIGHT && cols.len() == width {
-            return micro(simd, a, b, &mut self.acc[rows.start * line + cols.start..], line);
+            return microkernel(simd, a, b, &mut self.acc[rows.start * line + cols.start..], line);
         }
         let at = |row: usize| row * line + cols.start..row * line + cols.end;
         for (row, held) in rows.clone().zip(edge.chunks_exact_mut(width)) {
             held[..cols.len()].copy_from_slice(&self.acc[at(row)]);
         }
-        micro(simd, a, b, edge, width);
+        microkernel(simd, a, b, edge, width);
         for (row, held) in rows.zip(edge.chunks_exact(width)) {
             self.acc[at(row)].copy_from_slice(&held[..cols.len()]);
         }
     }
 }
 
-/// The innermost loop: a block of sums in registers; `line` is the distance of its rows.
+/// The microkernel. `line` is the row stride of `acc`.
 #[inline(always)]
-fn micro<S: Simd, T: Lanes>(simd: S, a: &[T], b: &[T], acc: &mut [T], line: usize) {
+fn microkernel<S: Simd, T: Lanes>(simd: S, a: &[T], b: &[T], acc: &mut [T], line: usize) {
     let width = VECTORS * T::count::<S>();
     let mut sums: [[T::Vector<S>; VECTORS]; HEIGHT] = array::from_fn(|row| {
         let held = T::vectors::<S>(&acc[row * line..row * line + width]);
@@ -211,7 +211,7 @@ fn micro<S: Simd, T: Lanes>(simd: S, a: &[T], b: &[T], acc: &mut [T], line: usiz
     }
 }
 
-/// `0..end` in pieces of `length`, the last one shorter.
+/// Splits `0..end` into ranges of `length`. The last one may be shorter.
 #[inline(always)]
 fn pieces(end: usize, length: usize) -> impl Iterator<Item = Range<usize>> {
     (0..end).step_by(length).map(move |start| start..end.min(start + length))
@@ -236,7 +236,7 @@ mod tests {
         [98, 2, 1],
     ];
 
-    /// Signed numbers of many sizes, some zeros of both signs.
+    /// Returns signed numbers of varying magnitude, including zeros of both signs.
     fn noise(count: usize, state: &mut u64) -> Vec<f64> {
         let mut one = || {
             *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
@@ -246,9 +246,9 @@ mod tests {
         (0..count).map(|_| one()).collect()
     }
 
-    /// The reference: shape, left, right, what is added to.
+    /// A reference multiplication: shape, A, B and the accumulator.
     type Reference<T> = fn([usize; 3], &[T], &[T], &mut [T]);
-    /// One way to multiply, by name.
+    /// A named multiplication under test.
     type Method<'a, T> = (&'a str, &'a dyn Fn(Product<'_, T>));
 
     fn equal_bits<T: Lanes, B: PartialEq + std::fmt::Debug>(from: fn(f64) -> T, bits: fn(T) -> B, plain: Reference<T>) {
@@ -262,7 +262,7 @@ mod tests {
             let levels: [Method<'_, T>; 6] = [
                 ("best", &|product| SimdGemm::default().multiply(product)),
                 ("without detection", &|product| SimdGemm(Arch::Scalar).multiply(product)),
-                ("one number", &|product| Scalar.vectorize(product)),
+                ("scalar", &|product| Scalar.vectorize(product)),
                 ("128 bits", &|product| Scalar128b.vectorize(product)),
                 ("256 bits", &|product| Scalar256b.vectorize(product)),
                 ("512 bits", &|product| Scalar512b.vectorize(product)),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn every_instruction_set_gives_the_same_bits() {
+    fn every_instruction_set_matches_the_reference() {
         equal_bits(|x| x, f64::to_bits, |shape, a, b, acc| ReferenceGemm.f64(shape, a, b, acc));
         equal_bits(|x| x as f32, f32::to_bits, |shape, a, b, acc| ReferenceGemm.f32(shape, a, b, acc));
     }

@@ -1,5 +1,5 @@
-//! Built-in workloads. Most run a kernel of `forge-kernels` directly; those with a file here need more than that crate has:
-//! vector instructions, files or programs of the machine.
+//! The built-in job kinds. Most run a kernel from `forge-kernels` directly. Those with a module here need something that
+//! a `no_std` crate cannot provide, such as SIMD dispatch, files or external binaries.
 
 pub mod blas;
 pub mod climate_pca;
@@ -8,10 +8,10 @@ pub mod null;
 
 use forge_kernels::host::{Host, Stop};
 
-/// Runs a shard of a built-in workload.
+/// Computes one shard: payload in, result out.
 pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
 
-/// The built-in workloads by kind. All have version 1.
+/// The built-in kernels by kind, all at version 1.
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
     ("monte_carlo", forge_kernels::monte_carlo::run),
@@ -28,7 +28,7 @@ mod tests {
     use forge_kernels::host::Bare;
     use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 
-    /// Records progress reports, and cancels after a number of them.
+    /// Records progress reports and cancels after `stop_at` of them.
     struct Recorder {
         seen: Vec<u64>,
         stop_at: usize,
@@ -46,16 +46,16 @@ mod tests {
     }
 
     fn samples(samples: u64) -> Vec<u8> {
-        let adapter = Registry.newest("monte_carlo").expect("the family is built in");
+        let adapter = Registry.newest("monte_carlo").expect("built-in kind");
         let spec = serde_json::json!({"model": "pi", "samples": samples, "seed": 1});
-        let spec = adapter.check_spec(&spec, None).expect("the spec has no fault").spec;
+        let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
         let hints = PlanHints { shard_cells: Some(samples), slots: 1 };
-        let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
+        let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
         adapter.payload(&spec, &plan.body, 0)
     }
 
     #[test]
-    fn progress_ends_with_all_cells() {
+    fn final_progress_report_covers_all_cells() {
         let mut host = Recorder { seen: vec![], stop_at: usize::MAX };
         assert!(forge_kernels::monte_carlo::run(&samples(400_000), &mut host).is_ok());
         assert!(host.seen.is_sorted() && host.seen.len() > 1);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_run_stops() {
+    fn cancelled_run_stops() {
         let mut host = Recorder { seen: vec![], stop_at: 2 };
         assert_eq!(forge_kernels::monte_carlo::run(&samples(1 << 40), &mut host), Err(Stop::Cancelled));
     }

@@ -1,16 +1,16 @@
-//! `null`: sleeps, then returns zeros.
+//! The `null` executor: sleeps, then returns zeros.
 
 use forge_adapters::null::Payload;
 use forge_kernels::host::{Host, Stop};
 use std::time::{Duration, Instant};
 
-/// Longest sleep between two progress reports.
+/// Maximum sleep between progress reports.
 const SLICE: Duration = Duration::from_millis(2);
 
-/// Runs a shard of one cell.
+/// Runs a shard.
 ///
 /// # Errors
-/// [`Stop::BadPayload`], or [`Stop::Cancelled`] if the host says so.
+/// [`Stop::BadPayload`] or [`Stop::Cancelled`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     if payload.sleep_us > 0 {
@@ -34,7 +34,7 @@ mod tests {
     use forge_kernels::host::Bare;
 
     #[test]
-    fn the_answer_is_as_many_zeros_as_asked_for() {
+    fn result_is_the_requested_number_of_zeros() {
         let payload = |sleep_us, result_bytes| Payload { sleep_us, result_bytes }.encode();
         assert_eq!(run(&payload(0, 0), &mut Bare), Ok(vec![]));
         assert_eq!(run(&payload(10, 3), &mut Bare), Ok(vec![0; 3]));

@@ -1,10 +1,10 @@
-//! Climate fields from a formula, and files with them.
+//! Synthetic climate fields, and writers for `.npy` and classic NetCDF test files.
 
-#![allow(dead_code)] // Of those that include it none needs all.
+#![allow(dead_code)] // Each test binary that includes this file uses only part of it.
 
 use forge_adapters::npy::{Dtype, Header};
 
-/// Samples × rows × columns. `tests/oracles/climate_pca.py` computes the same numbers.
+/// Returns a samples × rows × columns field. `tests/oracles/climate_pca.py` computes the same values.
 pub fn field(samples: u64, rows: u64, columns: u64, seed: u64) -> Vec<f64> {
     let mut out = Vec::new();
     let wave = |number: u64, period: u64, half: f64| ((number % period) as f64 - half) / half;
@@ -23,7 +23,7 @@ pub fn field(samples: u64, rows: u64, columns: u64, seed: u64) -> Vec<f64> {
     out
 }
 
-/// Replaces the same points in every sample by `missing`.
+/// Replaces the same grid points in every sample with `missing`.
 pub fn masked(mut values: Vec<f64>, rows: u64, columns: u64, missing: f64) -> Vec<f64> {
     for (i, value) in values.iter_mut().enumerate() {
         let point = i as u64 % (rows * columns);
@@ -50,7 +50,7 @@ pub fn npy_f32(shape: &[u64], values: &[f64]) -> Vec<u8> {
     bytes
 }
 
-/// A type of classic NetCDF by its number.
+// Type codes of classic NetCDF.
 pub const BYTE: u32 = 1;
 pub const CHAR: u32 = 2;
 pub const SHORT: u32 = 3;
@@ -134,7 +134,7 @@ fn attributes(list: &[(&'static str, Attribute)]) -> Vec<u8> {
     out
 }
 
-/// A classic NetCDF file. A dimension of length 0 is the record dimension, with `records` records. CDF-2 if `wide`.
+/// Writes a classic NetCDF file (CDF-2 if `wide`). A dimension of length 0 is the record dimension.
 pub fn netcdf(wide: bool, dimensions: &[(&str, usize)], records: usize, variables: &[Variable]) -> Vec<u8> {
     let is_record = |v: &Variable| v.dimensions.first().is_some_and(|d| dimensions[*d].1 == 0);
     let parts = |v: &Variable| if is_record(v) { records } else { 1 };
@@ -178,17 +178,17 @@ pub fn netcdf(wide: bool, dimensions: &[(&str, usize)], records: usize, variable
     out
 }
 
-/// Dimensions of the NetCDF files of bad inputs.
+/// Dimensions of the NetCDF test files.
 pub const GRID: &[(&str, usize)] = &[("time", 8), ("lat", 4), ("lon", 5), ("one", 1)];
 
-/// The variable of the files.
+/// Returns the data variable of the test files.
 pub fn variable(dimensions: &[usize], kind: u32) -> Variable {
     let lengths = dimensions.iter().map(|d| GRID[*d].1.max(1));
     let values = field(8, 4, 5, 1).into_iter().cycle().take(lengths.product()).collect();
     Variable::new("t", dimensions, kind, values)
 }
 
-/// The latitudes of the files.
+/// Returns the latitude variable of the test files.
 pub fn north() -> Variable {
     Variable::new("lat", &[1], FLOAT, latitudes(4)).text("units", "degrees_north")
 }

@@ -1,6 +1,6 @@
-//! Bad inputs as data: each submission with the error it must give; and unusual inputs that must be accepted.
+//! A table of invalid submissions with their expected errors, and of unusual ones that must be accepted.
 //!
-//! The tests of the families and the tests of the REST interface include this module.
+//! Included by both the adapter tests and the REST tests.
 
 mod blas;
 mod cat_model;
@@ -21,7 +21,7 @@ pub struct Refused {
     pub kind: &'static str,
     pub spec: Value,
     pub shard_cells: Option<u64>,
-    /// The expected error: JSON pointer into the submission, and code.
+    /// The expected error's JSON pointer into the submission.
     pub pointer: String,
     pub code: &'static str,
 }
@@ -43,7 +43,7 @@ pub struct Cases {
 }
 
 impl Cases {
-    /// The cases of all families.
+    /// Returns the cases for all kinds.
     pub fn all() -> Cases {
         let mut cases = Cases::default();
         null::add(&mut cases);
@@ -60,7 +60,7 @@ impl Cases {
         Of { cases: self, kind, good: good.clone() }
     }
 
-    /// Stores a blob, and gives its digest as in a spec.
+    /// Stores a blob and returns its digest as a JSON string.
     fn keep(&self, bytes: &[u8]) -> Value {
         Value::String(format!("{}", self.blobs.keep(bytes)))
     }
@@ -74,22 +74,22 @@ struct Of<'c> {
 }
 
 impl Of<'_> {
-    /// Rows: the field to change, its value (null removes it), the part of the field that is wrong, and the code.
+    /// Adds one case per row: the field to change, its value, the path to the error within it, and the error code.
     fn fields<const N: usize>(&mut self, what: &'static str, rows: [(&str, Value, &str, &'static str); N]) {
         for (at, value, within, code) in rows {
             self.spec(what, with(&self.good, at, value), &format!("{at}{within}"), code);
         }
     }
 
-    /// Adds a whole spec; `at` is the wrong field.
+    /// Adds an invalid spec whose error is at `at`.
     fn spec(&mut self, what: &'static str, spec: Value, at: &str, code: &'static str) {
         let pointer = format!("/spec{at}");
         self.cases.refused.push(Refused { what, kind: self.kind, spec, shard_cells: None, pointer, code });
     }
 
-    /// Adds the valid spec with a bad `shard_cells`.
+    /// Adds the valid spec with an invalid `shard_cells`.
     fn shard_cells(&mut self, cells: u64, code: &'static str) {
-        let (what, pointer) = ("shards that cannot be", String::from("/shard_cells"));
+        let (what, pointer) = ("invalid shard_cells", String::from("/shard_cells"));
         let spec = self.good.clone();
         self.cases.refused.push(Refused { what, kind: self.kind, spec, shard_cells: Some(cells), pointer, code });
     }
@@ -105,7 +105,7 @@ impl Of<'_> {
     }
 }
 
-/// `spec` with the field at `at` set; null removes it.
+/// Returns `spec` with the field at `at` set to `value`. Null counts as absent.
 ///
 /// # Panics
 /// If the field's parent does not exist.

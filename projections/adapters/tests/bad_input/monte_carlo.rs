@@ -1,4 +1,4 @@
-//! `monte_carlo`.
+//! Invalid `monte_carlo` submissions.
 
 use super::{Cases, files, with};
 use forge_event::Digest;
@@ -53,7 +53,7 @@ fn options(cases: &mut Cases) {
         ],
     );
     of.fields(
-        "seeds that are no u64",
+        "invalid seeds",
         [
             ("/seed", json!(-1), "", "out-of-range"),
             ("/seed", json!("18446744073709551616"), "", "out-of-range"),
@@ -63,7 +63,7 @@ fn options(cases: &mut Cases) {
         ],
     );
     of.fields(
-        "fields that are missing, of another type or of no name",
+        "missing, mistyped or unknown fields",
         [
             ("/model", json!(null), "", "missing-field"),
             ("/model", json!("wasm"), "", "unknown-model"),
@@ -88,7 +88,7 @@ fn options(cases: &mut Cases) {
     cases.of(KIND, &many).shard_cells(255, "out-of-range");
     let asian = spec("asian", option(json!({"steps": 12, "averaging": "arithmetic"})));
     cases.of(KIND, &asian).fields(
-        "steps and averages that are none",
+        "invalid steps or averaging",
         [
             ("/params/steps", json!(0), "", "out-of-range"),
             ("/params/steps", json!(65_537), "", "out-of-range"),
@@ -97,7 +97,7 @@ fn options(cases: &mut Cases) {
     );
     let barrier = spec("barrier", option(json!({"steps": 12, "barrier": 120, "direction": "up", "knock": "out"})));
     cases.of(KIND, &barrier).fields(
-        "barriers that are none",
+        "invalid barriers",
         [
             ("/params/barrier", json!(0.0), "", "out-of-range"),
             ("/params/direction", json!("sideways"), "", "unknown-value"),
@@ -113,7 +113,7 @@ fn options(cases: &mut Cases) {
         "barrier-breached",
     );
     let mut market = option(json!({"steps": 5, "v0": 0.04, "kappa": 2, "theta": 0.05, "xi": 0.6, "rho": -0.7}));
-    market["volatility"] = json!(null);
+    market.as_object_mut().expect("an object").remove("volatility");
     let heston = spec("heston", market);
     cases.of(KIND, &heston).fields(
         "|rho| > 1, variances below 0",
@@ -130,7 +130,7 @@ fn options(cases: &mut Cases) {
     );
     cases
         .of(KIND, &json!({"model": "pi", "samples": 1, "seed": 1}))
-        .fields("parameters where none are taken", [("/params", json!({"spot": 5}), "/spot", "unknown-field")]);
+        .fields("parameters for a model that has none", [("/params", json!({"spot": 5}), "/spot", "unknown-field")]);
 }
 
 fn outputs(cases: &mut Cases) {
@@ -152,7 +152,7 @@ fn outputs(cases: &mut Cases) {
         ],
     );
     of.fields(
-        "quantiles outside of 0 to 1",
+        "quantiles outside [0, 1]",
         [
             ("/quantiles", json!([0.5, 1.01]), "/1", "out-of-range"),
             ("/quantiles", json!([-0.01]), "/0", "out-of-range"),
@@ -161,7 +161,7 @@ fn outputs(cases: &mut Cases) {
         ],
     );
     of.fields(
-        "outputs that are none",
+        "invalid outputs",
         [
             ("/outputs", json!(["men", "hist", "quantiles"]), "/0", "unknown-value"),
             ("/outputs", json!(["mean", "mean"]), "/1", "duplicate"),
@@ -169,8 +169,8 @@ fn outputs(cases: &mut Cases) {
         ],
     );
     let edges: Vec<u32> = (0..5000).collect();
-    of.fields("a document that would not be inline", [("/hist/edges", json!(edges), "", "too-large-inline")]);
-    of.taken("the variance of one sample, which is null", "/samples", json!(1));
+    of.fields("oversized result document", [("/hist/edges", json!(edges), "", "too-large-inline")]);
+    of.taken("a single sample", "/samples", json!(1));
     let tail = json!({"model": "pi", "samples": 1_000_000, "seed": 1, "outputs": ["quantiles"], "quantiles": [0.51],
         "exact_tail": true});
     cases.of(KIND, &tail).shard_cells(100_000, "too-large-inline");
@@ -182,7 +182,7 @@ fn expressions(cases: &mut Cases) {
     let deep = json!(vec!["1"; 600].join("+"));
     for good in [&expr, &integral] {
         cases.of(KIND, good).fields(
-            "expression with unknown name, or none at all",
+            "invalid expression",
             [
                 ("/params/expression", json!("1 + sine(2)"), "", "unknown-name"),
                 ("/params/expression", json!("y0"), "", "unknown-name"),
@@ -196,22 +196,22 @@ fn expressions(cases: &mut Cases) {
     }
     let mut of = cases.of(KIND, &expr);
     of.fields(
-        "expression with unknown name, or none at all",
+        "invalid expression",
         [("/params/expression", json!("x0"), "", "unknown-name")],
     );
     for name in ["u0", "z17", "exp", "if", "2x", "", "a b", "ä"] {
-        of.fields("constants that cannot be", [("/params/constants", json!({name: 1}), "", "bad-name")]);
+        of.fields("invalid constants", [("/params/constants", json!({name: 1}), "", "bad-name")]);
     }
     of.fields(
-        "constants that cannot be",
+        "invalid constants",
         [
             ("/params/constants", json!({"vol": "0.2"}), "/vol", "wrong-type"),
             ("/params/constants", json!([1]), "", "wrong-type"),
         ],
     );
-    of.taken("samples that are not a number, which are counted", "/params/expression", json!("ln(0 - u0)"));
+    of.taken("NaN samples", "/params/expression", json!("ln(0 - u0)"));
     cases.of(KIND, &integral).fields(
-        "boxes that are none",
+        "invalid boxes",
         [
             ("/params/expression", json!("x2"), "", "unknown-name"),
             ("/params/upper", json!([1]), "", "length-mismatch"),
@@ -254,18 +254,18 @@ fn portfolios(cases: &mut Cases) {
         (&[3, 3], &[1.0, 2.0, 0.0, 2.0, 1.0, 0.0, 0.0, 0.0, 1.0], "not-positive-semidefinite"),
     ] {
         let covariance = of.keep(&files::npy(shape, values));
-        of.fields("covariances that are none", [("/params/covariance", covariance, "", code)]);
+        of.fields("invalid covariances", [("/params/covariance", covariance, "", code)]);
     }
     let whole = of.keep(&files::npy(&[3, 3], &[1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 1.0]));
     of.taken("a covariance in a blob", "/params/covariance", whole);
-    of.taken("half of a covariance", "/params/covariance", json!([[1], [0, 1], [0, 0, 1]]));
+    of.taken("a lower-triangular covariance", "/params/covariance", json!([[1], [0, 1], [0, 0, 1]]));
     of.taken(
         "a covariance with rounding errors",
         "/params/covariance",
         json!([[1, 0.1, 0], [0.1 + 1e-12, 1, 0], [0, 0, 1]]),
     );
     of.fields(
-        "lists that do not fit each other",
+        "mismatched list lengths",
         [
             ("/params/covariance", json!([[1, 0], [0, 1]]), "", "length-mismatch"),
             ("/params/covariance", json!([[1, 0, 0], [0, 1], [0, 0, 1]]), "/1", "length-mismatch"),
@@ -293,11 +293,11 @@ fn columns(cases: &mut Cases) {
     ];
     for (bytes, code) in columns {
         let column = of.keep(&bytes);
-        of.fields("columns that are none", [("/params/column", column, "", code)]);
+        of.fields("invalid columns", [("/params/column", column, "", code)]);
     }
     let missing = Digest::of(b"not uploaded");
     of.fields(
-        "columns that are not there",
+        "missing or invalid bootstrap fields",
         [
             ("/params/column", json!(format!("{missing}")), "", "blob-missing"),
             ("/params/column", json!("sha256:00"), "", "bad-digest"),

@@ -1,4 +1,4 @@
-//! `null`.
+//! Invalid `null` submissions.
 
 use super::Cases;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 pub fn add(cases: &mut Cases) {
     let mut of = cases.of("null", &json!({"shards": 3}));
     of.fields(
-        "no shards, or more than a job may have",
+        "invalid shard count",
         [
             ("/shards", json!(null), "", "missing-field"),
             ("/shards", json!(0), "", "out-of-range"),
@@ -17,7 +17,7 @@ pub fn add(cases: &mut Cases) {
         ],
     );
     of.fields(
-        "sleep or answer too long",
+        "invalid sleep time or result size",
         [
             ("/sleep_us", json!(60_000_001), "", "out-of-range"),
             ("/payload_bytes", json!(1 << 20), "", "out-of-range"),

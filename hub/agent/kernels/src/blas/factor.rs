@@ -14,7 +14,7 @@ use forge_adapters::blas::view::Read;
 /// Runs a shard.
 ///
 /// # Errors
-/// [`Stop`]; `not-positive-definite` if a pivot is not positive.
+/// `not-positive-definite` if a pivot is not positive, or any [`Stop`] from the host.
 pub fn run<T: Real>(work: &FactorTile, host: &mut dyn Host, gemm: &dyn Gemm) -> Result<TileResult, Stop> {
     let (rows, cols) = (work.range(work.row), work.range(work.col));
     let (height, width) = ((rows.end - rows.start) as usize, (cols.end - cols.start) as usize);
@@ -22,14 +22,14 @@ pub fn run<T: Real>(work: &FactorTile, host: &mut dyn Host, gemm: &dyn Gemm) -> 
     let cells = (height * width) as u64;
     for inner in inner_blocks(height as u64, width as u64, work.inner()) {
         let read: Read<'_, Stop> = &mut |blob, first, buffer| host.read(blob, first, buffer);
-        // Adding a product with a negated factor gives the same bits as subtracting it.
+        // Adding the negated product is bit-identical to subtracting it.
         let left = negated(work.left::<T, Stop>(inner.clone(), read)?);
         let right = work.above_transposed::<T, Stop>(inner.clone(), read)?;
         T::multiply(gemm, [height, (inner.end - inner.start) as usize, width], &left, &right, &mut tile);
         host.progress((u128::from(cells) * u128::from(inner.end) / u128::from(work.inner() + work.side)) as u64)?;
     }
     if work.is_diagonal() {
-        pivots(&mut tile, width, cols.start, host)?;
+        factor_diagonal(&mut tile, width, cols.start, host)?;
     } else {
         let diagonal = work.diagonal(&mut |blob, first, buffer| host.read(blob, first, buffer))?;
         let above: Vec<T> = transposed(&diagonal, width);
@@ -46,8 +46,7 @@ pub fn run<T: Real>(work: &FactorTile, host: &mut dyn Host, gemm: &dyn Gemm) -> 
     Ok(TileResult { tile: work.tile, rows: height as u64, cols: width as u64, blob, bytes: raw.len() as u64 })
 }
 
-/// Subtracts the products of column `col` from the entries right of it, up to `end`. `above` is the transposed
-/// factor.
+/// Applies the rank-1 update from column `col` to `row[col + 1..end]`. `above` is the transposed factor.
 fn subtract<T: Real>(row: &mut [T], col: usize, end: usize, above: &[T]) {
     let width = row.len();
     let factor = -row[col];
@@ -57,14 +56,14 @@ fn subtract<T: Real>(row: &mut [T], col: usize, end: usize, above: &[T]) {
     }
 }
 
-/// Factorises a diagonal tile in place. `first` is the tile's first row in the matrix, for the error message.
-fn pivots<T: Real>(tile: &mut [T], width: usize, first: u64, host: &mut dyn Host) -> Result<(), Stop> {
+/// Factors a diagonal tile in place. `first` is the tile's first row in the matrix.
+fn factor_diagonal<T: Real>(tile: &mut [T], width: usize, first: u64, host: &mut dyn Host) -> Result<(), Stop> {
     let mut above = vec![T::ZERO; width * width];
     for col in 0..width {
         let pivot = tile[col * width + col];
         if !(pivot.to_f64() > 0.0 && pivot.is_finite()) {
             let (at, found) = (first + col as u64, pivot.to_f64());
-            let detail = format!("the pivot of row {at}, counted from 0, is {found:?}: A has no Cholesky factor");
+            let detail = format!("A is not positive definite: at row {at}, the pivot is {found:?}");
             return Err(Stop::failed("not-positive-definite", detail));
         }
         let square_root = pivot.square_root();

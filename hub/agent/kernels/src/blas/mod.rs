@@ -1,4 +1,4 @@
-//! Runs a shard of `blas`: reads panels of the operands, multiplies them, stores the tile.
+//! The `blas` kernel: reads panels of the operands, multiplies them and stores the tile.
 
 mod factor;
 
@@ -15,15 +15,15 @@ use forge_event::Digest;
 /// Runs a shard with [`ReferenceGemm`].
 ///
 /// # Errors
-/// [`Stop`].
+/// See [`run_with`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     run_with(payload, host, &ReferenceGemm)
 }
 
-/// Runs a shard.
+/// Runs a shard with the given matrix multiplication.
 ///
 /// # Errors
-/// [`Stop`]; `not-positive-definite` if a matrix has no Cholesky factor.
+/// `not-positive-definite` if a Cholesky factorization fails, [`Stop::BadPayload`], or any [`Stop`] from the host.
 pub fn run_with(payload: &[u8], host: &mut dyn Host, gemm: &dyn Gemm) -> Result<Vec<u8>, Stop> {
     let result = match decode(payload).ok_or(Stop::BadPayload)? {
         Payload::Product(work) => match work.dtype {

@@ -1,15 +1,15 @@
-//! Quantiles of the normal distribution: Wichura's AS241 (PPND16).
+//! The inverse normal CDF, by Wichura's algorithm AS241 (PPND16).
 //!
-//! Uses only + − × ÷, the square root and a correctly rounded logarithm in a fixed order, so every CPU gives the same bits. The order is
-//! that of CPython's `statistics.NormalDist().inv_cdf`, against which it is tested.
+//! Uses only + − × ÷, square root and a correctly rounded logarithm in a fixed order, so results are bit-identical on
+//! every CPU. The order matches CPython's `statistics.NormalDist().inv_cdf`, which the tests compare against.
 //! Source: M. J. Wichura, "Algorithm AS 241", Applied Statistics 37 (1988) 477-484.
 
-#![allow(clippy::excessive_precision)] // The constants stand as published.
+#![allow(clippy::excessive_precision)] // The coefficients are quoted as published.
 
-/// Replaces uniform numbers in (0, 1) by normal ones.
+/// Transforms uniforms in (0, 1) to standard normals in place.
 ///
-/// The formula for the centre is evaluated for all values of a chunk, which the compiler vectorises. The tails, a sixth of the values, are
-/// then done one by one from a list that is built without branches.
+/// The central approximation is applied to a whole chunk, which vectorizes. The tail values, about one in six, are then
+/// recomputed one at a time from a list that is built without branching.
 #[inline]
 pub fn normals(values: &mut [f64]) {
     const CHUNK: usize = 64;
@@ -32,7 +32,7 @@ pub fn normals(values: &mut [f64]) {
     }
 }
 
-/// The normal quantile of `p` in (0, 1).
+/// Returns the standard normal quantile of `p` in (0, 1).
 pub fn normal(p: f64) -> f64 {
     let mut one = [p];
     normals(&mut one);
@@ -44,7 +44,7 @@ const CENTRE: f64 = 0.425;
 #[inline]
 fn in_centre(q: f64) -> f64 {
     let r = 0.180625 - q * q;
-    // The order of operations of CPython: the product with q comes before the division.
+    // As in CPython, multiply by q before dividing.
     let x = (poly(&CENTRE_NUM, r) * q) / poly(&CENTRE_DEN, r);
     x + 0.0
 }
@@ -63,7 +63,7 @@ fn in_tail(p: f64, q: f64) -> f64 {
     if q < 0.0 { -x } else { x }
 }
 
-/// Horner's rule, highest power first.
+/// Evaluates a polynomial by Horner's rule. Coefficients start with the highest power.
 #[inline]
 fn poly(coefficients: &[f64; 8], r: f64) -> f64 {
     let mut sum = coefficients[0];
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_those_of_the_published_tables() {
+    fn quantiles_match_published_tables() {
         assert_eq!(normal(0.5), 0.0);
         assert!((normal(0.975) - 1.959963984540054).abs() < 1e-15);
         assert!((normal(1e-10) + 6.361340902404056).abs() < 1e-14);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_sides_mirror_each_other() {
+    fn quantile_function_is_antisymmetric() {
         for p in [0.01, 0.25, 0.07421875, 0.4375] {
             let p = (p * 1024.0_f64) as u32 as f64 / 1024.0;
             assert_eq!(normal(p), -normal(1.0 - p), "{p}");

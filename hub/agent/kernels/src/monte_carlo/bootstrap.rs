@@ -1,15 +1,15 @@
-//! The model `bootstrap`: the mean or median of a column that is resampled with replacement.
+//! The `bootstrap` model: the mean or median of a column resampled with replacement.
 //!
-//! Each sample draws n indices from its own random words of purpose 1. Lemire's method skips some words to keep the indices uniform.
-//! The mean is a plain sum in the order drawn: the same bits everywhere, with a rounding error far below the spread of the samples.
-//! The median of an even number of values is the mean of the two midpoint ones.
+//! Each sample draws n indices from its own Philox stream with purpose 1, using Lemire's rejection method to avoid bias.
+//! The mean uses naive summation in draw order, which is deterministic, and whose rounding error is far below the
+//! sampling error. The median of an even number of values is the mean of the middle two.
 
 use super::draws::Draws;
 use super::evaluator::Engine;
 use super::philox::{PURPOSE_RESAMPLE, Words};
 use alloc::vec::Vec;
 
-/// The model with its column.
+/// Resamples a column.
 #[derive(Debug)]
 pub struct Resample {
     column: Vec<f64>,
@@ -20,7 +20,7 @@ pub struct Resample {
 impl Resample {
     /// `column` must not be empty.
     pub fn new(column: Vec<f64>, median: bool) -> Resample {
-        assert!(!column.is_empty(), "a column that was read has a value");
+        assert!(!column.is_empty(), "the column is not empty");
         Resample { drawn: Vec::with_capacity(column.len()), column, median }
     }
 }
@@ -42,7 +42,7 @@ impl Engine for Resample {
     }
 }
 
-/// The median of at least one value. Changes their order.
+/// Returns the median of a non-empty slice, reordering it.
 fn median(values: &mut [f64]) -> f64 {
     let midpoint = values.len() / 2;
     let even = values.len().is_multiple_of(2);
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_median_is_the_middle_of_what_is_sorted() {
+    fn median_handles_odd_and_even_lengths() {
         assert_eq!(median(&mut [3.0]), 3.0);
         assert_eq!(median(&mut [3.0, 1.0]), 2.0);
         assert_eq!(median(&mut [9.0, 1.0, 4.0]), 4.0);

@@ -1,7 +1,7 @@
 //! Evaluates the model for batches of samples.
 //!
-//! The value of a sample depends on model, seed, stream and index alone. Each model has a fixed order of operations, stated in its file, so
-//! the bits do not depend on the batch.
+//! A sample's value depends only on the model, seed, stream and index. Each model has a fixed order of operations,
+//! documented in its module, so results do not depend on batching.
 
 use super::bootstrap::Resample;
 use super::draws::Draws;
@@ -14,19 +14,19 @@ use alloc::vec::Vec;
 use core::fmt::Debug;
 use forge_adapters::monte_carlo::model::Model;
 
-/// Samples in a batch.
+/// Maximum number of samples per batch.
 pub const LANES: usize = 256;
 
-/// A number for each sample of a batch.
+/// One value per sample in a batch.
 pub type Lanes = [f64; LANES];
 
-/// A model that is ready for evaluation.
+/// A model prepared for evaluation.
 pub trait Engine: Debug {
-    /// Evaluates a batch. If the draws are antithetic, each value is averaged with that of the mirrored random numbers.
+    /// Evaluates a batch. With antithetic draws, each value is the average of an antithetic pair.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]);
 }
 
-/// Evaluates a batch with `once`, which gets true for the mirrored random numbers.
+/// Calls `once(false, …)` and, if `antithetic`, averages the result with `once(true, …)` for the antithetic variates.
 pub fn averaged(antithetic: bool, values: &mut [f64], mut once: impl FnMut(bool, &mut [f64])) {
     once(false, values);
     if antithetic {
@@ -44,30 +44,30 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
-    /// `column` holds the values of a [`Model::Bootstrap`], and is empty for other models. The covariance of a portfolio must have been loaded into the model.
+    /// `column` holds the data of a [`Model::Bootstrap`] and is empty for other models.
     ///
     /// # Panics
-    /// If the model is not sound, or its column is empty.
+    /// If the model is invalid, its column is empty, or its covariance blob has not been loaded.
     pub fn new(column: Vec<f64>, model: Model, seed: u64, stream: u64, antithetic: bool) -> Self {
         let engine: Box<dyn Engine> = match &model {
             Model::Integral { .. } | Model::Expr { .. } => {
-                Box::new(Formula::new(&model).expect("a sound model's expression compiles"))
+                Box::new(Formula::new(&model).expect("a valid model's expression compiles"))
             }
             Model::Heston(heston) => Box::new(HestonPaths::new(*heston)),
             Model::PortfolioVar { weights, mean, covariance } => {
                 let portfolio = Portfolio::new(weights, mean, covariance);
-                Box::new(portfolio.expect("a sound model's covariance has a factor"))
+                Box::new(portfolio.expect("a valid model's covariance can be factored"))
             }
-            Model::PortfolioVarBlob { .. } => panic!("a covariance is read before its model is evaluated"),
+            Model::PortfolioVarBlob { .. } => panic!("the covariance blob has not been loaded"),
             Model::Bootstrap { median, .. } => Box::new(Resample::new(column, *median)),
             _ => Box::new(Paths::new(model)),
         };
         Evaluator { engine, draws: Draws::new(seed, stream, antithetic) }
     }
 
-    /// Evaluates the samples `first`, `first + 1`, …. Shape: at most [`LANES`].
+    /// Evaluates up to [`LANES`] consecutive samples, starting at `first`.
     pub fn evaluate(&mut self, first: u64, values: &mut [f64]) {
-        assert!(values.len() <= LANES, "a batch fits the lanes");
+        assert!(values.len() <= LANES, "batch is too large");
         self.draws.start_batch(first, values.len());
         self.engine.evaluate(&mut self.draws, values);
     }

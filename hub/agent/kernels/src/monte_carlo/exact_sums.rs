@@ -1,13 +1,13 @@
-//! Exact sums of many doubles, faster than adding each to a superaccumulator.
+//! A fast front end to the superaccumulators, for summing many doubles exactly.
 //!
-//! Doubles with the same exponent are integers of the same unit. So each exponent has a slot that adds them, and their squares, in 128 bits:
-//! 3 ns for each value. The slots are emptied into superaccumulators now and then.
+//! Doubles with the same exponent are integer multiples of the same unit, so each exponent gets a slot that sums values
+//! and squares in 128 bits, at about 3 ns per value. The slots are periodically flushed to the superaccumulators.
 
 use alloc::boxed::Box;
 use alloc::vec;
 use forge_adapters::exact_sum::{SquareSum, Sum, decompose};
 
-/// Values between two emptyings: squares are below 2¹⁰⁶, and 2¹⁰⁶ · 2²⁰ < 2¹²⁸.
+/// Maximum number of values between flushes. Squares are below 2¹⁰⁶, and 2¹⁰⁶ · 2²⁰ < 2¹²⁸.
 const VALUES_MAX: u32 = 1 << 20;
 const SLOTS: usize = 2046;
 
@@ -17,7 +17,7 @@ struct Slot {
     squares: u128,
 }
 
-/// Exact sum and sum of squares of the finite values, and counts of the others.
+/// The exact sum and sum of squares of the finite values, and counts of the non-finite ones.
 #[derive(Debug)]
 pub struct ExactSums {
     slots: Box<[Slot]>,
@@ -44,13 +44,13 @@ impl Default for ExactSums {
 }
 
 impl ExactSums {
-    /// Adds values. Shape: at most 2²⁰.
+    /// Adds up to 2²⁰ values.
     #[inline]
     pub fn add(&mut self, values: &[f64]) {
         let count = values.len() as u32;
-        assert!(count <= VALUES_MAX, "a batch is short");
+        assert!(count <= VALUES_MAX, "batch is too large");
         if self.pending + count > VALUES_MAX {
-            self.empty_slots();
+            self.flush();
         }
         self.pending += count;
         for value in values {
@@ -68,15 +68,15 @@ impl ExactSums {
         }
     }
 
-    /// The sums so far.
+    /// Returns the sum and the sum of squares so far.
     pub fn sums(&mut self) -> (&Sum, &SquareSum) {
-        self.empty_slots();
+        self.flush();
         (&self.sum, &self.squares)
     }
 
-    fn empty_slots(&mut self) {
+    fn flush(&mut self) {
         for (bit, slot) in self.slots.iter_mut().enumerate() {
-            // A value in this slot is an integer times 2^bit units; its square is one times 2^(2·bit).
+            // Values in this slot are multiples of 2^bit units, and their squares multiples of 2^(2·bit).
             if slot.sum != 0 {
                 self.sum.add_scaled(slot.sum < 0, slot.sum.unsigned_abs(), bit as u32);
             }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sums_equal_those_of_single_values() {
+    fn batched_sums_match_the_superaccumulator() {
         let values: [f64; 8] = [1.5, -2.25, 5e-324, -1e308, 0.0, -0.0, 3.7e-310, 1e308];
         let mut sums = ExactSums::default();
         let (mut sum, mut squares) = (Sum::default(), SquareSum::default());
@@ -103,7 +103,7 @@ mod tests {
             squares.add_product(value, value);
         }
         sums.add(&values[..3]);
-        sums.empty_slots();
+        sums.flush();
         sums.add(&values[3..]);
         let (s, q) = sums.sums();
         assert_eq!((s.canonical(), q.canonical()), (sum.canonical(), squares.canonical()));

@@ -1,4 +1,4 @@
-//! A stack machine for expressions. It evaluates a batch of samples at a time.
+//! A stack machine that evaluates an expression for a whole batch of samples at once.
 
 use super::evaluator::{LANES, Lanes};
 use alloc::vec;
@@ -17,9 +17,7 @@ impl Machine {
         Machine { stack: vec![[0.0; LANES]; program.stack()], program }
     }
 
-    /// Evaluates a batch.
-    ///
-    /// Shape: at most [`LANES`] values. `inputs` holds the values of each variable of the program.
+    /// Evaluates a batch of up to [`LANES`] samples. `inputs` holds the values of each of the program's variables.
     pub fn run(&mut self, inputs: &[Lanes], values: &mut [f64]) {
         let count = values.len();
         let mut height = 0;
@@ -38,30 +36,30 @@ fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
     match op {
         Op::Constant(number) => first.fill(number),
         Op::Variable(place) => first.copy_from_slice(&inputs[usize::from(place)][..first.len()]),
-        Op::Negate => one(first, |x| -x),
-        Op::Abs => one(first, f64::abs),
-        Op::Exp => one(first, core_math::exp),
-        Op::Ln => one(first, core_math::log),
-        Op::Sqrt => one(first, libm::sqrt),
-        Op::Sin => one(first, core_math::sin),
-        Op::Cos => one(first, core_math::cos),
-        Op::Tanh => one(first, core_math::tanh),
-        Op::Power(exponent) => one(first, |x| power(x, exponent)),
-        Op::Add => two(first, more, |a, b| a + b),
-        Op::Subtract => two(first, more, |a, b| a - b),
-        Op::Multiply => two(first, more, |a, b| a * b),
-        Op::Divide => two(first, more, |a, b| a / b),
-        Op::Pow => two(first, more, core_math::pow),
-        Op::Min => two(first, more, least),
-        Op::Max => two(first, more, |a, b| -least(-a, -b)),
-        Op::Less => two(first, more, |a, b| truth(a < b)),
-        Op::LessOrEqual => two(first, more, |a, b| truth(a <= b)),
-        Op::Greater => two(first, more, |a, b| truth(a > b)),
-        Op::GreaterOrEqual => two(first, more, |a, b| truth(a >= b)),
-        Op::Equal => two(first, more, |a, b| truth(a == b)),
-        Op::NotEqual => two(first, more, |a, b| truth(a != b)),
-        Op::And => two(first, more, |a, b| a * b),
-        Op::Or => two(first, more, either),
+        Op::Negate => unary(first, |x| -x),
+        Op::Abs => unary(first, f64::abs),
+        Op::Exp => unary(first, core_math::exp),
+        Op::Ln => unary(first, core_math::log),
+        Op::Sqrt => unary(first, libm::sqrt),
+        Op::Sin => unary(first, core_math::sin),
+        Op::Cos => unary(first, core_math::cos),
+        Op::Tanh => unary(first, core_math::tanh),
+        Op::Power(exponent) => unary(first, |x| power(x, exponent)),
+        Op::Add => binary(first, more, |a, b| a + b),
+        Op::Subtract => binary(first, more, |a, b| a - b),
+        Op::Multiply => binary(first, more, |a, b| a * b),
+        Op::Divide => binary(first, more, |a, b| a / b),
+        Op::Pow => binary(first, more, core_math::pow),
+        Op::Min => binary(first, more, minimum),
+        Op::Max => binary(first, more, |a, b| -minimum(-a, -b)),
+        Op::Less => binary(first, more, |a, b| indicator(a < b)),
+        Op::LessOrEqual => binary(first, more, |a, b| indicator(a <= b)),
+        Op::Greater => binary(first, more, |a, b| indicator(a > b)),
+        Op::GreaterOrEqual => binary(first, more, |a, b| indicator(a >= b)),
+        Op::Equal => binary(first, more, |a, b| indicator(a == b)),
+        Op::NotEqual => binary(first, more, |a, b| indicator(a != b)),
+        Op::And => binary(first, more, |a, b| a * b),
+        Op::Or => binary(first, more, or),
         Op::If => {
             for ((c, a), b) in first.iter_mut().zip(&more[0]).zip(&more[1]) {
                 *c = if *c != 0.0 { *a } else { *b };
@@ -71,41 +69,41 @@ fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
 }
 
 #[inline]
-fn one(lanes: &mut [f64], f: impl Fn(f64) -> f64) {
+fn unary(lanes: &mut [f64], f: impl Fn(f64) -> f64) {
     for x in lanes {
         *x = f(*x);
     }
 }
 
 #[inline]
-fn two(first: &mut [f64], more: &[Lanes], f: impl Fn(f64, f64) -> f64) {
+fn binary(first: &mut [f64], more: &[Lanes], f: impl Fn(f64, f64) -> f64) {
     for (a, b) in first.iter_mut().zip(&more[0]) {
         *a = f(*a, *b);
     }
 }
 
 #[inline]
-fn truth(holds: bool) -> f64 {
+fn indicator(holds: bool) -> f64 {
     if holds { 1.0 } else { 0.0 }
 }
 
-/// Logical or of two truth values.
+/// Logical OR of two booleans represented as 0 and 1.
 #[inline]
-fn either(a: f64, b: f64) -> f64 {
+fn or(a: f64, b: f64) -> f64 {
     if a != 0.0 { a } else { b }
 }
 
-/// The minimum: NaN if either argument is, and -0 is below +0.
+/// The IEEE 754 `minimum`: propagates NaN and orders -0 below +0.
 #[inline]
-fn least(a: f64, b: f64) -> f64 {
+fn minimum(a: f64, b: f64) -> f64 {
     if a.is_nan() || b.is_nan() {
         return f64::NAN;
     }
     if a < b || (a == b && a.is_sign_negative()) { a } else { b }
 }
 
-/// An integer power by repeated squaring, from the lowest bit of the exponent. For a negative exponent, the result is inverted at the end.
-/// `x^0` is 1 for every x.
+/// Computes an integer power by right-to-left binary exponentiation, taking the reciprocal at the end if the exponent is
+/// negative. `x^0` is 1 for every x.
 #[inline]
 pub fn power(base: f64, exponent: i32) -> f64 {
     let mut left = exponent.unsigned_abs();

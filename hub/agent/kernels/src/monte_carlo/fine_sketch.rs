@@ -1,12 +1,12 @@
-//! Fills the fine quantile sketch of a shard.
+//! Builds a shard's fine quantile sketch.
 
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::fine_sketch::FineSketch;
 
-/// Values collected between two merges.
+/// Number of values buffered between merges.
 const PENDING_MAX: usize = 4096;
 
-/// The fine sketch of a shard. It is given up for good once the values are too far apart.
+/// Builds a fine sketch, abandoning it permanently once the values are too far apart.
 #[derive(Clone, Debug)]
 pub struct FineSketchBuilder {
     fine_sketch: Option<FineSketch>,
@@ -20,7 +20,7 @@ impl Default for FineSketchBuilder {
 }
 
 impl FineSketchBuilder {
-    /// Adds values. NaN is ignored; an infinity is too far from all other values.
+    /// Adds values. NaN is ignored, and an infinity abandons the sketch.
     pub fn add(&mut self, values: &[f64]) {
         let Some(fine) = self.fine_sketch.as_ref().filter(|_| !values.iter().any(|v| v.is_infinite())) else {
             *self = FineSketchBuilder { fine_sketch: None, pending: Vec::new() };
@@ -28,7 +28,7 @@ impl FineSketchBuilder {
         };
         let first = fine.is_empty();
         self.pending.extend(values.iter().filter(|v| !v.is_nan()));
-        // For most models, the first batch already shows that the values are far apart.
+        // For most models, the first batch is enough to show that the values are not clustered.
         if first || self.pending.len() >= PENDING_MAX {
             self.merge_pending();
         }
@@ -41,7 +41,7 @@ impl FineSketchBuilder {
         }
     }
 
-    /// The sketch for a summary: `None` if the values are too far apart, or all in one bucket.
+    /// Returns the sketch, or `None` if the values are too far apart or all in one bucket.
     pub fn finish(mut self) -> Option<FineSketch> {
         self.merge_pending();
         self.fine_sketch.filter(|fine| fine.len() > 1)
@@ -59,15 +59,15 @@ mod tests {
     }
 
     /// `count` evenly spaced values in `midpoint` ± `spread`, shuffled.
-    fn level(midpoint: f64, spread: f64, count: usize) -> Vec<f64> {
+    fn cluster(midpoint: f64, spread: f64, count: usize) -> Vec<f64> {
         (0..count).map(|i| midpoint + spread * ((i * 7919 % count) as f64 / count as f64 * 2.0 - 1.0)).collect()
     }
 
     #[test]
-    fn ranks_are_within_the_stated_error_and_a_hundredth_of_the_spread() {
+    fn quantiles_are_within_the_error_bound_and_one_percent_of_the_spread() {
         for (midpoint, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 5.0), (-1.0, 1e-9), (2.0, 1e-3), (1e300, 1e290)] {
-            let mut values = level(midpoint, spread, 30_000);
-            let fine = filled(&values).expect("close together");
+            let mut values = cluster(midpoint, spread, 30_000);
+            let fine = filled(&values).expect("clustered values");
             values.sort_by(f64::total_cmp);
             let mut last = f64::NEG_INFINITY;
             for rank in (0..30_000).step_by(997) {
@@ -82,8 +82,8 @@ mod tests {
     }
 
     #[test]
-    fn values_far_apart_or_in_one_bucket_have_none() {
-        let fine = filled(&[7.25, 7.0, 7.5, f64::NAN]).expect("close together");
+    fn dispersed_or_identical_values_have_no_fine_sketch() {
+        let fine = filled(&[7.25, 7.0, 7.5, f64::NAN]).expect("clustered values");
         assert!((fine.at_rank(1).expect("a rank") - 7.25).abs() < 1e-11);
         for values in [
             &[1.0, 2.0][..],
@@ -99,19 +99,19 @@ mod tests {
     }
 
     #[test]
-    fn merging_does_not_depend_on_the_parts() {
-        let values = level(1e6, 300.0, 20_000);
-        let whole = filled(&values).expect("close together");
+    fn merging_does_not_depend_on_the_partition() {
+        let values = cluster(1e6, 300.0, 20_000);
+        let whole = filled(&values).expect("clustered values");
         for size in [2, 700, 9_999] {
-            let parts = values.chunks(size).rev().map(|part| filled(part).expect("close together"));
+            let parts = values.chunks(size).rev().map(|part| filled(part).expect("clustered values"));
             assert_eq!(
-                parts.fold(FineSketch::default(), |sum, part| sum.merged(&part).expect("close together")),
+                parts.fold(FineSketch::default(), |sum, part| sum.merged(&part).expect("clustered values")),
                 whole,
                 "{size}"
             );
         }
-        assert_eq!(whole.clone().merged(&filled(&[2e6, 2.01e6]).expect("close together")), None);
-        let bytes = postcard::to_allocvec(&whole).expect("it can be written");
+        assert_eq!(whole.clone().merged(&filled(&[2e6, 2.01e6]).expect("clustered values")), None);
+        let bytes = postcard::to_allocvec(&whole).expect("serializable");
         assert_eq!(postcard::from_bytes::<FineSketch>(&bytes), Ok(whole));
     }
 }

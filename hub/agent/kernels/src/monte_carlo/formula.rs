@@ -1,8 +1,8 @@
-//! The models `expr` and `integral`: an expression of random numbers, or of a random point in a box.
+//! The `expr` and `integral` models: an expression in random variables, or in a random point of a box.
 //!
-//! `u_i` is word i of a sample as a uniform number. `z_i` is word d + i as a normal number, where d is the highest index of a `u` plus one, or
-//! 0 without any. So adding a `z` to an expression changes no other variable. `x_i` is `lower_i + (upper_i − lower_i)·u` with word i; an
-//! integral's value is the expression times the volume of the box.
+//! `u_i` is word i of a sample's stream, as a uniform. `z_i` is word d + i as a normal, where d is one more than the
+//! highest `u` index, or 0 if there is no `u`. Adding a `z` to an expression therefore changes no other variable. `x_i` is
+//! `lower_i + (upper_i − lower_i)·u` with `u` from word i, and an integral's value is the integrand times the box's volume.
 
 use super::draws::Draws;
 use super::evaluator::{Engine, LANES, Lanes, averaged};
@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::Variable;
 use forge_adapters::monte_carlo::model::{Model, volume};
 
-/// The random word of a variable, and its distribution.
+/// A variable's position in the random stream, and its distribution.
 #[derive(Clone, Copy, Debug)]
 struct Input {
     word: u64,
@@ -29,17 +29,17 @@ enum Distribution {
 #[derive(Debug)]
 pub struct Formula {
     inputs: Vec<Input>,
-    /// Factor of the result.
+    /// Multiplier of the result.
     scale: f64,
     machine: Machine,
-    /// The random numbers of each variable.
+    /// The raw variates of each variable.
     drawn: Vec<Lanes>,
-    /// The values of the variables.
-    taken: Vec<Lanes>,
+    /// The variables' values after antithetic reflection and scaling.
+    variables: Vec<Lanes>,
 }
 
 impl Formula {
-    /// `None` if [`Model::program`] is.
+    /// Returns `None` if the model has no valid expression.
     pub fn new(model: &Model) -> Option<Formula> {
         let program = model.program()?;
         let uniforms = program.variables().iter().filter_map(|v| match v {
@@ -62,13 +62,13 @@ impl Formula {
             _ => 1.0,
         };
         let lanes = vec![[0.0; LANES]; inputs.len()];
-        Some(Formula { inputs, scale, machine: Machine::new(program), drawn: lanes.clone(), taken: lanes })
+        Some(Formula { inputs, scale, machine: Machine::new(program), drawn: lanes.clone(), variables: lanes })
     }
 
     fn once(&mut self, mirrored: bool, values: &mut [f64]) {
-        for ((input, drawn), taken) in self.inputs.iter().zip(&self.drawn).zip(&mut self.taken) {
+        for ((input, drawn), variables) in self.inputs.iter().zip(&self.drawn).zip(&mut self.variables) {
             let uniform = |u: f64| if mirrored { 1.0 - u } else { u };
-            for (out, drawn) in taken[..values.len()].iter_mut().zip(drawn) {
+            for (out, drawn) in variables[..values.len()].iter_mut().zip(drawn) {
                 *out = match input.distribution {
                     Distribution::Uniform => uniform(*drawn),
                     Distribution::Normal => {
@@ -82,7 +82,7 @@ impl Formula {
                 };
             }
         }
-        self.machine.run(&self.taken, values);
+        self.machine.run(&self.variables, values);
         for value in values {
             *value *= self.scale;
         }

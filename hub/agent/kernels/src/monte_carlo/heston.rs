@@ -1,7 +1,7 @@
-//! The model `heston`: an option on an asset with stochastic variance, by Euler steps with full truncation.
+//! The `heston` model, discretized with the full truncation Euler scheme.
 //!
-//! Step i uses word 2i for the variance's normal `a`, and word 2i + 1 for the independent normal `b` of the price. With
-//! `dt = T/steps`, `root = sqrt(dt)` and `free = sqrt(1 − rho·rho)`, starting from `x = 0` and `v = v0`, the order of operations is:
+//! Step i uses word 2i for the variance's normal `a`, and word 2i + 1 for the price's independent normal `b`. With
+//! `dt = T/steps`, `root = sqrt(dt)` and `free = sqrt(1 − rho·rho)`, and starting from `x = 0` and `v = v0`, each step is:
 //! `p = v` if positive, else 0; `s = sqrt(p)·root`; `x += (r − q − 0.5·p)·dt + s·(rho·a + free·b)`;
 //! `v += kappa·(theta − p)·dt + xi·s·a`. The value is `exp(−r·T)·payoff(spot·exp(x))`.
 //!
@@ -13,7 +13,7 @@ use super::evaluator::{Engine, LANES, Lanes, averaged};
 use super::paths::{discount, payoff};
 use forge_adapters::monte_carlo::model::{Gbm, Heston};
 
-/// The paths of a batch, for one sign of the normals.
+/// The state of a batch of paths, or of their antithetic counterparts.
 #[derive(Debug)]
 struct Paths {
     x: Lanes,
@@ -62,7 +62,7 @@ impl Engine for HestonPaths {
                 let lanes = paths.x[..count].iter_mut().zip(&mut paths.v);
                 for ((x, v), (a, b)) in lanes.zip(a.iter().zip(b.iter())) {
                     let (a, b) = (sign * a, sign * b);
-                    // `max` would hide NaN.
+                    // `max` would swallow NaN.
                     let p = if *v <= 0.0 { 0.0 } else { *v };
                     let s = libm::sqrt(p) * root;
                     *x += (rate - dividend_yield - 0.5 * p) * dt + s * (rho * a + free * b);

@@ -1,4 +1,4 @@
-//! Runs a shard of `monte_carlo`.
+//! The `monte_carlo` kernel.
 
 pub mod as241;
 pub mod bootstrap;
@@ -31,14 +31,14 @@ use forge_adapters::monte_carlo::summary::{FORMAT, MinMax, Summary};
 use sketch::SketchBuilder;
 use tail::TailBuilder;
 
-/// Work between two progress reports. Units: nanoseconds of the cost model.
+/// Time between progress reports, according to the cost model.
 const BATCH_NS: u64 = 2_000_000;
 
 /// A running shard.
 #[derive(Debug)]
 pub struct ShardRun {
     pub payload: Payload,
-    /// Samples between two progress reports.
+    /// Number of samples between progress reports.
     batch: u64,
     /// Number of finished samples.
     pub done: u64,
@@ -52,10 +52,10 @@ pub struct ShardRun {
 }
 
 impl ShardRun {
-    /// Starts a shard, and reads the blob of its payload.
+    /// Starts a shard, loading its input blob if it has one.
     ///
     /// # Errors
-    /// [`Stop::BadPayload`] if the payload cannot be decoded, and errors of the host.
+    /// [`Stop::BadPayload`] if the payload is invalid, or [`Stop::Failed`] if the blob cannot be read.
     pub fn new(payload: &[u8], host: &mut dyn Host) -> Result<ShardRun, Stop> {
         let mut payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let mut column = Vec::new();
@@ -88,7 +88,7 @@ impl ShardRun {
         })
     }
 
-    /// Runs at most this many samples; false once all are done.
+    /// Computes up to `samples` more samples. Returns `false` once the shard is complete.
     pub fn advance(&mut self, samples: u64) -> bool {
         let until = self.payload.count.min(self.done.saturating_add(samples));
         let mut values = [0.0; LANES];
@@ -117,8 +117,8 @@ impl ShardRun {
         }
     }
 
-    /// The result of the samples done so far.
-    pub fn so_far(&mut self) -> Vec<u8> {
+    /// Returns the encoded result for the samples computed so far.
+    pub fn result(&mut self) -> Vec<u8> {
         let (sum, squares) = self.sums.sums();
         let (sum, squares) = (sum.canonical(), squares.canonical());
         let summary = Summary {
@@ -140,18 +140,18 @@ impl ShardRun {
     }
 }
 
-/// Runs a shard to its end, with progress reports and checkpoints.
+/// Runs a shard to completion, reporting progress and checkpoints.
 ///
 /// # Errors
-/// As [`ShardRun::new`]; [`Stop::Cancelled`] if the host says so.
+/// Any error of [`ShardRun::new`], or [`Stop::Cancelled`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let mut run = ShardRun::new(payload, host)?;
     while run.advance(run.batch) {
         host.progress(run.done)?;
         if host.wants_checkpoint(run.done, run.payload.count) {
-            host.checkpoint(run.done, run.so_far());
+            host.checkpoint(run.done, run.result());
         }
     }
     host.progress(run.done)?;
-    Ok(run.so_far())
+    Ok(run.result())
 }

@@ -1,25 +1,25 @@
-//! The models `pi`, `european`, `asian` and `barrier`.
+//! The `pi`, `european`, `asian` and `barrier` models.
 //!
-//! Prices follow a geometric Brownian motion, with one normal number per step.
+//! Prices follow geometric Brownian motion, simulated exactly with one normal variate per step.
 
 use super::draws::Draws;
 use super::evaluator::{Engine, LANES, Lanes, averaged};
 use forge_adapters::monte_carlo::model::{Gbm, Model, Right};
 
-/// Present value of one unit of money at maturity.
+/// Returns the discount factor to maturity.
 pub(super) fn discount(gbm: &Gbm) -> f64 {
     core_math::exp(-gbm.rate * gbm.maturity)
 }
 
-/// Payoff at maturity.
+/// Returns the vanilla payoff at maturity.
 #[inline]
 pub(super) fn payoff(gbm: &Gbm, price: f64) -> f64 {
     let gain = if gbm.option == Right::Call { price - gbm.strike } else { gbm.strike - price };
-    // `max` would hide NaN, and may give -0.
+    // `max` would swallow NaN and could return -0.
     if gain <= 0.0 { 0.0 } else { gain }
 }
 
-/// Drift and volatility of a step.
+/// Drift and volatility per step.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     drift: f64,
@@ -34,7 +34,7 @@ impl Step {
     }
 }
 
-/// The paths of a batch, for one sign of the normals.
+/// The state of a batch of paths, or of their antithetic counterparts.
 #[derive(Debug)]
 struct Batch {
     price: Lanes,
@@ -48,13 +48,13 @@ pub struct Paths {
     model: Model,
     step: Step,
     discount: f64,
-    /// Random numbers of the current step.
+    /// Variates for the current step.
     drawn: [Lanes; 2],
     paths: [Batch; 2],
 }
 
 impl Paths {
-    /// `model` must be one of this file.
+    /// `model` must be one of the models of this module.
     pub fn new(model: Model) -> Self {
         let (step, discount) = match model.gbm() {
             Some(gbm) => (Step::new(gbm, model.steps()), discount(gbm)),
@@ -126,7 +126,7 @@ impl Paths {
                 *hit |= is_hit(*price);
                 all_hit &= *hit;
             }
-            // Once every path is knocked out, all payoffs are known to be 0.
+            // Once every path has knocked out, all payoffs are 0.
             knock_in || !all_hit
         });
         self.settle(draws.antithetic, values, |paths, i| {
@@ -134,27 +134,27 @@ impl Paths {
         });
     }
 
-    /// Advances all paths step by step. `visit` sees them after each step; it returns false when the rest does not matter.
+    /// Advances all paths, calling `visit` after each step. `visit` returns `false` if the remaining steps are irrelevant.
     fn walk(&mut self, steps: u32, draws: &mut Draws, count: usize, mut visit: impl FnMut(&mut Batch) -> bool) {
         let Step { drift, vol } = self.step;
         let signs: &[f64] = if draws.antithetic { &[1.0, -1.0] } else { &[1.0] };
         let normals = &mut self.drawn[0];
         for step in 0..u64::from(steps) {
             draws.normals(step, normals);
-            let mut matter = false;
+            let mut is_live = false;
             for (paths, sign) in self.paths.iter_mut().zip(signs) {
                 for (price, z) in paths.price[..count].iter_mut().zip(normals.iter()) {
                     *price *= core_math::exp(drift + vol * (sign * z));
                 }
-                matter |= visit(paths);
+                is_live |= visit(paths);
             }
-            if !matter {
+            if !is_live {
                 return;
             }
         }
     }
 
-    /// Discounts the payoffs at the end of the paths.
+    /// Writes the discounted payoffs.
     fn settle(&self, antithetic: bool, values: &mut [f64], payoff: impl Fn(&Batch, usize) -> f64) {
         averaged(antithetic, values, |mirrored, values| {
             let paths = &self.paths[usize::from(mirrored)];

@@ -1,17 +1,17 @@
-//! The random numbers: Philox4x64-10, a function of seed, stream and counter.
+//! Philox4x64-10, a counter-based random number generator keyed by seed and stream.
 //!
-//! Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC11, §3.3 and the Random123 known answers.
+//! Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC11, §3.3 and the Random123 known-answer tests.
 
 const MULTIPLIERS: [u64; 2] = [0xD2E7_470E_E14C_6C93, 0xCA5A_8263_9512_1157];
 const WEYL: [u64; 2] = [0x9E37_79B9_7F4A_7C15, 0xBB67_AE85_84CA_A73B];
 const ROUNDS: usize = 10;
 
-/// Purpose word of the counter for the random numbers of a model.
+/// The counter's last word for a model's variates.
 pub const PURPOSE_MODEL: u64 = 0;
-/// Purpose word of the counter for the indices of a resample.
+/// The counter's last word for bootstrap indices.
 pub const PURPOSE_RESAMPLE: u64 = 1;
 
-/// The keys of all rounds.
+/// The round keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Key([[u64; 2]; ROUNDS]);
 
@@ -25,9 +25,9 @@ impl Key {
     }
 }
 
-/// The four random words for a counter.
+/// Returns the four random words for a counter.
 ///
-/// Never inlined, because inside a loop the compiler vectorises it badly: it would take half as long again.
+/// Never inlined: inside a loop the compiler vectorizes it poorly, making it 50% slower.
 #[inline(never)]
 pub fn block(key: &Key, counter: [u64; 4]) -> [u64; 4] {
     let mut c = counter;
@@ -45,13 +45,13 @@ fn wide_product(a: u64, b: u64) -> (u64, u64) {
     ((product >> 64) as u64, product as u64)
 }
 
-/// Words `4·number .. 4·number + 4` of a sample. The counter starts at 1, as in NumPy.
+/// Returns words `4·number .. 4·number + 4` of a sample's stream. The counter starts at 1, as in NumPy.
 #[inline]
 pub fn sample_block(key: &Key, sample: u64, number: u64) -> [u64; 4] {
     block(key, [number.wrapping_add(1), sample, 0, PURPOSE_MODEL])
 }
 
-/// The words of a block for the samples `first`, `first + 1`, …, one list for each word.
+/// Generates block `number` for `count` samples starting at `first`, with one output array per word.
 pub fn fill<const N: usize>(key: &Key, first: u64, number: u64, count: usize, words: &mut [[u64; N]; 4]) {
     for i in 0..count {
         let block = sample_block(key, first.wrapping_add(i as u64), number);
@@ -61,16 +61,16 @@ pub fn fill<const N: usize>(key: &Key, first: u64, number: u64, count: usize, wo
     }
 }
 
-/// A uniform number in (0, 1), never 0 or 1: the midpoint of one of 2⁵³ equal intervals.
+/// Maps a word to the open interval (0, 1), as the midpoint of one of 2⁵³ equal subintervals.
 #[inline]
 pub fn uniform(word: u64) -> f64 {
     // Converting from i64 takes one instruction, from u64 several.
     let midpoint = ((word >> 11) as i64 as f64 + 0.5) * (1.0 / 9_007_199_254_740_992.0);
-    // Only the midpoint of the last interval rounds to 1.
+    // Only the last midpoint rounds up to 1.
     if midpoint < 1.0 { midpoint } else { 1.0 - f64::EPSILON / 2.0 }
 }
 
-/// A sequence of random words: those of the counters `[1, …]`, `[2, …]` and so on.
+/// A stream of random words, from the counters `[1, …]`, `[2, …]` and so on.
 #[derive(Debug)]
 pub struct Words<'a> {
     key: &'a Key,
@@ -80,12 +80,12 @@ pub struct Words<'a> {
 }
 
 impl<'a> Words<'a> {
-    /// `counter` is the second to the fourth word of the counter.
+    /// Starts the stream identified by the last three words of the counter.
     pub fn new(key: &'a Key, [second, third, purpose]: [u64; 3]) -> Words<'a> {
         Words { key, counter: [0, second, third, purpose], block: [0; 4], next: 4 }
     }
 
-    /// The next word.
+    /// Returns the next word.
     #[inline]
     pub fn word(&mut self) -> u64 {
         if self.next == 4 {
@@ -97,12 +97,12 @@ impl<'a> Words<'a> {
         self.block[self.next - 1]
     }
 
-    /// A uniform number in (0, 1).
+    /// Returns a uniform variate in (0, 1).
     pub fn uniform(&mut self) -> f64 {
         uniform(self.word())
     }
 
-    /// A uniform integer below `bound`, which must not be 0. Some words are skipped.
+    /// Returns an unbiased integer in `0..bound` by rejection sampling. `bound` must not be 0.
     ///
     /// Source: D. Lemire, "Fast random integer generation in an interval", ACM TOMACS 29 (2019), algorithm 5.
     #[inline]
@@ -110,7 +110,7 @@ impl<'a> Words<'a> {
         loop {
             let product = u128::from(self.word()) * u128::from(bound);
             let low = product as u64;
-            // The division for the remainder is rarely needed.
+            // The first test almost always avoids the division.
             if low >= bound || low >= bound.wrapping_neg() % bound {
                 return (product >> 64) as u64;
             }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_known_answers_of_random123_come_out() {
+    fn output_matches_random123_known_answers() {
         let ones = u64::MAX;
         let pi = [0x243f6a8885a308d3, 0x13198a2e03707344, 0xa4093822299f31d0, 0x082efa98ec4e6c89];
         let answers = [
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_uniform_is_never_zero_or_one() {
+    fn uniform_is_never_zero_or_one() {
         assert_eq!(uniform(0), 0.5 / 9007199254740992.0);
         assert_eq!(uniform(u64::MAX), 1.0 - f64::EPSILON / 2.0);
         assert_eq!(uniform(1 << 63), 0.5 + 0.5 / 9007199254740992.0);
@@ -162,7 +162,7 @@ mod tests {
             }
             assert!(bound > 7 || seen[..bound as usize].iter().all(|seen| *seen));
         }
-        // For a bound just above half of the range, nearly half of all words are skipped.
+        // A bound just above half the range rejects nearly half of all words.
         let mut words = Words::new(&key, [5, 0, PURPOSE_RESAMPLE]);
         (0..200).for_each(|_| assert!(words.below((1 << 63) + 1) <= 1 << 63));
         assert!(words.counter[0] > 75, "{}", words.counter[0]);

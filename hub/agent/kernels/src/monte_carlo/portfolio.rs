@@ -1,4 +1,4 @@
-//! The model `portfolio_var`: profit and loss of a portfolio whose returns are jointly normal.
+//! The `portfolio_var` model: profit and loss of a portfolio with jointly normal returns.
 //!
 //! Asset k uses word k. The value is `Σ w_i·(mean_i + Σ_k l_ik·z_k)`, with both sums in ascending order and k up to i.
 
@@ -17,7 +17,7 @@ pub struct Portfolio {
 }
 
 impl Portfolio {
-    /// `None` if the covariance is not positive semidefinite.
+    /// Returns `None` if the covariance is not positive semidefinite.
     pub fn new(weights: &[f64], mean: &[f64], covariance: &[f64]) -> Option<Portfolio> {
         let factor = factor(covariance, weights.len()).ok()?;
         let normals = vec![[0.0; LANES]; weights.len()];

@@ -1,15 +1,15 @@
-//! Fills the quantile sketch of a shard.
+//! Builds a shard's quantile sketch.
 
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, OCTAVES, Sketch, key};
 
-/// The quantile sketch of a shard. Each power of two has a page of counters, which is allocated when it is first needed.
+/// Builds a sketch, with one lazily allocated page of counters per octave.
 #[derive(Debug)]
 pub struct SketchBuilder {
     zero: u64,
-    /// Index of each octave's page plus one, or 0. Positive octaves come first.
+    /// Each octave's page index plus one, or 0 if it has no page. Positive octaves come first.
     places: Box<[u32]>,
     pages: Vec<[u64; BUCKETS_PER_OCTAVE]>,
 }
@@ -21,7 +21,7 @@ impl Default for SketchBuilder {
 }
 
 impl SketchBuilder {
-    /// Adds finite values; NaN and infinities are ignored.
+    /// Adds values, ignoring NaN and infinities.
     pub fn add(&mut self, values: &[f64]) {
         for value in values.iter().filter(|v| v.is_finite()) {
             if *value == 0.0 {
@@ -59,7 +59,7 @@ mod tests {
     use forge_adapters::monte_carlo::sketch::RELATIVE_ERROR;
 
     #[test]
-    fn a_rank_counts_from_the_lowest_value() {
+    fn ranks_start_at_the_lowest_value() {
         let mut builder = SketchBuilder::default();
         builder.add(&[-8.0, -1.0, 0.0, -0.0, 1.0, 8.0, f64::NAN, f64::INFINITY]);
         let sketch = builder.sketch();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_is_adding_counts() {
+    fn merged_sketches_equal_the_sketch_of_the_union() {
         let of = |values: &[f64]| {
             let mut builder = SketchBuilder::default();
             builder.add(values);

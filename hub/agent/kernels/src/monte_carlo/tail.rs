@@ -3,12 +3,12 @@
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::tail::TailValue;
 
-/// The exact upper tail of a shard.
+/// Selects the largest values of a shard.
 #[derive(Clone, Debug)]
 pub struct TailBuilder {
     keep: usize,
     kept: Vec<TailValue>,
-    /// The smallest value of the tail, once the tail is full.
+    /// The smallest value retained, once the tail is full.
     worst: Option<TailValue>,
 }
 
@@ -18,7 +18,7 @@ impl TailBuilder {
         TailBuilder { keep, kept: Vec::with_capacity(2 * keep), worst: None }
     }
 
-    /// Adds the values of the samples `first`, `first + 1`, …; NaN is ignored.
+    /// Adds consecutive samples starting at `first`, ignoring NaN.
     pub fn add(&mut self, first: u64, values: &[f64]) {
         for (i, value) in values.iter().enumerate() {
             let kept = TailValue::new(*value, first + i as u64);
@@ -27,19 +27,19 @@ impl TailBuilder {
             }
             self.kept.push(kept);
             if self.kept.len() >= 2 * self.keep {
-                self.cut();
+                self.prune();
             }
         }
     }
 
-    /// The tail in descending order.
+    /// Returns the tail in descending order.
     pub fn finish(mut self) -> Vec<TailValue> {
         self.kept.sort_unstable();
         self.kept.truncate(self.keep);
         self.kept
     }
 
-    fn cut(&mut self) {
+    fn prune(&mut self) {
         let (_, worst, _) = self.kept.select_nth_unstable(self.keep - 1);
         self.worst = Some(*worst);
         self.kept.truncate(self.keep);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_tails_are_the_tail_of_the_whole() {
+    fn merged_tails_equal_the_tail_of_the_union() {
         let values: Vec<f64> = (0..200).map(|i| f64::from((i * 7919) % 31)).collect();
         let tail = |first: usize, values: &[f64]| {
             let mut tail = TailBuilder::new(20);

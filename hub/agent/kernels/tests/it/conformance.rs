@@ -19,8 +19,8 @@ fn monte_carlo(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 fn check(kind: &str, spec: Value, groupings: &[Option<u64>]) -> String {
     let adapter = Registry.newest(kind).expect("the kind is known");
     let run: Kernel<'_> = if kind == "null" { &null } else { &monte_carlo };
-    let bench = TestJob { adapter, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
-    String::from_utf8(bench.check()).expect("a document is text")
+    let test_job = TestJob { adapter, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
+    String::from_utf8(test_job.check()).expect("UTF-8")
 }
 
 const ALL: [&str; 5] = ["mean", "variance", "stderr", "hist", "quantiles"];
@@ -69,7 +69,7 @@ fn options_conform() {
 }
 
 #[test]
-fn samples_that_are_nan_or_infinite_are_counted_and_shown() {
+fn non_finite_samples_are_counted_and_reported() {
     // exp overflows for most paths, and infinity times a payoff of zero is NaN.
     let params = json!({"spot": 1e300, "strike": 1, "rate": -800, "dividend_yield": -1e4, "volatility": 90, "maturity": 1,
         "option": "call"});
@@ -83,7 +83,7 @@ fn samples_that_are_nan_or_infinite_are_counted_and_shown() {
 }
 
 #[test]
-fn a_barrier_breached_at_the_start_is_hit() {
+fn barrier_breached_at_inception_counts_as_hit() {
     let of = |model: &str, more: Value| {
         let mut params =
             json!({"spot": 100, "strike": 95, "rate": 0.05, "volatility": 0.2, "maturity": 1, "option": "call"});
@@ -93,8 +93,8 @@ fn a_barrier_breached_at_the_start_is_hit() {
         let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7});
         let adapter = Registry.newest("monte_carlo").expect("the kind is known");
         let blobs = &MemoryBlobs::default();
-        let bench = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
-        let document = bench.job(Some(700), false).expect("the job ends well");
+        let test_job = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
+        let document = test_job.job(Some(700), false).expect("the job succeeds");
         serde_json::from_slice::<Value>(&document).expect("JSON")
     };
     let barrier = |barrier: f64, direction: &str, knock: &str| {
@@ -106,7 +106,7 @@ fn a_barrier_breached_at_the_start_is_hit() {
         let (out, into) = (barrier(level, direction, "out"), barrier(level, direction, "in"));
         assert_eq!((&out["mean"]["value"], &out["stderr"]["value"]), (&json!(0.0), &json!(0.0)));
         assert_eq!(into["mean"], plain["mean"]);
-        assert!(into["warnings"][0].as_str().expect("a text").contains("from the start: it is knocked in"), "{into}");
+        assert!(into["warnings"][0].as_str().expect("a text").contains("the option is knocked in"), "{into}");
     }
     assert_eq!(barrier(90.0, "down", "out")["warnings"], Value::Null);
 }

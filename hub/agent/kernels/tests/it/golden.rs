@@ -1,4 +1,4 @@
-//! Frozen encodings of payloads, plans, results, accumulators and documents. Existing golden files never change.
+//! Golden files for the `null` and `monte_carlo` encodings: plans, payloads, results, accumulators and documents.
 
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
@@ -9,13 +9,13 @@ use forge_kernels::monte_carlo as kernel;
 use forge_projections::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
 use serde_json::{Value, json};
 
-/// Plan, payload, result and accumulator of the first shard in hex, then the document of the job.
-fn frozen(kind: &str, spec: Value, shard_cells: Option<u64>, run: fn(&[u8]) -> Vec<u8>) -> [String; 5] {
-    frozen_on(&NoBlobs, kind, spec, shard_cells, &run)
+/// Returns the plan and the first shard's payload, result and accumulator in hex, followed by the result document.
+fn encodings(kind: &str, spec: Value, shard_cells: Option<u64>, run: fn(&[u8]) -> Vec<u8>) -> [String; 5] {
+    encodings_on(&NoBlobs, kind, spec, shard_cells, &run)
 }
 
-/// As [`frozen`], for a planner that reads blobs.
-fn frozen_on(
+/// Like [`encodings`], for a planner that reads blobs.
+fn encodings_on(
     blobs: &dyn Blobs,
     kind: &str,
     spec: Value,
@@ -23,10 +23,10 @@ fn frozen_on(
     run: &dyn Fn(&[u8]) -> Vec<u8>,
 ) -> [String; 5] {
     let adapter = Registry.newest(kind).expect("the kind is known");
-    let spec = adapter.check_spec(&spec, shard_cells).expect("the spec has no fault").spec;
+    let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
     let plan = adapter
         .plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 1 }, blobs)
-        .expect("what the plan reads is there");
+        .expect("the inputs exist");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let mut first = None;
     for shard in 0..plan.shard_count as u32 {
@@ -41,38 +41,38 @@ fn frozen_on(
         payload,
         result,
         state,
-        String::from_utf8(accumulator.finish().expect("the document follows from the accumulator"))
-            .expect("a document is text"),
+        String::from_utf8(accumulator.finish().expect("a result document"))
+            .expect("UTF-8"),
     ]
 }
 
 fn check(name: &str, found: [String; 5], golden: &str) {
     let found = found.join("\n") + "\n";
-    assert_eq!(found, golden, "{name}: the frozen bytes changed; found:\n{found}");
+    assert_eq!(found, golden, "{name}: output differs from the golden file; found:\n{found}");
 }
 
 #[test]
-fn null_is_frozen() {
-    let found = frozen("null", json!({"shards": 3, "sleep_us": 7, "payload_bytes": 2}), None, |_| vec![0, 0]);
+fn null_matches_golden_file() {
+    let found = encodings("null", json!({"shards": 3, "sleep_us": 7, "payload_bytes": 2}), None, |_| vec![0, 0]);
     check("null", found, include_str!("../golden/null.txt"));
 }
 
 #[test]
-fn monte_carlo_is_frozen() {
-    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("a payload of this version");
+fn pi_and_barrier_match_golden_files() {
+    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
     let pi = json!({"model": "pi", "samples": 10, "seed": 1});
-    check("pi", frozen("monte_carlo", pi, Some(4), run), include_str!("../golden/pi.txt"));
+    check("pi", encodings("monte_carlo", pi, Some(4), run), include_str!("../golden/pi.txt"));
     let barrier = json!({"model": "barrier", "samples": 40, "seed": 2, "stream": 3, "antithetic": true,
         "params": {"spot": 100, "strike": 95, "rate": 0.03, "dividend_yield": 0.01, "volatility": 0.25, "maturity": 0.5,
             "option": "call", "steps": 3, "barrier": 90, "direction": "down", "knock": "out"},
         "outputs": ["mean", "variance", "stderr", "hist", "quantiles"], "hist": {"edges": [0, 5, 10]},
         "quantiles": [0.25, 0.9], "exact_tail": true});
-    check("barrier", frozen("monte_carlo", barrier, Some(16), run), include_str!("../golden/barrier.txt"));
+    check("barrier", encodings("monte_carlo", barrier, Some(16), run), include_str!("../golden/barrier.txt"));
 }
 
 #[test]
-fn models_with_lists_and_texts_are_frozen() {
-    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("a payload of this version");
+fn other_models_match_golden_files() {
+    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
     for (model, golden, params) in [
         (
             "integral",
@@ -98,18 +98,18 @@ fn models_with_lists_and_texts_are_frozen() {
     ] {
         let spec = json!({"model": model, "samples": 12, "seed": 2, "stream": 3, "antithetic": true, "params": params,
             "outputs": ["mean", "variance", "stderr", "quantiles"], "quantiles": [0.25, 0.9], "exact_tail": true});
-        check(model, frozen("monte_carlo", spec, Some(5), run), golden);
+        check(model, encodings("monte_carlo", spec, Some(5), run), golden);
     }
 }
 
 #[test]
-fn a_resampled_column_is_frozen() {
+fn bootstrap_matches_golden_file() {
     let blobs = MemoryBlobs::default();
     let mut file = Header::c_order(Dtype::F64, &[3]).encode();
     [1.5f64, -2.0, 0.25].iter().for_each(|value| file.extend(value.to_le_bytes()));
     let spec = json!({"model": "bootstrap", "samples": 12, "seed": 2, "stream": 3,
         "params": {"column": blobs.keep(&file).to_string(), "statistic": "median"}});
-    let run = |payload: &[u8]| kernel::run(payload, &mut MemoryHost::new(&blobs)).expect("a payload of this version");
-    let found = frozen_on(&blobs, "monte_carlo", spec, Some(5), &run);
+    let run = |payload: &[u8]| kernel::run(payload, &mut MemoryHost::new(&blobs)).expect("valid payload");
+    let found = encodings_on(&blobs, "monte_carlo", spec, Some(5), &run);
     check("bootstrap", found, include_str!("../golden/bootstrap.txt"));
 }

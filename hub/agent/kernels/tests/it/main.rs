@@ -1,5 +1,5 @@
-//! Tests of the kernels together with their families in `forge-adapters`. One program, because linking takes longer than
-//! most tests. Run a part of them with `cargo test -p forge-kernels-tests blas`.
+//! Tests of the kernels together with their adapters. They share one binary because linking takes longer than most
+//! tests. Run a subset with, for example, `cargo test -p forge-kernels-tests blas`.
 
 mod blas;
 mod cat_model;

@@ -1,6 +1,6 @@
-//! The checks of `blas` reject wrong tiles and accept all correct ones.
+//! The `blas` checks reject wrong tiles and accept all correct ones.
 //!
-//! `FORGE_FULL=1` runs ten thousand correct tiles.
+//! Set `FORGE_FULL=1` to test 10,000 correct tiles.
 
 use super::{SplitMix64, definite, npy};
 use forge_adapters::blas::Blas;
@@ -12,7 +12,7 @@ use forge_kernels::blas as kernel;
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, PlanHints};
 use serde_json::{Value, json};
 
-/// One shard of a job with its correct tile, to try the checks on other tiles.
+/// A shard with its correct result, for running the checks on altered tiles.
 struct Shard<'a> {
     blobs: &'a MemoryBlobs,
     spec: Vec<u8>,
@@ -22,9 +22,9 @@ struct Shard<'a> {
 }
 
 impl<'a> Shard<'a> {
-    /// The shard of a stage, after running the earlier stages.
+    /// Runs the job up to the given shard of the given stage.
     fn new(spec: Value, stage: usize, shard: u32, blobs: &'a MemoryBlobs) -> Shard<'a> {
-        let spec = Blas.check_spec(&spec, None).expect("a good spec").spec;
+        let spec = Blas.check_spec(&spec, None).expect("valid spec").spec;
         let mut done: Vec<(Vec<u8>, u64, Box<dyn Accumulator>)> = Vec::new();
         loop {
             let stages: Vec<FinishedStage<'_>> = done
@@ -51,15 +51,15 @@ impl<'a> Shard<'a> {
     }
 
     fn tile<T: Real>(&self) -> Vec<T> {
-        numbers(&self.blobs.get(&self.result.blob).expect("it is kept"))
+        numbers(&self.blobs.get(&self.result.blob).expect("the blob exists"))
     }
 
-    /// Bits of the failed checks for the tile `raw`.
+    /// Returns the mask of checks that the encoded tile `raw` fails.
     fn bits_of(&self, raw: &[u8]) -> u32 {
         let result = TileResult { blob: self.blobs.keep(raw), ..self.result.clone() };
         let bits = Blas.check_result(&self.spec, &self.plan, self.shard, &encode(&result));
-        assert_eq!(bits, 0, "its form is right");
-        Blas.check_blobs(&self.spec, &self.plan, self.shard, &encode(&result), self.blobs).expect("all blobs are there")
+        assert_eq!(bits, 0, "the result is well formed");
+        Blas.check_blobs(&self.spec, &self.plan, self.shard, &encode(&result), self.blobs).expect("the inputs exist")
     }
 
     fn bits<T: Real>(&self, tile: &[T]) -> u32 {
@@ -67,8 +67,8 @@ impl<'a> Shard<'a> {
     }
 }
 
-/// Wrong versions of a tile that must all be detected. `zero` is the position of a zero, if there is one.
-fn spoilt<T: Real>(tile: &[T], cols: usize) -> Vec<(&'static str, Vec<T>)> {
+/// Returns corrupted copies of a tile, all of which must be detected.
+fn corrupted<T: Real>(tile: &[T], cols: usize) -> Vec<(&'static str, Vec<T>)> {
     let rows = tile.len() / cols;
     let at = |row: usize, col: usize| row * cols + col;
     let size = tile.iter().map(|x| x.to_f64().abs()).sum::<f64>() / tile.len() as f64;
@@ -86,14 +86,14 @@ fn spoilt<T: Real>(tile: &[T], cols: usize) -> Vec<(&'static str, Vec<T>)> {
     });
     add("a scaled row", &|t| t[at(2, 0)..at(3, 0)].iter_mut().for_each(|x| *x = *x * T::from_f64(1.0001)));
     add("swapped rows", &|t| (0..cols).for_each(|col| t.swap(at(0, col), at(rows - 1, col))));
-    add("NaN put in", &|t| t[at(rows - 1, 1)] = T::from_f64(f64::NAN));
-    add("infinity put in", &|t| t[at(0, 1)] = T::from_f64(f64::INFINITY));
+    add("a NaN", &|t| t[at(rows - 1, 1)] = T::from_f64(f64::NAN));
+    add("an infinity", &|t| t[at(0, 1)] = T::from_f64(f64::INFINITY));
     add("all zeros", &|t| t.fill(T::ZERO));
-    add("every last bit", &|t| t.iter_mut().for_each(|x| *x = *x + *x * T::from_f64(2.0 * T::UNIT_ROUNDOFF)));
+    add("one ulp in every entry", &|t| t.iter_mut().for_each(|x| *x = *x + *x * T::from_f64(2.0 * T::UNIT_ROUNDOFF)));
     all
 }
 
-fn spoilt_products_are_refused<T: Real>(dtype: &str, [m, k, n]: [usize; 3], all_positive: bool) {
+fn corrupted_products_are_rejected<T: Real>(dtype: &str, [m, k, n]: [usize; 3], all_positive: bool) {
     let (rng, blobs) = (&mut SplitMix64(11), &MemoryBlobs::default());
     let mut data = |count: usize| -> Vec<T> {
         let signed = rng.matrix::<T>(count);
@@ -106,24 +106,24 @@ fn spoilt_products_are_refused<T: Real>(dtype: &str, [m, k, n]: [usize; 3], all_
     let shard = Shard::new(spec, 0, 0, blobs);
     let tile = shard.tile::<T>();
     assert_eq!((tile.len(), shard.bits(&tile)), (m * n, 0), "the honest tile");
-    for (name, tile) in spoilt(&tile, n) {
+    for (name, tile) in corrupted(&tile, n) {
         assert_ne!(shard.bits(&tile), 0, "{dtype} {m}x{k}x{n} {all_positive}: {name}");
     }
-    assert_ne!(shard.bits_of(&bytes(&tile)[1..]), 0, "another length");
+    assert_ne!(shard.bits_of(&bytes(&tile)[1..]), 0, "wrong length");
 }
 
 #[test]
 fn wrong_tiles_are_rejected() {
     for all_positive in [false, true] {
         for shape in [[8, 5, 6], [40, 64, 33], [100, 300, 120]] {
-            spoilt_products_are_refused::<f64>("f64", shape, all_positive);
-            spoilt_products_are_refused::<f32>("f32", shape, all_positive);
+            corrupted_products_are_rejected::<f64>("f64", shape, all_positive);
+            corrupted_products_are_rejected::<f32>("f32", shape, all_positive);
         }
     }
 }
 
 #[test]
-fn the_sign_of_zero_is_checked() {
+fn sign_of_zero_is_checked() {
     let (rng, blobs) = (&mut SplitMix64(12), &MemoryBlobs::default());
     let mut a = rng.matrix::<f64>(30 * 20);
     a[7 * 20..8 * 20].fill(0.0);
@@ -137,7 +137,7 @@ fn the_sign_of_zero_is_checked() {
 }
 
 #[test]
-fn a_non_canonical_nan_is_rejected() {
+fn non_canonical_nan_is_rejected() {
     let blobs = &MemoryBlobs::default();
     let a = npy(blobs, &[2, 2], &[f64::NAN, 1.0, 2.0, 3.0]);
     let shard = Shard::new(json!({"op": "gemm", "dtype": "f64", "A": a, "B": a}), 0, 0, blobs);
@@ -186,12 +186,12 @@ fn wrong_products_of_a_batch_are_rejected() {
     let shard = Shard::new(spec, 0, 1, blobs);
     let tile = shard.tile::<f32>();
     assert_eq!((tile.len(), shard.bits(&tile)), (4 * 30, 0), "four of sixteen products");
-    for (name, tile) in spoilt(&tile, 5) {
+    for (name, tile) in corrupted(&tile, 5) {
         assert_ne!(shard.bits(&tile), 0, "{name}");
     }
 }
 
-fn spoilt_factors_are_refused<T: Real>(dtype: &str) {
+fn corrupted_factors_are_rejected<T: Real>(dtype: &str) {
     let (rng, blobs) = (&mut SplitMix64(15), &MemoryBlobs::default());
     let a = npy(blobs, &[60, 60], &definite::<T>(rng, 60));
     for (stage, shard) in [(0, 0), (1, 2), (2, 0), (3, 1), (4, 0), (6, 0)] {
@@ -199,14 +199,14 @@ fn spoilt_factors_are_refused<T: Real>(dtype: &str) {
         let shard = Shard::new(spec, stage, shard, blobs);
         let tile = shard.tile::<T>();
         assert_eq!(shard.bits(&tile), 0, "the honest tile of stage {stage}");
-        for (name, tile) in spoilt(&tile, shard.result.cols as usize) {
+        for (name, tile) in corrupted(&tile, shard.result.cols as usize) {
             assert_ne!(shard.bits(&tile), 0, "{dtype} stage {stage}: {name}");
         }
         if stage % 2 == 0 {
             let mut tile = tile.clone();
             tile[1] = -T::ZERO;
-            assert_ne!(shard.bits(&tile), 0, "a zero above the diagonal keeps its sign");
-            // Another root of the same product: L with a column negated.
+            assert_ne!(shard.bits(&tile), 0, "a negative zero above the diagonal");
+            // Negating a column of L leaves L·Lᵀ unchanged.
             let cols = shard.result.cols as usize;
             let mut tile = shard.tile::<T>();
             (0..tile.len()).filter(|at| at % cols == 1).for_each(|at| tile[at] = -tile[at]);
@@ -217,8 +217,8 @@ fn spoilt_factors_are_refused<T: Real>(dtype: &str) {
 
 #[test]
 fn wrong_tiles_of_a_factor_are_rejected() {
-    spoilt_factors_are_refused::<f64>("f64");
-    spoilt_factors_are_refused::<f32>("f32");
+    corrupted_factors_are_rejected::<f64>("f64");
+    corrupted_factors_are_rejected::<f32>("f32");
 }
 
 fn honest<T: Real>(dtype: &str, rng: &mut SplitMix64, blobs: &MemoryBlobs) {
@@ -230,7 +230,7 @@ fn honest<T: Real>(dtype: &str, rng: &mut SplitMix64, blobs: &MemoryBlobs) {
             0 => rng.signed::<T>().to_f64(),
             1 => rng.signed::<T>().to_f64().abs(),
             2 => 0.1,
-            // Values of very different sizes, including underflow.
+            // Values of widely varying magnitude, including some that underflow.
             _ => rng.signed::<T>().to_f64() * power_of_two((rng.next() % 120) as i32 - 100),
         };
         (0..count).map(|at| T::from_f64(one(at))).collect()

@@ -1,4 +1,4 @@
-//! Frozen encodings of `blas`: plans, payloads, results, accumulators and documents. Append only.
+//! Golden files for the `blas` encodings: plans, payloads, results, accumulators and documents.
 
 use super::{SplitMix64, definite, npy};
 use forge_adapters::Registry;
@@ -7,10 +7,10 @@ use forge_event::digest::hex;
 use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::{Value, json};
 
-/// For each stage the plan, the last shard's payload and result, and the accumulator in hex; then the document.
-fn frozen_stages(spec: Value, blobs: &MemoryBlobs) -> String {
+/// Returns each stage's plan, last payload, last result and accumulator in hex, followed by the result document.
+fn stage_encodings(spec: Value, blobs: &MemoryBlobs) -> String {
     let adapter = Registry.newest("blas").expect("the kind is known");
-    let spec = adapter.check_spec(&spec, None).expect("the spec has no fault").spec;
+    let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     let mut lines = Vec::new();
     loop {
@@ -33,7 +33,7 @@ fn frozen_stages(spec: Value, blobs: &MemoryBlobs) -> String {
             let plans: Vec<&[u8]> = done.iter().map(|(plan, _)| plan.body.as_slice()).collect();
             let known = adapter.metadata(&spec, &plans);
             assert!(["op", "dtype", "shape"].iter().all(|field| known[*field] == read[field]), "{known:?} of {read}");
-            lines.push(String::from_utf8(document).expect("a document is text"));
+            lines.push(String::from_utf8(document).expect("UTF-8"));
             return lines.join("\n") + "\n";
         }
         let plan = adapter.plan(&past, PlanHints { shard_cells: None, slots: 1 }, blobs).expect("a plan");
@@ -53,7 +53,7 @@ fn frozen_stages(spec: Value, blobs: &MemoryBlobs) -> String {
 }
 
 #[test]
-fn encodings_of_blas_do_not_change() {
+fn encodings_match_golden_files() {
     let (rng, blobs) = (&mut SplitMix64(77), &MemoryBlobs::default());
     let gemm = json!({"op": "gemm", "dtype": "f32", "alpha": 0.5, "beta": -1, "transB": true, "tile": [2, 3],
         "A": npy(blobs, &[3, 4], &rng.matrix::<f32>(12)), "B": npy(blobs, &[5, 4], &rng.matrix::<f32>(20)),
@@ -64,7 +64,7 @@ fn encodings_of_blas_do_not_change() {
         ("gemm", gemm, include_str!("../../golden/gemm.txt")),
         ("cholesky", factor, include_str!("../../golden/cholesky.txt")),
     ] {
-        let found = frozen_stages(spec, blobs);
-        assert_eq!(found, golden, "{name}: the frozen bytes changed; found:\n{found}");
+        let found = stage_encodings(spec, blobs);
+        assert_eq!(found, golden, "{name}: output differs from the golden file; found:\n{found}");
     }
 }

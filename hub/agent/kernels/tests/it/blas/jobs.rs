@@ -1,6 +1,6 @@
-//! Complete `blas` jobs with all operations, types and tilings, compared with plain loops.
+//! End-to-end `blas` jobs for every operation, dtype and tiling, compared with naive loops.
 
-use super::{SplitMix64, bench, cholesky, conforming, definite, every_tile, gemm, npy, transposed};
+use super::{SplitMix64, test_job, cholesky, conforming, definite, every_tile, gemm, npy, transposed};
 use forge_adapters::blas::Blas;
 use forge_adapters::blas::real::Real;
 use forge_conformance::MemoryBlobs;
@@ -34,7 +34,7 @@ fn gemm_in<T: Real>() {
 }
 
 #[test]
-fn gemm_is_the_ascending_sum_for_any_tile_and_transposition() {
+fn gemm_matches_the_reference_for_any_tiling_and_transposition() {
     gemm_in::<f64>();
     gemm_in::<f32>();
 }
@@ -105,20 +105,20 @@ fn cholesky_in<T: Real>() {
 }
 
 #[test]
-fn cholesky_is_the_ascending_recurrence_for_any_tile() {
+fn cholesky_matches_the_reference_for_any_tiling() {
     cholesky_in::<f64>();
     cholesky_in::<f32>();
 }
 
 #[test]
-fn a_matrix_that_is_not_positive_definite_fails_the_job() {
+fn matrix_that_is_not_positive_definite_fails_the_job() {
     let (rng, blobs) = (&mut SplitMix64(6), &MemoryBlobs::default());
     for (at, value) in [(0, -1.0), (11, 0.0), (19, f64::NAN), (19, f64::INFINITY), (5, -1e300)] {
         let mut a = definite::<f64>(rng, 20);
         a[at * 20 + at] = value;
         for tile in [json!(null), json!([3, 3])] {
             let spec = json!({"op": "cholesky", "dtype": "f64", "A": npy(blobs, &[20, 20], &a), "tile": tile});
-            let (code, detail) = bench(spec, blobs).job(None, false).expect_err("it has no factor");
+            let (code, detail) = test_job(spec, blobs).job(None, false).expect_err("the matrix is not positive definite");
             assert_eq!(code, "not-positive-definite");
             assert!(detail.contains(&format!("row {at},")), "{detail}");
         }
@@ -132,8 +132,8 @@ fn arrays_in_fortran_order_are_read() {
     let fortran = |rows: usize, cols: usize, x: &[f64]| {
         let c_order =
             blobs.get(&npy(blobs, &[rows as u64, cols as u64], &transposed(rows, cols, x)).parse().expect("a digest"));
-        let mut file = c_order.expect("it was kept");
-        let at = file.windows(5).position(|w| w == b"False").expect("the header says so");
+        let mut file = c_order.expect("the blob exists");
+        let at = file.windows(5).position(|w| w == b"False").expect("the header has fortran_order");
         file[at..at + 5].copy_from_slice(b"True ");
         blobs.keep(&file).to_string()
     };
@@ -158,7 +158,7 @@ fn integers_are_exact() {
 }
 
 #[test]
-fn unused_operands_do_not_spread_nan() {
+fn unused_operands_do_not_propagate_nan() {
     let blobs = &MemoryBlobs::default();
     let nan = npy(blobs, &[2, 2], &[f64::NAN; 4]);
     let (a, zero) =
@@ -191,7 +191,7 @@ fn nan_is_canonical_and_infinities_follow_ieee_754() {
 }
 
 #[test]
-fn an_empty_inner_axis_gives_zeros_or_c() {
+fn empty_inner_dimension_yields_zeros_or_c() {
     let blobs = &MemoryBlobs::default();
     let (a, b) = (npy::<f32>(blobs, &[3, 0], &[]), npy::<f32>(blobs, &[0, 2], &[]));
     let (_, zeros) = conforming::<f32>(json!({"op": "gemm", "dtype": "f32", "A": a, "B": b}), blobs);
@@ -207,20 +207,20 @@ const B: &str = "blake3:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb
 #[test]
 fn defaults_are_filled_in_and_the_order_is_fixed() {
     let spec = json!({"B": B, "A": A, "dtype": "f32", "op": "gemm", "alpha": 2});
-    let checked = Blas.check_spec(&spec, None).expect("no fault");
+    let checked = Blas.check_spec(&spec, None).expect("valid spec");
     let expected = format!(
         r#"{{"op":"gemm","dtype":"f32","transA":false,"transB":false,"alpha":2.0,"beta":0.0,"A":"{A}","B":"{B}","C":null,"tile":null}}"#
     );
     assert_eq!(String::from_utf8(checked.spec), Ok(expected));
     assert_eq!(checked.inputs.iter().map(ToString::to_string).collect::<Vec<_>>(), [A, B]);
     let twice = json!({"op": "gemm", "dtype": "f64", "A": A, "B": A, "tile": [3, 4]});
-    assert_eq!(Blas.check_spec(&twice, None).expect("no fault").inputs.len(), 1);
+    assert_eq!(Blas.check_spec(&twice, None).expect("valid spec").inputs.len(), 1);
 }
 
 #[test]
 fn all_unused_fields_are_reported_together() {
     let spec = json!({"op": "cholesky", "dtype": "f64", "A": A, "alpha": 2, "beta": 1, "C": A, "transA": true, "tile": [2, 3]});
-    let faults = Blas.check_spec(&spec, None).expect_err("much is wrong");
+    let faults = Blas.check_spec(&spec, None).expect_err("invalid spec");
     let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code)).collect();
     let unused = ["/spec/transA", "/spec/alpha", "/spec/beta", "/spec/C"].map(|at| (at, "not-applicable"));
     assert_eq!(found, [&unused[..], &[("/spec/tile", "out-of-range")]].concat());
@@ -233,12 +233,12 @@ fn tiles_at_the_limits_are_accepted() {
     let (column, row) = (npy(blobs, &[3000, 1], &[0.0f32; 3000]), npy(blobs, &[1, 3000], &[0.0f32; 3000]));
     for tile in [json!([12, 12]), json!(null)] {
         let spec = json!({"op": "gemm", "dtype": "f32", "A": column, "B": row, "tile": tile});
-        let checked = Blas.check_spec(&spec, None).expect("no fault").spec;
+        let checked = Blas.check_spec(&spec, None).expect("valid spec").spec;
         assert_eq!(Blas.check_inputs(&checked, blobs), Ok(()));
     }
 }
 
-/// An array with given bytes, as `numpy.save` writes it.
+/// Stores a `.npy` file with the given header fields and data.
 fn stored(blobs: &MemoryBlobs, descr: &str, fortran: &str, shape: &str, entries: &[u8]) -> String {
     let text = format!("{{'descr': '{descr}', 'fortran_order': {fortran}, 'shape': {shape}, }}\n");
     let start = [&b"\x93NUMPY\x01\x00"[..], &(text.len() as u16).to_le_bytes(), text.as_bytes()].concat();
@@ -252,7 +252,7 @@ fn integers_and_big_endian_floats_are_converted() {
     let doubles: Vec<f64> = numbers.iter().map(|x| f64::from(*x)).collect();
     let document = |a: String| {
         let spec = json!({"op": "gemm", "dtype": "f64", "transB": true, "A": a, "B": npy(blobs, &[3, 4], &doubles)});
-        bench(spec, blobs).check()
+        test_job(spec, blobs).check()
     };
     let expected = document(npy(blobs, &[3, 4], &doubles));
     let long: Vec<u8> = numbers.iter().flat_map(|x| i64::from(*x).to_le_bytes()).collect();
@@ -268,6 +268,6 @@ fn integers_and_big_endian_floats_are_converted() {
     // An f32 cannot hold every i32.
     let narrow = json!({"op": "gemv", "dtype": "f32", "A": stored(blobs, "<i4", "False", "(1, 1)", &[1, 0, 0, 0]),
         "B": npy(blobs, &[1], &[1f32])});
-    let checked = Blas.check_spec(&narrow, None).expect("a good spec");
-    assert_eq!(Blas.check_inputs(&checked.spec, blobs).expect_err("it may round")[0].code, "dtype-mismatch");
+    let checked = Blas.check_spec(&narrow, None).expect("valid spec");
+    assert_eq!(Blas.check_inputs(&checked.spec, blobs).expect_err("the conversion is lossy")[0].code, "dtype-mismatch");
 }

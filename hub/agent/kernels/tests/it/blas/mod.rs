@@ -1,4 +1,4 @@
-//! Tests of `blas`, and what they share: arrays as blobs, reference loops, and complete jobs.
+//! Tests of `blas` and their shared fixtures: array blobs, reference implementations and a job runner.
 
 mod checks;
 mod golden;
@@ -13,7 +13,7 @@ use forge_event::Digest;
 use forge_kernels::blas as kernel;
 use serde_json::{Value, json};
 
-/// Random numbers (SplitMix64).
+/// A small deterministic random number generator.
 pub struct SplitMix64(pub u64);
 
 impl SplitMix64 {
@@ -25,7 +25,7 @@ impl SplitMix64 {
         z ^ (z >> 31)
     }
 
-    /// A number in [-1, 1).
+    /// Returns a number in [-1, 1).
     pub fn signed<T: Real>(&mut self) -> T {
         T::from_f64((self.next() >> 11) as f64 / (1u64 << 52) as f64 - 1.0)
     }
@@ -76,7 +76,7 @@ pub fn transposed<T: Real>(rows: usize, cols: usize, x: &[T]) -> Vec<T> {
     (0..rows * cols).map(|at| x[at % rows * cols + at / rows]).collect()
 }
 
-/// `A·Aᵀ + n·I` of random signed A: symmetric and positive definite.
+/// Returns the symmetric positive definite matrix `A·Aᵀ + n·I` for a random A.
 pub fn definite<T: Real>(rng: &mut SplitMix64, n: usize) -> Vec<T> {
     let a = rng.matrix::<T>(n * n);
     let mut out = gemm([n, n, n], &a, &transposed(n, n, &a), 1.0, 0.0, &[]);
@@ -86,23 +86,23 @@ pub fn definite<T: Real>(rng: &mut SplitMix64, n: usize) -> Vec<T> {
     out
 }
 
-pub fn bench(spec: Value, blobs: &MemoryBlobs) -> TestJob<'_> {
+pub fn test_job(spec: Value, blobs: &MemoryBlobs) -> TestJob<'_> {
     TestJob { adapter: &Blas, spec, groupings: vec![None], blobs, run: &kernel::run }
 }
 
-/// Runs a job with all conformance checks; returns the document and the entries.
+/// Runs a job with all conformance checks, and returns the result document and the output's entries.
 pub fn conforming<T: Real>(spec: Value, blobs: &MemoryBlobs) -> (String, Vec<T>) {
     let (document, entries, _) = conforming_with_cost(spec, blobs);
     (document, entries)
 }
 
-/// As `conforming`, and the job's cost.
+/// Like [`conforming`], but also returns the job's cost.
 fn conforming_with_cost<T: Real>(spec: Value, blobs: &MemoryBlobs) -> (String, Vec<T>, (u128, u64)) {
-    let FinishedJob { document, cost, .. } = bench(spec, blobs).check_with_cost();
-    let document = String::from_utf8(document).expect("a document is text");
+    let FinishedJob { document, cost, .. } = test_job(spec, blobs).check_with_cost();
+    let document = String::from_utf8(document).expect("UTF-8");
     let read: Value = serde_json::from_str(&document).expect("a document is JSON");
     let digest: Digest = read["C"]["digest"].as_str().and_then(|d| d.parse().ok()).expect("C names a blob");
-    let file = blobs.get(&digest).expect("the output is kept");
+    let file = blobs.get(&digest).expect("the blob exists");
     assert_eq!(read["C"]["bytes"], json!(file.len()));
     let header = Header::of_slice(&file).expect("the output is a .npy file");
     assert_eq!(json!(header.shape), read["shape"]);
@@ -110,7 +110,7 @@ fn conforming_with_cost<T: Real>(spec: Value, blobs: &MemoryBlobs) -> (String, V
     (document, numbers(&file[header.data_start as usize..]), cost)
 }
 
-/// Runs a job with each tile size. All must give the same document and the expected entries.
+/// Runs a job with each tile size, and asserts that all produce the same document and the expected entries.
 pub fn every_tile<T: Real>(mut spec: Value, tiles: &[Value], blobs: &MemoryBlobs, expected: &[T]) {
     let (mut first, mut first_cost) = (None, None);
     for tile in tiles {

@@ -1,4 +1,4 @@
-//! Compares products and factors byte by byte with arrays computed by plain Python loops and saved by NumPy.
+//! Compares products and factors byte for byte with arrays computed by naive Python loops and saved by NumPy.
 
 use super::{SplitMix64, conforming, npy};
 use forge_adapters::blas::real::Real;
@@ -15,7 +15,7 @@ fn matrix<T: Real>(kind: &str, seed: u64, count: u64) -> Vec<T> {
     (0..count).map(|_| one()).collect()
 }
 
-/// As `definite` in the Python script.
+/// Mirrors `definite` in the Python script.
 fn definite<T: Real>(seed: u64, n: usize) -> Vec<T> {
     let b: Vec<i64> = matrix::<f64>("integers", seed, (n * n) as u64).into_iter().map(|x| x as i64).collect();
     let dot = |i: usize, j: usize| (0..n).map(|k| b[i * n + k] * b[j * n + k]).sum::<i64>();
@@ -23,7 +23,7 @@ fn definite<T: Real>(seed: u64, n: usize) -> Vec<T> {
     (0..n * n).map(|at| T::from_f64(entry(at / n, at % n) as f64 / f64::from(1 << 20))).collect()
 }
 
-/// The job for a row of the script's output.
+/// Builds the spec for one row of the script's output.
 fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
     let number = |field: &str| row[field].as_u64().expect("an integer");
     let mut spec = json!({"op": row["op"], "dtype": row["dtype"]});
@@ -32,14 +32,14 @@ fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
         spec["A"] = json!(npy(blobs, &[n, n], &definite::<T>(number("seed"), n as usize)));
         return spec;
     }
-    let kind = row["data"].as_str().expect("a word");
+    let kind = row["data"].as_str().expect("a string");
     let shape: Vec<u64> = serde_json::from_value(row["shape"].clone()).expect("a shape");
     let keep = |at: u64, shape: &[u64]| {
         let entries: Vec<T> = matrix(kind, number("seed") + at, shape.iter().product());
         json!(npy(blobs, shape, &entries))
     };
     (spec["alpha"], spec["beta"]) = (row["alpha"].clone(), row["beta"].clone());
-    match (row["op"].as_str().expect("a word"), *shape.as_slice().first_chunk().expect("three axes")) {
+    match (row["op"].as_str().expect("a string"), *shape.as_slice().first_chunk().expect("three axes")) {
         ("gemm", [m, k, n]) => {
             (spec["A"], spec["B"], spec["C"]) = (keep(0, &[m, k]), keep(1, &[k, n]), keep(2, &[m, n]));
         }

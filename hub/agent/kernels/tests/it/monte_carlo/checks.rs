@@ -1,4 +1,4 @@
-//! Checks of `monte_carlo` results: they accept those of the kernel, and find manipulated ones.
+//! The `monte_carlo` checks accept the kernel's results and detect tampering.
 
 use forge_adapters::exact_sum::Sum;
 use forge_adapters::faults::Faults;
@@ -21,22 +21,22 @@ fn spec() -> Spec {
     let spec = json!({"model": "european", "samples": 1000, "seed": 1, "params": {"spot": 100, "strike": 100,
         "rate": 0.05, "dividend_yield": 0, "volatility": 0.2, "maturity": 1, "option": "call"},
         "outputs": ["hist", "quantiles"], "quantiles": [0.99], "exact_tail": true, "hist": {"edges": [0.0, 10.0, 20.0]}});
-    Spec::read(&spec, &mut Faults::default()).expect("the test's spec has no fault")
+    Spec::read(&spec, &mut Faults::default()).expect("valid spec")
 }
 
 fn honest(shard: ShardIndex) -> Vec<u8> {
     kernel::run(&plan::payload(&spec(), CELLS, shard).encode(), &mut Bare).expect("a payload")
 }
 
-/// Check bits of a manipulated result.
+/// Returns the mask of checks that a result fails after tampering.
 fn manipulated(tamper: impl FnOnce(&mut Summary)) -> u32 {
-    let mut summary = Summary::decode(&honest(1)).expect("an honest result reads");
+    let mut summary = Summary::decode(&honest(1)).expect("an honest result decodes");
     tamper(&mut summary);
     check(&spec(), CELLS, 1, &summary.encode())
 }
 
 #[test]
-fn an_honest_result_passes_for_its_own_shard_only() {
+fn honest_result_passes_for_its_own_shard_only() {
     assert_eq!(check(&spec(), CELLS, 1, &honest(1)), 0);
     assert_eq!(check(&spec(), CELLS, 1, &honest(2)), CHECK_TAIL);
     assert_eq!(check(&spec(), CELLS, 3, &honest(1)), CHECK_COUNT);
@@ -80,7 +80,7 @@ fn european(volatility: f64, more: Value) -> Spec {
     for (key, field) in more.as_object().expect("fields") {
         value[key] = field.clone();
     }
-    Spec::read(&value, &mut Faults::default()).expect("the test's specs have no fault")
+    Spec::read(&value, &mut Faults::default()).expect("valid spec")
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn extreme_parameters_can_be_planned() {
                 let spec = adapter.check_spec(&spec, None).expect("a thousand samples always fit").spec;
                 let plan = adapter
                     .plan(&JobProgress::new(&spec), PlanHints { shard_cells: None, slots: 3 }, &NoBlobs)
-                    .expect("this family plans without blobs");
+                    .expect("planning needs no blobs");
                 let result = kernel::run(&adapter.payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
                 assert_eq!(adapter.check_result(&spec, &plan.body, 0, &result), 0, "{spot} {volatility} {rate}");
             }

@@ -1,4 +1,4 @@
-//! Tests the expression language against a second evaluator, and with random text.
+//! Tests the expression language against an independent evaluator and with random input.
 
 use forge_adapters::monte_carlo::expr::{DEPTH_MAX, ExprFault, Names, OPS_MAX, Program, TEXT_BYTES_MAX, Variable};
 use forge_kernels::monte_carlo::evaluator::LANES;
@@ -20,12 +20,12 @@ fn value(text: &str) -> f64 {
     let number = |variable: &Variable| match variable {
         Variable::Uniform(i) => UNIFORM + f64::from(*i),
         Variable::Normal(i) => NORMAL + f64::from(*i),
-        Variable::Coordinate(_) => panic!("there is no box here"),
+        Variable::Coordinate(_) => panic!("unexpected coordinate"),
     };
     let inputs: Vec<[f64; LANES]> = program.variables().iter().map(|v| [number(v); LANES]).collect();
     let mut values = [0.0; 3];
     Machine::new(program).run(&inputs, &mut values);
-    assert!(values.iter().all(|v| v.to_bits() == values[0].to_bits()), "equal lanes are equal: {text}");
+    assert!(values.iter().all(|v| v.to_bits() == values[0].to_bits()), "lanes differ: {text}");
     values[0]
 }
 
@@ -79,7 +79,7 @@ fn infinities_and_nan_behave_as_documented() {
 }
 
 #[test]
-fn an_integer_exponent_is_repeated_squaring_and_others_are_not() {
+fn only_constant_integer_exponents_use_repeated_squaring() {
     let x = 1.0 + UNIFORM / 3.0;
     let squared = x * x;
     assert_eq!(value("(1 + u0/3)^5"), (1.0 * x) * (squared * squared));
@@ -98,37 +98,37 @@ fn errors_have_a_position_and_a_suggestion() {
         ("1 + )", 5, "bad-expression", ""),
         ("(1 + 2", 7, "bad-expression", ""),
         ("1 2", 3, "bad-expression", ""),
-        ("1)", 2, "bad-expression", "a `(` is missing"),
-        ("2**3", 2, "bad-expression", "write `^`"),
-        ("if(u0 = 1, 1, 2)", 7, "bad-expression", "write `==`"),
-        ("+1", 1, "bad-expression", "leave out a leading `+`"),
-        ("1e", 1, "bad-expression", "write 1e-3"),
+        ("1)", 2, "bad-expression", "add the matching `(`"),
+        ("2**3", 2, "bad-expression", "use `^`"),
+        ("if(u0 = 1, 1, 2)", 7, "bad-expression", "use `==`"),
+        ("+1", 1, "bad-expression", "remove the unary `+`"),
+        ("1e", 1, "bad-expression", "add digits, as in 1e-3"),
         ("1e999", 1, "bad-expression", ""),
         (".", 1, "bad-expression", ""),
-        ("2u0", 2, "bad-expression", "put an operator or a space between them"),
+        ("2u0", 2, "bad-expression", "insert an operator"),
         ("1 + ü", 5, "bad-expression", ""),
-        ("exp + 1", 1, "bad-expression", "write exp(…)"),
+        ("exp + 1", 1, "bad-expression", "call it as exp(…)"),
         ("max(1)", 6, "bad-expression", ""),
         ("max(1, 2, 3)", 9, "bad-expression", ""),
-        ("u0 < 1", 1, "bad-expression", "write if(…, 1, 0)"),
-        ("if(u0, 1, 2)", 4, "bad-expression", "compare it with something, as in x > 0"),
+        ("u0 < 1", 1, "bad-expression", "use if(…, 1, 0)"),
+        ("if(u0, 1, 2)", 4, "bad-expression", "use a comparison such as x > 0"),
         ("if(1 < u0 < 2, 1, 2)", 11, "bad-expression", CHAIN),
         ("1 + (u0 < 2)", 5, "bad-expression", CHAIN),
         ("log(u0)", 1, "unknown-name", "did you mean `ln`?"),
         ("1 + sqr(u0)", 5, "unknown-name", "did you mean `sqrt`?"),
         ("haf", 1, "unknown-name", "did you mean `half`?"),
-        ("2*u1024", 3, "unknown-name", "the last one is u1023"),
-        ("z99999999999999999999999", 1, "unknown-name", "the last one is z1023"),
+        ("2*u1024", 3, "unknown-name", "the last variable is u1023"),
+        ("z99999999999999999999999", 1, "unknown-name", "the last variable is z1023"),
     ] {
         assert_eq!(fault(text), (position, code, fix.to_string()), "{text}: {:?}", compile(text));
     }
-    assert!(fault("x0 + u01").2.starts_with("the variables here are u0"));
+    assert!(fault("x0 + u01").2.starts_with("available variables: u0"));
     let in_box = Program::compile("x0 + x2", Names::Box(2)).expect_err("two dimensions");
-    assert_eq!((in_box.position, in_box.fix.as_str()), (6, "the last one is x1"));
+    assert_eq!((in_box.position, in_box.fix.as_str()), (6, "the last variable is x1"));
     assert_eq!(Program::compile("u0", Names::Box(2)).expect_err("no draws").code, "unknown-name");
 }
 
-const CHAIN: &str = "comparisons do not chain: write a < b && b < c, or if(c, 1, 0) for a number";
+const CHAIN: &str = "comparisons do not chain: use a < b && b < c, or if(c, 1, 0) to get a number";
 
 #[test]
 fn limits_are_enforced_exactly() {
@@ -144,12 +144,12 @@ fn limits_are_enforced_exactly() {
     let padded = |bytes: usize| " ".repeat(bytes - 1) + "1";
     assert_eq!(value(&padded(TEXT_BYTES_MAX)), 1.0);
     assert_eq!(fault(&padded(TEXT_BYTES_MAX + 1)).1, "expression-too-large");
-    // Operands on the right need a deep stack.
+    // Right-nested operands need a deep stack.
     let chain = "1+(1*(".repeat(15) + "1" + &"))".repeat(15);
     assert_eq!(value(&chain), 16.0);
 }
 
-/// An expression as a tree.
+/// An abstract syntax tree.
 #[derive(Clone, Debug)]
 enum Tree {
     Number(f64),
@@ -159,7 +159,7 @@ enum Tree {
     Infix(&'static str, Box<Tree>, Box<Tree>),
 }
 
-/// Precedence of a tree's outermost operator, from the documentation.
+/// Returns the documented precedence of a tree's outermost operator.
 fn level(tree: &Tree) -> u32 {
     match tree {
         Tree::Infix("||", ..) => 1,
@@ -174,7 +174,7 @@ fn level(tree: &Tree) -> u32 {
     }
 }
 
-/// The text of a tree, with as few brackets as possible or with all.
+/// Prints a tree with minimal parentheses, or fully parenthesized if `all` is set.
 fn print(tree: &Tree, all: bool) -> String {
     let part = |tree: &Tree, least: u32| {
         let text = print(tree, all);
@@ -193,7 +193,7 @@ fn print(tree: &Tree, all: bool) -> String {
     }
 }
 
-/// The value of a tree. Truth values are 1 and 0.
+/// Evaluates a tree, representing booleans as 1 and 0.
 fn evaluate(tree: &Tree) -> f64 {
     let truth = f64::from;
     match tree {
@@ -242,7 +242,7 @@ fn evaluate(tree: &Tree) -> f64 {
             if !written || y.trunc() != y || y.abs() > 2147483647.0 {
                 return core_math::pow(x, y);
             }
-            // All squares first, then the product of those that are needed.
+            // Compute all squares first, then multiply those selected by the exponent's bits.
             let squares = (0..32).scan(x, |square, _| {
                 let now = *square;
                 *square *= *square;

@@ -1,4 +1,4 @@
-//! Tests of `monte_carlo`, and what they share: jobs run in one go, and the numbers of the oracles.
+//! Tests of `monte_carlo` and their shared fixtures: a job runner and parsers for the oracle data.
 
 mod checks;
 mod expression;
@@ -19,29 +19,29 @@ use serde_json::Value;
 
 fn adapter() -> &'static dyn Adapter {
     static REGISTRY: Registry = Registry;
-    REGISTRY.newest("monte_carlo").expect("the family is built in")
+    REGISTRY.newest("monte_carlo").expect("built-in kind")
 }
 
-/// The document of a job, the summary of its samples, and the payload of its first shard.
+/// Runs a job and returns its result document, its summary and its first shard's payload.
 fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, Summary, Payload) {
     let adapter = adapter();
-    let spec = adapter.check_spec(spec, shard_cells).expect("the oracle's specs have no fault").spec;
-    adapter.check_inputs(&spec, blobs).expect("the oracle's columns have no fault");
+    let spec = adapter.check_spec(spec, shard_cells).expect("valid spec").spec;
+    adapter.check_inputs(&spec, blobs).expect("valid inputs");
     let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 4 }, blobs).expect("a plan");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let payload = |shard| adapter.payload(&spec, &plan.body, shard);
     for shard in 0..plan.shard_count as u32 {
-        let result = kernel::run(&payload(shard), &mut MemoryHost::new(blobs)).expect("a payload of this version");
+        let result = kernel::run(&payload(shard), &mut MemoryHost::new(blobs)).expect("valid payload");
         assert_eq!(adapter.check_result(&spec, &plan.body, shard, &result), 0);
         accumulator.fold(shard, &result);
     }
-    let document = accumulator.finish().expect("the document follows from the accumulator");
+    let document = accumulator.finish().expect("a result document");
     let document = serde_json::from_slice(&document).expect("a document is JSON");
     let summary = Summary::decode(&accumulator.encode()).expect("an encoded accumulator is a summary");
-    (document, summary, Payload::decode(&payload(0)).expect("a payload of this version"))
+    (document, summary, Payload::decode(&payload(0)).expect("valid payload"))
 }
 
-/// The values of the first samples in the form of the oracles, evaluated in batches of these lengths.
+/// Evaluates the first samples in batches of the given sizes, and formats them as the oracles do.
 fn evaluated(mut evaluator: Evaluator, batches: &[usize]) -> String {
     let mut values = vec![0.0; batches.iter().sum()];
     let mut first = 0;
@@ -53,7 +53,7 @@ fn evaluated(mut evaluator: Evaluator, batches: &[usize]) -> String {
     values.join(" ")
 }
 
-/// The bits of a number in a document.
+/// Returns the bit pattern of a float in a result document, in hex.
 fn hex(number: &Value) -> &str {
     let bits = number["bits"].as_str().and_then(|bits| bits.strip_prefix("0x")).expect("a number has its bits");
     if let Some(value) = number["value"].as_f64() {
@@ -70,7 +70,7 @@ fn double(text: &str) -> f64 {
     f64::from_bits(bits(text))
 }
 
-/// Parses a JSON file of an oracle.
+/// Parses an oracle's JSON file.
 fn rows(text: &str) -> Vec<Value> {
     serde_json::from_str(text).expect("the oracle writes JSON")
 }

@@ -1,4 +1,4 @@
-//! The models `integral`, `expr`, `heston`, `portfolio_var` and `bootstrap`: conformance, errors and edge cases.
+//! Conformance, errors and edge cases of the `integral`, `expr`, `heston`, `portfolio_var` and `bootstrap` models.
 
 use super::adapter;
 use forge_adapters::monte_carlo::model::Model;
@@ -37,7 +37,7 @@ fn option(more: Value) -> Value {
     params
 }
 
-/// Valid parameters of each model. The digest is arbitrary.
+/// Returns a valid spec for a model. The bootstrap digest is arbitrary.
 fn good(model: &str) -> Value {
     let params = match model {
         "integral" => {
@@ -84,7 +84,7 @@ fn every_model_conforms() {
 }
 
 #[test]
-fn a_resampled_column_conforms() {
+fn resampled_column_conforms() {
     let blobs = MemoryBlobs::default();
     for (values, statistic) in
         [(&[1.5][..], "mean"), (&[3.0, -1.0, 0.25, 7.0, 7.0], "mean"), (&[9.0, 4.0, -2.0, 0.0], "median")]
@@ -99,7 +99,7 @@ fn a_resampled_column_conforms() {
 }
 
 #[test]
-fn values_that_are_nan_or_infinite_are_counted() {
+fn non_finite_values_are_counted() {
     let mut spec = good("expr");
     spec["params"] = json!({"expression": "if(u0 < 0.25, ln(-1), if(u0 < 0.5, 1/0, if(u0 < 0.75, -1/0, -z0)))"});
     let document = conforming(spec, &MemoryBlobs::default());
@@ -108,14 +108,14 @@ fn values_that_are_nan_or_infinite_are_counted() {
 }
 
 #[test]
-fn results_are_inline_whatever_the_values_are() {
-    // Values of both signs and every size, so that the planner cannot rely on a range.
+fn results_fit_inline_for_any_distribution() {
+    // Values of both signs and all magnitudes, so the planner cannot assume a range.
     let wild = "if(u1 < 0.5, -1, 1) * exp((u0 - 0.5) * 1420)";
     let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 3_000_000, "seed": 1,
         "outputs": ["quantiles"], "quantiles": [0.5]});
-    let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
+    let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
     let hints = PlanHints { shard_cells: None, slots: 1 };
-    let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this model plans without blobs");
+    let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
     let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
     assert_eq!(adapter().check_result(&spec, &plan.body, 0, &result), 0);
     assert!(result.len() <= INLINE_BYTES_MAX && result.len() > INLINE_BYTES_MAX / 3, "{}", result.len());
@@ -124,8 +124,8 @@ fn results_are_inline_whatever_the_values_are() {
 #[test]
 fn canonical_parameters_have_their_defaults_and_order() {
     let canonical = |spec: &Value| {
-        let checked = adapter().check_spec(spec, None).expect("no fault");
-        String::from_utf8(checked.spec).expect("canonical JSON is text")
+        let checked = adapter().check_spec(spec, None).expect("valid spec");
+        String::from_utf8(checked.spec).expect("UTF-8")
     };
     assert!(canonical(&good("expr")).contains(r#""constants":{"spot":100.0,"vol":0.2}},"samples""#));
     let bare = json!({"model": "expr", "params": {"expression": "u0\t+ 1"}, "samples": 1, "seed": 1});
@@ -136,59 +136,59 @@ fn canonical_parameters_have_their_defaults_and_order() {
         canonical(&good("portfolio_var"))
             .contains(r#""covariance":[[0.04,0.01,0.02],[0.01,0.09,0.0],[0.02,0.0,0.0625]]}"#)
     );
-    let checked = adapter().check_spec(&good("bootstrap"), None).expect("no fault");
+    let checked = adapter().check_spec(&good("bootstrap"), None).expect("valid spec");
     assert_eq!(checked.inputs, [Digest::of(b"any")]);
 }
 
-/// Sets a field, expects an error with this pointer and code first, and gives its detail and fix.
+/// Sets a field, asserts the first fault's pointer and code, and returns its message and fix.
 fn fault(model: &str, at: &str, value: Value, expected: &str, code: &str) -> String {
     let mut spec = good(model);
     let (parent, name) = at.rsplit_once('/').expect("a pointer");
     spec.pointer_mut(parent).and_then(Value::as_object_mut).expect("an object").insert(name.into(), value);
-    let faults = adapter().check_spec(&spec, None).expect_err("the spec is bad");
+    let faults = adapter().check_spec(&spec, None).expect_err("invalid spec");
     let SpecFault { pointer, code: found, detail, fix } = &faults[0];
     assert_eq!((pointer.as_str(), *found), (format!("/spec{expected}").as_str(), code), "{faults:?}");
     format!("{detail}; {}", fix.as_deref().unwrap_or_default())
 }
 
 #[test]
-fn a_fault_says_where_it_is_and_what_to_do() {
+fn faults_have_a_location_and_a_fix() {
     let at = "/params/expression";
     for model in ["expr", "integral"] {
-        let said = fault(model, at, json!("1 + sine(2)"), at, "unknown-name");
-        assert_eq!(said, "at character 5: there is no function `sine`; did you mean `sin`?");
+        let message = fault(model, at, json!("1 + sine(2)"), at, "unknown-name");
+        assert_eq!(message, "at character 5: unknown function `sine`; did you mean `sin`?");
     }
     assert!(fault("expr", at, json!("x0"), at, "unknown-name").contains("u0, u1"));
-    assert!(fault("integral", at, json!("x2"), at, "unknown-name").contains("the last one is x1"));
+    assert!(fault("integral", at, json!("x2"), at, "unknown-name").contains("the last variable is x1"));
     let constants = json!({"vol": 1, "spots": 1});
     assert!(fault("expr", "/params/constants", constants, at, "unknown-name").contains("`spots`"));
     let apart = json!([[1, -0.9, -0.9], [-0.9, 1, -0.9], [-0.9, -0.9, 1]]);
     let at = "/params/covariance";
-    assert!(fault("portfolio_var", at, apart, at, "not-positive-semidefinite").contains("asset 2"));
+    assert!(fault("portfolio_var", at, apart, at, "not-positive-semidefinite").contains("asset index 2"));
     let blobs = MemoryBlobs::default();
     let mut late = vec![1.0; 70_000];
     late[69_999] = -f64::NAN;
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&late)).to_string());
-    let checked = adapter().check_spec(&spec, None).expect("the column alone is bad");
+    let checked = adapter().check_spec(&spec, None).expect("only the column is invalid");
     let faults = adapter().check_inputs(&checked.spec, &blobs).expect_err("a bad column");
-    assert_eq!(faults[0].detail, "value 69999 of the column, counted from 0, is not a number");
+    assert_eq!(faults[0].detail, "the column contains NaN at index 69999");
 }
 
 #[test]
-fn a_singular_covariance_is_taken() {
-    // The same asset twice, one without risk, and one that is the sum of two others.
+fn singular_covariance_is_accepted() {
+    // A duplicated asset, a risk-free asset, and a multiple of the first.
     let matrix = json!([[0.1, 0.1, 0, 0.3], [0.1, 0.1, 0, 0.3], [0, 0, 0, 0], [0.3, 0.3, 0, 0.9]]);
     let mut spec = good("portfolio_var");
     spec["params"] = json!({"weights": [3, 0, 5, -1], "mean": [0, 0, 1, 0], "covariance": matrix});
     let document = conforming(spec, &MemoryBlobs::default());
-    // The last asset is three times the first, so only the riskless one is left, up to rounding.
+    // The last asset hedges the first exactly, leaving only the risk-free return, up to rounding.
     assert!((document["mean"]["value"].as_f64().expect("a number") - 5.0).abs() < 1e-12, "{document}");
     assert!(document["variance"]["value"].as_f64() < Some(1e-25));
 }
 
 #[test]
-fn a_covariance_in_a_blob_gives_the_same_result() {
+fn blob_and_inline_covariances_agree() {
     let blobs = MemoryBlobs::default();
     let mut spec = good("portfolio_var");
     let expected = conforming(spec.clone(), &blobs);
@@ -196,30 +196,30 @@ fn a_covariance_in_a_blob_gives_the_same_result() {
     let file = npy(Dtype::F64, &[3, 3], &matrix);
     spec["params"]["covariance"] = json!(blobs.keep(&file).to_string());
     assert_eq!(conforming(spec.clone(), &blobs), expected);
-    // In Fortran order the array is its own mirror image.
-    let at = file.windows(5).position(|word| word == b"False").expect("the header says the order");
+    // A symmetric matrix is the same in Fortran order.
+    let at = file.windows(5).position(|word| word == b"False").expect("the header has fortran_order");
     let fortran = [&file[..at], b"True ", &file[at + 5..]].concat();
     spec["params"]["covariance"] = json!(blobs.keep(&fortran).to_string());
     assert_eq!(conforming(spec, &blobs), expected);
 }
 
 #[test]
-fn a_product_of_deviations_and_correlations_is_a_covariance() {
-    // NumPy's `D @ R @ D` differs in the last bits of mirrored entries.
+fn covariance_with_rounding_asymmetry_is_accepted() {
+    // NumPy's `D @ R @ D` is asymmetric in the last bits.
     let mut spec = good("portfolio_var");
     spec["params"]["covariance"] = json!([
         [0.0841, 0.015659999999999997, 0.006379999999999999],
         [0.01566, 0.0324, 0.00198],
         [0.00638, 0.00198, 0.0121]
     ]);
-    let canonical = adapter().check_spec(&spec, None).expect("it is one").spec;
+    let canonical = adapter().check_spec(&spec, None).expect("valid covariance").spec;
     let again =
-        adapter().check_spec(&serde_json::from_slice(&canonical).expect("JSON"), None).expect("it still is").spec;
+        adapter().check_spec(&serde_json::from_slice(&canonical).expect("JSON"), None).expect("valid covariance").spec;
     assert_eq!(canonical, again);
 }
 
 #[test]
-fn half_of_a_large_covariance_fits_into_a_spec() {
+fn large_covariance_is_stored_as_a_triangle() {
     let of = |assets: usize| {
         let entry = |i: usize, j: usize| 0.0123456789012345 + if i == j { 0.01 } else { (i + j) as f64 * 1e-9 };
         let rows: Vec<Vec<f64>> = (0..assets).map(|i| (0..assets).map(|j| entry(i, j)).collect()).collect();
@@ -229,20 +229,20 @@ fn half_of_a_large_covariance_fits_into_a_spec() {
     };
     let checked = of(64).expect("64 assets fit");
     assert!(checked.spec.len() <= INLINE_BYTES_MAX);
-    let again = adapter().check_spec(&serde_json::from_slice(&checked.spec).expect("JSON"), None).expect("no fault");
+    let again = adapter().check_spec(&serde_json::from_slice(&checked.spec).expect("JSON"), None).expect("valid spec");
     assert_eq!(again, checked);
-    let faults = of(128).expect_err("128 do not");
+    let faults = of(128).expect_err("128 assets do not fit");
     assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/params/covariance", "too-large-inline"));
 }
 
-/// Quantiles of `middle + spread·z0` over 20,000 samples, with their stated errors.
+/// Returns the quantiles of `middle + spread·z0` over 20,000 samples, and their error bounds.
 fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>) {
     let spec = json!({"model": "expr", "params": {"expression": format!("{middle:?} + {spread:?}*z0")}, "samples": 20_000,
         "seed": 1, "outputs": ["quantiles"], "quantiles": LEVELS, "exact_tail": exact_tail});
     let run = |payload: &[u8], _: &mut dyn forge_kernels::host::Host| kernel::run(payload, &mut Bare);
-    let bench = TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
-    let document = bench.job(None, false).expect("the job ends well");
-    assert_eq!(bench.job(Some(3_000), false).as_ref(), Ok(&document), "the shards leave no trace");
+    let test_job = TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
+    let document = test_job.job(None, false).expect("the job succeeds");
+    assert_eq!(test_job.job(Some(3_000), false).as_ref(), Ok(&document), "sharding does not affect the result");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let field = |name: &str| {
         let list = document["quantiles"].as_array().expect("a list");
@@ -254,7 +254,7 @@ fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>)
 const LEVELS: [f64; 7] = [0.001, 0.01, 0.25, 0.5, 0.5001, 0.99, 0.999];
 
 #[test]
-fn quantiles_of_close_values_are_in_order_and_within_their_error() {
+fn quantiles_of_clustered_values_are_ordered_and_within_their_error_bound() {
     let model = Model::Expr { expression: "z0".into(), constants: Vec::new() };
     let mut evaluator = Evaluator::new(Vec::new(), model, 1, 0, false);
     let mut normals = vec![0.0; 20_000];
@@ -282,9 +282,9 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let values: Vec<f64> = (0..1000).map(f64::from).collect();
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&values)).to_string());
-    let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
+    let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
     let hints = PlanHints { shard_cells: None, slots: 1 };
-    let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the column is there");
+    let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the inputs exist");
     assert!((100_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
     let known = adapter().metadata(&spec, &[&plan.body]);
     assert_eq!((&known["model"], &known["column_values"]), (&json!("bootstrap"), &json!(1000)));
@@ -295,7 +295,7 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
 }
 
 #[test]
-fn extreme_parameters_of_heston_pass_the_checks() {
+fn extreme_heston_parameters_pass_the_checks() {
     for spot in [1e-308, 100.0, 1e308] {
         for variance in [0.0, 1e-300, 1.0, 1e308] {
             for xi in [0.0, 1e10, 1e308] {
@@ -310,10 +310,10 @@ fn extreme_parameters_of_heston_pass_the_checks() {
                     spec["outputs"] = json!(ALL);
                     spec["hist"] = json!({"edges": [0, 1]});
                     spec["quantiles"] = json!([0.2, 0.9]);
-                    let checked = adapter().check_spec(&spec, None).expect("no fault").spec;
+                    let checked = adapter().check_spec(&spec, None).expect("valid spec").spec;
                     let hints = PlanHints { shard_cells: None, slots: 1 };
                     let plan =
-                        adapter().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("it plans without blobs");
+                        adapter().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("planning needs no blobs");
                     let result =
                         kernel::run(&adapter().payload(&checked, &plan.body, 0), &mut Bare).expect("a payload");
                     assert_eq!(adapter().check_result(&checked, &plan.body, 0, &result), 0, "{spec}");
@@ -332,14 +332,15 @@ proptest! {
     #[test]
     fn no_payload_makes_a_kernel_panic(model in 0..5usize, at in any::<usize>(), byte in any::<u8>(), cut in any::<bool>()) {
         let spec = good(["integral", "expr", "heston", "portfolio_var", "bootstrap"][model]);
-        let spec = adapter().check_spec(&spec, None).expect("no fault").spec;
-        let mut payload = adapter().payload(&spec, &[100], 0);
+        let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
+        let layout = forge_adapters::monte_carlo::plan::ShardLayout { cells: 100, values: 0, part: None };
+        let mut payload = adapter().payload(&spec, &layout.encode(), 0);
         let at = at % payload.len();
         payload[at] = byte;
         if cut {
             payload.truncate(at);
         }
-        // Only the first steps: after the damage, the number of samples may be huge.
+        // Compute only one sample, since the corrupted count may be huge.
         if let Ok(mut run) = ShardRun::new(&payload, &mut Bare) {
             run.advance(1);
         }

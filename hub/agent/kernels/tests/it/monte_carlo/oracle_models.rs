@@ -10,8 +10,8 @@ fn doubles(text: &Value) -> Vec<f64> {
     text.as_str().expect("the oracle writes hex").split(' ').map(double).collect()
 }
 
-/// Stores a column as a blob, and sets its digest in the spec.
-fn keep_column(spec: &mut Value, column: &[f64], blobs: &MemoryBlobs) {
+/// Stores a column as a blob and puts its digest in the spec.
+fn store_column(spec: &mut Value, column: &[f64], blobs: &MemoryBlobs) {
     let mut file = Header::c_order(Dtype::F64, &[column.len() as u64]).encode();
     column.iter().for_each(|value| file.extend(value.to_le_bytes()));
     spec["params"]["column"] = json!(blobs.keep(&file).to_string());
@@ -23,7 +23,7 @@ fn every_value_equals_an_independent_recomputation_bit_for_bit() {
         let (mut spec, expected, blobs) = (row["spec"].clone(), &row["expected"], MemoryBlobs::default());
         let column = row["column"].as_str().map_or(Vec::new(), |_| doubles(&row["column"]));
         if !column.is_empty() {
-            keep_column(&mut spec, &column, &blobs);
+            store_column(&mut spec, &column, &blobs);
         }
         let (document, _, _) = run(&spec, Some(10), &blobs);
         let (whole, _, payload) = run(&spec, Some(97), &blobs);
@@ -35,7 +35,7 @@ fn every_value_equals_an_independent_recomputation_bit_for_bit() {
         for field in ["mean", "variance", "stderr", "min", "max"] {
             assert_eq!(hex(&document[field]), expected[field], "{field} of {spec}");
         }
-        for (i, quantile) in document["quantiles"].as_array().expect("quantiles were asked for").iter().enumerate() {
+        for (i, quantile) in document["quantiles"].as_array().expect("quantiles were requested").iter().enumerate() {
             assert_eq!(
                 (hex(&quantile["value"]), &quantile["exact"]),
                 (expected["quantiles"][i].as_str().expect("hex"), &json!(true))
@@ -66,7 +66,7 @@ fn means_are_within_four_standard_errors_of_closed_forms() {
 }
 
 #[test]
-fn value_at_risk_and_expected_shortfall_are_those_of_the_normal_distribution() {
+fn value_at_risk_and_expected_shortfall_match_the_normal_distribution() {
     let losses = &forms()["losses"];
     let samples = 200_000f64;
     let levels = losses["levels"].as_array().expect("levels");
@@ -76,15 +76,15 @@ fn value_at_risk_and_expected_shortfall_are_those_of_the_normal_distribution() {
     let (document, summary, _) = run(&spec, None, &MemoryBlobs::default());
     let value = |field: &str| number(&document[field]["value"]);
     assert!((value("mean") - number(&losses["mean"])).abs() <= 4.0 * value("stderr"));
-    // The sample variance of normal numbers has a relative standard deviation of sqrt(2/n).
+    // The sample variance of normal variates has a relative standard error of sqrt(2/n).
     let variance = number(&losses["variance"]);
     assert!((value("variance") / variance - 1.0).abs() <= 4.0 * (2.0 / samples).sqrt());
-    let tail: Vec<f64> = summary.tail.expect("an exact tail was asked for").iter().map(|kept| kept.value()).collect();
+    let tail: Vec<f64> = summary.tail.expect("an exact tail was requested").iter().map(|kept| kept.value()).collect();
     for (level, found) in levels.iter().zip(document["quantiles"].as_array().expect("quantiles")) {
         let (at_risk, error) = (number(&level["value_at_risk"]), number(&level["error_of_one"]) / samples.sqrt());
         let found = number(&found["value"]["value"]);
         assert!((found - at_risk).abs() <= 4.0 * error, "{found} ± {error} for {at_risk}");
-        // The error of the tail's mean is at most the error of its quantile plus its own.
+        // The error of the expected shortfall is at most the quantile's error plus that of the tail mean.
         let beyond: Vec<f64> = tail.iter().copied().filter(|loss| *loss > found).collect();
         let shortfall = beyond.iter().sum::<f64>() / beyond.len() as f64;
         let expected = number(&level["expected_shortfall"]);
@@ -95,13 +95,13 @@ fn value_at_risk_and_expected_shortfall_are_those_of_the_normal_distribution() {
 }
 
 #[test]
-fn resampled_means_have_the_mean_and_the_spread_that_they_must_have() {
+fn bootstrap_means_have_the_theoretical_mean_and_variance() {
     let (forms, blobs) = (forms(), MemoryBlobs::default());
     let resampled = &forms["resampled"];
     let samples = 50_000f64;
     let mut spec = json!({"model": "bootstrap", "params": {"statistic": "mean"}, "samples": samples as u64, "seed": 3,
         "outputs": ["mean", "variance", "stderr"]});
-    keep_column(&mut spec, &doubles(&resampled["column"]), &blobs);
+    store_column(&mut spec, &doubles(&resampled["column"]), &blobs);
     let (document, _, _) = run(&spec, None, &blobs);
     let value = |field: &str| number(&document[field]["value"]);
     assert!((value("mean") - number(&resampled["mean"])).abs() <= 4.0 * value("stderr"));

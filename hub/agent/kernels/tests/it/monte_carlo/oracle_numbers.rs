@@ -12,7 +12,7 @@ fn text<'a>(row: &'a Value, field: &str) -> &'a str {
 }
 
 #[test]
-fn streams_equal_numpys_philox() {
+fn streams_match_numpy_philox() {
     for row in rows(include_str!("../../../../../../tests/oracles/data/streams.json")) {
         let number = |field| text(&row, field).parse::<u64>().expect("a u64");
         let (key, sample) =
@@ -25,7 +25,7 @@ fn streams_equal_numpys_philox() {
 }
 
 #[test]
-fn uniforms_and_normals_equal_cpythons() {
+fn uniforms_and_normals_match_cpython() {
     let rows = include_str!("../../../../../../tests/oracles/data/normals.csv").lines().skip(1);
     let rows: Vec<Vec<u64>> = rows.map(|row| row.split(',').map(bits).collect()).collect();
     assert!(rows.len() > 1000);
@@ -34,11 +34,11 @@ fn uniforms_and_normals_equal_cpythons() {
     as241::normals(&mut normals);
     for ((row, uniform), normal) in rows.iter().zip(uniforms).zip(normals) {
         assert_eq!([uniform.to_bits(), normal.to_bits()], [row[1], row[2]], "word {:x}", row[0]);
-        assert_eq!(as241::normal(uniform).to_bits(), row[2], "alone as in a batch");
+        assert_eq!(as241::normal(uniform).to_bits(), row[2], "scalar and batch results agree");
     }
 }
 
-/// Compares each row `name,arguments…,result` with a function; returns the number of rows.
+/// Checks each CSV row `name,arguments…,result` against `function`, and returns the number of rows.
 fn compare(rows: &str, function: impl Fn(&str, &[f64]) -> f64) -> usize {
     let mut count = 0;
     for row in rows.lines().skip(1) {
@@ -74,7 +74,7 @@ fn sin_cos_tanh_and_pow_are_correctly_rounded() {
 
 fn summary(values: &[f64]) -> Summary {
     let mut gather = ExactSums::default();
-    // In pieces of odd lengths, so that the slots are emptied in between.
+    // Add the values in several odd-sized batches.
     values.chunks(7).for_each(|piece| gather.add(piece));
     let (sum, squares) = gather.sums();
     let (sum, squares) = (sum.canonical(), squares.canonical());

@@ -25,7 +25,7 @@ fn every_model_equals_an_independent_recomputation_bit_for_bit() {
         for field in ["counts", "under", "over"] {
             assert_eq!(hist[field], expected[field], "{field} of {spec}");
         }
-        let quantiles = document["quantiles"].as_array().expect("quantiles were asked for");
+        let quantiles = document["quantiles"].as_array().expect("quantiles were requested");
         for (found, expected) in quantiles.iter().zip(expected["quantiles"].as_array().expect("hex")) {
             let expected = double(expected.as_str().expect("hex"));
             let value = double(hex(&found["value"]));
@@ -53,7 +53,7 @@ fn prices_are_within_four_standard_errors_of_closed_forms() {
             if !full || stderr <= 0.0005 * price {
                 break;
             }
-            // A little more than the minimum.
+            // Aim slightly above the number of samples needed.
             let ratio = stderr / (0.0005 * price);
             samples = (samples as f64 * ratio * ratio * 1.05) as u64;
         }

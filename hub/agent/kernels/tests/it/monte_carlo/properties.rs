@@ -1,4 +1,4 @@
-//! Property tests: results do not depend on how a job is cut and merged, and no bytes make the checks panic.
+//! Property tests: results are independent of sharding and merge order, and no input makes the checks panic.
 
 use super::adapter;
 use forge_adapters::monte_carlo::summary::Summary;
@@ -48,15 +48,15 @@ fn spec() -> impl Strategy<Value = Value> {
 }
 
 fn planned(spec: &Value, shard_cells: Option<u64>) -> (Vec<u8>, Plan) {
-    let checked = adapter().check_spec(spec, shard_cells).expect("the strategy gives good specs").spec;
+    let checked = adapter().check_spec(spec, shard_cells).expect("valid spec").spec;
     let plan = adapter()
         .plan(&JobProgress::new(&checked), PlanHints { shard_cells, slots: 3 }, &NoBlobs)
-        .expect("this family plans without blobs");
+        .expect("planning needs no blobs");
     (checked, plan)
 }
 
 fn result(spec: &[u8], plan: &Plan, shard: u32) -> Vec<u8> {
-    kernel::run(&adapter().payload(spec, &plan.body, shard), &mut Bare).expect("a payload of this version")
+    kernel::run(&adapter().payload(spec, &plan.body, shard), &mut Bare).expect("valid payload")
 }
 
 proptest! {
@@ -67,7 +67,7 @@ proptest! {
         let (checked, whole) = planned(&spec, Some(1000));
         let mut accumulator = adapter().new_accumulator(&checked, &whole.body);
         accumulator.fold(0, &result(&checked, &whole, 0));
-        let (document, state) = (accumulator.finish().expect("the document follows from the accumulator"), accumulator.encode());
+        let (document, state) = (accumulator.finish().expect("a result document"), accumulator.encode());
 
         let (checked, plan) = planned(&spec, Some(cells));
         let mut shards: Vec<u32> = (0..plan.shard_count as u32).collect();
@@ -82,7 +82,7 @@ proptest! {
             }
         }
         prop_assert_eq!(accumulator.encode(), state);
-        prop_assert_eq!(accumulator.finish().expect("the document follows from the accumulator"), document);
+        prop_assert_eq!(accumulator.finish().expect("a result document"), document);
     }
 
     #[test]
@@ -91,7 +91,7 @@ proptest! {
         let (checked, plan) = planned(&spec, Some(100));
         adapter().check_result(&checked, &plan.body, 0, &bytes);
         adapter().decode_accumulator(&checked, &plan.body, &bytes);
-        // Almost valid results reach deeper into the checks than random bytes.
+        // A mutated valid result reaches deeper into the checks than random bytes do.
         let mut near = result(&checked, &plan, 0);
         let at = at % near.len();
         near[at] = byte;
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn an_accumulator_with_more_nan_than_samples_is_refused(spec in spec(), nan in 1..u64::MAX) {
+    fn accumulator_with_more_nans_than_samples_is_rejected(spec in spec(), nan in 1..u64::MAX) {
         let (checked, plan) = planned(&spec, Some(100));
         let mut summary = Summary::decode(&result(&checked, &plan, 0)).expect("a result is a summary");
         summary.nan = summary.count.saturating_add(nan);
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn a_result_of_another_shard_or_spec_has_another_count_or_passes(spec in spec(), cells in 1..300u64) {
+    fn short_last_shard_is_rejected_for_a_full_shard(spec in spec(), cells in 1..300u64) {
         let (checked, plan) = planned(&spec, Some(cells));
         let last = plan.shard_count as u32 - 1;
         let own = result(&checked, &plan, last);
