@@ -1,6 +1,6 @@
-"""Matrix products and Cholesky factors by plain loops in ascending order, with one rounding per operation.
+"""Matrix products and Cholesky factors computed by naive loops in ascending order, with one rounding per operation.
 
-Keeps the digests of the `.npy` files that NumPy writes for them, and a few entries.
+Records the digest of each result as saved by NumPy, and a few of its entries.
 """
 
 import io
@@ -55,7 +55,7 @@ def gemm(a, b, alpha, beta, c):
 
 
 def definite(seed, n, dtype):
-    """B·Bᵀ + n·I in exact integers, scaled: any order of summation gives it."""
+    """B·Bᵀ + n·I in exact integer arithmetic, then scaled, so the summation order is irrelevant."""
     b = matrix("integers", seed, (n, n), numpy.float64).astype(numpy.int64)
     whole = b @ b.T + numpy.eye(n, dtype=numpy.int64) * (n * 1000)
     return (whole / 2.0**20).astype(dtype)

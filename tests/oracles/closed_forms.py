@@ -1,4 +1,4 @@
-"""Prices in closed form: pi, Black-Scholes, and the discretely averaged geometric Asian option."""
+"""Closed-form values: pi, Black-Scholes, and the discretely averaged geometric Asian option."""
 
 import json
 

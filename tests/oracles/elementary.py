@@ -1,4 +1,4 @@
-"""exp and ln, computed by mpmath with 200 bits and rounded once."""
+"""exp and ln, computed by mpmath at 200-bit precision and rounded once."""
 
 import math
 
@@ -6,7 +6,7 @@ from oracle import bits, exp, from_bits, ln, publish, uniform, words
 
 rows = []
 u = [uniform(w) for w in words(11, 0, 0, 900)]
-# exp: small, usual and large arguments whose results are normal; hard cases of rounding from the CORE-MATH tests.
+# exp: small, typical and large arguments with normal results, plus hard-to-round cases from the CORE-MATH tests.
 arguments = [x * 2 - 1 for x in u[:300]] + [x * 1400 - 700 for x in u[300:600]]
 arguments += [0.0, -0.0, 1.0, -1.0, 2.0**-54, -(2.0**-60), 709.78, -708.39]
 arguments += [float.fromhex(h) for h in ("0x1.fffffffffffffp-53", "0x1.ba07d73250de7p-14", "0x1.d6479eba7c971p+8", "-0x1.8f80e06f3a04cp+4")]

@@ -1,4 +1,4 @@
-"""sin, cos, tanh and pow, computed by mpmath with 200 bits and rounded once."""
+"""sin, cos, tanh and pow, computed by mpmath at 200-bit precision and rounded once."""
 
 import random
 
@@ -6,7 +6,7 @@ from oracle import bits, cos, power, publish, sin, tanh
 
 random.seed(20261123)
 angles = [random.uniform(-1, 1) * 2.0 ** random.randint(-30, 40) for _ in range(200)]
-# The doubles nearest to multiples of pi/2 need the most bits.
+# The doubles nearest to multiples of pi/2 are the hardest cases for argument reduction.
 angles += [1.5707963267948966, 3.141592653589793, -3.141592653589793, 6381956970095103 * 2.0**797, 1e22, 0.5]
 bends = [random.uniform(-1, 1) * 2.0 ** random.randint(-20, 5) for _ in range(200)]
 powers = [(2.0 ** random.uniform(-20, 20), random.uniform(-30, 30)) for _ in range(250)]

@@ -1,4 +1,4 @@
-"""Closed forms of the models of models.py: Heston by inversion, normal VaR and expected shortfall, integrals, bootstraps."""
+"""Closed forms for models.py: Heston by Fourier inversion, normal VaR and expected shortfall, integrals, bootstraps."""
 
 import json
 import math
@@ -14,7 +14,7 @@ mpmath.mp.prec = 100
 
 
 def characteristic(p, u):
-    """E[exp(iu·ln S_T)], in the form whose logarithm stays on its main branch (Albrecher et al. 2007)."""
+    """E[exp(iu·ln S_T)], in the form whose logarithm stays on the principal branch (Albrecher et al. 2007)."""
     s, r, q, t = (mpf(p[f]) for f in ("spot", "rate", "dividend_yield", "maturity"))
     v0, kappa, theta, xi, rho = (mpf(p[f]) for f in ("v0", "kappa", "theta", "xi", "rho"))
     i = mpc(0, 1)
@@ -56,7 +56,7 @@ call = {"expression": "exp(-r*t)*max(s*exp((r - v^2/2)*t + v*sqrt(t)*z0) - k, 0)
 means.append(("expr", call, 10.450583572185565))
 means.append(("expr", {"expression": "if(u0^2 + u1^2 <= 1, 4, 0)"}, math.pi))
 
-# What is measured is the loss: the weights stand with the other sign.
+# The weights are negated so that the samples are losses.
 weights, mean = [-100, 250.5, -75], [0.01, -0.003, 0.002]
 centre = sum(w * m for w, m in zip(weights, mean))
 spread = math.sqrt(sum(weights[i] * weights[j] * COVARIANCE[i][j] for i in range(3) for j in range(3)))
@@ -70,7 +70,7 @@ losses = {
             "q": q,
             "value_at_risk": centre + spread * normal.inv_cdf(q),
             "expected_shortfall": centre + spread * normal.pdf(normal.inv_cdf(q)) / (1 - q),
-            # Of a sample quantile: sqrt(q(1 - q)/n) over the density there.
+            # Standard error of a sample quantile: sqrt(q(1 - q)/n) divided by the density at the quantile.
             "error_of_one": spread * math.sqrt(q * (1 - q)) / normal.pdf(normal.inv_cdf(q)),
         }
         for q in (0.95, 0.99)

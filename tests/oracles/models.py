@@ -1,6 +1,6 @@
-"""Expressions, integrals, Heston, portfolios and resampled columns, sample by sample in plain Python on NumPy's streams.
+"""Expressions, integrals, Heston, portfolios and the bootstrap, computed sample by sample in pure Python from NumPy's streams.
 
-Each expression is written twice: as the text that a client sends, and in Python.
+Each expression is written twice: in the spec's expression language, and in Python.
 """
 
 import json
@@ -19,7 +19,7 @@ def draws(spec, index, count):
 
 
 def mirrored(spec, value, *parts):
-    """The value of the draws, or its mean with that of their mirror images."""
+    """The sample's value, or the average of its antithetic pair."""
     there = value(*(draw for _, draw in parts))
     if not spec.get("antithetic", False):
         return there
@@ -66,7 +66,7 @@ def heston(spec, index):
 
 
 def cholesky(matrix):
-    """The textbook's, row by row; a pivot of nothing has a column of nothing."""
+    """Textbook row-by-row Cholesky factorization. A zero pivot yields a zero column."""
     n = len(matrix)
     low = [[0.0] * n for _ in range(n)]
     for i in range(n):
@@ -120,7 +120,7 @@ def market(**more):
 
 
 def five(x):
-    """x^5 as documented: squares of the base, lowest bit first."""
+    """x^5 as documented: right-to-left binary exponentiation."""
     square = x * x
     return 1.0 * x * (square * square)
 

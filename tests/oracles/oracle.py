@@ -1,4 +1,4 @@
-"""Shared by the other scripts: random numbers, correctly rounded functions, and writing of files."""
+"""Helpers for the other scripts: random numbers, correctly rounded functions and file output."""
 
 import math
 import pathlib
@@ -37,7 +37,7 @@ def ln(x):
 
 
 def function(name):
-    """A function of mpmath's, correctly rounded; arguments and results are finite, results in the normal range."""
+    """Evaluates an mpmath function, correctly rounded. Arguments must be finite and results in the normal range."""
 
     def rounded(*arguments):
         return float(getattr(mpmath, name)(*(mpmath.mpf(x) for x in arguments)))
@@ -53,7 +53,7 @@ _standard = statistics.NormalDist()
 
 def words(seed, stream, sample, count, purpose=0):
     """The first words of a sample. NumPy increments the counter before its first block."""
-    # A plain list of large and small integers would pass through floats.
+    # A plain list of large and small integers would be converted to floats.
     key = numpy.array([seed, stream], dtype=numpy.uint64)
     counter = numpy.array([0, sample, 0, purpose], dtype=numpy.uint64)
     generator = numpy.random.Philox(key=key, counter=counter)
@@ -70,7 +70,7 @@ def normal(u):
 
 
 def rounded(value):
-    """The same with every float to 12 digits: the platform's elementary functions differ in the last ones."""
+    """Rounds every float to 12 digits, since elementary functions differ across platforms in the last few."""
     if isinstance(value, float):
         return float(f"{value:.12g}")
     if isinstance(value, dict):

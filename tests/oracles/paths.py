@@ -1,4 +1,4 @@
-"""Option models, sample by sample, in plain Python on NumPy's random streams, and the statistics of the samples."""
+"""Option samples and their statistics, computed in pure Python from NumPy's random streams."""
 
 import json
 import math

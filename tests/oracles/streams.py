@@ -1,4 +1,4 @@
-"""Random words of NumPy's Philox generator for some (seed, stream, sample)."""
+"""Output of NumPy's Philox generator for selected (seed, stream, sample) triples."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Mean, variance and standard error of numerically difficult lists, by exact fractions, each rounded once."""
+"""Mean, variance and standard error of ill-conditioned data, computed with exact fractions and rounded once."""
 
 import json
 import math
@@ -8,7 +8,7 @@ from oracle import bits, uniform, words
 
 
 def rounded(fraction):
-    """The nearest double; Fraction's own conversion is correctly rounded and refuses what overflows."""
+    """Rounds to the nearest double. Fraction's conversion is correctly rounded, but raises on overflow."""
     try:
         return fraction.numerator / fraction.denominator
     except OverflowError:

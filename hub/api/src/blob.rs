@@ -7,8 +7,8 @@ use forge_adapters::fields::{Type, list};
 use forge_event::{Digest, DurationMs};
 use forge_projections::FieldFault;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// Maximum number of digests per request.
@@ -104,7 +104,11 @@ pub fn sign(body: &Value) -> Result<(Digest, SignedOperation, DurationMs), Vec<F
         faults.add("/range", "out-of-range", detail, "use [0, 1023] for the first KiB");
     }
     Ok(match fields::finish(faults, request)? {
-        SignRequest::Put { digest, bytes, ttl } => (digest, SignedOperation::Put { bytes }, valid_duration(&filled(ttl))),
-        SignRequest::Get { digest, range, ttl } => (digest, SignedOperation::Get { range }, valid_duration(&filled(ttl))),
+        SignRequest::Put { digest, bytes, ttl } => {
+            (digest, SignedOperation::Put { bytes }, valid_duration(&filled(ttl)))
+        }
+        SignRequest::Get { digest, range, ttl } => {
+            (digest, SignedOperation::Get { range }, valid_duration(&filled(ttl)))
+        }
     })
 }

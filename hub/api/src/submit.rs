@@ -120,7 +120,9 @@ impl From<VerifyRequest> for Verify {
     fn from(request: VerifyRequest) -> Verify {
         match request {
             VerifyRequest::None => Verify::None,
-            VerifyRequest::Adaptive { assurance } => Verify::Adaptive { assurance: Assurance::named(&filled(assurance)).expect("the level passed validation") },
+            VerifyRequest::Adaptive { assurance } => Verify::Adaptive {
+                assurance: Assurance::named(&filled(assurance)).expect("the level passed validation"),
+            },
             VerifyRequest::Redundant { percent } => Verify::Redundant { percent },
             VerifyRequest::Quorum { copies, agree } => Verify::Quorum { copies, agree: agree.unwrap_or(copies) },
         }
@@ -129,7 +131,13 @@ impl From<VerifyRequest> for Verify {
 
 impl From<RequirementsRequest> for Requirements {
     fn from(request: RequirementsRequest) -> Requirements {
-        Requirements { cpu_class: request.cpu_class, gpu: request.gpu.as_deref().and_then(Gpus::parse).map(|gpus| gpus.to_string()), mem_bytes_min: request.mem_bytes_min.unwrap_or_default(), regions: request.regions.unwrap_or_default(), software: request.software.unwrap_or_default() }
+        Requirements {
+            cpu_class: request.cpu_class,
+            gpu: request.gpu.as_deref().and_then(Gpus::parse).map(|gpus| gpus.to_string()),
+            mem_bytes_min: request.mem_bytes_min.unwrap_or_default(),
+            regions: request.regions.unwrap_or_default(),
+            software: request.software.unwrap_or_default(),
+        }
     }
 }
 

@@ -59,7 +59,10 @@ fn every_invalid_input_yields_one_error_with_a_suggestion() {
         let message = |f: &SpecFault| !f.detail.is_empty() && f.fix.as_ref().is_some_and(|fix| !fix.is_empty());
         let one = matches!(&found[..], [f] if f.pointer == case.pointer && f.code == case.code && message(f));
         if !one {
-            wrong.push(format!("{}, {}: expected {} {}, found {found:?}", case.kind, case.what, case.pointer, case.code));
+            wrong.push(format!(
+                "{}, {}: expected {} {}, found {found:?}",
+                case.kind, case.what, case.pointer, case.code
+            ));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

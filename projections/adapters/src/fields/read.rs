@@ -54,7 +54,8 @@ impl Variant {
             faults.missing(&pointer, &example.to_string());
             return None;
         }
-        Node { pointer, value: given.unwrap_or(&empty), unit: "", example, keeps_null: false }.object(&self.fields, faults)
+        Node { pointer, value: given.unwrap_or(&empty), unit: "", example, keeps_null: false }
+            .object(&self.fields, faults)
     }
 }
 
@@ -267,8 +268,10 @@ impl<'a> Node<'a> {
                 // A placeholder that `Kind::read` replaces with the variant's defaults.
                 (None, Presence::Optional) if matches!(field.value, Type::Variants) => &Value::Null,
                 (None, Presence::Optional) => {
-return Some((self.keeps_null && map.contains_key(field.name)).then_some((field.name, Value::Null)));
-}
+                    return Some(
+                        (self.keeps_null && map.contains_key(field.name)).then_some((field.name, Value::Null)),
+                    );
+                }
                 (None, Presence::Required) => {
                     faults.missing(&pointer, &placeholder(&field.value, example));
                     return None;

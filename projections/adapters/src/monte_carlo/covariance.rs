@@ -34,11 +34,7 @@ impl Invalid {
         match self {
             Invalid::NotSymmetric(i, j, entry, mirrored) => {
                 let detail = format!("entry ({i}, {j}) is {entry:?}, but ({j}, {i}) is {mirrored:?}");
-                FileFault::new(
-                    "not-symmetric",
-                    detail,
-                    "symmetrize the matrix, for example as (C + C.T) / 2",
-                )
+                FileFault::new("not-symmetric", detail, "symmetrize the matrix, for example as (C + C.T) / 2")
             }
             Invalid::NotPositive(asset) => {
                 let detail =

@@ -48,12 +48,7 @@ pub fn describe() -> Kind {
             "Asian option on the average price over equally spaced fixings.",
             gbm(vec![
                 steps(),
-                with_default(
-                    "averaging",
-                    Type::Enum(&["arithmetic", "geometric"]),
-                    "arithmetic",
-                    "Averaging method.",
-                ),
+                with_default("averaging", Type::Enum(&["arithmetic", "geometric"]), "arithmetic", "Averaging method."),
             ]),
             with(json!({"steps": 252})),
         ),
@@ -80,7 +75,11 @@ pub fn describe() -> Kind {
             "integral",
             "Integral of an expression over a box.",
             vec![
-                required("expression", Type::String, "The integrand, in the variables `x0`, `x1`, … (one per dimension)."),
+                required(
+                    "expression",
+                    Type::String,
+                    "The integrand, in the variables `x0`, `x1`, … (one per dimension).",
+                ),
                 required("lower", bounds(), "Lower bound of each dimension."),
                 required("upper", bounds(), "Upper bound of each dimension. Must exceed the lower bound."),
             ],
@@ -119,7 +118,12 @@ pub fn describe() -> Kind {
             "Bootstrap distribution of a statistic.",
             vec![
                 required("column", Type::Blob, "The data, as a 1-D `.npy` blob."),
-                with_default("statistic", Type::Enum(&["mean", "median"]), "mean", "Statistic to compute on each resample."),
+                with_default(
+                    "statistic",
+                    Type::Enum(&["mean", "median"]),
+                    "mean",
+                    "Statistic to compute on each resample.",
+                ),
             ],
             json!({"column": "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"}),
         ),
@@ -131,14 +135,13 @@ pub fn describe() -> Kind {
         fields: vec![
             required("model", Type::Enum(&MODELS), "The model to sample."),
             optional("params", Type::Variants, "Model parameters. Required for every model except `pi`."),
-            required("samples", Type::Integer(1..=SAMPLES_MAX), "Number of samples, or of pairs if `antithetic` is set."),
-            required("seed", Type::Seed, "Random seed. The same seed reproduces the same result."),
-            with_default(
-                "stream",
-                Type::Seed,
-                0,
-                "Selects an independent random stream for the same seed.",
+            required(
+                "samples",
+                Type::Integer(1..=SAMPLES_MAX),
+                "Number of samples, or of pairs if `antithetic` is set.",
             ),
+            required("seed", Type::Seed, "Random seed. The same seed reproduces the same result."),
+            with_default("stream", Type::Seed, 0, "Selects an independent random stream for the same seed."),
             with_default(
                 "antithetic",
                 Type::Boolean,

@@ -152,10 +152,7 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
         let (pointer, fix) = match (keep(spec), spec.edges()) {
             (Some(_), _) => ("/spec/exact_tail", "disable `exact_tail`, or request quantiles closer to 1"),
             (None, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
-            (None, None) => (
-                "/spec/quantiles",
-                "use fewer samples or a lower volatility, or omit `quantiles`",
-            ),
+            (None, None) => ("/spec/quantiles", "use fewer samples or a lower volatility, or omit `quantiles`"),
         };
         let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
         faults.add(pointer, "too-large-inline", detail, fix);

@@ -195,10 +195,7 @@ fn expressions(cases: &mut Cases) {
         );
     }
     let mut of = cases.of(KIND, &expr);
-    of.fields(
-        "invalid expression",
-        [("/params/expression", json!("x0"), "", "unknown-name")],
-    );
+    of.fields("invalid expression", [("/params/expression", json!("x0"), "", "unknown-name")]);
     for name in ["u0", "z17", "exp", "if", "2x", "", "a b", "ä"] {
         of.fields("invalid constants", [("/params/constants", json!({name: 1}), "", "bad-name")]);
     }

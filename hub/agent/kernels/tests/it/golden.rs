@@ -24,9 +24,8 @@ fn encodings_on(
 ) -> [String; 5] {
     let adapter = Registry.newest(kind).expect("the kind is known");
     let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
-    let plan = adapter
-        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 1 }, blobs)
-        .expect("the inputs exist");
+    let plan =
+        adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 1 }, blobs).expect("the inputs exist");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let mut first = None;
     for shard in 0..plan.shard_count as u32 {
@@ -41,8 +40,7 @@ fn encodings_on(
         payload,
         result,
         state,
-        String::from_utf8(accumulator.finish().expect("a result document"))
-            .expect("UTF-8"),
+        String::from_utf8(accumulator.finish().expect("a result document")).expect("UTF-8"),
     ]
 }
 

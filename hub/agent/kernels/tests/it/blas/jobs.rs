@@ -1,6 +1,6 @@
 //! End-to-end `blas` jobs for every operation, dtype and tiling, compared with naive loops.
 
-use super::{SplitMix64, test_job, cholesky, conforming, definite, every_tile, gemm, npy, transposed};
+use super::{SplitMix64, cholesky, conforming, definite, every_tile, gemm, npy, test_job, transposed};
 use forge_adapters::blas::Blas;
 use forge_adapters::blas::real::Real;
 use forge_conformance::MemoryBlobs;
@@ -118,7 +118,8 @@ fn matrix_that_is_not_positive_definite_fails_the_job() {
         a[at * 20 + at] = value;
         for tile in [json!(null), json!([3, 3])] {
             let spec = json!({"op": "cholesky", "dtype": "f64", "A": npy(blobs, &[20, 20], &a), "tile": tile});
-            let (code, detail) = test_job(spec, blobs).job(None, false).expect_err("the matrix is not positive definite");
+            let (code, detail) =
+                test_job(spec, blobs).job(None, false).expect_err("the matrix is not positive definite");
             assert_eq!(code, "not-positive-definite");
             assert!(detail.contains(&format!("row {at},")), "{detail}");
         }

@@ -240,7 +240,8 @@ fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>)
     let spec = json!({"model": "expr", "params": {"expression": format!("{middle:?} + {spread:?}*z0")}, "samples": 20_000,
         "seed": 1, "outputs": ["quantiles"], "quantiles": LEVELS, "exact_tail": exact_tail});
     let run = |payload: &[u8], _: &mut dyn forge_kernels::host::Host| kernel::run(payload, &mut Bare);
-    let test_job = TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
+    let test_job =
+        TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
     let document = test_job.job(None, false).expect("the job succeeds");
     assert_eq!(test_job.job(Some(3_000), false).as_ref(), Ok(&document), "sharding does not affect the result");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
