@@ -121,7 +121,7 @@ impl From<VerifyRequest> for Verify {
         match request {
             VerifyRequest::None => Verify::None,
             VerifyRequest::Adaptive { assurance } => Verify::Adaptive {
-                assurance: Assurance::named(&filled(assurance)).expect("the level passed validation"),
+                assurance: serde_json::from_value(filled(assurance).into()).expect("the level passed validation"),
             },
             VerifyRequest::Redundant { percent } => Verify::Redundant { percent },
             VerifyRequest::Quorum { copies, agree } => Verify::Quorum { copies, agree: agree.unwrap_or(copies) },
