@@ -12,7 +12,7 @@ VIEWS_OF_AXE = 2
 HEIGHT = 900
 # Links to pages of the same kind, such as all events of the log, that are followed.
 SAME_KIND_MAX = 8
-FILE = re.compile(r"/(jobs\.csv|files/|ui/|jobs/\w+/(result|pictures))")
+FILE = re.compile(r"/(jobs\.csv|files/|ui/|jobs/\w+/(result|images))")
 LINKS = "[...document.querySelectorAll('[href], [src]')].map(one => one.getAttribute('href') ?? one.getAttribute('src'))"
 # Everything that can be opened is checked as well.
 OPEN_ALL = "isOpen => document.querySelectorAll('details').forEach(one => one.open = isOpen)"

@@ -6,7 +6,6 @@
 pub mod activity;
 pub mod agent;
 pub mod arguments;
-pub mod array;
 pub mod blob;
 pub mod change;
 pub mod cluster;
@@ -22,7 +21,6 @@ pub mod histogram;
 pub mod job;
 pub mod key;
 pub mod ledger;
-pub mod map;
 pub mod overview;
 pub mod page;
 pub mod plan;

@@ -1,10 +1,15 @@
-//! Number formatting, shared with the result reports of `forge-adapters`.
+//! Result reports and number formatting for clients.
 
-pub use forge_adapters::results::format::{Estimate, estimate, grouped, large, rounded, rounded_to};
+use crate::job::Job;
+use forge_adapters::results::report::Report;
+use serde_json::Value;
 
-/// The label and value of a quantile in a result document. `None` for NaN and infinity.
-pub fn quantile(one: &serde_json::Value) -> Option<(String, String)> {
-    let (at, found) = (one["q"]["value"].as_f64()?, one["value"]["value"].as_f64()?);
-    let name = if at == 0.5 { "Median".into() } else { format!("{} % are below", rounded(at * 100.0)) };
-    Some((name, rounded_to(found, if one["exact"] == true { 6 } else { 3 })))
+pub use forge_adapters::results::format::{estimate, grouped, large, rounded, rounded_to};
+
+/// Prepares a job's result document for display. Returns `None` if this build does not know the job's kind or cannot
+/// parse the document.
+pub fn report(job: &Job, document: &[u8]) -> Option<Report> {
+    let spec = job.request.as_ref().and_then(|request| request.get("spec")).unwrap_or(&Value::Null);
+    let format = forge_adapters::result_format(&job.kind)?;
+    (format.report)(document, spec, &job.metadata.clone().unwrap_or_default()).ok()
 }

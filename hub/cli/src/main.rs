@@ -15,7 +15,6 @@ mod ids;
 mod journal;
 mod local;
 mod output;
-mod plot;
 mod results;
 mod spec_arguments;
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub const LOGO: &str = include_str!("../assets/icon.svg");
 const FILES: [(&str, &str, &str); 4] = [
     ("style.css", "text/css; charset=utf-8", include_str!("../assets/style.css")),
     ("live.js", "text/javascript; charset=utf-8", include_str!("../assets/live.js")),
-    ("coast.svg", "image/svg+xml", include_str!("../assets/coast.svg")),
+    ("coast.svg", "image/svg+xml", forge_charts::COASTLINES),
     ("icon.svg", "image/svg+xml", LOGO),
 ];
 

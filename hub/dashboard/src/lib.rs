@@ -13,7 +13,6 @@ mod layout;
 mod live;
 mod login;
 mod pages;
-mod png;
 mod security;
 mod session;
 mod spec_form;
@@ -91,7 +90,7 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}/result", get(pages::files::result))
         .route("/jobs/{id}/shards", get(pages::shard_list::show))
         .route("/jobs/{id}/shards/{number}", get(pages::shard::show))
-        .route("/jobs/{id}/pictures/{field}/{number}", get(pages::pictures::show))
+        .route("/jobs/{id}/images/{section}/{panel}", get(pages::result::image))
         .route("/files", post(pages::files::upload))
         .route("/files/{digest}", get(pages::files::blob))
         .route("/agents", get(pages::agents::show))

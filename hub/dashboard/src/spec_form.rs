@@ -121,32 +121,6 @@ fn remove_blobs(value: &mut Value) {
     }
 }
 
-/// Adds bins that cover most samples of an earlier result.
-pub fn add_histogram(spec: &mut Value, document: &Value) {
-    let float = |field: &str| document[field]["value"].as_f64();
-    let (Some(mean), Some(min), Some(max)) = (float("mean"), float("min"), float("max")) else { return };
-    let spread = float("stderr").unwrap_or(0.0) * document["samples"].as_f64().unwrap_or(1.0).sqrt();
-    let (first, last) = (min.max(mean - 4.0 * spread), max.min(mean + 4.0 * spread));
-    if last > first {
-        let width = round_up((last - first) / f64::from(BINS));
-        let start = (first / width).floor();
-        // Whole multiples, so that 0.3 does not become 0.30000000000000004.
-        let edge = |bin: u32| format!("{:.9e}", (start + f64::from(bin)) * width).parse::<f64>().unwrap_or(0.0);
-        spec["hist"] = json!({"edges": (0..=BINS + 1).map(edge).collect::<Vec<_>>()});
-        let mut outputs = spec["outputs"].as_array().cloned().unwrap_or_default();
-        if !outputs.is_empty() && !outputs.contains(&json!("hist")) {
-            outputs.push(json!("hist"));
-            spec["outputs"] = outputs.into();
-        }
-    }
-}
-
-/// The next larger number of the form 1, 2 or 5 times a power of ten.
-fn round_up(number: f64) -> f64 {
-    let power = 10f64.powf(number.log10().floor());
-    [1.0, 2.0, 5.0].into_iter().map(|factor| factor * power).find(|round| *round >= number).unwrap_or(10.0 * power)
-}
-
 /// A value as a person would type it.
 pub fn text_of(value: &Value) -> String {
     match value {
@@ -307,17 +281,5 @@ mod tests {
         let kind = forge_adapters::descriptions().into_iter().find(|kind| kind.name == "ffmpeg").expect("a kind");
         let silent = json!({"audio": []});
         assert_eq!(spec(&kind, &typed(&silent, &kind))["audio"], silent["audio"]);
-    }
-
-    #[test]
-    fn a_histogram_has_round_bins_around_the_mean() {
-        let float = |value: f64| json!({"value": value});
-        let mut spec = json!({"outputs": ["mean"]});
-        let document = json!({"samples": 10_000, "mean": float(10.4), "stderr": float(0.15), "min": float(0.0),
-            "max": float(300.0)});
-        add_histogram(&mut spec, &document);
-        let edges: Vec<f64> = serde_json::from_value(spec["hist"]["edges"].clone()).expect("numbers");
-        assert_eq!((edges[0], edges[1], edges.len()), (0.0, 5.0, 22));
-        assert_eq!(spec["outputs"], json!(["mean", "hist"]));
     }
 }

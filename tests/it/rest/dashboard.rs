@@ -221,7 +221,7 @@ async fn patterns_of_a_netcdf4_file_are_drawn_at_its_coordinates() {
     let browser = Browser::log_in(&client).await;
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
     // The file has the longitudes 0 to 6, and the latitudes 80 to -80 in steps of 40.
-    assert!(page.contains(r#"viewBox="-5.0 -900.0 70.0 1800.0""#) && page.contains("#coast"), "{page}");
-    assert_eq!(browser.get(&format!("/jobs/{}/pictures/eofs/1", job.id)).await.status, 200);
-    assert_eq!(browser.get(&format!("/jobs/{}/pictures/eofs/2", job.id)).await.status, 404);
+    assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
+    assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
+    assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);
 }

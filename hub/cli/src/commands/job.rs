@@ -314,10 +314,11 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
     let id = ids::JOB.find(&session.client, id).await?;
     if let Some(directory) = save {
         let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-        let (file, blobs) = (directory.join(format!("{id}.json")), results::blobs(&response.json()?));
+        let file = directory.join(format!("{id}.json"));
+        let blobs = results::report(&session.client, &id, &response.bytes).await?.files;
         for blob in &blobs {
             let saved = directory.join(&blob.name);
-            if saved.exists() && blob::hash(&saved)? != blob.digest {
+            if saved.exists() && blob::hash(&saved)? != blob.file.digest {
                 let detail = format!("{} already exists with different contents", saved.display());
                 return Err(Failure::usage(detail).with_fix("choose another directory"));
             }
@@ -327,7 +328,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
         output::out(&format!("{}\n", file.display()));
         for blob in blobs {
             let file = directory.join(blob.name);
-            session.client.get_blob(&blob.digest, &file).await?;
+            session.client.get_blob(&blob.file.digest, &file).await?;
             output::out(&format!("{}\n", file.display()));
         }
         return Ok(0);
@@ -352,14 +353,14 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
 /// Prints a result, one field per line.
 async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-    let document = response.json()?;
+    let report = results::report(&session.client, id, &response.bytes).await?;
     let mut lines = match session.global.output {
-        Format::Wide => results::all_fields(&document),
-        _ => results::describe(&document),
+        Format::Wide => results::all_fields(&response.json()?),
+        _ => results::describe(&report),
     };
     lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));
     output::lines(&lines);
-    if !results::blobs(&document).is_empty() {
+    if !report.files.is_empty() {
         output::hint(
             session.global.output,
             &format!("download the output files with `forge job result {id} --save DIR`"),

@@ -1,39 +1,52 @@
-//! `forge job plot`: downloads a result, and the data that its plot needs.
+//! `forge job plot`: draws a job's result as an SVG file.
 
 use super::{CommandResult, Session};
 use crate::client::{Client, Request};
 use crate::fail::Failure;
-use crate::{ids, output, plot};
+use crate::{ids, output, results};
 use anyhow::Context as _;
-use forge_api::map::Map;
+use forge_adapters::results::report::{Content, Report};
+use forge_charts::heatmap::Panels;
 use forge_event::Digest;
 use std::path::Path;
 
-/// Draws a job's result into a file.
 pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
-    if file.extension().is_some_and(|ending| !ending.eq_ignore_ascii_case("svg")) {
-        return Err(
-            Failure::usage(format!("{} would contain SVG", file.display())).with_fix("name a file that ends with .svg")
-        );
+    if file.extension().is_some_and(|extension| !extension.eq_ignore_ascii_case("svg")) {
+        let unsupported = Failure::usage(format!("cannot write {}: only SVG is supported", file.display()));
+        return Err(unsupported.with_fix("use a file name that ends in .svg"));
     }
     let client = &session.client;
     let id = ids::JOB.find(client, id).await?;
-    let document = client.json::<serde_json::Value>(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-    let array = match plot::blob_of(&document).and_then(|digest| digest.parse().ok()) {
-        Some(digest) => Some(download(client, &digest).await?),
-        None => None,
+    let document = client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+    let report = results::report(client, &id, &document.bytes).await?;
+    let Some(svg) = draw(client, &report).await? else {
+        let nothing = Failure::usage(format!("the result of job {id} has nothing to plot"));
+        return Err(report.plot_hint.into_iter().fold(nothing, Failure::with_fix));
     };
-    let map =
-        Map::of(&client.json::<serde_json::Value>(Request::get(format!("/v1/jobs/{id}"))).await?["metadata"]["grid"]);
-    let svg = plot::draw(&document, array.as_deref(), map.as_ref()).map_err(|e| Failure::usage(e.to_string()))?;
     std::fs::write(file, svg).with_context(|| format!("writing {}", file.display()))?;
     output::out(&format!("{}\n", file.display()));
     Ok(0)
 }
 
+/// Draws the first section that is a chart or a set of heatmaps.
+async fn draw(client: &Client, report: &Report) -> Result<Option<String>, Failure> {
+    for section in &report.sections {
+        match &section.content {
+            Content::Chart(chart, _) => return Ok(Some(forge_charts::file::chart(section.title, chart))),
+            Content::Heatmaps(heatmaps) => {
+                let npy = download(client, &heatmaps.array.file.digest).await?;
+                let panels = Panels::read(heatmaps, &npy).map_err(anyhow::Error::msg)?;
+                return Ok(Some(forge_charts::file::heatmaps(section.title, &panels)));
+            }
+            Content::Table(_) | Content::Video(_) => {}
+        }
+    }
+    Ok(None)
+}
+
 async fn download(client: &Client, digest: &Digest) -> Result<Vec<u8>, Failure> {
-    let folder = tempfile::tempdir().context("making a folder")?;
-    let file = folder.path().join("array");
+    let directory = tempfile::tempdir().context("creating a temporary directory")?;
+    let file = directory.path().join("array");
     client.get_blob(digest, &file).await?;
     Ok(std::fs::read(&file).with_context(|| format!("reading {}", file.display()))?)
 }

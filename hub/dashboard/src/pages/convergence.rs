@@ -1,39 +1,44 @@
-//! How a job's estimate becomes more exact with every result.
+//! The convergence chart: a job's running estimate against its sample count.
 
-use crate::charts::{band, figure};
+use crate::charts;
 use crate::session::Session;
+use forge_adapters::results::format::{estimate, grouped};
+use forge_adapters::results::report::{Chart, Series, Table, Z_95};
 use forge_api::Problem;
 use forge_api::convergence::{Convergence, Estimate};
 use forge_api::job::Job;
-use forge_api::summary::{estimate, grouped};
 use maud::Markup;
 
-/// Two standard errors on both sides hold the true value with 95 %.
-const BAND: f64 = 1.96;
-/// Estimates of fewer are no curve.
 const POINTS_MIN: usize = 3;
 
-/// A chart of the estimates; `None` if the job estimates no number, or has too few results yet.
+/// Returns `None` if the job's kind has no running estimate, or if there are too few results to chart.
 pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
-    if job.kind != "monte_carlo" || job.progress.verified < POINTS_MIN as u64 {
+    let has_estimate = forge_adapters::result_format(&job.kind).is_some_and(|format| format.has_running_estimate);
+    if !has_estimate || job.progress.verified < POINTS_MIN as u64 {
         return Ok(None);
     }
-    let path = format!("/v1/jobs/{}/convergence", job.id);
-    let Some(found) = session.api.get_if_allowed::<Convergence>(path).await? else { return Ok(None) };
-    let (Some(last), true) = (found.data.last(), found.data.len() >= POINTS_MIN) else { return Ok(None) };
-    let now = estimate(last.value, last.error);
-    let finding = match job.result {
-        Some(_) => "Closer with every sample".into(),
-        None => format!("{now} so far, from {} samples", grouped(last.samples)),
+    let convergence = session.api.get_if_allowed::<Convergence>(format!("/v1/jobs/{}/convergence", job.id)).await?;
+    let estimates = convergence.map_or_else(Vec::new, |convergence| convergence.data);
+    let Some(last) = estimates.last().filter(|_| estimates.len() >= POINTS_MIN) else { return Ok(None) };
+    let band = |one: &Estimate| [one.samples as f64, one.value - Z_95 * one.error, one.value + Z_95 * one.error];
+    let series = Series {
+        name: "Estimate, with 95% CI".into(),
+        points: estimates.iter().map(|one| [one.samples as f64, one.value]).collect(),
+        band: estimates.iter().map(band).collect(),
     };
-    let unit = "Estimate and its 95 % band, by number of samples (log scale)";
-    let points: Vec<(f64, f64, f64)> =
-        found.data.iter().map(|one| (one.samples as f64, one.value, one.error * BAND)).collect();
-    let row = |one: &Estimate| {
-        let shown = estimate(one.value, one.error * BAND);
-        vec![grouped(one.samples), shown.value + shown.unit, shown.error + shown.unit]
+    // The first interval can be wide enough to flatten the rest, so it is clipped.
+    let reach = estimates[1..].iter().map(|one| (one.value - last.value).abs() + Z_95 * one.error).fold(0.0, f64::max);
+    let so_far = format!("{} after {} samples", estimate(last.value, last.error), grouped(last.samples));
+    let chart = Chart {
+        x_label: "Samples".into(),
+        is_x_log: true,
+        y_range: Some([last.value - reach, last.value + reach]),
+        series: vec![series],
+        notes: Vec::from_iter(job.result.is_none().then_some(so_far)),
+        ..Chart::default()
     };
-    let rows: Vec<Vec<String>> = found.data.iter().map(row).collect();
-    let chart = band("Estimate against the number of samples, with its 95 per cent band", &points, &now.value);
-    Ok(Some(figure(&finding, unit, chart, &["Samples", "Estimate", "± 95 %"], &rows)))
+    let rows =
+        estimates.iter().map(|one| vec![grouped(one.samples), estimate(one.value, Z_95 * one.error).to_string()]);
+    let table = Table { columns: vec!["Samples", "95% CI"], rows: rows.collect(), bars: Vec::new() };
+    Ok(Some(charts::chart("Convergence", &chart, &table, false)))
 }

@@ -1,7 +1,7 @@
 //! One job: how far it is, why it waits, its result, what it cost, how it was checked, and what happened.
 
 use super::explanation::Why;
-use super::result::Shown;
+use super::result::ResultView;
 use super::{convergence, events, timeline};
 use crate::api::with_query;
 use crate::components::{self, Properties, is_final, link, name_of};
@@ -36,40 +36,20 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let explained = job.state.name() != "succeeded" && job.state.name() != "cancelled";
     let why: Option<Why> =
         if explained { session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await? } else { None };
-    let document: Option<Value> = match &job.result {
-        Some(_) => session.api.get_if_allowed(format!("/v1/jobs/{id}/result")).await?,
-        None => None,
-    };
     let latest = with_query(&format!("/v1/jobs/{id}/events"), [("type", TYPES), ("order", "desc"), ("limit", EVENTS)]);
     // These read the job's history, and the page can do without.
     let latest = timeout(HISTORY_TIMEOUT, session.api.get::<page::Page<CloudEvent>>(latest)).await.ok().transpose()?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::show(&session, &job)).await.unwrap_or(Ok(None))?;
-    let shown = match &document {
-        Some(document) => Shown::of(&session, &job, document).await,
-        None => Shown::default(),
-    };
+    let result = ResultView::load(&session, &job).await?;
     let main = html! {
         (head(&session, &job))
         @if !has_ended { (progress(&session, &job)) }
         @if let Some(error) = &job.error { (failure(&error.code, &error.detail, why.as_ref())) }
-        @if let Some(result) = &job.result {
-            section #result class="result" {
-                @let summary = result.summary.as_deref().unwrap_or("Done");
-                @let (value, error) = summary.split_once(" ± ").unwrap_or((summary, ""));
-                @let (error, unit) = error.split_once(' ').unwrap_or((error, ""));
-                output {
-                    (value)
-                    @if !error.is_empty() { " " span { "±\u{a0}" (error) } }
-                    @if !unit.is_empty() { " " small { (unit) } }
-                }
-                p { (shown.meaning) }
-            }
-            (shown.warnings())
-        }
+        (result.header)
         div class="with-sidebar" {
             div {
-                (shown.figures)
+                (result.sections)
                 @if let Some(convergence) = convergence {
                     section #convergence { (convergence) }
                 }
@@ -91,7 +71,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     }
                 }
             }
-            div { (shown.side()) (parameters(&job)) (cost(&session, &job)) (verification(&job)) (keep(&job)) }
+            div { (result.sidebar) (parameters(&job)) (cost(&session, &job)) (verification(&job)) (keep(&job)) }
         }
     };
     let command =

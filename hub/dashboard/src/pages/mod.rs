@@ -16,7 +16,6 @@ pub mod ledger;
 pub mod log;
 pub mod new_job;
 pub mod overview;
-pub mod pictures;
 pub mod providers;
 pub mod result;
 pub mod shard;

@@ -31,10 +31,8 @@ pub struct Params {
     variant: String,
     /// A job whose values the form starts with.
     from: String,
-    /// With `from`: adds a histogram.
-    histogram: String,
-    /// With `from`: encodes the video that came out, so that browsers play it.
-    playable: String,
+    /// With `from`: start from the follow-up job that its result suggests.
+    follow_up: String,
 }
 
 /// What the form shows.
@@ -55,14 +53,10 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
         let kind = kinds.iter().find(|kind| kind.name == job.kind).unwrap_or(&kinds[0]);
         let request = job.request.clone().unwrap_or_default();
         let mut spec = request.get("spec").cloned().unwrap_or_default();
-        if !params.histogram.is_empty() {
-            let document: Value = session.api.get(format!("/v1/jobs/{from}/result")).await?;
-            spec_form::add_histogram(&mut spec, &document);
-        }
-        if !params.playable.is_empty() {
-            let document: Value = session.api.get(format!("/v1/jobs/{from}/result")).await?;
-            let video = json!({"codec": "libx264", "args": {"pix_fmt": "yuv420p"}});
-            spec = json!({"input": document["output"]["digest"], "video": video, "container": "mp4"});
+        if !params.follow_up.is_empty()
+            && let Some(follow_up) = super::result::report(&session, &job).await?.and_then(|report| report.follow_up)
+        {
+            spec = follow_up.spec;
         }
         let mut typed = spec_form::options_of(&request);
         typed.push(("name".into(), job.name.clone().unwrap_or_default()));

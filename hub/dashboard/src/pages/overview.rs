@@ -2,12 +2,13 @@
 
 use super::{jobs, latency};
 use crate::api::with_query;
-use crate::charts::{bar, figure, steps};
+use crate::charts::{self, bar};
 use crate::components::{Properties, link, table_head};
 use crate::layout::{self, Page, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::spec_form::inline_code;
+use forge_adapters::results::report::Table;
 use forge_api::Problem;
 use forge_api::activity::Activity;
 use forge_api::agent::{Agent, AgentSummary};
@@ -93,7 +94,7 @@ pub async fn show(session: Session) -> PageResult {
         }
         div class=(if activity.is_some() { "with-sidebar" } else { "two-columns" }) {
             @if let Some(activity) = &activity {
-                section #throughput { (throughput(&session, activity, sees_all)) }
+                section #throughput { (throughput(activity, sees_all)) }
             }
             section #today { (last_day(&session, &today)) }
         }
@@ -248,7 +249,7 @@ async fn notes(
 }
 
 /// Finished shards by minute.
-fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Markup {
+fn throughput(activity: &Activity, is_cluster: bool) -> Markup {
     // The last minute is not over.
     let minutes = &activity.data[..activity.data.len().saturating_sub(1)];
     let rates: Vec<f64> = minutes.iter().map(|minute| minute.shards as f64 / 60.0).collect();
@@ -262,10 +263,6 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
         (None, _) => "This node has just started".into(),
     };
     let unit = format!("Shards finished a second {of}, by minute");
-    let time = |minute: Option<&forge_api::activity::Minute>| {
-        minute.map_or_else(|| html! {}, |minute| session.clock.at(&minute.at))
-    };
-    let ends = [time(minutes.first()), time(activity.data.last())];
     let rows =
         minutes.iter().map(|minute| vec![minute.at.clone(), grouped(minute.shards), grouped(minute.jobs_succeeded)]);
     if rates.iter().all(|rate| *rate == 0.0) {
@@ -274,13 +271,9 @@ fn throughput(session: &Session, activity: &Activity, is_cluster: bool) -> Marku
             p class="muted" { "A chart of the finished shards appears here after the first minute with some." }
         };
     }
-    figure(
-        &finding,
-        &unit,
-        steps("Shards finished a second", &rates, &ends),
-        &["Minute (UTC)", "Shards", "Jobs done"],
-        &rows.collect::<Vec<_>>(),
-    )
+    let table =
+        Table { columns: vec!["Minute (UTC)", "Shards", "Succeeded jobs"], rows: rows.collect(), bars: Vec::new() };
+    charts::time_series(&finding, unit, &rates, &table)
 }
 
 fn last_day(session: &Session, today: &JobSummary) -> Markup {

@@ -107,8 +107,9 @@ impl Document for CatModelResult {
         report.statistic("Total exposure", large(self.total_value.0));
         report.statistic("Events", grouped(self.cells));
         report.file("elt", "Event loss table", "csv", self.elt);
+        report.plot_hint = Some("submit the job with `return_periods=[10,50,100]` to get EP curves");
         if !self.oep.is_empty() {
-            report.section("Exceedance probability curves", Content::Chart(self.chart(), self.table()));
+            report.section("EP curves", Content::Chart(self.chart(), self.table()));
         }
         report
     }

@@ -102,6 +102,7 @@ impl Document for ClimatePcaResult {
             }
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }
+        report.plot_hint = Some("submit the job with `eofs` in `outputs` to get maps");
         report.section("Modes", Content::Table(self.modes()));
         report
     }

@@ -114,6 +114,7 @@ impl Document for MonteCarloResult {
         }
         report.statistic("Samples", grouped(self.samples));
         report.warnings.extend(non_finite_warnings("samples", self.nan, self.inf).chain(self.warnings.clone()));
+        report.plot_hint = Some("submit the job with `hist.edges=[…]` to get a histogram");
         match &self.hist {
             Some(hist) => report.section("Histogram", self.histogram(hist)),
             None => report.follow_up = self.with_histogram(spec),

@@ -35,7 +35,7 @@ pub trait Document: Serialize + DeserializeOwned {
     /// Returns the one-line form shown in job lists.
     fn summary(&self) -> Summary;
 
-    /// Returns everything else that the CLI and the dashboard show. `spec` and `metadata` are the job's, as returned by
+    /// Returns the rest of the report; the caller sets its `summary`. `spec` and `metadata` are the job's, as returned by
     /// the REST API; details that depend on them are omitted if they cannot be read.
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report;
 
@@ -80,7 +80,10 @@ impl ResultFormat {
                 [kind, format].into_iter().chain(D::fields()).collect()
             },
             summary: |document| Ok(serde_json::from_slice::<D>(document)?.summary()),
-            report: |document, spec, metadata| Ok(serde_json::from_slice::<D>(document)?.report(spec, metadata)),
+            report: |document, spec, metadata| {
+                let document: D = serde_json::from_slice(document)?;
+                Ok(Report { summary: document.summary(), ..document.report(spec, metadata) })
+            },
         }
     }
 }

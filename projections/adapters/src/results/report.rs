@@ -56,10 +56,11 @@ impl fmt::Display for Summary {
     }
 }
 
-/// The details of a result. The CLI renders them as text or SVG, the dashboard as HTML.
+/// Everything that clients show of a result. The CLI renders it as text or SVG, the dashboard as HTML.
 #[derive(Clone, Default, Debug)]
 pub struct Report {
-    /// What the [`Summary`] measures, as a phrase.
+    pub summary: Summary,
+    /// What `summary` measures, as a phrase.
     pub caption: String,
     /// Labels in sentence case, with formatted values.
     pub statistics: Vec<(String, String)>,
@@ -68,6 +69,8 @@ pub struct Report {
     pub warnings: Vec<String>,
     pub files: Vec<OutputFile>,
     pub follow_up: Option<FollowUp>,
+    /// What to change in the spec to get a plot, for results that have none.
+    pub plot_hint: Option<&'static str>,
 }
 
 impl Report {

@@ -1,0 +1,236 @@
+//! Arrays drawn as images: red for positive values, blue for negative ones and grey for NaN or infinity.
+//!
+//! Opacity encodes magnitude, so the same image works on a light or a dark background.
+
+use crate::px;
+use forge_adapters::npy::Header;
+use forge_adapters::results::format::{rounded, rounded_to};
+use forge_adapters::results::report::{Heatmaps, non_finite_warnings};
+use maud::{Markup, html};
+
+const POSITIVE: [u8; 3] = [214, 69, 65];
+const NEGATIVE: [u8; 3] = [42, 121, 196];
+const MISSING: [u8; 4] = [128, 128, 128, 80];
+/// Number of swatches in a colour bar.
+const SWATCHES: u32 = 21;
+/// Space above an image for its label, and below it for its colour bar, in pixels.
+const ABOVE: f64 = 20.0;
+const BELOW: f64 = 34.0;
+
+/// The panels of a [`Heatmaps`] section, and what reading the whole array revealed.
+#[derive(Clone, Debug)]
+pub struct Panels {
+    pub panels: Vec<Panel>,
+    /// The section's own notes, followed by the range of the values or the meaning of grey.
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// One slice of an array, resampled to pixels.
+#[derive(Clone, Debug)]
+pub struct Panel {
+    label: String,
+    /// Row by row from the top.
+    pixels: Vec<f64>,
+    columns: usize,
+    /// The largest finite magnitude in the slice, which gets full opacity.
+    limit: f64,
+    pub(crate) bounds: Option<[f64; 4]>,
+    /// Width in pixels, including the label and the colour bar.
+    pub(crate) width: f64,
+}
+
+impl Panels {
+    /// Reads the `.npy` file that `heatmaps` refers to.
+    ///
+    /// # Errors
+    /// A message, if the file is malformed or does not match the raster.
+    pub fn read(heatmaps: &Heatmaps, npy: &[u8]) -> Result<Panels, String> {
+        let Heatmaps { raster, labels, is_masked, .. } = heatmaps;
+        let header = Header::of_slice(npy).map_err(|fault| fault.detail)?;
+        let mut values = vec![0.0; header.count() as usize];
+        header.number.decode(&npy[header.data_start as usize..], &mut values);
+        let panel = |(label, slice): (&String, &[f64])| {
+            let row = |row: &usize| raster.columns.iter().map(|column| slice.get(row + column).copied()).collect();
+            let rows: Option<Vec<Vec<f64>>> = raster.rows.iter().map(row).collect();
+            Some(Panel {
+                label: label.clone(),
+                pixels: rows.map(|rows| rows.concat()).filter(|pixels| !pixels.is_empty())?,
+                columns: raster.columns.len(),
+                limit: slice.iter().filter(|value| value.is_finite()).fold(0.0, |max, value| value.abs().max(max)),
+                bounds: raster.bounds,
+                width: if labels.len() == 1 { 480.0 } else { 400.0 },
+            })
+        };
+        let panels: Vec<Panel> =
+            labels.iter().zip(values.chunks_exact(raster.slice_len.max(1))).map_while(panel).collect();
+        if header.fortran || panels.len() < labels.len() {
+            return Err(format!("array `{}` does not have the expected layout", heatmaps.array.name));
+        }
+        let count = |is: fn(f64) -> bool| values.iter().filter(|value| is(**value)).count() as u64;
+        let (mut notes, mut warnings) = (heatmaps.notes.clone(), Vec::new());
+        if *is_masked {
+            notes.extend((count(f64::is_nan) > 0).then(|| "Masked points are grey".into()));
+        } else {
+            let [min, max] = [f64::min, f64::max].map(|pick| rounded(values.iter().copied().fold(f64::NAN, pick)));
+            notes.push(format!("Values from {min} to {max}"));
+            warnings.extend(non_finite_warnings("elements", count(f64::is_nan), count(f64::is_infinite)));
+        }
+        Ok(Panels { panels, notes, warnings })
+    }
+}
+
+impl Panel {
+    /// Encodes the pixels as a PNG image.
+    pub fn png(&self) -> Vec<u8> {
+        let limit = self.limit.max(f64::MIN_POSITIVE);
+        let rgba: Vec<u8> = self.pixels.iter().flat_map(|value| colour(value / limit)).collect();
+        let mut out = Vec::new();
+        let mut encoder = png::Encoder::new(&mut out, self.columns as u32, (self.pixels.len() / self.columns) as u32);
+        encoder.set_color(png::ColorType::Rgba);
+        let written = encoder.write_header().and_then(|mut writer| writer.write_image_data(&rgba));
+        written.expect("a panel is a non-empty rectangle");
+        out
+    }
+
+    /// Draws the panel as an `<svg class="heatmap">`. `image_url` must serve [`Panel::png`], and `coast_url` the
+    /// document [`COASTLINES`](crate::COASTLINES).
+    pub fn svg(&self, image_url: &str, coast_url: &str) -> Markup {
+        let (width, height) = self.image_size();
+        let (bar_top, bar_width) = (ABOVE + height + 8.0, width.max(160.0));
+        let swatch_width = bar_width / f64::from(SWATCHES);
+        let view = format!("0 0 {} {}", self.width, px(self.height()));
+        html! {
+            svg class="heatmap" width=(self.width) height=(px(self.height())) viewBox=(view) role="img" {
+                title { "Heatmap " (self.label) }
+                text class="label" y="13" { (self.label) }
+                svg y=(ABOVE) width=(px(width)) height=(px(height)) {
+                    @match self.bounds {
+                        Some(bounds) => (map(bounds, width, image_url, coast_url)),
+                        None => image href=(image_url) width="100%" height="100%" preserveAspectRatio="none" {},
+                    }
+                    rect class="grid" width="100%" height="100%" {}
+                }
+                @for swatch in 0..SWATCHES {
+                    @let [red, green, blue, alpha] = colour(f64::from(2 * swatch) / f64::from(SWATCHES - 1) - 1.0);
+                    rect x=(px(f64::from(swatch) * swatch_width)) y=(px(bar_top)) width=(px(swatch_width)) height="7"
+                        fill=(format!("#{red:02x}{green:02x}{blue:02x}")) opacity=(format!("{:.2}", f64::from(alpha) / 255.0)) {}
+                }
+                @for (share, anchor) in [(0.0, "start"), (0.5, "middle"), (1.0, "end")] {
+                    @let value = rounded_to((share * 2.0 - 1.0) * self.limit, 3);
+                    text x=(px(share * bar_width)) y=(px(bar_top + 21.0)) text-anchor=(anchor) { (value) }
+                }
+            }
+        }
+    }
+
+    pub(crate) fn height(&self) -> f64 {
+        ABOVE + self.image_size().1 + BELOW
+    }
+
+    /// The largest size with the data's aspect ratio that fits a square of the panel's width.
+    fn image_size(&self) -> (f64, f64) {
+        let aspect = match self.bounds {
+            Some([west, south, east, north]) => (east - west) / (north.min(90.0) - south.max(-90.0)),
+            None => (self.columns.pow(2) as f64 / self.pixels.len() as f64).clamp(0.125, 8.0),
+        };
+        (self.width * aspect.min(1.0), self.width / aspect.max(1.0))
+    }
+}
+
+/// The RGBA colour of a value in `-1..=1`.
+fn colour(value: f64) -> [u8; 4] {
+    let [red, green, blue] = if value < 0.0 { NEGATIVE } else { POSITIVE };
+    if value.is_finite() { [red, green, blue, (value.abs() * 255.0).round() as u8] } else { MISSING }
+}
+
+/// Draws an image that covers `bounds` at `width` pixels, with coastlines and a graticule.
+fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_url: &str) -> Markup {
+    // Cells centred on a pole extend beyond it.
+    let (south, north) = (bottom.max(-90.0), top.min(90.0));
+    let scale = width / (east - west);
+    let (x, y) = (|longitude: f64| px((longitude - west) * scale), |latitude: f64| px((north - latitude) * scale));
+    // The coastlines span −180° to 180°, and a map may extend beyond that.
+    let copies = [-360.0, 0.0, 360.0].into_iter().filter(|centre| west < centre + 180.0 && east > centre - 180.0);
+    html! {
+        image href=(image_url) y=(y(top)) width="100%" height=(px((top - bottom) * scale)) preserveAspectRatio="none" {}
+        @for centre in copies {
+            @let transform = format!("translate({} {}) scale({:.4})", x(centre), y(0.0), scale / 10.0);
+            use class="coast" href={ (coast_url) "#coast" } transform=(transform) stroke-width=(format!("{:.3}", 8.0 / scale)) {}
+        }
+        @for longitude in graticule(west, east) {
+            line class="graticule" x1=(x(longitude)) x2=(x(longitude)) y2="100%" {}
+            text class="degrees" x=(x(longitude)) y="100%" dx="3" dy="-4" font-size="10" {
+                (degrees((longitude + 180.0).rem_euclid(360.0) - 180.0, "W", "E"))
+            }
+        }
+        @for latitude in graticule(south, north) {
+            line class="graticule" y1=(y(latitude)) y2=(y(latitude)) x2="100%" {}
+            text class="degrees" x="3" y=(y(latitude)) dy="-3" font-size="10" { (degrees(latitude, "S", "N")) }
+        }
+    }
+}
+
+/// Returns round degrees between two edges, leaving out those too close to an edge to be labelled.
+fn graticule(first: f64, last: f64) -> impl Iterator<Item = f64> {
+    let step = [1.0, 2.0, 5.0, 10.0, 20.0, 30.0].into_iter().find(|step| (last - first) / step <= 6.0).unwrap_or(60.0);
+    let margin = (last - first) * 0.08;
+    (((first + margin) / step).ceil() as i32..=((last - margin) / step).floor() as i32)
+        .map(move |n| f64::from(n) * step)
+}
+
+fn degrees(value: f64, negative: &str, positive: &str) -> String {
+    let hemisphere = if value % 180.0 == 0.0 {
+        ""
+    } else if value < 0.0 {
+        negative
+    } else {
+        positive
+    };
+    format!("{}°{hemisphere}", value.abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::npy::Dtype;
+    use forge_adapters::results::report::{Raster, Report};
+
+    /// Reads one 2 × 2 slice with its last row on top.
+    fn read(values: &[f64], bounds: Option<[f64; 4]>) -> Result<Panels, String> {
+        let mut npy = Header::c_order(Dtype::F64, &[values.len() as u64]).encode();
+        npy.extend(values.iter().flat_map(|value| value.to_le_bytes()));
+        let file = (format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest"), 0).into();
+        let heatmaps = Heatmaps {
+            array: Report::default().file("C", "Output", "npy", file),
+            raster: Raster { slice_len: 4, rows: vec![2, 0], columns: vec![0, 1], bounds },
+            labels: vec![String::new()],
+            is_masked: false,
+            notes: Vec::new(),
+        };
+        Panels::read(&heatmaps, &npy)
+    }
+
+    #[test]
+    fn pixels_follow_the_raster_and_encode_sign_and_magnitude() {
+        let read = read(&[0.0, f64::NAN, -2.0, 1.0], None).expect("a valid array");
+        let decoder = png::Decoder::new(std::io::Cursor::new(read.panels[0].png()));
+        let mut pixels = [0; 16];
+        decoder.read_info().and_then(|mut reader| reader.next_frame(&mut pixels)).expect("a valid PNG");
+        assert_eq!(pixels.as_chunks().0, [[42, 121, 196, 255], [214, 69, 65, 128], [214, 69, 65, 0], MISSING]);
+        assert_eq!((&*read.notes[0], &*read.warnings[0]), ("Values from −2 to 1", "NaN elements: 1"));
+    }
+
+    #[test]
+    fn a_short_array_is_rejected() {
+        assert!(read(&[1.0; 3], None).is_err());
+    }
+
+    #[test]
+    fn a_map_of_the_pacific_spans_the_date_line() {
+        let read = read(&[1.0; 4], Some([120.0, -30.0, 290.0, 30.0])).expect("a valid array");
+        let svg = read.panels[0].svg("image.png", "").into_string();
+        assert_eq!(svg.matches("#coast").count(), 2);
+        assert!([">150°E<", ">180°<", ">120°W<", ">0°<", ">20°S<"].iter().all(|label| svg.contains(label)), "{svg}");
+    }
+}

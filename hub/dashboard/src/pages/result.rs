@@ -1,0 +1,171 @@
+//! Renders a job's result [`Report`] as HTML, and serves the images of its heatmaps.
+
+use crate::api::with_query;
+use crate::components::{Properties, link, name_of};
+use crate::layout::sentence;
+use crate::security::PageResult;
+use crate::session::Session;
+use crate::spec_form::inline_code;
+use crate::{assets, charts};
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::Path;
+use axum::http::{HeaderMap, Method, header};
+use axum::response::IntoResponse;
+use forge_adapters::results::report::{Content, Heatmaps, OutputFile, Report, Section, Summary};
+use forge_api::job::Job;
+use forge_api::readable::bytes;
+use forge_api::{Code, Problem};
+use forge_charts::heatmap::Panels;
+use maud::{Markup, html};
+use tokio::task::spawn_blocking;
+
+/// Larger arrays are not drawn, because they are read into memory.
+const ARRAY_BYTES_MAX: u64 = 32 << 20;
+/// A chart's data table starts collapsed if it is longer than this.
+const OPEN_ROWS_MAX: usize = 12;
+
+/// The parts of a job's page that show its result. All are empty if there is none.
+#[derive(Default)]
+pub struct ResultView {
+    /// The headline number and any warnings.
+    pub header: Markup,
+    /// Charts, tables and previews.
+    pub sections: Markup,
+    pub sidebar: Markup,
+}
+
+impl ResultView {
+    pub async fn load(session: &Session, job: &Job) -> Result<ResultView, Problem> {
+        let Some(mut report) = report(session, job).await? else {
+            let summary = job.result.as_ref().and_then(|result| result.summary.clone());
+            let report =
+                summary.map(|text| Report { summary: Summary::text(text, String::new()), ..Report::default() });
+            return Ok(ResultView {
+                header: report.as_ref().map(headline).unwrap_or_default(),
+                ..ResultView::default()
+            });
+        };
+        let mut sections = Vec::new();
+        for (index, Section { title, content }) in report.sections.iter().enumerate() {
+            sections.push(match content {
+                Content::Chart(chart, table) => charts::chart(title, chart, table, table.rows.len() <= OPEN_ROWS_MAX),
+                Content::Table(table) => html! { section { h2 { (title) } (charts::table(table)) } },
+                Content::Video(file) => html! { figure { video controls preload="metadata" src=(url(job, file)) {} } },
+                Content::Heatmaps(heatmaps) => match panels(session, heatmaps).await {
+                    Ok(panels) => {
+                        report.warnings.extend(panels.warnings.iter().cloned());
+                        heatmap_figure(title, &format!("/jobs/{}/images/{index}", job.id), &panels)
+                    }
+                    Err(problem) => {
+                        html! { section { h2 { (title) } p class="muted" { (sentence(&problem.detail)) } } }
+                    }
+                },
+            });
+        }
+        let sections = html! {
+            @for section in sections { (section) }
+            @if let Some(follow_up) = &report.follow_up {
+                @let form = format!("/jobs/new?from={}&follow_up=yes", job.id);
+                section { p class="muted" { (follow_up.reason) " " (link(&form, follow_up.action)) } }
+            }
+        };
+        Ok(ResultView { header: headline(&report), sections, sidebar: sidebar(job, &report) })
+    }
+}
+
+/// Fetches a job's report; `None` if it has no result that this key can read.
+pub async fn report(session: &Session, job: &Job) -> Result<Option<Report>, Problem> {
+    if job.result.is_none() {
+        return Ok(None);
+    }
+    match download(session, &format!("/v1/jobs/{}/result", job.id)).await {
+        Ok(document) => Ok(forge_api::summary::report(job, &document)),
+        Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::PointInTimeUnsupported => Ok(None),
+        Err(problem) => Err(problem),
+    }
+}
+
+fn headline(report: &Report) -> Markup {
+    let Summary { number, error, unit, .. } = &report.summary;
+    html! {
+        section #result class="result" {
+            output {
+                (number)
+                @if let Some(error) = error { " " span { "±\u{a0}" (error) } }
+                @if !unit.is_empty() { " " small { (unit.trim_start()) } }
+            }
+            p { (report.caption) }
+        }
+        @if !report.warnings.is_empty() {
+            ul #warnings class="alerts" {
+                @for warning in &report.warnings {
+                    li { p { strong class="status warn" { "Warning" } " " (inline_code(&sentence(warning))) } }
+                }
+            }
+        }
+    }
+}
+
+fn sidebar(job: &Job, report: &Report) -> Markup {
+    let statistics = report.statistics.iter().fold(Properties::new(), |list, (label, value)| list.add(label, value));
+    let download =
+        |list: Properties, one: &OutputFile| list.add(&one.label, link(&url(job, one), bytes(one.file.bytes)));
+    html! {
+        section { h2 { "Result" } (statistics) }
+        @if !report.files.is_empty() {
+            section { h2 { "Output files" } (report.files.iter().fold(Properties::new(), download)) }
+        }
+    }
+}
+
+fn url(job: &Job, output: &OutputFile) -> String {
+    let name = format!("{}-{}.{}", name_of(job), output.name, output.extension);
+    with_query(&format!("/files/{}", output.file.digest), [("name", &*name)])
+}
+
+fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &Panels) -> Markup {
+    html! {
+        figure {
+            figcaption { h2 { (title) } (notes.join(" · ")) }
+            div class="heatmaps" {
+                @for (index, panel) in panels.iter().enumerate() {
+                    (panel.svg(&format!("{images_url}/{index}"), &assets::path("coast.svg")))
+                }
+            }
+        }
+    }
+}
+
+async fn download(session: &Session, path: &str) -> Result<Bytes, Problem> {
+    let response = session.api.send(Method::GET, path, HeaderMap::new(), Body::empty()).await?;
+    let body = to_bytes(response.into_body(), ARRAY_BYTES_MAX as usize).await;
+    body.map_err(|error| Problem::new(Code::Internal, format!("failed to read {path}: {error}")))
+}
+
+async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Problem> {
+    let file = heatmaps.array.file;
+    if file.bytes > ARRAY_BYTES_MAX {
+        let detail =
+            format!("the array exceeds the preview limit of {} MiB; use forge job plot", ARRAY_BYTES_MAX >> 20);
+        return Err(Problem::new(Code::PayloadTooLarge, detail));
+    }
+    let permit = session.api.array_permit().await?;
+    let (npy, heatmaps) = (download(session, &format!("/v1/blobs/{}", file.digest)).await?, heatmaps.clone());
+    let read = spawn_blocking(move || (Panels::read(&heatmaps, &npy), permit).0).await;
+    read.unwrap_or_else(|error| Err(error.to_string())).map_err(|detail| Problem::new(Code::Internal, detail))
+}
+
+/// Serves one panel of a heatmap section as PNG.
+pub async fn image(session: Session, Path((id, section, panel)): Path<(String, usize, usize)>) -> PageResult {
+    let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
+    let sections = report(&session, &job).await?.unwrap_or_default().sections;
+    let Some(Section { content: Content::Heatmaps(heatmaps), .. }) = sections.get(section) else {
+        return Err(Problem::not_found("image").into());
+    };
+    let panel = panels(&session, heatmaps).await?.panels.into_iter().nth(panel);
+    let panel = panel.ok_or_else(|| Problem::not_found("image"))?;
+    let png =
+        spawn_blocking(move || panel.png()).await.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    // A job's result never changes.
+    Ok(([(header::CONTENT_TYPE, "image/png"), (header::CACHE_CONTROL, "private, max-age=86400")], png).into_response())
+}

@@ -1,0 +1,181 @@
+//! Result documents match their descriptions and the reference, and their reports show the right figures.
+//!
+//! `UPDATE_REFERENCE=1 cargo test -p forge-adapters --test results` regenerates `hub/docs/reference/results.md`.
+
+use forge_adapters::fields::{Field, Presence, Type};
+use forge_adapters::results::report::{Content, Report};
+use forge_adapters::results::{Document, File, Float};
+use forge_adapters::{blas, cat_model, climate_pca, descriptions, ffmpeg, monte_carlo, null, result_format};
+use serde_json::{Value, json};
+
+fn float(value: f64) -> Value {
+    json!(Float(value))
+}
+
+fn file() -> Value {
+    json!({"digest": format!("blake3:{}", "ab".repeat(32)), "bytes": 1024})
+}
+
+/// Asserts that `value` has the described type and that its objects have exactly the described fields.
+fn assert_described(value: &Value, described: &Type) {
+    match (described, value) {
+        (Type::Object(fields), Value::Object(object)) => {
+            assert_eq!(object.len(), fields.len(), "undescribed or missing fields in {value}");
+            for field in fields.iter().filter(|f| matches!(f.presence, Presence::Required) || !value[f.name].is_null())
+            {
+                assert_described(&value[field.name], &field.value);
+            }
+        }
+        (Type::List(item, _), Value::Array(items)) => items.iter().for_each(|value| assert_described(value, item)),
+        (Type::Enum(names), Value::String(name)) => assert!(names.contains(&name.as_str()), "{name}"),
+        (Type::Integer(_), _) => assert!(value.is_u64(), "{value}"),
+        (Type::Number { .. }, Value::Number(_)) | (Type::Boolean, Value::Bool(_)) => {}
+        (Type::String | Type::Blob, Value::String(_)) => {}
+        _ => panic!("{value} is not a {described:?}"),
+    }
+}
+
+/// Checks a document against its description and returns its report.
+fn report<D: Document>(document: Value, spec: Value, metadata: Value) -> Report {
+    let format = result_format(D::KIND).expect("a registered kind");
+    let encoded = serde_json::from_value::<D>(document).expect("a valid document").encode();
+    assert_described(&serde_json::from_slice(&encoded).expect("JSON"), &Type::Object((format.fields)()));
+    (format.report)(&encoded, &spec, &metadata.as_object().cloned().unwrap_or_default()).expect("a valid document")
+}
+
+fn statistics(report: &Report) -> String {
+    report.statistics.iter().map(|(label, value)| format!("{label}: {value}; ")).collect()
+}
+
+fn monte_carlo_report(hist: Value, spec: Value) -> Report {
+    let quantile = json!({"q": float(0.01), "value": float(-2.3456), "rule": "lower", "exact": false, "relative_error": float(0.004)});
+    let document = json!({"samples": 10_000, "nan": 0, "inf": 2, "mean": float(10.4), "variance": null,
+        "stderr": float(0.15), "min": float(0.0), "max": float(300.0), "hist": hist, "quantiles": [quantile],
+        "warnings": ["odd input"]});
+    report::<monte_carlo::result::MonteCarloResult>(document, spec, Value::Null)
+}
+
+#[test]
+fn monte_carlo_reports_its_interval_var_and_density() {
+    let hist = json!({"edges": [float(0.0), float(1.0), float(5.0)], "counts": [5000, 4000], "under": 0, "over": 1000, "nan": 0});
+    let spec =
+        json!({"model": "portfolio_var", "params": {"weights": [1], "mean": [0], "covariance": [[1]]}, "seed": "1"});
+    let report = monte_carlo_report(hist, spec);
+    assert_eq!(
+        statistics(&report),
+        "Mean: 10.40 ± 0.15; 95% CI: 10.11 to 10.69; Min: 0; Max: 300; p1: −2.35; 99% VaR: 2.35; Samples: 10,000; "
+    );
+    assert_eq!(report.warnings, ["infinite samples: 2", "odd input"]);
+    let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
+    assert_eq!(chart.bars, [[0.0, 1.0, 0.5], [1.0, 5.0, 0.1]]);
+    assert_eq!(table.rows[2], ["above 5", "1,000", "10.0%"]);
+}
+
+#[test]
+fn monte_carlo_without_a_histogram_suggests_round_bins() {
+    let spec = monte_carlo_report(Value::Null, json!({"outputs": ["mean"]})).follow_up.expect("a follow-up").spec;
+    assert_eq!(spec["hist"]["edges"], json!((0..22).map(|bin| f64::from(bin) * 5.0).collect::<Vec<_>>()));
+    assert_eq!(spec["outputs"], json!(["mean", "hist"]));
+}
+
+#[test]
+fn cat_model_reports_its_ep_curves() {
+    let loss = json!([{"return_period": 100, "loss": float(1.5e9), "low": float(1e9), "high": float(f64::INFINITY),
+        "stderr": float(f64::NAN)}]);
+    let document = json!({"cells": 100, "total_value": float(2e10), "aal": float(12.5), "aal_stderr": float(0.5),
+        "elt": file(), "oep": loss, "frequency": loss, "aep": loss, "tvar": loss, "warnings": []});
+    let report = report::<cat_model::result::CatModelResult>(document, Value::Null, Value::Null);
+    assert_eq!(report.summary.to_string(), "12.50 ± 0.50 per year");
+    let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
+    assert_eq!(table.rows, [["100 years", "1.5 billion", "1.5 billion", "at least 1 billion", "1.5 billion"]]);
+    assert!(chart.notes.iter().any(|note| note.contains("at 100 years and beyond")), "{chart:?}");
+}
+
+#[test]
+fn climate_pca_reports_a_map_per_mode_and_all_files() {
+    let floats = json!([float(0.5), float(0.213)]);
+    let document = json!({"n": 50, "p": 6, "p_valid": 5, "eigenvalues": floats, "variance_fraction": floats,
+        "north_error": floats, "total_variance": float(1.0), "degenerate": [[1, 2]], "eofs": file(), "pcs": null,
+        "reconstruction": [file()], "warnings": ["odd input"]});
+    let metadata = json!({"grid": {"shape": [2, 3]}});
+    let report = report::<climate_pca::result::ClimatePcaResult>(document, Value::Null, metadata);
+    assert_eq!(report.summary.to_string(), "71.3% of variance in 2 modes");
+    assert_eq!(report.files.iter().map(|file| &file.name).collect::<Vec<_>>(), ["eofs", "reconstruction.0"]);
+    let Content::Heatmaps(maps) = &report.sections[0].content else { panic!("{report:?}") };
+    assert_eq!(maps.labels, ["EOF 1 (50.0%)", "EOF 2 (21.3%)"]);
+}
+
+#[test]
+fn blas_says_what_its_heatmaps_omit() {
+    let document = json!({"op": "gemm_batched", "dtype": "f64", "shape": [8, 2, 1000], "C": file()});
+    let report = report::<blas::result::BlasResult>(document, Value::Null, Value::Null);
+    assert_eq!(report.summary.to_string(), "8 × 2 × 1,000");
+    let Content::Heatmaps(maps) = &report.sections[0].content else { panic!("{report:?}") };
+    assert_eq!(maps.notes, ["Subsampled from 2 × 1000 to 2 × 334", "First 6 of 8 matrices"]);
+}
+
+#[test]
+fn ffmpeg_previews_only_what_browsers_can_play() {
+    let video = |container: &str, codec: &str| {
+        let document = json!({"output": file(), "container": container, "frames": 180, "time_base": [1, 30],
+            "first_pts": 0, "last_pts": 179, "audio": [{"track": 0, "codec": "aac", "samples": 264_600}],
+            "subtitles": [{"track": 0, "codec": "srt", "cues": 1}], "agent_class": null, "warnings": ["odd input"]});
+        let report = report::<ffmpeg::result::FfmpegResult>(document, Value::Null, json!({"codec": codec}));
+        (report.sections.len(), report.follow_up.is_some())
+    };
+    assert_eq!(
+        [video("mp4", "libx264"), video("mp4", "libx265"), video("mkv", "ffv1")],
+        [(1, false), (1, true), (0, true)]
+    );
+}
+
+#[test]
+fn null_reports_its_shards() {
+    let report = report::<null::result::NullResult>(json!({"shards": 1}), Value::Null, Value::Null);
+    assert_eq!(report.summary.to_string(), "1 shard");
+}
+
+/// Returns the name of a type in the reference, and the fields that need rows of their own.
+fn type_name(value: &Type) -> (String, &[Field]) {
+    let is = |other: Type| format!("{value:?}") == format!("{other:?}");
+    let name = match value {
+        Type::Object(_) if is(Float::describe()) => "float",
+        Type::Object(_) if is(File::describe()) => "file",
+        Type::Object(fields) => return ("object".into(), fields),
+        Type::List(item, _) => {
+            let (name, fields) = type_name(item);
+            return (format!("{name}[]"), fields);
+        }
+        Type::Integer(_) => "integer",
+        Type::Number { .. } => "number",
+        Type::Boolean => "boolean",
+        _ => "string",
+    };
+    (name.into(), &[])
+}
+
+fn reference_rows(prefix: &str, fields: &[Field]) -> String {
+    let row = |field: &Field| {
+        let ((name, nested), path) = (type_name(&field.value), format!("{prefix}{}", field.name));
+        format!("| `{path}` | {name} | {} |\n{}", field.description, reference_rows(&format!("{path}."), nested))
+    };
+    fields.iter().filter(|field| !["kind", "format", "warnings"].contains(&field.name)).map(row).collect()
+}
+
+#[test]
+fn the_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../hub/docs/reference/results.md");
+    let found = std::fs::read_to_string(path).expect("the reference exists");
+    let (prose, _) = found.split_once("<!-- generated -->\n").expect("the reference has a generated part");
+    let mut expected = format!("{prose}<!-- generated -->\n");
+    for kind in descriptions() {
+        let rows = reference_rows("", &(result_format(kind.name).expect("a registered kind").fields)());
+        expected += &format!("## {}\n\n| Field | Type | Description |\n|---|---|---|\n{rows}\n", kind.name);
+    }
+    expected += "<!-- end -->\n";
+    if std::env::var_os("UPDATE_REFERENCE").is_some() {
+        std::fs::write(path, expected).expect("the reference is writable");
+    } else {
+        assert!(found == expected, "results.md is out of date; rerun this test with UPDATE_REFERENCE=1");
+    }
+}
