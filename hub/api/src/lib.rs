@@ -2,6 +2,20 @@
 //!
 //! Shared by the hub, the CLI, the dashboard and the tests. This crate performs no I/O and uses neither clocks nor
 //! randomness.
+//!
+//! # Examples
+//! A client deserializes responses into these types and matches on enums rather than on strings:
+//! ```
+//! use forge_api::event::{CloudEvent, EventData};
+//!
+//! let event: CloudEvent = serde_json::from_str(
+//!     r#"{"specversion": "1.0", "id": "1907", "source": "/clusters/4b1d", "type": "hub.forge.job.cancelled.v1",
+//!         "subject": "j1842", "time": "2026-11-23T10:14:03.221Z", "datacontenttype": "application/json",
+//!         "data": {"reason": "wrong seed"}}"#,
+//! )?;
+//! assert_eq!(event.payload(), Some(EventData::JobCancelled { reason: Some("wrong seed".into()) }));
+//! # Ok::<(), serde_json::Error>(())
+//! ```
 
 pub mod activity;
 pub mod agent;

@@ -1,4 +1,4 @@
-//! Bodies about the settings for checks of results.
+//! Verification settings.
 
 use crate::fields::{Request, request};
 use crate::readable;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// A number that decides how often results are checked, or how soon agents gain and lose trust.
+/// A spot check rate or trust threshold.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Setting {
     #[schema(example = "standard_percent")]

@@ -1,4 +1,4 @@
-//! Request bodies are read with every fault, and response bodies stay as their golden files. `UPDATE_GOLDEN=1` rewrites these.
+//! Validation of request bodies, and golden files for response bodies. `UPDATE_GOLDEN=1` rewrites the files.
 
 use forge_api::job::Job;
 use forge_api::{Code, Problem, agent, key, page, project, submit};
@@ -7,7 +7,7 @@ use forge_projections::adapter::*;
 use forge_projections::{FieldFault, Rejection};
 use serde_json::{Value, json};
 
-/// A family whose spec is `{"shards": n}`.
+/// An adapter whose spec is `{"shards": n}`.
 #[derive(Debug)]
 struct NullAdapter;
 
@@ -64,22 +64,22 @@ fn read(body: Value) -> Result<submit::Submission, Vec<FieldFault>> {
 }
 
 fn fault_of(body: Value) -> (String, String) {
-    let faults = read(body.clone()).expect_err("at fault");
+    let faults = read(body.clone()).expect_err("invalid");
     let problem = Problem::fields(faults);
     assert_eq!(problem.status, 422, "{body}");
     (problem.code.name().into(), problem.errors[0].pointer.clone())
 }
 
 #[test]
-fn the_smallest_submission_gets_the_defaults() {
-    let fact = read(json!({"kind": "null", "spec": {"shards": 5}})).expect("fine").fact;
+fn minimal_submission_gets_defaults() {
+    let fact = read(json!({"kind": "null", "spec": {"shards": 5}})).expect("valid").fact;
     assert_eq!((fact.priority, fact.allow_wait, fact.verify), (5, false, None));
     assert_eq!(fact.limits, Limits::default());
     assert_eq!(fact.spec, b"{\"shards\":5}");
 }
 
 #[test]
-fn the_whole_submission_is_read() {
+fn full_submission_round_trips() {
     let submission = read(json!({
         "kind": "null", "name": "call", "spec": {"shards": 1}, "shard_cells": null,
         "requirements": {"cpu_class": "avx2", "gpu": null, "mem_bytes_min": 0, "regions": ["us", "eu", "eu"], "software": []},
@@ -87,7 +87,7 @@ fn the_whole_submission_is_read() {
         "limits": {"max_credits": "25.000000", "deadline": "300s", "max_attempts": 5},
         "priority": 9, "labels": {"team": "ocean", "area": "north"}, "expect_plan": "blake3:41c7", "allow_wait": true
     }));
-    let submission = submission.expect("fine");
+    let submission = submission.expect("valid");
     let fact = submission.fact;
     assert_eq!(fact.requirements.regions, ["eu", "us"]);
     assert_eq!(fact.limits.deadline_ms, Some(300_000));
@@ -95,12 +95,12 @@ fn the_whole_submission_is_read() {
     assert_eq!(fact.labels[0].0, "area");
     assert_eq!(fact.verify, Some(Verify::Adaptive { assurance: Assurance::Standard }));
     assert_eq!(submission.expect_plan.as_deref(), Some("41c7"));
-    let again = read(submit::request_of(&fact).into()).expect("a submission can be repeated");
+    let again = read(submit::request_of(&fact).into()).expect("the echoed request is valid");
     assert_eq!(again.fact, fact);
 }
 
 #[test]
-fn every_fault_has_its_code_and_pointer() {
+fn field_errors_have_a_code_and_a_pointer() {
     let with = |name: &str, value: Value| {
         let mut body = json!({"kind": "null", "spec": {"shards": 1}});
         body[name] = value;
@@ -132,27 +132,27 @@ fn every_fault_has_its_code_and_pointer() {
 
 fn golden(name: &str, value: &Value) {
     let path = format!("{}/tests/golden/{name}.json", env!("CARGO_MANIFEST_DIR"));
-    let text = serde_json::to_string_pretty(value).expect("writes") + "\n";
+    let text = serde_json::to_string_pretty(value).expect("serializable") + "\n";
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&path, &text).expect("the golden folder is there");
+        std::fs::write(&path, &text).expect("the golden directory is writable");
     }
     let known = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(text, known, "{name} changed: fields may be added, never renamed; UPDATE_GOLDEN=1 rewrites");
+    assert_eq!(text, known, "{name} changed; rerun with UPDATE_GOLDEN=1 and review the diff");
 }
 
 fn value_of(body: impl serde::Serialize) -> Value {
-    serde_json::to_value(body).expect("a body is JSON")
+    serde_json::to_value(body).expect("serializable")
 }
 
 #[test]
-fn a_submitted_job_is_frozen() {
+fn submitted_job_matches_golden_file() {
     let body = json!({"kind": "null", "name": "call", "spec": {"shards": 1}, "labels": {"team": "ocean"}});
-    let fact = read(body).expect("fine").fact;
+    let fact = read(body).expect("valid").fact;
     golden("job-submitted", &value_of(Job::at_submission(JobId(1842), &fact, Timestamp(1_795_428_843_221))));
 }
 
 #[test]
-fn a_problem_is_frozen() {
+fn problems_match_golden_files() {
     let problem: Problem = Rejection::QuotaExceeded { detail: "project p3 has 9.750000 available".into() }.into();
     let problem = problem.with("instance", "/v1/jobs").with("request_id", "r-1").with("log_index", 18442);
     golden("problem", &problem.with_fix("forge project credits p3 10").to_value());
@@ -161,7 +161,7 @@ fn a_problem_is_frozen() {
 }
 
 #[test]
-fn the_small_bodies_are_frozen() {
+fn small_bodies_match_golden_files() {
     let new_key = project::NewKey {
         id: "k12".into(),
         key: Some(key::compose("ci", KeyId(12), &[7; 32])),

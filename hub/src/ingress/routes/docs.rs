@@ -140,7 +140,7 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
         let text = pretty(&openapi()) + "\n";
         if std::env::var_os("UPDATE_OPENAPI").is_some() {
-            std::fs::write(path, &text).expect("writes");
+            std::fs::write(path, &text).expect("openapi.json is writable");
         }
         let known = std::fs::read_to_string(path).unwrap_or_default();
         assert!(text == known, "openapi.json is stale; rerun with UPDATE_OPENAPI=1 and review the diff");

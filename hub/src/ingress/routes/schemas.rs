@@ -1,10 +1,10 @@
-//! OpenAPI schemas of the job specs, made from the descriptions of their fields.
+//! OpenAPI schemas of each job kind's spec and result, generated from the adapters' field descriptions.
 
 use forge_adapters::fields::{Presence, Type};
 use forge_adapters::results::{File, Float};
 use serde_json::{Map, Value, json};
 
-/// Adds a schema for each kind to the components, and refers to them from `JobRequest`.
+/// Adds a schema for each kind's spec and references them from `JobRequest`.
 pub fn add_specs(schemas: &mut Value) {
     let (mut references, mut kinds) = (Vec::new(), Vec::new());
     for kind in forge_adapters::descriptions() {
@@ -63,7 +63,7 @@ fn result_schema(value: &Type, schemas: &mut Value) -> Value {
     result
 }
 
-/// `MonteCarlo` for `monte_carlo`.
+/// Converts `monte_carlo` to `MonteCarlo`.
 fn schema_name(kind: &str) -> String {
     let capitalised = |word: &str| word[..1].to_uppercase() + &word[1..];
     kind.split('_').map(capitalised).collect()

@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 const DIGEST: &str = "^blake3:[0-9a-f]{64}$";
 
-/// The items of an optional field. `value["field"]` would add the field.
+/// Iterates over an optional array field without inserting it, as `value["field"]` would.
 fn list<'v>(value: &'v mut Value, field: &str) -> impl Iterator<Item = &'v mut Value> {
     value.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// Completes the schemas of an operation's parameters.
+/// Adds constraints to the schemas of an operation's parameters.
 pub fn describe_parameters(path: &str, operation: &mut Value) {
     for parameter in list(operation, "parameters") {
         let name = parameter["name"].as_str().unwrap_or_default().to_owned();
@@ -34,7 +34,7 @@ pub fn describe_parameters(path: &str, operation: &mut Value) {
     }
 }
 
-/// Adds limits to a schema.
+/// Merges constraints into a schema.
 fn restrict(schema: &mut Value, mut values: Value) {
     let most = match schema["format"].as_str() {
         Some("int64") => Some(u64::MAX),
@@ -42,7 +42,7 @@ fn restrict(schema: &mut Value, mut values: Value) {
         _ => None,
     };
     if let (Some(most), Some(schema)) = (most, schema.as_object_mut()) {
-        // All numbers in requests are without a sign, which no format stands for.
+        // Integer parameters are unsigned, which no OpenAPI format expresses.
         schema.remove("format");
         schema.insert("maximum".into(), most.into());
     }
@@ -59,7 +59,7 @@ fn id(letter: char) -> Value {
     json!({"pattern": format!("^{letter}(0|[1-9][0-9]{{0,18}})$")})
 }
 
-/// Words separated by commas.
+/// A comma-separated list of the given values.
 fn list_of<'w>(words: impl IntoIterator<Item = &'w str>) -> Value {
     let any = words.into_iter().map(|word| word.replace('.', "\\.").replace('*', "\\*")).collect::<Vec<_>>().join("|");
     json!({"pattern": format!("^({any})(,({any}))*$")})
