@@ -1,4 +1,4 @@
-//! The only place that reads the system's clock and random numbers.
+//! Wall-clock time and randomness. No other module reads either from the system.
 
 use forge_event::Timestamp;
 use std::sync::Arc;
@@ -8,7 +8,19 @@ use tokio::time::Instant;
 type Now = dyn Fn() -> Timestamp + Send + Sync;
 type Fill = dyn Fn(&mut [u8]) + Send + Sync;
 
-/// Wall time and random numbers; the simulator provides its own.
+/// A source of wall-clock time and random bytes. The simulator injects a deterministic one.
+///
+/// # Examples
+///
+/// ```
+/// use forge_event::Timestamp;
+/// use forge_hub::Clock;
+///
+/// let clock = Clock::stopped(Timestamp(1_000));
+/// assert_eq!(clock.now(), Timestamp(1_000));
+/// let salt: [u8; 32] = clock.random();
+/// assert_ne!(salt, clock.random());
+/// ```
 #[derive(Clone)]
 pub struct Clock {
     now: Arc<Now>,
@@ -16,7 +28,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// The system's clock, read once and continued by the monotonic clock, so that it never jumps.
+    /// Reads the system time once and advances it with the monotonic clock, so it never jumps.
     pub fn system() -> Clock {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
         let started = Instant::now();
@@ -24,7 +36,7 @@ impl Clock {
         Clock { now: Arc::new(now), fill: Arc::new(|bytes| rand::Rng::fill_bytes(&mut rand::rng(), bytes)) }
     }
 
-    /// A clock that stands still.
+    /// Returns a clock frozen at `at`.
     pub fn stopped(at: Timestamp) -> Clock {
         Clock { now: Arc::new(move || at), ..Clock::system() }
     }
@@ -44,7 +56,7 @@ impl Clock {
     }
 }
 
-/// When a file was last modified; 1970 if the file system does not say.
+/// Returns a file's modification time, or the Unix epoch if the file system does not record one.
 pub fn changed_at(file: &std::fs::Metadata) -> Timestamp {
     let changed = file.modified().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     Timestamp(changed.map_or(0, |at| at.as_millis() as u64))

@@ -1,5 +1,14 @@
-//! Forge Hub: the server around the replicated log. It orders commands, starts effects and serves clients; it never
-//! runs workloads.
+//! The Forge Hub control plane: the server around the replicated log. It schedules work but never runs it.
+//!
+//! [`Node`] starts the subsystems and wires them together. They communicate through [`Hub`], a handle for submitting
+//! commands and reading the committed state. Each module depends only on modules listed below it:
+//!
+//! * [`node`]: configuration, the data directory, startup and shutdown
+//! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
+//! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
+//! * [`telemetry`]: metrics and log lines
+//! * [`handle`]: [`Hub`] and the committed state
+//! * [`clock`]: time and randomness
 
 pub mod clock;
 pub mod cluster;

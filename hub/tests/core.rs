@@ -1,14 +1,14 @@
-//! A node's core on a log in memory: one job from submission to result, through commands alone.
+//! Tests a node's core on an in-memory log, using commands only.
 
-#[allow(dead_code, reason = "one log for several tests")]
+#[allow(dead_code, reason = "the in-memory log is shared with other test crates")]
 #[path = "../../log/tests/support/memory.rs"]
 mod memory;
 
 use forge_event::*;
-use forge_hub::handle::NodeResources;
-use forge_hub::node::core::{self, Core, CoreParts, Offload};
-use forge_hub::storage::committed::CommittedWorld;
-use forge_hub::storage::history::{self, IndexKey, Search};
+use forge_hub::handle::committed::CommittedWorld;
+use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
+use forge_hub::planner::Offload;
+use forge_hub::storage::history::{self, History, IndexKey, Search};
 use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};
@@ -33,12 +33,12 @@ impl Transport for NoPeers {
     }
 }
 
-async fn founded() -> Core {
-    founded_on(u64::MAX, NodeResources::default()).await.0
+async fn start_core() -> Core {
+    start_core_with(u64::MAX).await.0
 }
 
-/// On a log that seals segments of so many events.
-async fn founded_on(segment_events: u64, resources: NodeResources) -> (Core, Arc<MemoryLog>) {
+/// Starts a core on a log that seals a segment every `segment_events` events.
+async fn start_core_with(segment_events: u64) -> (Core, Arc<MemoryLog>) {
     let committed = Arc::new(CommittedWorld::default());
     let log = MemoryLog::sealing(committed.clone(), segment_events);
     let clock = Clock::system();
@@ -56,7 +56,7 @@ async fn founded_on(segment_events: u64, resources: NodeResources) -> (Core, Arc
         metrics: Arc::new(Metrics::default()),
         transport: Arc::new(NoPeers),
         inbox,
-        resources,
+        resources: NodeResources::default(),
         offload: Offload::Threads,
         stop: CancellationToken::new(),
     });
@@ -95,17 +95,17 @@ fn job(shards: u32) -> JobSubmitted {
 
 async fn give_credits(hub: &Hub) {
     let credits = CreditsIssued { project: ProjectId(4), amount: Credits(1_000_000), reference: "test".into() };
-    fact(hub, by(None, "c"), credits).await.expect("credits");
+    fact(hub, by(None, "c"), credits).await.expect("issue credits");
 }
 
-async fn until<R>(hub: &Hub, mut look: impl FnMut(&forge_projections::World) -> Option<R>) -> R {
+async fn until<R>(hub: &Hub, mut query: impl FnMut(&forge_projections::World) -> Option<R>) -> R {
     let mut applied = hub.applied();
     let found = async {
         loop {
-            if let Some(found) = hub.read(&mut look) {
+            if let Some(found) = hub.read(&mut query) {
                 return found;
             }
-            applied.changed().await.expect("the core runs");
+            applied.changed().await.expect("the core is running");
         }
     };
     tokio::time::timeout(Duration::from_secs(20), found)
@@ -113,47 +113,47 @@ async fn until<R>(hub: &Hub, mut look: impl FnMut(&forge_projections::World) -> 
         .expect("the state did not change as expected within 20 s")
 }
 
-async fn an_agent(hub: &Hub) -> (AgentId, Epoch) {
-    let provider = fact(hub, by(None, "v"), ProviderCreated { name: "v".into() }).await.expect("a provider");
+async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
+    let provider = fact(hub, by(None, "v"), ProviderCreated { name: "v".into() }).await.expect("create provider");
     let token_digest = Digest::of(b"token");
     let expires_at = hub.clock().now().after(DurationMs(60_000));
     let enrolment = EnrolmentCreated { provider: ProviderId(provider.0), anchor: true, expires_at, token_digest };
-    fact(hub, by(None, "e"), enrolment).await.expect("an enrolment");
-    let enrolled = hub.command(Command::Enrol { token: token_digest, public_key: [7; 32] }).await.expect("enrols");
+    fact(hub, by(None, "e"), enrolment).await.expect("create enrolment");
+    let enrolled = hub.command(Command::Enrol { token: token_digest, public_key: [7; 32] }).await.expect("enrol");
     let agent = AgentId::from_event(enrolled.index);
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
     let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities };
-    hub.command(join).await.expect("joins");
+    hub.command(join).await.expect("join");
     (agent, 1)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_refuses_each_command_at_once_until_there_is_room() {
-    let (core, log) = founded_on(u64::MAX, NodeResources::default()).await;
+async fn full_disk_rejects_commands_immediately_until_space_is_freed() {
+    let (core, log) = start_core_with(u64::MAX).await;
     let hub = &core.hub;
     give_credits(hub).await;
     log.set_storage_degraded(true);
     for attempt in 1..=3 {
         let submitted = fact(hub, by(None, "j"), job(1));
-        let refused = tokio::time::timeout(Duration::from_secs(1), submitted).await.expect("an answer at once");
+        let result = tokio::time::timeout(Duration::from_secs(1), submitted).await.expect("the command fails fast");
         let full = CommandError::Refusing(Refusing::StorageDegraded);
-        assert_eq!(refused, Err(full), "attempt {attempt}");
+        assert_eq!(result, Err(full), "attempt {attempt}");
     }
     log.set_storage_degraded(false);
-    fact(hub, by(None, "j"), job(1)).await.expect("there is room again");
+    fact(hub, by(None, "j"), job(1)).await.expect("space was freed");
 }
 
 #[tokio::test]
-async fn a_job_goes_from_submission_to_result() {
-    let core = founded().await;
+async fn job_runs_from_submission_to_result() {
+    let core = start_core().await;
     let hub = &core.hub;
-    let (agent, epoch) = an_agent(hub).await;
+    let (agent, epoch) = join_agent(hub).await;
     let again = hub.command(Command::Enrol { token: Digest::of(b"token"), public_key: [8; 32] }).await;
     assert_eq!(again, Err(CommandError::Rejected(Rejection::EnrolmentSpent)));
     give_credits(hub).await;
 
-    let submitted = fact(hub, by(Some("once"), "body"), job(20)).await.expect("a job");
-    let replay = fact(hub, by(Some("once"), "body"), job(20)).await.expect("the same job");
+    let submitted = fact(hub, by(Some("once"), "body"), job(20)).await.expect("submit job");
+    let replay = fact(hub, by(Some("once"), "body"), job(20)).await.expect("replay submission");
     assert_eq!(submitted, replay);
     let other = fact(hub, by(Some("once"), "other body"), job(21)).await;
     assert_eq!(other, Err(CommandError::Rejected(Rejection::IdempotencyKeyReuse { first: submitted })));
@@ -176,13 +176,13 @@ async fn a_job_goes_from_submission_to_result() {
                 checks: Checks { bits: 0 },
             })
             .collect();
-        let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("delivers");
+        let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("deliver results");
         let outcomes: Vec<ResultOutcome> = delivered.recorded.iter().map(|r| r.outcome).collect();
         assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
         done += leases.len();
         let (upto, head) = hub.read(|w| w.agents.agents.get(&agent).map(|a| (a.position, a.chain))).expect("enrolled");
         let seal = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
-        fact(hub, None, seal).await.expect("seals");
+        fact(hub, None, seal).await.expect("sign results");
     }
     let (state, result) = until(hub, |w| {
         let job = w.jobs.jobs.get(&id)?;
@@ -198,55 +198,56 @@ async fn a_job_goes_from_submission_to_result() {
 }
 
 #[tokio::test]
-async fn a_search_skips_segments_without_a_match() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let kv = Kv::open(&folder.path().join("kv.redb")).expect("a disk");
-    let (core, _) = founded_on(16, NodeResources { kv: Some(Arc::new(kv)), ..NodeResources::default() }).await;
+async fn search_skips_segments_without_a_match() {
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let kv = Kv::open(&dir.path().join("kv.redb")).expect("disk I/O");
+    let (core, _) = start_core_with(16).await;
     let hub = &core.hub;
+    let (history, metrics) = (History::new(hub.clone(), Some(Arc::new(kv))), Arc::new(Metrics::default()));
     give_credits(hub).await;
     let name = |n: u64| ProviderCreated { name: format!("v{n}") };
-    let id = JobId::from_event(fact(hub, by(None, "j"), job(1)).await.expect("a job"));
+    let id = JobId::from_event(fact(hub, by(None, "j"), job(1)).await.expect("submit job"));
     for n in 0..60 {
-        fact(hub, by(None, "v"), name(n)).await.expect("a provider");
+        fact(hub, by(None, "v"), name(n)).await.expect("create provider");
     }
-    fact(hub, by(None, "c"), JobCancelRequested { job: id, reason: None }).await.expect("it can be cancelled");
+    fact(hub, by(None, "c"), JobCancelRequested { job: id, reason: None }).await.expect("cancel job");
     for n in 60..120 {
-        fact(hub, by(None, "v"), name(n)).await.expect("a provider");
+        fact(hub, by(None, "v"), name(n)).await.expect("create provider");
     }
-    let all: Vec<ReadBatch> = hub.log().read(EventIndex(1)).try_collect().await.expect("history");
+    let all: Vec<ReadBatch> = hub.log().read(EventIndex(1)).try_collect().await.expect("read history");
     let batches = async |search| -> Vec<u64> {
-        let found: Vec<ReadBatch> = hub.history(EventIndex(0), search).try_collect().await.expect("history");
+        let found: Vec<ReadBatch> = history.read(EventIndex(0), search).try_collect().await.expect("read history");
         found.iter().map(|read| read.head.batches).collect()
     };
     let job = || Search::default().and([IndexKey::Job(id)]);
     assert_eq!(batches(job()).await.len(), all.len(), "nothing is indexed yet");
 
-    tokio::spawn(history::index(hub.clone()));
+    tokio::spawn(history::index(history.clone(), metrics.clone()));
     let sealed = hub.log().segments(EventIndex(0)).len();
     assert!(sealed >= 7, "{sealed} segments");
     let known = async || {
-        while hub.metrics().kv_segments.get() != sealed as i64 {
+        while metrics.kv_segments.get() != sealed as i64 {
             tokio::time::sleep(Duration::from_millis(5)).await
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), known()).await.expect("it is indexed in time");
+    tokio::time::timeout(Duration::from_secs(20), known()).await.expect("indexing finishes");
     let found = batches(job()).await;
-    let speaks = |read: &&ReadBatch| read.batch.events().any(|(index, event)| job_of(index, event) == Some(id));
-    let theirs: Vec<u64> = all.iter().filter(speaks).map(|read| read.head.batches).collect();
-    assert!(theirs.len() >= 3 && theirs.iter().all(|batch| found.contains(batch)), "{theirs:?} in {found:?}");
-    assert!(found.is_sorted() && found.len() < all.len() / 2, "{} of {} turns are read", found.len(), all.len());
+    let mentions_job = |read: &&ReadBatch| read.batch.events().any(|(index, event)| job_of(index, event) == Some(id));
+    let expected: Vec<u64> = all.iter().filter(mentions_job).map(|read| read.head.batches).collect();
+    assert!(expected.len() >= 3 && expected.iter().all(|batch| found.contains(batch)), "{expected:?} in {found:?}");
+    assert!(found.is_sorted() && found.len() < all.len() / 2, "read {} of {} batches", found.len(), all.len());
 
-    let forth: Vec<_> = hub.event_ranges(EventIndex(0), job()).collect();
-    let mut back: Vec<_> = hub.event_ranges(EventIndex(0), job()).rev().collect();
-    back.reverse();
-    assert_eq!(forth, back, "both directions give the same ranges");
+    let forward: Vec<_> = history.event_ranges(EventIndex(0), job()).collect();
+    let mut backward: Vec<_> = history.event_ranges(EventIndex(0), job()).rev().collect();
+    backward.reverse();
+    assert_eq!(forward, backward, "both directions yield the same ranges");
     let behind = hub.log().segments(EventIndex(0)).last().map_or(0, |last| last.last().0) + 1;
     let elsewhere = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("agent.lost")]);
-    assert_eq!(hub.event_ranges(EventIndex(0), elsewhere).collect::<Vec<_>>(), [behind..=u64::MAX]);
+    assert_eq!(history.event_ranges(EventIndex(0), elsewhere).collect::<Vec<_>>(), [behind..=u64::MAX]);
     let one_of = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("job.submitted")]);
     assert_eq!(
-        hub.event_ranges(EventIndex(0), one_of).count(),
+        history.event_ranges(EventIndex(0), one_of).count(),
         2,
-        "the segment with the submission, and the events that are not sealed yet"
+        "the segment with the submission, and the unsealed tail"
     );
 }

@@ -12,10 +12,10 @@ use crate::rng::SimRng;
 use crate::storage::Storage;
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, EventIndex, LeaseId, NodeId, Runs};
-use forge_hub::dispatcher::{self, SessionEvent, Sessions};
-use forge_hub::handle::NodeResources;
-use forge_hub::node::core::{self, CoreParts, Offload};
-use forge_hub::storage::committed::CommittedWorld;
+use forge_hub::dispatcher::{self, Dispatcher, SessionEvent, Sessions};
+use forge_hub::handle::committed::CommittedWorld;
+use forge_hub::node::core::{self, CoreParts, NodeResources};
+use forge_hub::planner::Offload;
 use forge_hub::{Hub, Metrics};
 use forge_log::{Disk, Executor, Log, Options, RaftLog, Timing};
 use forge_network::{INBOX_LINKS_MAX, Identity};
@@ -229,8 +229,8 @@ impl Cluster {
             offload: Offload::Inline,
             stop: stop.clone(),
         });
-        let core::Core { hub, mut tasks, .. } = core;
-        tasks.spawn(self.clone().accept_agents(hub.clone(), waiting, stop.clone()));
+        let core::Core { hub, dispatcher, mut tasks, .. } = core;
+        tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
         let running = Running { start_number, hub, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
@@ -239,17 +239,23 @@ impl Cluster {
     }
 
     /// Accepts connections of agents until the node crashes.
-    async fn accept_agents(self, hub: Hub, mut waiting: mpsc::Receiver<Connection>, stop: CancellationToken) {
-        let (sessions, mut tasks) = (Sessions::default(), JoinSet::new());
-        dispatcher::support_sessions(&hub, &sessions, &stop, &mut tasks);
-        tasks.spawn(self.clone().steal_leases(hub.clone(), sessions.clone()));
+    async fn accept_agents(
+        self,
+        hub: Hub,
+        dispatcher: Arc<Dispatcher>,
+        mut waiting: mpsc::Receiver<Connection>,
+        stop: CancellationToken,
+    ) {
+        let mut tasks = JoinSet::new();
+        dispatcher.spawn_background_tasks(&stop, &mut tasks);
+        tasks.spawn(self.clone().steal_leases(hub, dispatcher.sessions().clone()));
         loop {
             tokio::select! { biased;
                 Some(_) = tasks.join_next() => {}
                 connection = waiting.recv() => {
                     let Some(connection) = connection else { return };
                     let key = lock(&self.0.agents)[&connection.agent()].public_key;
-                    let session = dispatcher::serve_session(hub.clone(), sessions.clone(), connection, key, stop.clone());
+                    let session = dispatcher::serve_session(dispatcher.clone(), connection, key, stop.clone());
                     tasks.spawn(session);
                 }
             }

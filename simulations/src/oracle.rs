@@ -7,7 +7,7 @@ use crate::trace::{Kind, Trace};
 use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_event::{Digest, Event, EventIndex, Head};
-use forge_hub::storage::committed::CommittedWorld;
+use forge_hub::handle::committed::CommittedWorld;
 use forge_log::{CommittedBatch, Machine};
 use forge_projections::{RecordedBatch, World};
 use std::collections::BTreeMap;

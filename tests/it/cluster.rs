@@ -180,9 +180,9 @@ async fn a_state_that_lasts_is_logged_once() {
     client.post_until_answered("/v1/projects", "after", json!({"name": "y"})).await.is(201);
     let said = &said()[before..];
     let count = |what: &str| said.lines().filter(|line| line.contains(what)).count();
-    assert_eq!(count("a node does not answer"), 2, "{said}");
+    assert_eq!(count("node is unreachable"), 2, "{said}");
     // On a slow disk it may happen again, but each time has one line.
-    assert!(count("turns are not committed") <= count("turns are committed again") + 1, "{said}");
+    assert!(count("leader cannot commit batches") <= count("leader is committing batches again") + 1, "{said}");
     assert!(said.lines().count() < 30, "{said}");
 }
 

@@ -1,4 +1,4 @@
-//! Which crates may depend on which.
+//! Rules for the crate dependency graph.
 
 use crate::purity::PURE;
 use crate::source::words;
@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::LazyLock;
 
-/// A package of the build graph.
+/// A package in the build graph.
 pub struct Package {
     pub id: String,
     pub name: String,
     pub version: String,
-    /// Path of its library's root module.
+    /// Path of the library's root module.
     pub library: Option<String>,
 }
 
@@ -28,7 +28,7 @@ static METADATA: LazyLock<Value> = LazyLock::new(|| {
 });
 
 fn cargo(arguments: &[&str]) -> Vec<u8> {
-    let output = Command::new(env!("CARGO")).current_dir(root()).args(arguments).output().expect("cargo can be run");
+    let output = Command::new(env!("CARGO")).current_dir(root()).args(arguments).output().expect("run cargo");
     assert!(output.status.success(), "cargo {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
 }
@@ -55,7 +55,7 @@ pub fn packages() -> Vec<Package> {
     packages.collect()
 }
 
-/// Everything that `name` depends on, directly or not; with its dev-dependencies if `dev`.
+/// Returns the transitive dependencies of `name`, including its dev-dependencies if `dev` is set.
 fn dependencies(name: &str, dev: bool) -> BTreeSet<String> {
     let packages = packages();
     let id = |name: &str| packages.iter().find(|p| p.name == name).map(|p| p.id.clone());
@@ -74,8 +74,8 @@ fn dependencies(name: &str, dev: bool) -> BTreeSet<String> {
 }
 
 #[test]
-fn crates_depend_only_on_those_they_may() {
-    // (crate, folder, what it must not depend on, whether that holds for its tests, too)
+fn crates_have_no_forbidden_dependencies() {
+    // (crate, directory, forbidden dependencies, whether the rule also applies to its tests)
     let rules: [(&str, &str, &[&str], bool); 5] = [
         ("forge-hub", "hub", &["forge-kernels", "forge-agent", "forge-cli", "forge-simulations"], true),
         ("forge-log", "log", &["forge-projections", "forge-adapters", "forge-protocol", "forge-hub"], true),
@@ -84,29 +84,30 @@ fn crates_depend_only_on_those_they_may() {
         ("forge-api", "hub/api", &["forge-hub", "forge-log", "openraft", "tokio"], false),
     ];
     let mut violations = Vec::new();
-    for (name, folder, forbidden, dev) in rules {
+    for (name, dir, forbidden, dev) in rules {
         let found = dependencies(name, dev);
-        let manifest = format!("{folder}/Cargo.toml");
+        let manifest = format!("{dir}/Cargo.toml");
         let bad = forbidden.iter().filter(|other| found.contains(**other));
         violations.extend(bad.map(|other| Violation::of(&manifest, format!("{name} depends on {other}"))));
     }
-    for (folder, name) in PURE {
+    for (dir, name) in PURE {
         let pure: Vec<&str> = PURE.iter().map(|(_, name)| *name).collect();
-        let manifest = format!("{folder}/Cargo.toml");
+        let manifest = format!("{dir}/Cargo.toml");
         let impure =
             dependencies(name, false).into_iter().filter(|n| n.starts_with("forge-") && !pure.contains(&n.as_str()));
-        violations.extend(impure.map(|other| Violation::of(&manifest, format!("the pure {name} depends on {other}"))));
+        violations
+            .extend(impure.map(|other| Violation::of(&manifest, format!("pure crate {name} depends on {other}"))));
     }
     assert_none(violations);
 }
 
 #[test]
-fn openraft_is_named_only_inside_the_log() {
+fn openraft_is_only_used_by_the_log() {
     let mut violations = Vec::new();
     let outside = |path: &str| TREE.crate_of(path) != "log";
     for file in TREE.files.iter().filter(|f| f.path.ends_with("/Cargo.toml") && outside(&f.path)) {
         for (at, line) in file.text.lines().enumerate().filter(|(_, l)| l.trim_start().starts_with("openraft")) {
-            violations.push(Violation::at(&file.path, at + 1, format!("only log/ may have `{}`", line.trim())));
+            violations.push(Violation::at(&file.path, at + 1, format!("only log/ may depend on `{}`", line.trim())));
         }
     }
     for source in TREE.sources.iter().filter(|s| outside(&s.path)) {
@@ -122,8 +123,8 @@ fn openraft_is_named_only_inside_the_log() {
 #[test]
 fn every_crate_uses_the_workspace_lints_and_licence() {
     let mut violations = Vec::new();
-    for folder in &TREE.crates {
-        let path = format!("{folder}/Cargo.toml");
+    for dir in &TREE.crates {
+        let path = format!("{dir}/Cargo.toml");
         let Some(file) = TREE.file(&path) else { continue };
         let squeezed: String = file.text.split_whitespace().collect();
         for (wanted, what) in [
@@ -140,9 +141,10 @@ fn every_crate_uses_the_workspace_lints_and_licence() {
     if !root.contains("license = \"MIT OR Apache-2.0\"") {
         violations.push(Violation::of("Cargo.toml", "the licence is not `MIT OR Apache-2.0`"));
     }
-    for folder in &TREE.crates {
-        if !root.contains(&format!("\"{folder}\"")) {
-            violations.push(Violation::of("Cargo.toml", format!("{folder} is not a member by name")));
+    for dir in &TREE.crates {
+        if !root.contains(&format!("\"{dir}\"")) {
+            violations
+                .push(Violation::of("Cargo.toml", format!("{dir} is not listed explicitly in `workspace.members`")));
         }
     }
     assert_none(violations);

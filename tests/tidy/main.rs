@@ -1,5 +1,6 @@
-//! Rules of this repository as tests. A failing test prints each violation as `file:line: what is wrong`.
+//! Repository-wide lint rules, run as tests. A failing test prints each violation as `file:line: message`.
 
+mod cycles;
 mod graph;
 mod planted;
 mod prose;
@@ -11,7 +12,7 @@ mod tree;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,
-    /// From 1; 0 for the whole file.
+    /// 1-based, or 0 for the whole file.
     pub line: usize,
     pub what: String,
 }
@@ -26,7 +27,7 @@ impl Violation {
     }
 }
 
-/// Fails if there are violations, and prints all of them.
+/// Fails the test if there are any violations, listing all of them.
 pub fn assert_none(violations: Vec<Violation>) {
     let lines: Vec<String> = violations
         .iter()

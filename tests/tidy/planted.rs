@@ -1,10 +1,10 @@
-//! The patches in `simulations/planted`, which add bugs that the simulator must find, apply to the present code.
+//! Checks that the patches in `simulations/planted`, which inject bugs for the simulator to find, still apply.
 
 use crate::{Violation, assert_none, tree};
 use std::fs;
 use std::path::Path;
 
-/// For each file of a patch, the lines that its hunks expect.
+/// Returns, for each file in a patch, the lines that each hunk expects to find.
 fn expected(patch: &str) -> Vec<(String, Vec<Vec<String>>)> {
     let mut files: Vec<(String, Vec<Vec<String>>)> = Vec::new();
     for line in patch.lines() {
@@ -23,17 +23,17 @@ fn expected(patch: &str) -> Vec<(String, Vec<Vec<String>>)> {
 
 #[test]
 fn every_planted_bug_applies() {
-    let folder = tree::root().join("simulations/planted");
+    let dir = tree::root().join("simulations/planted");
     let mut violations = Vec::new();
-    for entry in fs::read_dir(&folder).expect("planted bugs are kept").map(|e| e.expect("it can be read")) {
+    for entry in fs::read_dir(&dir).expect("list patches").map(|e| e.expect("read directory entry")) {
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.ends_with(".patch") {
             continue;
         }
-        let patch = fs::read_to_string(entry.path()).expect("a patch is text");
+        let patch = fs::read_to_string(entry.path()).expect("read patch");
         let files = expected(&patch);
         if files.iter().all(|(_, hunks)| hunks.is_empty()) {
-            violations.push(Violation::of(&name, "it changes nothing"));
+            violations.push(Violation::of(&name, "the patch is empty"));
         }
         for (path, hunks) in files {
             let source = fs::read_to_string(tree::root().join(Path::new(&path))).unwrap_or_default();
@@ -41,7 +41,8 @@ fn every_planted_bug_applies() {
             for hunk in hunks {
                 let fits = source.windows(hunk.len().max(1)).any(|lines| lines.iter().zip(&hunk).all(|(a, b)| a == b));
                 if !fits {
-                    violations.push(Violation::of(&name, format!("{path} has no such lines: {}", hunk.join(" / "))));
+                    violations
+                        .push(Violation::of(&name, format!("hunk does not apply to {path}: {}", hunk.join(" / "))));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Rules for documentation and the size of files.
+//! Rules for documentation and file size.
 
 use crate::tree::{TREE, root};
 use crate::{Violation, assert_none};
@@ -7,18 +7,18 @@ use crate::{Violation, assert_none};
 const LINES_WANTED_MAX: usize = 500;
 /// Longer files must be split.
 const LINES_MAX: usize = 700;
-/// A README of a crate is one page. Reasons go to `DECISIONS.md`, manuals to `hub/docs`.
+/// A crate README fits on one page. Rationale belongs in `DECISIONS.md`, and manuals in `hub/docs`.
 const README_WORDS_MAX: usize = 600;
 
 #[test]
-fn no_file_is_too_long_to_read() {
+fn source_files_are_not_too_long() {
     let mut violations = Vec::new();
     for source in &TREE.sources {
         let lines = source.text.lines().count();
         if lines > LINES_MAX {
-            violations.push(Violation::of(&source.path, format!("{lines} lines, at most {LINES_MAX} are allowed")));
+            violations.push(Violation::of(&source.path, format!("{lines} lines exceed the limit of {LINES_MAX}")));
         } else if lines > LINES_WANTED_MAX {
-            println!("{}: {lines} lines should be split", source.path);
+            println!("{}: {lines} lines; consider splitting it", source.path);
         }
     }
     assert_none(violations);
@@ -28,20 +28,20 @@ fn no_file_is_too_long_to_read() {
 fn every_source_file_starts_with_a_module_doc() {
     let has_doc = |text: &str| text.lines().find(|l| !l.trim().is_empty()).is_some_and(|l| l.starts_with("//! "));
     let without = TREE.sources.iter().filter(|s| !s.path.contains("/fixtures/") && !has_doc(&s.text));
-    assert_none(without.map(|s| Violation::at(&s.path, 1, "the module doc (`//! …`) is missing")).collect());
+    assert_none(without.map(|s| Violation::at(&s.path, 1, "missing module doc comment (`//! …`)")).collect());
 }
 
 #[test]
-fn every_crate_has_a_readme_of_one_page() {
+fn every_crate_has_a_one_page_readme() {
     let mut violations = Vec::new();
-    for folder in &TREE.crates {
-        let path = format!("{folder}/README.md");
+    for dir in &TREE.crates {
+        let path = format!("{dir}/README.md");
         match TREE.file(&path).map(|file| file.text.split_whitespace().count()) {
             None => violations.push(Violation::of(&path, "is missing")),
-            // References: of events and file formats, and of the agents' protocol.
-            Some(_) if folder == "log/event" || folder == "hub/protocol" => {}
+            // These READMEs are references, for the event and file formats and for the agent protocol.
+            Some(_) if dir == "log/event" || dir == "hub/protocol" => {}
             Some(words) if words > README_WORDS_MAX => {
-                violations.push(Violation::of(&path, format!("{words} words, at most {README_WORDS_MAX} are allowed")));
+                violations.push(Violation::of(&path, format!("{words} words exceed the limit of {README_WORDS_MAX}")));
             }
             Some(_) => {}
         }
@@ -50,7 +50,7 @@ fn every_crate_has_a_readme_of_one_page() {
 }
 
 #[test]
-fn the_root_readme_gives_the_two_commands() {
+fn root_readme_shows_the_quick_start_commands() {
     let Some(file) = TREE.file("README.md") else { return assert_none(vec![Violation::of("README.md", "is missing")]) };
     let commands = ["cargo run -- demo", "cargo test --workspace"];
     let first_screen: Vec<&str> = file.text.lines().take(40).collect();
@@ -59,17 +59,17 @@ fn the_root_readme_gives_the_two_commands() {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn relative_links_resolve() {
     let mut violations = Vec::new();
     for file in TREE.files.iter().filter(|f| f.path.ends_with(".md")) {
-        let folder = root().join(&file.path);
-        let folder = folder.parent().expect("a file lies in a folder");
+        let dir = root().join(&file.path);
+        let dir = dir.parent().expect("files have a parent directory");
         for (at, line) in file.text.lines().enumerate() {
             for (start, _) in line.match_indices("](") {
                 let target = line[start + 2..].split([')', '#', ' ']).next().unwrap_or_default();
                 let local = !target.is_empty() && !target.contains("://") && !target.starts_with('/');
-                if local && !folder.join(target).exists() {
-                    violations.push(Violation::at(&file.path, at + 1, format!("the link to {target} is dead")));
+                if local && !dir.join(target).exists() {
+                    violations.push(Violation::at(&file.path, at + 1, format!("broken link to {target}")));
                 }
             }
         }
@@ -78,8 +78,8 @@ fn links_between_documents_lead_somewhere() {
 }
 
 #[test]
-fn no_file_names_a_machine() {
-    // Put together here, so that this file does not find itself.
+fn no_file_contains_machine_specific_settings() {
+    // Built at run time, so that this file does not match itself.
     let marks: Vec<String> = ["home", "root", "work", "Users"].iter().map(|f| format!("/{f}/")).collect();
     let mut violations = Vec::new();
     for file in &TREE.files {
@@ -91,17 +91,17 @@ fn no_file_names_a_machine() {
                         .is_none_or(|c| !(c.is_alphanumeric() || matches!(c, '/' | '_' | '-' | '.' | '}' | '$' | ')')))
                 });
                 if starts_path {
-                    violations.push(Violation::at(
-                        &file.path,
-                        at + 1,
-                        format!("names a path of some machine ({mark}…)"),
-                    ));
+                    violations.push(Violation::at(&file.path, at + 1, format!("machine-specific path ({mark}…)")));
                 }
             }
             for host in ["index-url", "extra-index", "replace-with", "registry-index"] {
                 let says = line.contains(host) && file.path != "tests/tidy/prose.rs";
                 if says {
-                    violations.push(Violation::at(&file.path, at + 1, format!("chooses a registry (`{host}`)")));
+                    violations.push(Violation::at(
+                        &file.path,
+                        at + 1,
+                        format!("overrides the package registry (`{host}`)"),
+                    ));
                 }
             }
         }

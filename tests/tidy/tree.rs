@@ -1,4 +1,4 @@
-//! The repository as text: every file that a checkout holds, and the Rust sources among them.
+//! Loads every text file in the repository, and preprocesses the Rust sources.
 
 use crate::source;
 use std::fs;
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// A text file.
 pub struct File {
-    /// From the repository's root, with slashes.
+    /// Relative to the repository root, with forward slashes.
     pub path: String,
     pub text: String,
 }
@@ -16,25 +16,25 @@ pub struct File {
 pub struct Source {
     pub path: String,
     pub text: String,
-    /// `text` with comments and literals blanked; same length, same lines.
+    /// `text` with comments and literals blanked out. Offsets and line numbers are unchanged.
     pub code: String,
-    /// `code` without what is compiled for tests only.
+    /// `code` without test-only items.
     pub shipped: String,
 }
 
 pub struct Tree {
     pub files: Vec<File>,
     pub sources: Vec<Source>,
-    /// Folders of the workspace's crates, from the root.
+    /// Directories of the workspace's crates, relative to the root.
     pub crates: Vec<String>,
 }
 
 pub static TREE: LazyLock<Tree> = LazyLock::new(read);
 
-/// The repository's root.
+/// Returns the repository root.
 pub fn root() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
-    tests.parent().expect("the tests crate lies in the repository").to_owned()
+    tests.parent().expect("the tests crate is inside the repository").to_owned()
 }
 
 impl Tree {
@@ -42,12 +42,12 @@ impl Tree {
         self.files.iter().find(|f| f.path == path)
     }
 
-    /// Sources below a folder, but not those of a crate below it.
-    pub fn of_crate<'t>(&'t self, folder: &'t str) -> impl Iterator<Item = &'t Source> {
-        self.sources.iter().filter(move |s| self.crate_of(&s.path) == folder)
+    /// Returns a crate's sources, excluding those of nested crates.
+    pub fn of_crate<'t>(&'t self, dir: &'t str) -> impl Iterator<Item = &'t Source> {
+        self.sources.iter().filter(move |s| self.crate_of(&s.path) == dir)
     }
 
-    /// The crate that a path belongs to: the longest that holds it.
+    /// Returns the innermost crate that contains a path.
     pub fn crate_of(&self, path: &str) -> &str {
         let holds = |c: &&String| path.strip_prefix(c.as_str()).is_some_and(|rest| rest.starts_with('/'));
         self.crates.iter().filter(holds).max_by_key(|c| c.len()).map_or("", String::as_str)
@@ -67,20 +67,16 @@ fn read() -> Tree {
 }
 
 pub fn source(path: &str, text: &str) -> Source {
-    let code = source::blank(text);
+    let code = source::code(text, true);
     let test_file = path.contains("/tests/") || path.starts_with("tests/") || path.ends_with("/tests.rs");
-    let shipped = if test_file { blank_all(&code) } else { source::without_tests(&code) };
+    let shipped = if test_file { String::new() } else { source::code(text, false) };
     Source { path: path.to_owned(), text: text.to_owned(), code, shipped }
 }
 
-fn blank_all(code: &str) -> String {
-    code.chars().map(|c| if c == '\n' { c } else { ' ' }).collect()
-}
-
-fn walk(root: &Path, folder: &Path, files: &mut Vec<File>) {
-    let entries = fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
+fn walk(root: &Path, dir: &Path, files: &mut Vec<File>) {
+    let entries = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     for entry in entries {
-        let path = entry.expect("the folder can be listed").path();
+        let path = entry.expect("read directory entry").path();
         let name = path.file_name().and_then(|n| n.to_str()).expect("file names are UTF-8");
         if path.is_dir() {
             let ours = !name.starts_with('.') || name == ".ci" || name == ".cargo";
@@ -89,7 +85,7 @@ fn walk(root: &Path, folder: &Path, files: &mut Vec<File>) {
                 walk(root, &path, files);
             }
         } else if let Ok(text) = fs::read_to_string(&path) {
-            let path = path.strip_prefix(root).expect("it lies below the root").to_str().expect("paths are UTF-8");
+            let path = path.strip_prefix(root).expect("path is under the root").to_str().expect("paths are UTF-8");
             files.push(File { path: path.to_owned(), text });
         }
     }

@@ -435,14 +435,14 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
     let job = done["id"].as_str().expect("a job has an id");
     let lines = || std::fs::read_to_string(&log).expect("the log can be read");
     let deadline = Instant::now() + WAIT;
-    while !lines().contains("a job succeeded") {
+    while !lines().contains("job succeeded") {
         assert!(Instant::now() < deadline, "the job's success was not logged: {}", lines());
         std::thread::sleep(Duration::from_millis(50));
     }
     let lines = lines();
     let of_job: Vec<&str> = lines.lines().filter(|line| line.contains(&format!("job={job} "))).collect();
     assert_eq!(of_job.len(), 2, "{lines}");
-    let submitted = ["a job was submitted", "kind=\"null\"", "name=\"forty\"", "project=p", "key=k", "index="];
+    let submitted = ["job submitted", "kind=\"null\"", "name=\"forty\"", "project=p", "key=k", "index="];
     assert!(submitted.iter().all(|part| of_job[0].contains(part)), "{}", of_job[0]);
     assert!(["shards=40 ", "credits="].iter().all(|part| of_job[1].contains(part)), "{}", of_job[1]);
     assert!(

@@ -1,8 +1,8 @@
-# Fires each alert of alerts.yml, and shows that it and all others are silent before. Run: promtool test rules alerts.test.yml
+# Checks that each alert in alerts.yml fires, and that nothing fires beforehand. Run: promtool test rules alerts.test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 30s
 tests:
-  - name: a node is down; a target that is no hub and jobs without credits do not matter
+  - name: a node is down; unrelated targets and jobs waiting for credits are ignored
     interval: 30s
     input_series:
       - { series: 'forge_raft_has_leader{job="forge",instance="n1"}', values: 1x60 }
@@ -18,7 +18,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeNodeDown",instance="n2"}', value: 1 }]
-  - name: Prometheus reads one of two clusters without an API key
+  - name: one of two clusters is scraped without an API key
     interval: 30s
     input_series:
       - { series: 'forge_raft_has_leader{job="a",instance="n1"}', values: 1x60 }
@@ -41,8 +41,8 @@ tests:
       - { series: 'forge_shards{job="b",state="running"}', values: 3x3 0x100 }
       - { series: 'forge_agents{job="a",state="ready"}', values: 50x100 }
       - { series: 'forge_agents{job="b",state="ready"}', values: 9x10 0x100 }
-      - { series: 'forge_jobs_ended_total{job="a",kind="blas",state="succeeded"}', values: 0+99x100 }
-      - { series: 'forge_jobs_ended_total{job="b",kind="blas",state="failed"}', values: 0x3 0+1x100 }
+      - { series: 'forge_jobs_finished_total{job="a",kind="blas",state="succeeded"}', values: 0+99x100 }
+      - { series: 'forge_jobs_finished_total{job="b",kind="blas",state="failed"}', values: 0x3 0+1x100 }
     promql_expr_test:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
@@ -50,8 +50,8 @@ tests:
         exp_samples:
           - { labels: '{alertname="ForgeNoLeader",job="b"}', value: 1 }
           - { labels: '{alertname="ForgeQueueStuck",job="b"}', value: 1 }
-          - { labels: '{alertname="ForgeAgentsVanish",job="b"}', value: 1 }
-          - { labels: '{alertname="ForgeJobsFail",job="b"}', value: 1 }
+          - { labels: '{alertname="ForgeAgentsDisconnected",job="b"}', value: 1 }
+          - { labels: '{alertname="ForgeJobFailureRateHigh",job="b"}', value: 1 }
   - name: two of three nodes are down
     interval: 30s
     input_series:
@@ -62,7 +62,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeNoLeader"}', value: 1 }]
-  - name: no node answers the scrapes
+  - name: every scrape fails
     interval: 30s
     input_series:
       - { series: 'forge_raft_has_leader{instance="n1"}', values: 1x3 _x40 }
@@ -71,7 +71,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeNoLeader"}', value: 1 }]
-  - name: a follower does not answer the leader, and its agents go to other nodes
+  - name: a follower is unreachable
     interval: 30s
     input_series:
       - &led { series: 'forge_raft_has_leader{instance="n1"}', values: 1x500 }
@@ -92,8 +92,8 @@ tests:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
-        exp_samples: [{ labels: '{alertname="ForgeNodeLags"}', value: 1 }]
-  - name: a disk of 100 GB loses 10 GB an hour
+        exp_samples: [{ labels: '{alertname="ForgeNodeLagging"}', value: 1 }]
+  - name: a 100 GB disk fills at 10 GB per hour
     interval: 30s
     input_series:
       - *led
@@ -106,7 +106,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 200m
         exp_samples: [{ labels: '{alertname="ForgeDiskFull"}', value: 1 }]
-  - name: shards wait for an agent that no connected one replaces
+  - name: no connected agent matches the queued shards
     interval: 30s
     input_series:
       - *led
@@ -118,30 +118,30 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeQueueStuck"}', value: 1 }]
-  - name: one job of two fails
+  - name: half of all jobs fail
     interval: 30s
     input_series:
       - *led
-      - { series: 'forge_jobs_ended_total{instance="n1",kind="blas",state="failed"}', values: 0x10 0+1x100 }
-      - { series: 'forge_jobs_ended_total{instance="n1",kind="blas",state="succeeded"}', values: 0+1x110 }
+      - { series: 'forge_jobs_finished_total{instance="n1",kind="blas",state="failed"}', values: 0x10 0+1x100 }
+      - { series: 'forge_jobs_finished_total{instance="n1",kind="blas",state="succeeded"}', values: 0+1x110 }
     promql_expr_test:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{ labels: '{alertname="ForgeJobsFail"}', value: 1 }]
-  - name: agents give wrong results
+        exp_samples: [{ labels: '{alertname="ForgeJobFailureRateHigh"}', value: 1 }]
+  - name: agents return wrong results
     interval: 30s
     input_series:
       - *led
-      - { series: 'forge_checks_total{instance="n1",outcome="wrong"}', values: 0x10 2x100 }
-      - { series: 'forge_checks_total{instance="n1",outcome="disputed"}', values: 0x10 2x100 }
-      - { series: 'forge_checks_total{instance="n1",outcome="confirmed"}', values: 0+9x110 }
+      - { series: 'forge_spot_checks_total{instance="n1",outcome="wrong"}', values: 0x10 2x100 }
+      - { series: 'forge_spot_checks_total{instance="n1",outcome="disputed"}', values: 0x10 2x100 }
+      - { series: 'forge_spot_checks_total{instance="n1",outcome="confirmed"}', values: 0+9x110 }
     promql_expr_test:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{ labels: '{alertname="ForgeWrongResults"}', value: 1 }]
-  - name: the books of one node are off by a millionth
+  - name: one node's ledger is off by one microcredit
     interval: 30s
     input_series:
       - *led
@@ -152,18 +152,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeLedgerUnbalanced"}', value: 1 }]
-  - name: seven of ten agents lose their connection
+  - name: seven of ten agents disconnect
     interval: 30s
     input_series:
       - *led
-      - { series: 'forge_agents{instance="n1",standing="trusted",state="ready"}', values: 10x10 3x40 }
-      - { series: 'forge_agents{instance="n1",standing="trusted",state="offline"}', values: 0x10 7x40 }
+      - { series: 'forge_agents{instance="n1",trust_level="trusted",state="ready"}', values: 10x10 3x40 }
+      - { series: 'forge_agents{instance="n1",trust_level="trusted",state="offline"}', values: 0x10 7x40 }
     promql_expr_test:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
-        exp_samples: [{ labels: '{alertname="ForgeAgentsVanish"}', value: 1 }]
-  - name: a disk needs half a second for a write
+        exp_samples: [{ labels: '{alertname="ForgeAgentsDisconnected"}', value: 1 }]
+  - name: fsync takes half a second
     interval: 30s
     input_series:
       - *led

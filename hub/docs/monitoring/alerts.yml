@@ -1,49 +1,50 @@
-# Alerts for Prometheus. Load them with `rule_files`. README.md shows how, alerts.test.yml tests them.
+# Prometheus alerting rules. See README.md for setup and alerts.test.yml for tests.
 #
-# What the log says is the same on every node, hence `max` without `instance`. `job` is the cluster.
+# Metrics derived from the log are identical on every node, so they are aggregated with `max`. `job` identifies the cluster.
 groups:
   - name: forge
     rules:
       - alert: ForgeNodeDown
-        # Of all targets, those that belong to a cluster.
+        # Only targets that belong to a Forge cluster.
         expr: up == 0 and on (job) present_over_time(forge_build_info[7d])
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} does not give its metrics."
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
           action: >-
-            If `curl https://{{ $labels.instance }}/livez` answers, look at the error under *Targets* in Prometheus: mostly its API key is revoked.
-            Else start the node again with `forge hub run`.
+            If `curl https://{{ $labels.instance }}/livez` succeeds, check the error under *Targets* in Prometheus. The usual cause is a revoked API key.
+            Otherwise, restart the node with `forge hub run`.
 
       - alert: ForgeNoApiKey
         expr: max by (job) (forge_build_info) unless on (job) forge_ledger_imbalance_credits
         for: 5m
         labels: { severity: warn }
         annotations:
-          summary: Prometheus has no API key, so no alert about jobs, agents and credits can fire.
-          action: Create one with `forge key create prometheus --scope audit:read`, and add it to `authorization` in `prometheus.yml`.
+          summary: Prometheus is scraping without an API key, so alerts on jobs, agents and credits cannot fire.
+          action: >-
+            Create a key with `forge key create prometheus --scope audit:read` and add it under `authorization` in `prometheus.yml`.
 
       - alert: ForgeNoLeader
         expr: max by (job) (forge_raft_has_leader) == 0 or absent(forge_raft_has_leader)
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: No leader has a majority, so nothing is written. Running shards go on.
+          summary: The cluster has no leader with a quorum. Writes are blocked, but running shards continue.
           action: >-
-            Start the nodes that are down until more than half of them run; `forge cluster` shows which are lost.
-            If their disks are gone for good, see "When most nodes are down" in the manual of operating a cluster.
+            Restart failed nodes until a majority is up. `forge cluster` shows which are down.
+            If their disks are permanently lost, see `forge hub recover --help`.
 
       - alert: ForgeNodeLost
         expr: max by (job, peer) (forge_raft_peer_silent_seconds) > 15
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: Node {{ $labels.peer }} does not answer.
+          summary: Node {{ $labels.peer }} is unreachable.
           action: >-
-            Look at the node's last log lines, and start it again with `forge hub run`.
-            If its disk is lost, `forge cluster replace {{ $labels.peer }}` prints a token for a new node.
+            Check the node's logs and restart it with `forge hub run`.
+            If its disk is lost, `forge cluster replace {{ $labels.peer }}` prints a join token for a replacement.
 
-      - alert: ForgeNodeLags
+      - alert: ForgeNodeLagging
         expr: >-
           max by (job, peer) (forge_raft_replication_lag_entries) > 5000
           or max by (job, instance) (forge_apply_lag_entries) > 5000
@@ -52,8 +53,8 @@ groups:
         annotations:
           summary: Node {{ $labels.peer }}{{ $labels.instance }} is {{ $value }} log entries behind.
           action: >-
-            Compare its disk (`forge_log_fsync_seconds`), processor and network with those of the others.
-            Until it has caught up, another node must not fail.
+            Compare its disk latency (`forge_log_fsync_seconds`), CPU and network with the other nodes'.
+            Fault tolerance is reduced until it catches up.
 
       - alert: ForgeDiskFull
         expr: >-
@@ -63,10 +64,10 @@ groups:
         for: 15m
         labels: { severity: page }
         annotations:
-          summary: The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left. That is less than 2 GB, or will last less than six hours.
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, which is under 2 GB or will run out within six hours."
           action: >-
-            Free or add space. Below 64 MiB the node takes no more writes.
-            If blobs fill the disk, limit them with `forge project quota`, or keep them in an object store.
+            Free up or add disk space. The node rejects writes below 64 MiB.
+            If blobs are filling the disk, cap them with `forge project quota` or move them to an object store.
 
       - alert: ForgeQueueStuck
         expr: >-
@@ -75,58 +76,58 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value }} shards wait, and no agent computes anything."
+          summary: "{{ $value }} shards are queued and none is running."
           action: >-
-            `forge_queue_shards` says for what they wait, `forge explain JOB` what would help.
-            Mostly no connected agent meets the jobs' requirements: see `forge agents`.
+            `forge_queue_shards` shows the reason, and `forge explain JOB` suggests a fix.
+            Usually no connected agent meets the jobs' requirements; see `forge agents`.
 
-      - alert: ForgeJobsFail
+      - alert: ForgeJobFailureRateHigh
         expr: >-
-          sum by (job) (max by (job, kind, state) (increase(forge_jobs_ended_total{state="failed"}[30m]))) > 5
-          and sum by (job) (max by (job, kind, state) (increase(forge_jobs_ended_total{state="failed"}[30m])))
-          > 0.2 * sum by (job) (max by (job, kind, state) (increase(forge_jobs_ended_total[30m])))
+          sum by (job) (max by (job, kind, state) (increase(forge_jobs_finished_total{state="failed"}[30m]))) > 5
+          and sum by (job) (max by (job, kind, state) (increase(forge_jobs_finished_total{state="failed"}[30m])))
+          > 0.2 * sum by (job) (max by (job, kind, state) (increase(forge_jobs_finished_total[30m])))
         labels: { severity: warn }
         annotations:
-          summary: More than a fifth of the jobs that ended in the last 30 minutes failed.
+          summary: More than 20% of the jobs that finished in the last 30 minutes failed.
           action: >-
-            `forge job list --state failed` shows them, and `forge explain JOB` the reason.
-            If `forge_shards_requeued_total` grows with reason `failed`, look at the agents' logs.
+            List them with `forge job list --state failed` and find the cause with `forge explain JOB`.
+            If `forge_shards_requeued_total` is rising with reason `failed`, check the agents' logs.
 
       - alert: ForgeWrongResults
-        expr: sum by (job) (max by (job, outcome) (increase(forge_checks_total{outcome=~"wrong|disputed"}[1h]))) >= 3
+        expr: sum by (job) (max by (job, outcome) (increase(forge_spot_checks_total{outcome=~"wrong|disputed"}[1h]))) >= 3
         labels: { severity: warn }
         annotations:
-          summary: Agents gave {{ $value | humanize }} wrong or disputed results in the last hour.
+          summary: Agents returned {{ $value | humanize }} wrong or disputed results in the last hour.
           action: >-
-            `forge agents list --standing quarantined` and `--standing removed` show them, with the evidence.
-            If they have the same provider, hardware or version, quarantine the others like them.
+            Review the evidence with `forge agents list --trust-level quarantined` and `--trust-level removed`.
+            If the agents share a provider, hardware or version, quarantine others like them.
 
       - alert: ForgeLedgerUnbalanced
         expr: forge_ledger_imbalance_credits != 0
         labels: { severity: page }
         annotations:
-          summary: The accounts on {{ $labels.instance }} do not sum to zero. This is a bug or a damaged node.
+          summary: The ledger on {{ $labels.instance }} does not sum to zero, which indicates a bug or data corruption.
           action: >-
-            Pay nobody. Export the log with `forge log export`, run `forge log verify` on it, which names the first wrong event,
-            and report it with the version in `forge_build_info`.
+            Suspend payouts. Run `forge log export`, then `forge log verify` on the export to find the first bad event,
+            and report it along with the version from `forge_build_info`.
 
-      - alert: ForgeAgentsVanish
+      - alert: ForgeAgentsDisconnected
         expr: >-
-          max by (job) (sum without (standing, state) (forge_agents{state!="offline"}))
-          < 0.5 * max by (job) (max_over_time(sum without (standing, state) (forge_agents{state!="offline"})[15m:30s]))
+          max by (job) (sum without (trust_level, state) (forge_agents{state!="offline"}))
+          < 0.5 * max by (job) (max_over_time(sum without (trust_level, state) (forge_agents{state!="offline"})[15m:30s]))
         for: 1m
         labels: { severity: warn }
         annotations:
-          summary: Fewer than half of the agents of the last 15 minutes are connected, {{ $value }} now.
+          summary: Only {{ $value }} agents are connected, less than half the peak of the last 15 minutes.
           action: >-
-            Check the network to port 7401/udp of the nodes, and the providers' machines.
-            Agents connect again by themselves. After ten seconds other agents get their shards.
+            Check connectivity to UDP port 7401 on the nodes, and the providers' machines.
+            Agents reconnect automatically, and their shards are reassigned after ten seconds.
 
       - alert: ForgeDiskSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(forge_log_fsync_seconds_bucket[5m]))) > 0.1
         for: 5m
         labels: { severity: warn }
         annotations:
-          summary: One of a hundred writes to the log takes {{ $value | humanizeDuration }} on {{ $labels.instance }}.
+          summary: p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}.
           action: >-
-            Each commit waits for the disks of a majority. Look for other programs on this disk, or move the data folder to an SSD.
+            Every commit waits for an fsync on a majority of nodes. Look for other processes using this disk, or move the data directory to an SSD.

@@ -1,6 +1,7 @@
-//! The keys and addresses of nodes: from the committed state, or from the invitation if there is no state yet.
+//! Resolves node keys and addresses from the committed state, falling back to the seed list until the state has caught
+//! up.
 
-use crate::storage::committed::CommittedWorld;
+use crate::handle::committed::CommittedWorld;
 use forge_event::NodeId;
 use forge_log::Log;
 use forge_network::Directory;
@@ -9,7 +10,7 @@ use forge_projections::cluster::Node;
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock, Weak};
 
-/// A node of the cluster, and how to reach it.
+/// The address and public key of a cluster member.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct SeedNode {
     pub node: NodeId,
@@ -18,7 +19,7 @@ pub struct SeedNode {
 }
 
 impl SeedNode {
-    /// All nodes of the cluster.
+    /// Returns all current members.
     pub fn all(world: &World) -> Vec<SeedNode> {
         let members = world.cluster.members();
         members.map(|(node, n)| SeedNode { node, peers: n.addresses.peers.clone(), public_key: n.public_key }).collect()
@@ -27,11 +28,12 @@ impl SeedNode {
 
 /// Keys and addresses of the cluster's nodes.
 ///
-/// Invariant: a removed node stays known while Raft still counts it as a member, because removing it needs its vote.
+/// Invariant: a removed node still resolves while Raft counts it as a member, because the membership change may need
+/// its vote.
 pub struct NodeDirectory {
     pub committed: Arc<CommittedWorld>,
     pub seeds: Vec<SeedNode>,
-    /// The log that uses these links; empty until it is open.
+    /// Unset until the log has been opened.
     log: OnceLock<Weak<dyn Log>>,
 }
 
@@ -40,12 +42,10 @@ impl NodeDirectory {
         NodeDirectory { committed, seeds, log: OnceLock::new() }
     }
 
-    /// Sets the log that uses these links.
     pub fn set_log(&self, log: &Arc<dyn Log>) {
         let _ = self.log.set(Arc::downgrade(log));
     }
 
-    /// Whether Raft still counts the node as a member.
     fn is_raft_member(&self, node: NodeId) -> bool {
         let log = self.log.get().and_then(Weak::upgrade);
         log.is_some_and(|log| log.status().members.iter().any(|m| m.node == node))
@@ -54,7 +54,7 @@ impl NodeDirectory {
     fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
         let state = self.committed.read(|w| w.cluster.nodes.get(&node).map(|n| (n.removed, known(n))));
         match state {
-            Some((removed, answer)) => (!removed || self.is_raft_member(node)).then_some(answer),
+            Some((removed, response)) => (!removed || self.is_raft_member(node)).then_some(response),
             None => self.seeds.iter().find(|seed| seed.node == node).map(from_seed),
         }
     }
@@ -77,7 +77,7 @@ impl Directory for NodeDirectory {
         let state = state.filter(|(node, removed)| !removed || self.is_raft_member(*node)).map(|(node, _)| node);
         state.or_else(|| {
             let seed = self.seeds.iter().find(|seed| seed.public_key == *public_key)?;
-            // An old invitation does not let in a node that was removed since.
+            // A stale seed list must not readmit a node that has since been removed.
             self.public_key(seed.node).map(|_| seed.node)
         })
     }

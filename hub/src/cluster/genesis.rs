@@ -1,7 +1,7 @@
-//! Creates a cluster, and writes the first turn to its log.
+//! Bootstraps a cluster by writing the first event batch to an empty log.
 
 use crate::clock::Clock;
-use crate::storage::committed::CommittedWorld;
+use crate::handle::committed::CommittedWorld;
 use forge_event::*;
 use forge_log::{Appended, Log, MembershipError};
 use forge_projections::genesis::{Genesis, first_batch};
@@ -9,27 +9,27 @@ use forge_projections::{Adapters, Rejection};
 use std::sync::Arc;
 use std::time::Duration;
 
-const FOUND_WAIT: Duration = Duration::from_secs(10);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cluster was not founded.
+/// An error bootstrapping a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
-    #[error("the log holds turns already: this folder belongs to a cluster")]
+    #[error("the log is not empty: this directory already belongs to a cluster")]
     NotEmpty,
-    #[error("creating the log")]
+    #[error("failed to create the log")]
     Bootstrap(#[from] MembershipError),
-    #[error("the first turn was not committed ({0:?}); remove the folder and start again")]
+    #[error("the genesis batch was not committed ({0:?}); delete the directory and try again")]
     NotCommitted(Appended),
-    #[error("the first turn is not admitted: {0}")]
+    #[error("the genesis batch was rejected: {0}")]
     Refused(Rejection),
-    #[error("the node did not become leader of its own cluster in time")]
+    #[error("timed out waiting for the node to become leader of the new cluster")]
     Deadline,
 }
 
-/// Creates a cluster with only this node, and writes its first turn.
+/// Creates a single-node cluster and commits its genesis batch.
 ///
 /// # Errors
-/// [`FoundError`]; the data folder cannot be used then.
+/// [`FoundError`]. The data directory is unusable afterwards.
 pub async fn found(
     log: &Arc<dyn Log>,
     committed: &CommittedWorld,
@@ -42,10 +42,10 @@ pub async fn found(
     }
     log.bootstrap(genesis.addresses.peers.clone()).await?;
     let mut role = log.role();
-    let leads = tokio::time::timeout(FOUND_WAIT, role.wait_for(|r| r.leads().is_some())).await;
+    let leads = tokio::time::timeout(BOOTSTRAP_TIMEOUT, role.wait_for(|r| r.leads().is_some())).await;
     let term = leads.ok().and_then(Result::ok).map(|r| r.term).ok_or(FoundError::Deadline)?;
     let batch = first_batch(genesis, clock.now(), clock.random(), adapters).map_err(FoundError::Refused)?;
-    match tokio::time::timeout(FOUND_WAIT, log.append(term, codec::encode_batch(&batch))).await {
+    match tokio::time::timeout(BOOTSTRAP_TIMEOUT, log.append(term, codec::encode_batch(&batch))).await {
         Ok(Appended::Committed { .. }) => Ok(()),
         Ok(other) => Err(FoundError::NotCommitted(other)),
         Err(_) => Err(FoundError::Deadline),

@@ -1,4 +1,5 @@
-//! How a new node joins: it sends its one-time token to a node whose key it knows, and gets everything else from there.
+//! The join handshake: a new node presents a one-time token to an existing node and receives its id and the cluster's
+//! configuration.
 
 use crate::cluster::directory::SeedNode;
 use crate::cluster::removal;
@@ -12,44 +13,44 @@ use forge_protocol::token::node_token_digest;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const JOIN_WAIT: Duration = Duration::from_secs(15);
-/// Time for the other side to send its request, and to read the response.
-const FRAME_WAIT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for receiving the request and for sending the response.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The request of a new node. Its public key is the one that its connection proved.
+/// A request to join. The node's public key is taken from the TLS handshake.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct JoinRequest {
     pub secret: Secret,
     pub addresses: Addresses,
 }
 
-/// What a new node needs to start.
+/// Everything a new node needs to start.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct JoinResponse {
     pub node: NodeId,
     pub cluster: Digest,
     pub cluster_name: String,
     pub members: Vec<SeedNode>,
-    /// Certificate and key of the REST CA, as PEM. Sent over this authenticated link only.
+    /// The REST CA's certificate and key, in PEM format. Only ever sent over this authenticated link.
     pub ca_pem: String,
     pub ca_key_pem: String,
 }
 
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinError {
-    #[error("the token was used before; ask for a new one with `forge cluster add`")]
+    #[error("the join token has already been used; create a new one with `forge cluster add`")]
     Spent,
-    #[error("the token is expired or unknown; ask for a new one with `forge cluster add`")]
+    #[error("the join token is unknown or has expired; create a new one with `forge cluster add`")]
     Unknown,
-    #[error("the cluster refused: {0}")]
+    #[error("the cluster rejected the request: {0}")]
     Refused(String),
-    #[error("the cluster has no leader now; try again")]
+    #[error("the cluster has no leader; try again")]
     NoLeader,
-    #[error("the link to the inviting node broke: {0}")]
+    #[error("lost the connection to the cluster: {0}")]
     Link(String),
 }
 
-/// The parts of a response that are not in the replicated state.
+/// The fields of a [`JoinResponse`] that are not part of the replicated state.
 #[derive(Clone, Debug)]
 pub struct JoinSecrets {
     pub cluster_name: String,
@@ -57,34 +58,36 @@ pub struct JoinSecrets {
     pub ca_key_pem: String,
 }
 
-/// Sends a request to join. The token named the public key of the other node.
+/// Sends a join request over `link`, whose peer has been authenticated against the public key in the token.
 ///
 /// # Errors
 /// [`JoinError`].
 pub async fn request(mut link: Link, request: JoinRequest) -> Result<JoinResponse, JoinError> {
     let broken = |e: &dyn std::fmt::Display| JoinError::Link(e.to_string());
     let frame = postcard::to_stdvec(&request).map_err(|e| broken(&e))?;
-    let talk = async {
+    let exchange = async {
         link.send(Bytes::from(frame)).await.map_err(|e| broken(&e))?;
-        link.recv().await.map_err(|e| broken(&e))?.ok_or_else(|| broken(&"closed without an answer"))
+        link.recv().await.map_err(|e| broken(&e))?.ok_or_else(|| broken(&"connection closed before a response arrived"))
     };
-    let frame = tokio::time::timeout(JOIN_WAIT, talk).await.map_err(|_| broken(&"no answer in time"))??;
+    let frame = tokio::time::timeout(JOIN_TIMEOUT, exchange)
+        .await
+        .map_err(|_| broken(&"timed out waiting for a response"))??;
     postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|e| broken(&e))?
 }
 
-/// Serves one link of a new or removed node.
+/// Handles a link from a non-member: either a join request or a removal check.
 pub async fn serve(hub: Hub, secrets: JoinSecrets, incoming: Incoming) {
     let Peer::Unknown(public_key) = incoming.from else { return };
     let mut link = incoming.link;
-    let Ok(Ok(Some(frame))) = tokio::time::timeout(FRAME_WAIT, link.recv()).await else { return };
+    let Ok(Ok(Some(frame))) = tokio::time::timeout(FRAME_TIMEOUT, link.recv()).await else { return };
     if frame == removal::REMOVAL_REQUEST {
-        return removal::answer(&hub, public_key, link).await;
+        return removal::response(&hub, public_key, link).await;
     }
     let Ok(request) = postcard::from_bytes::<JoinRequest>(&frame) else { return };
-    let answer = admit(&hub, secrets, request, public_key).await;
-    if let Ok(frame) = postcard::to_stdvec(&answer) {
-        // The response is delivered even though the link is dropped afterwards.
-        let _ = tokio::time::timeout(FRAME_WAIT, link.send(Bytes::from(frame))).await;
+    let response = admit(&hub, secrets, request, public_key).await;
+    if let Ok(frame) = postcard::to_stdvec(&response) {
+        // The frame is still delivered after the link is dropped.
+        let _ = tokio::time::timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await;
     }
 }
 
@@ -102,7 +105,7 @@ async fn admit(
         CommandError::Rejected(other) => JoinError::Refused(other.to_string()),
         _ => JoinError::NoLeader,
     })?;
-    hub.wait_applied(committed.index, JOIN_WAIT).await;
+    hub.wait_applied(committed.index, JOIN_TIMEOUT).await;
     let (node, members) = hub.read(|w| {
         let members = SeedNode::all(w);
         let node = members.iter().find(|m| m.public_key == public_key).map(|m| m.node);

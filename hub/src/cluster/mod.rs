@@ -1,4 +1,4 @@
-//! Cluster membership and communication between nodes.
+//! Cluster membership and node-to-node communication.
 
 pub(crate) mod directory;
 pub mod genesis;

@@ -1,8 +1,12 @@
-//! Regular housekeeping. The leader updates Raft's members, reports lost nodes, and hands over if its disk is full. Every
-//! node reports archived segments, takes snapshots, and purges log entries that a majority has archived.
+//! Periodic cluster maintenance.
+//!
+//! The leader reconciles Raft membership, reports lost nodes, and steps down if its disk is full. Every node reports
+//! archived segments, takes snapshots, and purges log entries that a quorum has archived.
 
-use crate::cluster::voters;
+use super::peers::Peers;
+use super::voters;
 use crate::handle::Hub;
+use crate::telemetry::metrics::Metrics;
 use forge_event::*;
 use forge_log::{Log, PeerStatus, Status};
 use forge_projections::Command;
@@ -13,45 +17,46 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// After this time without an answer, a node is lost and the grace period of its agents' sessions begins. Units: ms.
+/// A node that is silent for this long is considered lost, which starts the grace period of its agent sessions.
 const NODE_LOST_MS: u64 = 3_000;
-/// A snapshot is taken after this many applied entries.
+/// Number of applied entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50_000;
-/// Free space that the next leader must have, well above the limit for accepting writes. Units: bytes.
+/// Free disk space required of the next leader. Well above the threshold at which writes are rejected.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// Pause before a leader with a full disk tries to hand over again.
-const HAND_OVER_AGAIN: Duration = Duration::from_secs(1);
+/// Retry interval for transferring leadership away from a full disk.
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub async fn run(hub: Hub) {
-    tokio::join!(keep_house(&hub), leave_full_disk(&hub));
+pub async fn run(peers: Peers, metrics: Arc<Metrics>) {
+    tokio::join!(maintain(&peers.hub, &metrics), step_down_when_disk_full(&peers));
 }
 
-/// A leader without disk space hands over to a voter that has some, so that the cluster can still accept writes.
-async fn leave_full_disk(hub: &Hub) {
+/// Transfers leadership to a voter with free disk space, so that the cluster keeps accepting writes.
+async fn step_down_when_disk_full(peers: &Peers) {
+    let hub = &peers.hub;
     let mut degraded = hub.log().storage_degraded();
-    // An error means that the log was stopped.
+    // An error means the log has shut down.
     while degraded.wait_for(|degraded| *degraded).await.is_ok() {
-        let free = |node| hub.peer_statuses().of(node).and_then(|seen| seen.info.disk_free_bytes);
+        let free = |node| peers.statuses().of(node).and_then(|seen| seen.info.disk_free_bytes);
         if hub.is_leader()
             && let Some(next) = voters::successor(&hub.log().status(), |node| free(node) >= Some(FREE_BYTES_MIN))
         {
             match hub.log().transfer(next).await {
-                Ok(()) => warn!(to = %next, "this leader has no disk space to spare: another node takes over"),
-                Err(error) => debug!(to = %next, %error, "leadership was not handed over yet"),
+                Ok(()) => warn!(to = %next, "leader is low on disk space; transferring leadership"),
+                Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
             }
         }
-        tokio::time::sleep(HAND_OVER_AGAIN).await;
+        tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
     }
 }
 
-async fn keep_house(hub: &Hub) {
-    // Events that are applied again after a restart are not counted.
+async fn maintain(hub: &Hub, metrics: &Metrics) {
+    // Events replayed after a restart are not counted.
     let mut counted = hub.read(|w| w.head);
     let mut silent = BTreeMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = hub.log().status();
-        measure(hub, &mut counted);
+        update_metrics(hub, metrics, &mut counted);
         report_segments(hub, &status).await;
         snapshot_and_purge(hub, &status).await;
         if hub.is_leader() {
@@ -64,14 +69,14 @@ async fn keep_house(hub: &Hub) {
     }
 }
 
-fn measure(hub: &Hub, counted: &mut Head) {
+fn update_metrics(hub: &Hub, metrics: &Metrics, counted: &mut Head) {
     let head = hub.read(|w| w.head);
-    hub.metrics().batches.inc_by(head.batches - counted.batches);
-    hub.metrics().events.inc_by(head.events - counted.events);
+    metrics.batches.inc_by(head.batches - counted.batches);
+    metrics.events.inc_by(head.events - counted.events);
     *counted = head;
 }
 
-/// Changes Raft's members to match the state, one change per call. [`voters`] chooses who votes.
+/// Reconciles Raft membership with the state, one change per call. [`voters`] decides which nodes vote.
 async fn update_members(hub: &Hub, status: &Status) {
     let log: &Arc<dyn Log> = hub.log();
     let wanted: BTreeMap<NodeId, String> =
@@ -80,17 +85,17 @@ async fn update_members(hub: &Hub, status: &Status) {
     if !members.contains(&status.node)
         && let Some(next) = voters::successor(status, |node| members.contains(&node))
     {
-        // A removed leader hands over first, so that the cluster needs no election.
+        // A removed leader transfers leadership first, which avoids an election timeout.
         if let Err(error) = log.transfer(next).await {
-            debug!(to = %next, %error, "this node is removed, and leadership was not handed over yet");
+            debug!(to = %next, %error, "removed leader failed to transfer leadership; will retry");
         }
         return;
     }
     for (node, address) in &wanted {
         if !status.members.iter().any(|m| m.node == *node && m.address == *address) {
             match log.add_learner(*node, address.clone()).await {
-                Ok(()) => info!(%node, address, "the log is sent to this node"),
-                Err(error) => debug!(%node, %error, "the log is not sent to this node yet"),
+                Ok(()) => info!(%node, address, "started replicating to node"),
+                Err(error) => debug!(%node, %error, "failed to add learner; will retry"),
             }
             return;
         }
@@ -99,16 +104,16 @@ async fn update_members(hub: &Hub, status: &Status) {
     let next = voters::choose(status, &members);
     if !next.is_empty() && (status.changing || next != now) {
         match log.set_voters(next.clone()).await {
-            Ok(()) => info!(before = %names(&now), now = %names(&next), "the voters changed"),
-            Err(error) => debug!(wanted = %names(&next), %error, "the voters did not change yet"),
+            Ok(()) => info!(before = %names(&now), now = %names(&next), "voters changed"),
+            Err(error) => debug!(wanted = %names(&next), %error, "failed to change voters; will retry"),
         }
         return;
     }
     let gone = status.members.iter().find(|m| !m.voter && !members.contains(&m.node));
     if let Some(gone) = gone {
         match log.remove(gone.node).await {
-            Ok(()) => info!(node = %gone.node, "a removed node left the log"),
-            Err(error) => debug!(node = %gone.node, %error, "a removed node is still a member of the log"),
+            Ok(()) => info!(node = %gone.node, "removed node left the Raft group"),
+            Err(error) => debug!(node = %gone.node, %error, "failed to remove node from the Raft group; will retry"),
         }
     }
 }
@@ -117,26 +122,26 @@ fn names(nodes: &BTreeSet<NodeId>) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// Logs once when a node stops answering, and once when it answers again.
+/// Logs once when a node stops responding and once when it recovers.
 fn log_silent_nodes(status: &Status, silent: &mut BTreeMap<NodeId, (Instant, bool)>) {
     for member in &status.members {
         let (node, address) = (member.node, &member.address);
         let is_silent = is_lost(member, status);
         if is_silent {
             let (since, is_logged) = silent.entry(node).or_insert((Instant::now(), false));
-            // A node that never answered may have joined just now.
+            // A node that has never responded may have only just joined.
             let is_late = member.heard_ms.is_some() || since.elapsed().as_millis() > u128::from(NODE_LOST_MS);
             if is_late && !std::mem::replace(is_logged, true) {
-                warn!(%node, address, voter = member.voter, "a node does not answer");
+                warn!(%node, address, voter = member.voter, "node is unreachable");
             }
         } else if let Some((since, true)) = silent.remove(&node) {
-            info!(%node, seconds = since.elapsed().as_secs(), "the node answers again");
+            info!(%node, seconds = since.elapsed().as_secs(), "node is reachable again");
         }
     }
     silent.retain(|node, _| status.members.iter().any(|m| m.node == *node));
 }
 
-/// Whether a node has been silent for too long, or never answered this leader.
+/// Returns whether a member has been silent for longer than [`NODE_LOST_MS`].
 fn is_lost(member: &PeerStatus, status: &Status) -> bool {
     member.node != status.node && member.silent_ms(&status.role).is_some_and(|ms| ms > NODE_LOST_MS)
 }
@@ -152,7 +157,7 @@ async fn report_lost_nodes(hub: &Hub, status: &Status) {
         if holds_sessions {
             let fact = NodeLost { node, term: status.role.term };
             if let Err(error) = hub.command_as_leader(Command::Fact(fact.into())).await {
-                debug!(%node, ?error, "the loss of a node was not recorded");
+                debug!(%node, ?error, "failed to record lost node");
             }
         }
     }
@@ -170,7 +175,7 @@ async fn report_segments(hub: &Hub, status: &Status) {
     if let Some(segment) = hub.log().segments(upto).first() {
         let fact = SegmentArchived { node, first: segment.first(), last: segment.last(), digest: segment.digest };
         if let Err(error) = hub.command(Command::Fact(fact.into())).await {
-            debug!(?error, "a segment was not reported yet");
+            debug!(?error, "failed to report archived segment; will retry");
         }
     }
 }
@@ -180,11 +185,11 @@ async fn snapshot_and_purge(hub: &Hub, status: &Status) {
     if since >= SNAPSHOT_ENTRIES
         && let Err(error) = hub.log().snapshot().await
     {
-        debug!(%error, "no snapshot was taken");
+        debug!(%error, "failed to take snapshot");
     }
     let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let archived = hub.read(|w| w.cluster.archived_by_majority(&voters));
     if let Err(error) = hub.log().purge(archived).await {
-        debug!(%error, "the log was not purged");
+        debug!(%error, "failed to purge log");
     }
 }

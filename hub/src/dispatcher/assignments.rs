@@ -1,7 +1,8 @@
-//! Assignments: what an agent gets for a lease, and the hub's checks of its result.
+//! Builds the assignment for a lease and validates the result that comes back.
 //!
-//! Unlike other effects, an assignment has no start record: the event `shard.assigned` is its record.
+//! Unlike other effects, an assignment needs no start record: `shard.assigned` serves as one.
 
+use super::Dispatcher;
 use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Operation, UNREADABLE, View};
 use forge_event::*;
@@ -12,10 +13,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Jobs that one session caches; agents seldom work for more at once.
+/// Maximum number of jobs cached per session. An agent rarely works on more at once.
 const JOBS_MAX: usize = 8;
 
-/// The parts of a job that assignments need.
+/// The parts of a job needed to build assignments.
 #[derive(Clone)]
 struct Job {
     submitted: Arc<JobSubmitted>,
@@ -23,41 +24,42 @@ struct Job {
     adapter: &'static dyn Adapter,
 }
 
-/// Cache of the jobs of one session.
+/// A per-session cache of jobs.
 #[derive(Default)]
-pub struct Dispatcher {
+pub struct JobCache {
     jobs: BTreeMap<JobId, Job>,
 }
 
-impl Dispatcher {
-    /// The assignment for a lease; `None` if the job is gone or this node does not know its family.
-    pub fn assign(&mut self, hub: &Hub, lease: LeaseId) -> Option<Assign> {
+impl JobCache {
+    /// Returns the assignment for a lease, or `None` if the job is gone or this node has no adapter for it.
+    pub fn assign(&mut self, dispatcher: &Dispatcher, lease: LeaseId) -> Option<Assign> {
+        let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
         Some(Assign {
             lease: hub.read(|world| world.swap_attempt_number(lease)),
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
-            // The same for work and for checks: those have shorter leases, and the agent must not know what it does.
+            // Spot checks have shorter leases, but the agent must not be able to tell them from regular work.
             deadline: hub.clock().now().after(LEASE_TIME_MAX),
             payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
-            blobs: job.uses_blobs().then(|| blob_access(hub, job, &plan, shard, lease.job)).flatten(),
+            blobs: job.uses_blobs().then(|| blob_access(dispatcher, job, &plan, shard, lease.job)).flatten(),
         })
     }
 
-    /// The checks that read blobs, if the job has any. They are slow, so they run outside the session's task.
+    /// Returns the checks that read blobs, if the job uses any. They are slow, so they run outside the session task.
     pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
         let (job, plan, shard) = self.job(hub, lease)?;
         job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
     }
 
-    /// The family's quick checks of a result; `None` as in [`Dispatcher::assign`].
+    /// Runs the adapter's fast checks on a result. Returns `None` in the same cases as [`JobCache::assign`].
     pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) = self.job(hub, lease)?;
         let bits = job.adapter.check_result(&job.submitted.spec, &plan, shard, result);
         Some(Checks { bits })
     }
 
-    /// The job of a lease, the plan that the lease follows, and the shard's number in that plan.
+    /// Returns a lease's job, the plan it follows, and the shard's index within that plan.
     fn job(&mut self, hub: &Hub, lease: LeaseId) -> Option<(&Job, Cow<'_, [u8]>, ShardIndex)> {
         let known = self.jobs.get(&lease.job).is_some_and(|j| j.stage_of(lease.shard).is_some());
         if !known {
@@ -68,7 +70,7 @@ impl Dispatcher {
             self.jobs.insert(lease.job, job);
         }
         let job = self.jobs.get(&lease.job)?;
-        // Later attempts may continue from a checkpoint, with a plan for the rest of the shard.
+        // A retry may resume from a checkpoint, using a plan that covers only the rest of the shard.
         if lease.attempt > 1
             && let Some(rest) =
                 hub.read(|w| w.remaining_part(lease.job, lease.shard, hub.adapters()).map(|part| part.plan))
@@ -80,17 +82,18 @@ impl Dispatcher {
     }
 }
 
-/// Check bit: the result names a blob that the agent did not upload.
+/// Set when a result references a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
-/// How long URLs stay valid. A lease ends before, even if it is extended.
+/// Lifetime of signed URLs. Longer than any lease, including extensions.
 const URL_TTL: DurationMs = DurationMs(25 * 3_600_000);
-/// Largest blob that a shard may upload. Units: bytes.
+/// Maximum size of a blob uploaded by a shard.
 const SHARD_BLOB_BYTES_MAX: u64 = 4 << 30;
 
-/// The signed URLs for one attempt.
-fn blob_access(hub: &Hub, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) -> Option<BlobAccess> {
+/// Returns the signed URLs for one attempt.
+fn blob_access(dispatcher: &Dispatcher, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) -> Option<BlobAccess> {
+    let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
-    let rest = hub.rest_access()?;
+    let rest = rest.as_ref()?;
     let scheme = if rest.ca_pem.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
     let own = hub.node();
@@ -114,18 +117,18 @@ fn blob_access(hub: &Hub, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) 
         node: own,
     };
     let read = known.into_iter().map(|(digest, bytes)| {
-        let query = hub.sign_blob(&grant(Operation::Get, bytes), &digest);
+        let query = blobs.sign(&grant(Operation::Get, bytes), &digest);
         BlobGrant { digest, bytes, query }
     });
     Some(BlobAccess {
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
         ca: rest.ca_pem.clone(),
         read: read.collect(),
-        write_query: hub.sign_blob(&grant(Operation::Keep, SHARD_BLOB_BYTES_MAX), &Digest::default()),
+        write_query: blobs.sign(&grant(Operation::Keep, SHARD_BLOB_BYTES_MAX), &Digest::default()),
     })
 }
 
-/// The checks of one result that read blobs.
+/// The checks on a result that need to read blobs.
 pub struct BlobChecks {
     job: Job,
     id: JobId,
@@ -134,7 +137,8 @@ pub struct BlobChecks {
 }
 
 impl BlobChecks {
-    /// The checks for a checkpoint, whose cells are shard 0 of `plan`. `None` if the job has no blobs or is gone.
+    /// Returns the checks for a checkpoint, whose cells form shard 0 of `plan`, or `None` if the job is gone or uses no
+    /// blobs.
     pub fn for_checkpoint(hub: &Hub, id: JobId, plan: Vec<u8>) -> Option<BlobChecks> {
         let job = Job::read(hub, id).filter(Job::uses_blobs)?;
         Some(BlobChecks { job, id, plan: plan.into(), shard: 0 })
@@ -143,13 +147,19 @@ impl BlobChecks {
     /// Runs the checks and adds their bits to `checks`.
     ///
     /// # Errors
-    /// The code of an error that says nothing about the result.
-    pub async fn run(self, hub: Hub, result: Vec<u8>, checks: Checks) -> Result<(Vec<u8>, Checks), &'static str> {
+    /// An error code if the checks could not run. This says nothing about whether the result is correct.
+    pub async fn run(
+        self,
+        dispatcher: Arc<Dispatcher>,
+        result: Vec<u8>,
+        checks: Checks,
+    ) -> Result<(Vec<u8>, Checks), &'static str> {
+        let hub = &dispatcher.hub;
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
         let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
         let kept = || hub.read(|w| named.iter().all(|digest| w.projects.blobs.is_kept(project, digest, id)));
-        // The agent may have uploaded them to another node: wait until this node knows of them.
+        // The agent may have uploaded them through another node, so catch up first.
         if !kept() && hub.barrier().await.is_err() {
             return Err(UNREADABLE);
         }
@@ -158,14 +168,14 @@ impl BlobChecks {
         }
         let runtime = tokio::runtime::Handle::current();
         let work = move || {
-            let view = View { hub: &hub, runtime, job: None };
+            let view = View { store: &dispatcher.blobs, runtime, job: None };
             let bits = job.adapter.check_blobs(&spec.spec, &plan, shard, &result, &view);
             bits.map(|bits| (result, Checks { bits: checks.bits | bits }))
         };
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(checked)) => Ok(checked),
             Ok(Err(fault)) => {
-                tracing::warn!(%id, shard, code = fault.code, detail = fault.detail, "a result could not be checked");
+                tracing::warn!(%id, shard, code = fault.code, detail = fault.detail, "failed to validate result");
                 Err(fault.code)
             }
             Err(_) => Err("check-panicked"),
@@ -183,7 +193,7 @@ impl Job {
         })
     }
 
-    /// Jobs without inputs fit completely into payloads and results.
+    /// Returns `false` for jobs without inputs, whose payloads and results are entirely inline.
     fn uses_blobs(&self) -> bool {
         !self.submitted.inputs.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Enrolment: an agent exchanges a one-time token for an agent id, or replaces its key.
+//! Enrolment: an agent exchanges a one-time token for an agent id, or rotates its key.
 
 use super::listener::close;
 use crate::handle::Hub;
@@ -11,24 +11,24 @@ use forge_protocol::{AgentToHub, CloseCode, EnrolRejection, Enrolled, HubToAgent
 use quinn::Connection;
 use std::time::Duration;
 
-/// Time for the agent to send its token, and to read the answer.
-const EXCHANGE_WAIT: Duration = Duration::from_secs(10);
+/// Timeout for receiving the request and for sending the response.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves one enrolment. `key` is the public key that the client proved in the TLS handshake.
+/// Handles one enrolment connection. `key` is the client's public key from the TLS handshake.
 pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
-    let code = match tokio::time::timeout(EXCHANGE_WAIT, read_request(connection)).await {
+    let code = match tokio::time::timeout(EXCHANGE_TIMEOUT, read_request(connection)).await {
         Ok(Some((request, mut send))) => {
-            let answer = match request {
+            let response = match request {
                 Request::Enrol(secret) => enrol(hub, &secret, key).await,
                 Request::ReplaceKey(agent, signature) => replace_key(hub, agent, key, signature).await,
             };
             let sending = async {
-                send.write_all(&frame::encode(&answer)).await.ok()?;
+                send.write_all(&frame::encode(&response)).await.ok()?;
                 send.finish().ok()?;
                 connection.closed().await;
                 Some(())
             };
-            let _ = tokio::time::timeout(EXCHANGE_WAIT, sending).await;
+            let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, sending).await;
             CloseCode::Done
         }
         _ => CloseCode::Protocol,
@@ -63,13 +63,13 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
     if !is_known() && signer().is_none() && hub.barrier_for_unknown_key().await.is_err() {
         return HubToAgent::EnrolRejected(EnrolRejection::Unavailable);
     }
-    // An agent that did not receive the answer asks again.
+    // The agent is retrying because it missed the response.
     if is_known() {
-        let answer = enrolled_before(hub, &public_key).await;
-        return answer.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
+        let response = enrolled_before(hub, &public_key).await;
+        return response.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
     }
     let Some(replaces) = signer() else { return HubToAgent::EnrolRejected(EnrolRejection::NotSigned) };
-    let refusal =
+    let rejection =
         match hub.command(Command::Fact(AgentKeyReplaced { agent, replaces, public_key, signature }.into())).await {
             Ok(committed) => match enrolled(hub, agent, committed.index).await {
                 Some(enrolled) => return HubToAgent::Enrolled(enrolled),
@@ -80,13 +80,13 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
             Err(CommandError::Rejected(_)) => EnrolRejection::KeyInUse,
             Err(_) => EnrolRejection::Unavailable,
         };
-    HubToAgent::EnrolRejected(refusal)
+    HubToAgent::EnrolRejected(rejection)
 }
 
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let token = agent_token_digest(secret);
     let is_known = || hub.read(|w| w.projects.enrolment_tokens.contains(&token));
-    // Unknown tokens are rejected here, before they take the sequencer's time.
+    // Reject unknown tokens here, so that they never reach the sequencer.
     if !is_known() {
         match hub.barrier_for_unknown_key().await {
             Err(_) => return HubToAgent::EnrolRejected(EnrolRejection::Unavailable),
@@ -95,24 +95,24 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
         }
     }
     let command = Command::Enrol { token, public_key };
-    let refusal = match hub.command(command).await {
+    let rejection = match hub.command(command).await {
         Ok(committed) => match enrolled(hub, AgentId::from_event(committed.index), committed.index).await {
             Some(enrolled) => return HubToAgent::Enrolled(enrolled),
             None => EnrolRejection::Unavailable,
         },
-        // An agent that did not receive the answer asks again with the same key and gets the same answer.
+        // An agent that missed the response retries with the same key and gets the same response.
         Err(CommandError::Rejected(Rejection::EnrolmentSpent)) => match enrolled_before(hub, &public_key).await {
             Some(enrolled) => return HubToAgent::Enrolled(enrolled),
             None => EnrolRejection::Spent,
         },
         Err(CommandError::Rejected(Rejection::TokenUnknown)) => EnrolRejection::Unknown,
         Err(CommandError::Rejected(rejection)) => {
-            tracing::warn!(%rejection, "an enrolment was rejected");
+            tracing::warn!(%rejection, "enrolment rejected");
             EnrolRejection::KeyInUse
         }
         Err(_) => EnrolRejection::Unavailable,
     };
-    HubToAgent::EnrolRejected(refusal)
+    HubToAgent::EnrolRejected(rejection)
 }
 
 async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
@@ -122,7 +122,7 @@ async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
 }
 
 async fn enrolled(hub: &Hub, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
-    hub.wait_applied(index, EXCHANGE_WAIT).await;
+    hub.wait_applied(index, EXCHANGE_TIMEOUT).await;
     hub.read(|w| {
         let provider = w.agents.agents.get(&agent)?.provider;
         Some(Enrolled { agent, provider, cluster: w.genesis, hubs: super::hubs(w) })

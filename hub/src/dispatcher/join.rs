@@ -1,4 +1,4 @@
-//! Turns a connection into a session: `Hello`, the event `agent.joined`, `Welcome`.
+//! The session handshake: receive `Hello`, commit `agent.joined`, send `Welcome`.
 
 use super::resume::lease_states;
 use super::router::{Registration, Sessions};
@@ -12,12 +12,12 @@ use forge_protocol::limits::PRESENTED_MAX;
 use forge_protocol::{AgentToHub, CloseCode, Hello, HubToAgent, PROTOCOL_VERSION, Welcome, frame};
 use std::time::Duration;
 
-/// Time for the agent to send `Hello`, and to read `Welcome`.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// Time for this node to apply the event that the leader committed.
-const FOLD_WAIT: Duration = Duration::from_secs(5);
+/// Timeout for receiving `Hello` and for sending `Welcome`.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for this node to apply the committed `agent.joined` event.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A session that the log knows.
+/// A session that has been recorded in the log.
 pub(super) struct Joined<C: Connection> {
     pub agent: AgentId,
     pub epoch: Epoch,
@@ -30,7 +30,7 @@ pub(super) struct Joined<C: Connection> {
     pub position: u64,
 }
 
-/// Starts a session on a connection whose client proved `key`.
+/// Starts a session on a connection authenticated as `key`.
 ///
 /// # Errors
 /// The code to close the connection with.
@@ -53,7 +53,7 @@ pub(super) async fn join<C: Connection>(
         }
     };
     let (mut send, control, hello) =
-        tokio::time::timeout(HELLO_WAIT, hello).await.unwrap_or(Err(CloseCode::Protocol))?;
+        tokio::time::timeout(HELLO_TIMEOUT, hello).await.unwrap_or(Err(CloseCode::Protocol))?;
     let fits = hello.protocol == PROTOCOL_VERSION
         && hello.agent == agent
         && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
@@ -64,35 +64,34 @@ pub(super) async fn join<C: Connection>(
     let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities }).await;
     let index = match committed {
         Ok(committed) => committed.index,
-        // The agent was removed, and this node does not know it yet.
+        // The agent has been removed, but this node has not applied that yet.
         Err(CommandError::Rejected(Rejection::AgentUnknown)) => return Err(CloseCode::Removed),
         Err(CommandError::Rejected(Rejection::Invalid(_))) => return Err(CloseCode::Protocol),
-        // The event may still be committed; then the agent's next `agent.joined` ends that session.
+        // The event may still be committed. If so, the agent's next `agent.joined` supersedes that session.
         Err(_) => return Err(CloseCode::Unavailable),
     };
-    if !hub.wait_applied(index, FOLD_WAIT).await {
+    if !hub.wait_applied(index, APPLY_TIMEOUT).await {
         return Err(CloseCode::Unavailable);
     }
-    // Register first, so that no event after the state that is read below is missed.
+    // Register before reading the state, so that no later event is missed.
     let registered = sessions.register(agent, index, connection.clone());
     let welcome = welcome(hub, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
     let (epoch, position) = (welcome.epoch, welcome.position);
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
-    match tokio::time::timeout(HELLO_WAIT, send.write_all(&bytes)).await {
-        Ok(Ok(())) => Ok(Joined { agent, epoch, index, control, send, registered, position }),
-        // The session is in the log even if the agent did not get the answer, so it must be ended there.
-        _ => Ok(Joined { agent, epoch, index, control, send, registered, position }),
-    }
+    // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
+    let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
+    Ok(Joined { agent, epoch, index, control, send, registered, position })
 }
 
-/// Removes control characters from the agent's own texts, because others see them in their terminals.
+/// Strips control characters from agent-supplied strings, which end up in users' terminals.
 fn capabilities(mut reported: Capabilities) -> Capabilities {
     let texts = [&mut reported.cpu_class, &mut reported.region]
         .into_iter()
         .chain(&mut reported.gpu)
         .chain(&mut reported.software);
     texts.for_each(|text| *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " "));
-    // Videos are compared among agents with the same build of ffmpeg. Nobody could check an agent that names none.
+    // Video results are only compared between agents with the same ffmpeg build, so an agent that reports no build
+    // could never be spot-checked.
     if !reported.software.iter().any(|name| name.starts_with("ffmpeg/")) {
         reported.software.retain(|name| name != "ffmpeg");
     }
@@ -101,17 +100,17 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
     reported
 }
 
-/// The agent with this key. Asks the leader before it reports an unknown key, as this node may be behind.
+/// Looks up the agent with this key. This node may be lagging, so it catches up before reporting the key as unknown.
 pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, CloseCode> {
-    let look = || hub.read(|w| super::agent_of(w, key));
-    if let Some(agent) = look() {
+    let lookup = || hub.read(|w| super::agent_of(w, key));
+    if let Some(agent) = lookup() {
         return Ok(agent);
     }
     hub.barrier_for_unknown_key().await.map_err(|_| CloseCode::Unavailable)?;
-    look().ok_or(CloseCode::Unknown)
+    lookup().ok_or(CloseCode::Unknown)
 }
 
-/// `None` if a later session of the same agent took over.
+/// Returns `None` if a newer session of the same agent has superseded this one.
 fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
     hub.read(|world| {
         let known = world.agents.agents.get(&agent)?;
@@ -132,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ffmpeg_counts_only_with_its_build() {
+    fn ffmpeg_is_ignored_without_a_build_id() {
         let software = |names: &[&str]| {
             let software = names.iter().map(|name| name.to_string()).collect();
             capabilities(Capabilities { software, ..Capabilities::default() }).software

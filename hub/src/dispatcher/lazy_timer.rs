@@ -1,17 +1,15 @@
-//! A timer that allocates memory only while a session uses it.
+//! A timer that is allocated on first use, to keep idle sessions small.
 
 use std::pin::Pin;
 use tokio::time::{Instant, Sleep};
 
-/// A timer that exists only while it is needed.
 #[derive(Default)]
 pub(super) struct LazyTimer(Option<Pin<Box<Sleep>>>);
 
 impl LazyTimer {
-    /// Waits until `at`, or less; pending forever if `at` is `None`. Callers must check the time themselves. Cancel
-    /// safe.
+    /// Waits until `at`, or forever if `at` is `None`. May wake early, so callers must check the time. Cancel safe.
     ///
-    /// Moving `at` later does not reset the timer, because that would cost more for every shard than one early wake-up.
+    /// Postponing `at` does not reset the timer: one early wake-up is cheaper than a reset for every shard.
     pub async fn wait_until(&mut self, at: Option<Instant>) {
         let Some(at) = at else { return std::future::pending().await };
         let sleep = self.0.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
@@ -21,7 +19,7 @@ impl LazyTimer {
         sleep.await;
     }
 
-    /// Drops the timer.
+    /// Frees the timer.
     pub fn clear(&mut self) {
         self.0 = None;
     }
@@ -34,7 +32,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]
-    async fn a_timer_set_later_wakes_early_and_then_on_time() {
+    async fn postponed_timer_wakes_early_then_on_time() {
         let start = Instant::now();
         let mut timer = LazyTimer::default();
         let [first, then] = [1, 3].map(|s| start + Duration::from_secs(s));
@@ -46,7 +44,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_timer_set_earlier_wakes_on_time() {
+    async fn advanced_timer_wakes_on_time() {
         let start = Instant::now();
         let mut timer = LazyTimer::default();
         let [later, sooner] = [3, 1].map(|s| start + Duration::from_secs(s));

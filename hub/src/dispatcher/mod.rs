@@ -1,5 +1,7 @@
-//! Agents: the QUIC listener, one session per connection, and the distribution of events to sessions. The rules of a
-//! session are in `forge_protocol::HubSession`; this module moves bytes and events.
+//! The dispatcher: sends leased shards to agents over QUIC and collects their results.
+//!
+//! The session protocol is a pure state machine, `forge_protocol::HubSession`. This module connects it to streams and
+//! to the log.
 
 mod assignments;
 mod checkpoint;
@@ -21,48 +23,64 @@ pub use router::{SessionEvent, Sessions};
 pub use session::serve as serve_session;
 
 use crate::handle::Hub;
-use crate::node::core::run_until;
+use crate::storage::blobs::BlobStore;
+use crate::telemetry::metrics::Metrics;
 use forge_event::AgentId;
 use forge_projections::World;
 use forge_protocol::HubAddress;
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
-use std::io;
-use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Listens for agents on `listen` until `stop`, as one of `tasks`; gives the bound address.
-///
-/// # Errors
-/// If the address cannot be bound.
-pub fn serve(hub: Hub, listen: SocketAddr, stop: CancellationToken, tasks: &mut JoinSet<()>) -> io::Result<SocketAddr> {
-    let listener = AgentListener::bind(hub.identity(), listen)?;
-    let address = listener.address();
-    tasks.spawn(listener.run(hub, stop));
-    Ok(address)
+/// How agents connect to the REST API to transfer blobs. The same on every node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestAccess {
+    /// The cluster's CA certificate, or `None` if TLS is disabled.
+    pub ca_pem: Option<String>,
 }
 
-/// Starts the work that all sessions of a node need.
-pub fn support_sessions(hub: &Hub, sessions: &Sessions, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
-    let (hub, sessions) = (hub.clone(), sessions.clone());
-    let work = async move {
-        tokio::join!(
-            router::route(&hub, &sessions),
-            observe::run(&hub, &sessions),
-            stale_sessions::run(&hub, &sessions)
-        );
-    };
-    tasks.spawn(run_until(stop.clone(), work));
+/// State shared by all agent sessions on a node.
+pub struct Dispatcher {
+    hub: Hub,
+    blobs: BlobStore,
+    metrics: Arc<Metrics>,
+    /// `None` on simulated nodes, which do not serve REST.
+    rest: Option<RestAccess>,
+    sessions: Sessions,
 }
 
-/// Addresses and keys under which agents reach the nodes.
+impl Dispatcher {
+    pub fn new(hub: Hub, blobs: BlobStore, metrics: Arc<Metrics>, rest: Option<RestAccess>) -> Arc<Dispatcher> {
+        Arc::new(Dispatcher { hub, blobs, metrics, rest, sessions: Sessions::default() })
+    }
+
+    pub fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    /// Spawns event routing, load reporting and stale session cleanup. They run until `stop` is cancelled.
+    pub fn spawn_background_tasks(&self, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+        let (hub, sessions, stop) = (self.hub.clone(), self.sessions.clone(), stop.clone());
+        tasks.spawn(async move {
+            let work = futures::future::join3(
+                router::route(&hub, &sessions),
+                observe::run(&hub, &sessions),
+                stale_sessions::run(&hub, &sessions),
+            );
+            stop.run_until_cancelled(work).await;
+        });
+    }
+}
+
+/// Returns the address and public key of each node that agents can connect to.
 pub fn hubs(world: &World) -> Vec<HubAddress> {
     let known = world.cluster.members().filter(|(_, n)| !n.addresses.agents.is_empty());
     let hubs = known.map(|(_, n)| HubAddress { address: n.addresses.agents.clone(), public_key: n.public_key });
     hubs.take(HUB_ADDRESSES_MAX).collect()
 }
 
-/// The agent with this public key.
+/// Looks up an agent by its public key.
 fn agent_of(world: &World, key: &[u8; 32]) -> Option<AgentId> {
     world.agents.by_key.get(key).copied()
 }

@@ -1,4 +1,4 @@
-//! Reports the latency and load of agents to the log when they changed noticeably.
+//! Records significant changes in agent latency and load in the log.
 
 use super::router::Sessions;
 use crate::handle::Hub;
@@ -7,11 +7,11 @@ use forge_projections::Command;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Agents in one event.
+/// Maximum number of agents per event.
 const AGENTS_MAX: usize = 512;
-/// Load is rounded to this step. Units: permille.
+/// Load is rounded to a multiple of this, in permille.
 const LOAD_STEP: u32 = 250;
-/// Smaller latencies are treated as equal. Units: microseconds.
+/// Latencies below this are treated as equal.
 const LATENCY_FLOOR_US: u32 = 1024;
 
 /// Latency (a power of two, in microseconds), load (rounded to steps).
@@ -23,15 +23,15 @@ pub(super) fn quantise(rtt: Duration, load_permille: u32) -> Load {
     (1 << latency.ilog2(), load as u16)
 }
 
-/// Whether the change is worth an event. Latency must change by more than one step, so that a value between
-/// two steps causes no events.
+/// Returns whether a change is worth an event. A value must move by more than one step, so that jitter around a step
+/// boundary produces no events.
 pub(super) fn differs(last: Option<Load>, seen: Load) -> bool {
     let Some(last) = last else { return true };
     let steps = |a: u32, b: u32| a.max(1).ilog2().abs_diff(b.max(1).ilog2());
     steps(last.0, seen.0) > 1 || last.1.abs_diff(seen.1) > LOAD_STEP as u16
 }
 
-/// Reports changes every few seconds.
+/// Periodically records the loads that have changed.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -41,7 +41,7 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
             if !agents.is_empty() {
                 let fact = AgentsObserved { node: hub.node(), agents: agents.clone() };
                 if let Err(error) = hub.command(Command::Fact(fact.into())).await {
-                    tracing::debug!(?error, "the load of agents was not recorded; it is tried again");
+                    tracing::debug!(?error, "failed to record agent load; will retry");
                     break;
                 }
                 sessions.loads_recorded(&agents);
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_between_two_steps_causes_no_events() {
+    fn jitter_around_a_step_boundary_produces_no_events() {
         let seen = |us| quantise(Duration::from_micros(us), 0);
         assert!(differs(None, seen(10)));
         assert!(!differs(Some(seen(10)), seen(900)));

@@ -1,4 +1,4 @@
-//! What the state says about the leases of a session: those that a reconnecting agent lists, and those that are live.
+//! Reconciles a session's leases with the committed state.
 
 use forge_event::*;
 use forge_projections::World;
@@ -6,10 +6,10 @@ use forge_projections::agents::Agent;
 use forge_protocol::{CloseCode, EndReason, Hello, LeaseState};
 use std::collections::BTreeMap;
 
-/// The outcome of everything in `hello`, in its order.
+/// Returns the state of each lease listed in `hello`, in the same order.
 ///
-/// Call this after the session's own `agent.joined` is applied. From then on results of earlier sessions are refused, so
-/// the answer stays true.
+/// Call this only after the session's own `agent.joined` has been applied. From then on, results from earlier sessions
+/// are rejected, so the returned states cannot go stale.
 pub fn lease_states(world: &World, agent: AgentId, known: &Agent, hello: &Hello) -> Vec<(LeaseId, LeaseState)> {
     let unsealed =
         world.aggregator.unsealed.of(agent).filter(|(position, _)| *position > hello.position.min(known.position));
@@ -40,10 +40,10 @@ fn end_reason(world: &World, lease: LeaseId) -> EndReason {
     }
 }
 
-/// The live leases of an agent, and the index of the last event that this state includes.
+/// Returns the index of the last applied event and the agent's live leases as of that event.
 ///
 /// # Errors
-/// The close code, if the session that `joined` on `node` is no longer the agent's current one.
+/// The close code to use if the session that `joined` on `node` is no longer the agent's current one.
 pub(super) fn live_leases(
     world: &World,
     (agent, epoch): (AgentId, Epoch),

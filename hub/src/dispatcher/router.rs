@@ -1,4 +1,4 @@
-//! Distributes committed events to the agent sessions of this node.
+//! Routes committed events to this node's agent sessions.
 
 use crate::handle::Hub;
 use forge_event::*;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};
 
-/// Events that may wait for a session. If there are more, the session reads the whole state instead.
+/// Capacity of a session's event queue. On overflow, the session resynchronises from the state.
 const EVENTS_MAX: usize = 64;
 
 /// An event for one session.
@@ -34,39 +34,39 @@ pub enum SessionEvent {
         shards: Runs,
         reason: CancelReason,
     },
-    /// Read the state: events were dropped, or the session may have ended.
+    /// Resynchronise from the state: events were dropped, or the session may have been closed.
     Resync,
-    /// The addresses of the hub nodes changed.
+    /// The set of node addresses changed.
     HubsChanged,
 }
 
-/// The part of a session that the listener's tasks can reach.
+/// Session state shared with the dispatcher's background tasks.
 #[derive(Debug, Default)]
 struct Shared {
-    /// Events were dropped because too many waited: the session must read the state.
+    /// Set when the queue overflowed and the session must resynchronise.
     has_missed: AtomicBool,
     load_permille: AtomicU32,
 }
 
 struct Entry {
-    /// The session's `agent.joined`.
+    /// Index of the session's `agent.joined` event.
     joined: EventIndex,
-    /// Not a tokio channel: those allocate room for 32 events at once, which is much for thousands of idle sessions.
+    /// Not a Tokio channel: those allocate 32 slots up front, which adds up over thousands of idle sessions.
     events: mpsc::Sender<SessionEvent>,
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
-    /// The values that were recorded last.
+    /// The values most recently recorded in the log.
     observed: Option<(u32, u16)>,
 }
 
-/// The connected agents of this node.
+/// The registry of agents connected to this node.
 #[derive(Clone, Default)]
 pub struct Sessions(Arc<Registry>);
 
 #[derive(Default)]
 struct Registry {
     table: Mutex<Table>,
-    /// Signals that a session registered.
+    /// Notified when a session registers.
     arrived: Notify,
 }
 
@@ -75,12 +75,12 @@ struct Table {
     entries: BTreeMap<AgentId, Entry>,
 }
 
-/// A session's entry in the registry; removed when this is dropped.
+/// A session's entry in the registry. Dropping it deregisters the session.
 pub(super) struct Registration {
     sessions: Sessions,
     agent: AgentId,
     joined: EventIndex,
-    /// Ends when a later session of the same agent registers.
+    /// Closed when a newer session of the same agent registers.
     events: mpsc::Receiver<SessionEvent>,
     shared: Arc<Shared>,
 }
@@ -93,9 +93,9 @@ impl std::fmt::Debug for Sessions {
 
 impl Entry {
     fn notify(&mut self, event: SessionEvent) {
-        if self.events.try_send(event).is_err_and(|refused| refused.is_full()) {
+        if self.events.try_send(event).is_err_and(|rejected| rejected.is_full()) {
             self.shared.has_missed.store(true, Ordering::Release);
-            // Only an event wakes the session. If it has taken all others meanwhile, there is room for this one.
+            // Only an event wakes the session. If it has drained its queue in the meantime, this one will fit.
             let _ = self.events.try_send(SessionEvent::Resync);
         }
     }
@@ -110,13 +110,13 @@ impl Sessions {
         self.lock().entries.len()
     }
 
-    /// All agents with a session here.
+    /// Returns the agents connected to this node.
     pub(super) fn agents(&self) -> BTreeSet<AgentId> {
         self.lock().entries.keys().copied().collect()
     }
 
-    /// Registers the session that `joined` began, and ends the events of an earlier one. If a later one is here already, this one
-    /// gets no events.
+    /// Registers the session started by event `joined` and closes the queue of any earlier one. If a newer session is
+    /// already registered, this one receives no events.
     pub(super) fn register<C: Connection>(&self, agent: AgentId, joined: EventIndex, connection: C) -> Registration {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
@@ -131,7 +131,7 @@ impl Sessions {
         Registration { sessions: self.clone(), agent, joined, events, shared }
     }
 
-    /// Puts an event into the queue of the agent's session, if it has one here.
+    /// Queues an event for the agent's session, if it is connected to this node.
     pub fn notify(&self, agent: AgentId, event: impl FnOnce() -> SessionEvent) {
         if let Some(entry) = self.lock().entries.get_mut(&agent) {
             entry.notify(event());
@@ -142,7 +142,7 @@ impl Sessions {
         self.lock().entries.values_mut().for_each(|entry| entry.notify(event()));
     }
 
-    /// Loads that changed noticeably since they were last recorded, of at most `count_max` agents.
+    /// Returns up to `count_max` observations that differ significantly from the last recorded ones.
     pub(super) fn changed_loads(&self, count_max: usize) -> Vec<Observation> {
         let table = self.lock();
         let moved = table.entries.iter().filter_map(|(agent, entry)| {
@@ -154,7 +154,7 @@ impl Sessions {
         moved.take(count_max).collect()
     }
 
-    /// Notes that these loads are in the log.
+    /// Marks these observations as recorded in the log.
     pub(super) fn loads_recorded(&self, observations: &[Observation]) {
         let mut table = self.lock();
         for Observation { agent, latency_us, load_permille } in observations {
@@ -166,7 +166,7 @@ impl Sessions {
 }
 
 impl Registration {
-    /// The session's next event; pending forever once it is deregistered.
+    /// Returns the session's next event. Never resolves once the session is deregistered.
     pub(super) async fn next(registered: &mut Option<Registration>) -> Option<SessionEvent> {
         match registered {
             Some(registered) => registered.events.next().await,
@@ -179,7 +179,7 @@ impl Registration {
         self.shared.load_permille.store(load_permille.into(), Ordering::Relaxed);
     }
 
-    /// Whether events were dropped since the last call.
+    /// Returns whether events have been dropped since the last call.
     pub(super) fn take_missed(&self) -> bool {
         self.shared.has_missed.swap(false, Ordering::AcqRel)
     }
@@ -194,25 +194,25 @@ impl Drop for Registration {
     }
 }
 
-/// Distributes committed turns. While no agent is connected it does not subscribe, so turns wake no thread here.
+/// Routes committed batches. Stays unsubscribed while no agent is connected, to avoid needless wake-ups.
 pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     loop {
         sessions.0.arrived.notified().await;
         let batches = hub.subscribe();
-        // Earlier events are part of the state that the sessions read now.
+        // Sessions pick up anything committed before the subscription from the state.
         sessions.notify_all(|| SessionEvent::Resync);
         route_while_any(hub, sessions, batches).await;
     }
 }
 
-/// Distributes turns until no session is left, or the log ends.
+/// Routes batches until no sessions remain or the log shuts down.
 async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast::Receiver<Arc<CommittedBatch>>) {
     let mut seen: Option<u64> = None;
     while sessions.count() > 0 {
         match batches.recv().await {
             Ok(batch) => {
                 let expected = batch.batch.expected.batches;
-                // Turns are missing if the state was installed from a snapshot.
+                // Installing a snapshot leaves a gap in the batches.
                 if seen.is_some_and(|last| last != expected) {
                     sessions.notify_all(|| SessionEvent::Resync);
                 }
@@ -270,7 +270,7 @@ mod tests {
     use futures::FutureExt;
 
     #[test]
-    fn a_session_learns_that_events_were_dropped() {
+    fn queue_overflow_is_reported_to_the_session() {
         let (sender, mut events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
         let (rtt, observed) = (Box::new(Duration::default), None);
@@ -280,8 +280,8 @@ mod tests {
             shared.has_missed.swap(false, Ordering::AcqRel)
         };
         assert!(!missed_after(EVENTS_MAX));
-        assert!(missed_after(2), "the channel holds one more for its sender");
+        assert!(missed_after(2), "the channel has one extra slot per sender");
         while events.next().now_or_never().is_some() {}
-        assert!(!missed_after(1), "there is room again");
+        assert!(!missed_after(1), "the queue has been drained");
     }
 }

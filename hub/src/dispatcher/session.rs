@@ -1,14 +1,14 @@
-//! One agent session: a task that connects `HubSession` to QUIC streams, the leader and the state.
+//! The task that runs one agent session, connecting `HubSession` to QUIC streams, the leader and the state.
 
 mod attempts;
 
+use super::assignments::JobCache;
 use super::join::{Joined, join};
 use super::lazy_timer::LazyTimer;
 use super::listener::{close, close_session};
-use super::router::{Registration, SessionEvent, Sessions};
+use super::router::{Registration, SessionEvent};
 use super::streams::{ControlError, ControlReader, StreamResult};
-use super::{checkpoint, resume, submit};
-use crate::dispatcher::assignments::Dispatcher;
+use super::{Dispatcher, checkpoint, resume, submit};
 use crate::handle::Hub;
 use attempts::Stream;
 use forge_event::*;
@@ -19,17 +19,19 @@ use forge_protocol::{
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The agent must accept a control frame within this time, or the connection is closed.
-const CONTROL_WAIT: Duration = Duration::from_secs(10);
+/// The connection is closed if the agent does not accept a control frame within this time.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves a connection whose client proved `key`, until the session has ended in the log.
-pub async fn serve<C: Connection>(hub: Hub, sessions: Sessions, connection: C, key: [u8; 32], stop: CancellationToken) {
-    // Boxed, so that the idle session does not keep the memory that joining needed.
-    let joining = Box::pin(join(&hub, &sessions, &connection, &key));
+/// Serves a connection authenticated as `key` until its session is closed in the log.
+pub async fn serve<C: Connection>(dispatcher: Arc<Dispatcher>, connection: C, key: [u8; 32], stop: CancellationToken) {
+    let Dispatcher { hub, sessions, metrics, .. } = &*dispatcher;
+    // Boxed so that an idle session does not hold on to the handshake's memory.
+    let joining = Box::pin(join(hub, sessions, &connection, &key));
     let joined = tokio::select! {
         biased;
         () = stop.cancelled() => Err(CloseCode::GoingAway),
@@ -37,26 +39,27 @@ pub async fn serve<C: Connection>(hub: Hub, sessions: Sessions, connection: C, k
     };
     match joined {
         Ok(joined) => {
-            hub.metrics().sessions.inc();
-            tracing::debug!(agent = %joined.agent, epoch = joined.epoch, "agent session up");
-            // Used by reference: a future that takes a value reserves room for it twice.
-            let mut session = Session::new(&hub, connection, key, joined);
+            metrics.sessions.inc();
+            tracing::debug!(agent = %joined.agent, epoch = joined.epoch, "agent session started");
+            // `run` borrows the session: a future that takes it by value would reserve space for it twice.
+            let mut session = Session::new(&dispatcher, connection, key, joined);
             session.run(&stop).await;
-            hub.metrics().sessions.dec();
+            metrics.sessions.dec();
         }
-        Err(code) => close_session(&hub, &connection, &key, code),
+        Err(code) => close_session(hub, &connection, &key, code),
     }
 }
 
 struct Session<'a, C: Connection> {
     hub: &'a Hub,
+    dispatcher: &'a Arc<Dispatcher>,
     connection: C,
     key: [u8; 32],
     agent: AgentId,
     epoch: Epoch,
     joined: EventIndex,
     machine: HubSession,
-    dispatcher: Dispatcher,
+    jobs: JobCache,
     /// `None` once the connection is lost.
     registered: Option<Registration>,
     control: ControlReader<C::Receiver>,
@@ -64,22 +67,22 @@ struct Session<'a, C: Connection> {
     streams: BTreeMap<LeaseId, Stream<C>>,
     tasks: FuturesUnordered<BoxFuture<'static, StreamResult<C>>>,
     submissions: FuturesUnordered<BoxFuture<'static, (SubmissionId, LeaderReply)>>,
-    /// Position of the last result that was acknowledged to the agent.
+    /// Position of the last result acknowledged to the agent.
     position: u64,
     frame_buffer: Vec<u8>,
     started: Instant,
-    /// When to free the buffers, if the session is idle then; `None` if they are free.
+    /// When to free the buffers if the session is idle by then. `None` if they have already been freed.
     release_at: Option<Instant>,
     timer: LazyTimer,
-    /// A checkpoint is being recorded.
+    /// Whether a checkpoint is being recorded.
     checkpoint_pending: bool,
     ended: bool,
 }
 
-/// A session that was idle for this long frees its buffers. Most agents are idle most of the time.
+/// A session frees its buffers after being idle for this long. Most agents are idle most of the time.
 const IDLE_RELEASE_AFTER: Duration = Duration::from_secs(2);
 
-/// What a session waits for.
+/// The inputs of a session's event loop.
 enum Input<C: Connection> {
     Stop,
     Control(Result<AgentToHub, ControlError>),
@@ -87,22 +90,23 @@ enum Input<C: Connection> {
     Stream(StreamResult<C>),
     Reply(SubmissionId, LeaderReply),
     Timer,
-    /// Nothing else is ready: send what the inputs led to.
-    Settle,
+    /// No other input is ready, so flush the pending output.
+    Flush,
 }
 
 impl<'a, C: Connection> Session<'a, C> {
-    fn new(hub: &'a Hub, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
+    fn new(dispatcher: &'a Arc<Dispatcher>, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
         let Joined { agent, epoch, index, control, send, registered, position } = joined;
         Session {
-            hub,
+            hub: &dispatcher.hub,
+            dispatcher,
             connection,
             key,
             agent,
             epoch,
             joined: index,
             machine: HubSession::new(),
-            dispatcher: Dispatcher::default(),
+            jobs: JobCache::default(),
             registered: Some(registered),
             control,
             control_send: send,
@@ -122,7 +126,7 @@ impl<'a, C: Connection> Session<'a, C> {
     async fn run(&mut self, stop: &CancellationToken) {
         let stopped = stop.cancelled();
         tokio::pin!(stopped);
-        let mut settled = false;
+        let mut flushed = false;
         self.resync();
         while !self.ended {
             let retry_at = self.machine.retry_time().map(|at| self.started + Duration::from_millis(at.0));
@@ -136,10 +140,10 @@ impl<'a, C: Connection> Session<'a, C> {
                 event = Registration::next(&mut self.registered), if connected => Input::Session(event),
                 Some(done) = self.tasks.next(), if reads => Input::Stream(done),
                 Some((id, reply)) = self.submissions.next(), if !self.submissions.is_empty() => Input::Reply(id, reply),
-                () = std::future::ready(()), if !settled => Input::Settle,
+                () = std::future::ready(()), if !flushed => Input::Flush,
                 () = self.timer.wait_until(timer_at), if timer_at.is_some() => Input::Timer,
             };
-            settled = matches!(input, Input::Settle);
+            flushed = matches!(input, Input::Flush);
             match input {
                 Input::Stop => {
                     close(&self.connection, CloseCode::GoingAway);
@@ -149,7 +153,7 @@ impl<'a, C: Connection> Session<'a, C> {
                 Input::Session(event) => self.handle_session_event(event),
                 Input::Stream(done) => {
                     self.handle_stream(done);
-                    // A packet holds the answers of several streams.
+                    // One packet can carry responses for several streams.
                     while self.machine.has_room()
                         && let Some(Some(done)) = self.tasks.next().now_or_never()
                     {
@@ -161,8 +165,8 @@ impl<'a, C: Connection> Session<'a, C> {
                     self.machine.handle_reply(id, reply, now);
                 }
                 Input::Timer => self.release_memory(),
-                Input::Settle => {
-                    self.settle().await;
+                Input::Flush => {
+                    self.flush().await;
                     self.release_at =
                         (!self.is_idle()).then(|| Instant::now() + IDLE_RELEASE_AFTER).or(self.release_at);
                 }
@@ -174,17 +178,17 @@ impl<'a, C: Connection> Session<'a, C> {
         self.streams.is_empty() && self.tasks.is_empty() && self.submissions.is_empty() && self.machine.is_idle()
     }
 
-    /// Frees the buffers of an idle session, if it is time.
+    /// Frees the session's buffers if it has been idle for long enough.
     fn release_memory(&mut self) {
         if self.release_at.is_none_or(|at| Instant::now() < at) {
             return;
         }
-        // A busy session sets a new time when it settles.
+        // A busy session schedules a new release the next time it flushes.
         self.release_at = None;
         if self.is_idle() {
             self.streams = BTreeMap::new();
             self.frame_buffer = Vec::new();
-            self.dispatcher = Dispatcher::default();
+            self.jobs = JobCache::default();
             self.machine.release_memory();
             self.control.release_memory();
             self.timer.clear();
@@ -195,8 +199,8 @@ impl<'a, C: Connection> Session<'a, C> {
         Now(self.started.elapsed().as_millis() as u64 + 1)
     }
 
-    /// Carries out the state machine's actions, then sends its submissions to the leader.
-    async fn settle(&mut self) {
+    /// Executes the state machine's actions, then sends its submissions to the leader.
+    async fn flush(&mut self) {
         while let Some(action) = self.machine.poll_action() {
             self.act(action).await;
         }
@@ -212,10 +216,10 @@ impl<'a, C: Connection> Session<'a, C> {
             Action::Open(lease) => self.open(lease),
             Action::Ack { lease, position, outcome } => {
                 self.position = self.position.max(position);
-                let metrics = self.hub.metrics();
+                let metrics = &self.dispatcher.metrics;
                 metrics.results.inc();
                 if outcome != ResultOutcome::Accepted {
-                    metrics.results_refused.inc();
+                    metrics.results_rejected.inc();
                 }
                 if let Some(stream) = self.streams.remove(&lease) {
                     metrics.shard.record(stream.since.elapsed());
@@ -225,13 +229,13 @@ impl<'a, C: Connection> Session<'a, C> {
             Action::FailureRecorded { lease } => self.end_stream(lease, &HubToAgent::FailureRecorded),
             Action::Cancel { lease, reason } => self.end_stream(lease, &HubToAgent::Cancel { reason }),
             Action::SignatureRejected { position } => {
-                tracing::warn!(agent = %self.agent, position, "a seal does not match the agent's chain of results");
+                tracing::warn!(agent = %self.agent, position, "signature does not match the agent's result chain");
                 Box::pin(self.send_control(&HubToAgent::SignatureRejected { position })).await;
             }
             Action::Close(code) => {
                 close(&self.connection, code);
                 match code {
-                    // The session has ended in the log already, or belongs to another connection now.
+                    // The session is already closed in the log, or another connection has taken it over.
                     CloseCode::Done | CloseCode::Rejoin | CloseCode::Superseded | CloseCode::Unknown => {
                         self.ended = true;
                     }
@@ -243,7 +247,7 @@ impl<'a, C: Connection> Session<'a, C> {
 
     async fn send_control(&mut self, message: &HubToAgent) {
         let bytes = frame::encode(message);
-        let sent = tokio::time::timeout(CONTROL_WAIT, self.control_send.write_all(&bytes)).await;
+        let sent = tokio::time::timeout(CONTROL_TIMEOUT, self.control_send.write_all(&bytes)).await;
         if sent.is_err() {
             close(&self.connection, CloseCode::Protocol);
         }
@@ -251,7 +255,7 @@ impl<'a, C: Connection> Session<'a, C> {
 
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
-            Ok(AgentToHub::SignResults(seal)) => self.handle_signature(seal),
+            Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
             Ok(AgentToHub::Report { load_permille }) => {
                 if let Some(registered) = &self.registered {
                     registered.report(load_permille);
@@ -260,28 +264,28 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),
             Ok(AgentToHub::Leaving) => self.machine.handle_leaving(),
-            // Not the message itself, which may be long.
-            Ok(_) => self.protocol_error("a message on the control stream that belongs on another"),
+            // Do not log the message itself, which may be large.
+            Ok(_) => self.protocol_error("unexpected message on the control stream"),
             Err(ControlError::Frame(error)) => self.protocol_error(&error.to_string()),
             Err(ControlError::Lost) => self.disconnected(LostReason::Disconnected),
         }
     }
 
-    fn handle_signature(&mut self, seal: Signature) {
-        // An agent can only seal acknowledged results. Checking this first makes a flood of seals cheap.
-        if seal.upto > self.position {
-            return self.protocol_error("a seal over results that were not acknowledged");
+    fn handle_signature(&mut self, signed: Signature) {
+        // An agent may only sign acknowledged results. Checking that first keeps a flood of signatures cheap.
+        if signed.upto > self.position {
+            return self.protocol_error("signature covers unacknowledged results");
         }
-        let message = signing::message(self.agent, seal.upto, &seal.head);
-        if !forge_network::verify(&self.key, &message, &seal.signature) {
-            return self.protocol_error("a seal with an invalid signature");
+        let message = signing::message(self.agent, signed.upto, &signed.head);
+        if !forge_network::verify(&self.key, &message, &signed.signature) {
+            return self.protocol_error("invalid signature on results");
         }
-        self.machine.handle_signature(seal);
+        self.machine.handle_signature(signed);
     }
 
-    /// Records the partial result of a running attempt. Invalid ones are dropped, as no attempt depends on them.
+    /// Records a running attempt's partial result. Invalid checkpoints are dropped, since no attempt depends on them.
     fn handle_checkpoint(&mut self, checkpoint: Checkpoint) {
-        // Only one at a time, so that an agent cannot flood the log.
+        // One at a time, so that an agent cannot flood the log.
         if self.checkpoint_pending
             || !self.machine.holds(self.hub.read(|world| world.swap_attempt_number(checkpoint.lease)))
         {
@@ -290,7 +294,7 @@ impl<'a, C: Connection> Session<'a, C> {
         match checkpoint::verify(self.hub, (self.agent, self.epoch), &self.key, checkpoint) {
             Ok(Some(fact)) => {
                 self.checkpoint_pending = true;
-                let recorded = checkpoint::record(self.hub.clone(), fact);
+                let recorded = checkpoint::record(self.dispatcher.clone(), fact);
                 self.push(recorded.map(|()| StreamResult::CheckpointDone));
             }
             Ok(None) => {}
@@ -320,7 +324,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
-    /// Reads the state: is this still the agent's current session, and which leases are live?
+    /// Reloads the live leases from the state, or closes the session if it is no longer the agent's current one.
     fn resync(&mut self) {
         let (who, place) = ((self.agent, self.epoch), (self.hub.node(), self.joined));
         let seen = self.hub.read(|world| resume::live_leases(world, who, place));
@@ -335,8 +339,8 @@ impl<'a, C: Connection> Session<'a, C> {
     fn send_hubs(&mut self) {
         let hubs = self.hub.read(super::hubs);
         let bytes = frame::encode(&HubToAgent::Addresses(hubs));
-        // The message is short and the stream nearly always empty, so the write completes at once. If it does not, the
-        // agent is not reading: it reconnects and gets the addresses then.
+        // The message is short and the stream is almost always empty, so the write completes immediately. If not, the
+        // agent has stopped reading and will get the addresses when it reconnects.
         let written = self.control_send.write(&bytes).now_or_never();
         if !matches!(written, Some(Ok(count)) if count == bytes.len()) {
             close(&self.connection, CloseCode::Unavailable);
@@ -344,22 +348,22 @@ impl<'a, C: Connection> Session<'a, C> {
     }
 
     fn protocol_error(&mut self, what: &str) {
-        tracing::warn!(agent = %self.agent, what, "an agent violated the protocol");
+        tracing::warn!(agent = %self.agent, what, "agent violated the protocol");
         close(&self.connection, CloseCode::Protocol);
         self.disconnected(LostReason::Protocol);
     }
 
-    /// The connection is lost; the session must still be ended in the log.
+    /// Handles a lost connection. The session still has to be closed in the log.
     fn disconnected(&mut self, reason: LostReason) {
         if self.registered.take().is_some() {
-            tracing::debug!(agent = %self.agent, reason = reason.name(), "agent session over");
+            tracing::debug!(agent = %self.agent, reason = reason.name(), "agent session closed");
             self.streams.clear();
             self.tasks.clear();
             self.machine.handle_disconnected(reason);
         }
     }
 
-    /// The session has ended in the log: close the connection.
+    /// Closes the connection of a session that is already closed in the log.
     fn end(&mut self, code: CloseCode) {
         close_session(self.hub, &self.connection, &self.key, code);
         self.ended = true;

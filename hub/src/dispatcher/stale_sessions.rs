@@ -1,5 +1,5 @@
-//! Ends sessions that are in the log but have no connection here: the node restarted, or the connection broke while the
-//! agent joined. Most agents reconnect in time.
+//! Closes sessions that are open in the log but have no connection, because the node restarted or the connection
+//! dropped during the handshake. Most agents reconnect before that happens.
 
 use super::router::Sessions;
 use crate::handle::Hub;
@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// An agent notices a lost connection, and reconnects, within this time.
-const RECONNECT_WAIT: Duration = Duration::from_secs(10);
-/// Sessions ended in one round.
+/// How long an agent has to notice the lost connection and reconnect.
+const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+/// Maximum number of sessions closed per pass.
 const REPORTED_MAX: usize = 256;
 
-/// Sessions that the log assigns to `node` and that have no connection there.
+/// Returns the sessions that the log places on `node` but that are not connected to it.
 pub fn stale_sessions(world: &World, node: NodeId, held: impl Fn(AgentId) -> bool) -> Vec<(AgentId, Epoch)> {
     let sessions = world.agents.sessions.range_from(&(node, AgentId(0)));
     let sessions = sessions.take_while(|((n, _), ())| *n == node).map(|((_, agent), ())| *agent);
@@ -23,7 +23,7 @@ pub fn stale_sessions(world: &World, node: NodeId, held: impl Fn(AgentId) -> boo
     stale.filter_map(|agent| Some((agent, world.agents.agents.get(&agent)?.epoch))).collect()
 }
 
-/// Reports such sessions as lost.
+/// Periodically reports stale sessions as lost.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
     let mut since: BTreeMap<(AgentId, Epoch), Instant> = BTreeMap::new();
     loop {
@@ -33,11 +33,11 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
         let found = hub.read(|world| stale_sessions(world, hub.node(), |agent| held.contains(&agent)));
         since = found.into_iter().map(|session| (session, since.get(&session).copied().unwrap_or(now))).collect();
         let due =
-            since.iter().filter(|(_, at)| now.duration_since(**at) >= RECONNECT_WAIT).map(|(session, _)| *session);
+            since.iter().filter(|(_, at)| now.duration_since(**at) >= RECONNECT_GRACE).map(|(session, _)| *session);
         for (agent, epoch) in due.take(REPORTED_MAX) {
             let fact = AgentLost { agent, epoch, reason: LostReason::Disconnected };
             if let Err(error) = hub.command(Command::Fact(fact.into())).await {
-                tracing::debug!(%agent, ?error, "the loss of a session was not recorded");
+                tracing::debug!(%agent, ?error, "failed to record lost session");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Tells an agent's provider how far the hub trusts the agent, and why it gets no work. The agent's key proves who asks, so a
-//! provider needs no API key and sees nothing of other agents.
+//! Lets a provider query an agent's trust level and find out why it is getting no work. The agent's key authenticates
+//! the request, so the provider needs no API key and cannot see other agents.
 
 use super::join::agent_of_key;
 use super::listener::close;
@@ -10,17 +10,17 @@ use quinn::Connection;
 use serde_json::json;
 use std::time::Duration;
 
-/// Time for the whole exchange.
-const EXCHANGE_WAIT: Duration = Duration::from_secs(10);
+/// Timeout for the whole exchange.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers on the first stream with one JSON document: the agent as in the REST API, its `explanation`, and the `earnings` of its provider. `key` is the public key
-/// that the client proved in the TLS handshake.
+/// Responds on the first stream with a JSON document: the agent's REST representation, plus an `explanation` and the
+/// provider's `earnings`. `key` is the client's public key from the TLS handshake.
 pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
-    let answered = tokio::time::timeout(EXCHANGE_WAIT, answer(hub, connection, &key)).await;
-    close(connection, answered.unwrap_or(Err(CloseCode::Unavailable)).err().unwrap_or(CloseCode::Done));
+    let outcome = tokio::time::timeout(EXCHANGE_TIMEOUT, response(hub, connection, &key)).await;
+    close(connection, outcome.unwrap_or(Err(CloseCode::Unavailable)).err().unwrap_or(CloseCode::Done));
 }
 
-async fn answer(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<(), CloseCode> {
+async fn response(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<(), CloseCode> {
     let agent = agent_of_key(hub, key).await?;
     let body = hub.read(|world| {
         let known = world.agents.agents.get(&agent)?;
@@ -35,7 +35,7 @@ async fn answer(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<()
     let (mut send, _recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
     send.write_all(body.to_string().as_bytes()).await.map_err(|_| CloseCode::Done)?;
     send.finish().map_err(|_| CloseCode::Done)?;
-    // The agent closes the connection when it has the whole answer.
+    // The agent closes the connection once it has read the response.
     connection.closed().await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Work on single streams of a session, which runs beside its other events.
+//! Operations on individual streams, which run concurrently with a session's other inputs.
 
 use forge_api::text;
 use forge_event::limits::INLINE_BYTES_MAX;
@@ -9,12 +9,12 @@ use forge_protocol::limits::{ATTEMPT_STREAMS_MAX, CODE_BYTES_MAX, DETAIL_BYTES_M
 use forge_protocol::{AgentToHub, Assembler};
 use std::io;
 
-/// Longest answer on an attempt's stream: `AlreadyRunning`, then a result or a failure.
-const ANSWER_BYTES_MAX: usize = FRAME_BYTES_MAX + 64;
+/// Maximum size of the response on an attempt stream: `AlreadyRunning` followed by a result or a failure.
+const RESPONSE_BYTES_MAX: usize = FRAME_BYTES_MAX + 64;
 
 const _: () = assert!(ATTEMPT_STREAMS_MAX >= 2 * forge_projections::agents::WINDOW_MAX, "acknowledged streams linger");
 
-/// The outcome of one piece of work.
+/// The outcome of a stream operation.
 pub(super) enum StreamResult<C: Connection> {
     Opened {
         lease: LeaseId,
@@ -28,27 +28,27 @@ pub(super) enum StreamResult<C: Connection> {
         send: C::Sender,
         recv: C::Receiver,
     },
-    /// Everything that the agent sent on the stream.
-    Answered {
+    /// Everything the agent sent on the stream.
+    Received {
         lease: LeaseId,
         bytes: Vec<u8>,
     },
-    /// A result with the outcome of all checks, or the code of the error that prevented them.
+    /// A validated result, or the code of the error that prevented validation.
     Checked {
         lease: LeaseId,
         outcome: Result<(Vec<u8>, Checks), &'static str>,
     },
-    /// The agent reset the stream, or sent too much.
+    /// The agent reset the stream or exceeded the size limit.
     Broken {
         lease: LeaseId,
     },
-    /// The checkpoint was recorded, or refused.
+    /// The checkpoint was recorded or rejected.
     CheckpointDone,
-    /// The frame was sent, or the connection is lost, which the control stream reports.
+    /// The frame was sent, or the connection was lost, which the control stream will report.
     NothingToDo,
 }
 
-/// Waits until the agent allows another stream.
+/// Opens a stream once flow control allows it.
 pub(super) async fn open<C: Connection>(connection: C, lease: LeaseId, frame: Vec<u8>) -> StreamResult<C> {
     match connection.open_stream().await {
         Ok((send, recv)) => StreamResult::Opened { lease, send, recv, frame },
@@ -56,7 +56,7 @@ pub(super) async fn open<C: Connection>(connection: C, lease: LeaseId, frame: Ve
     }
 }
 
-/// Finishes a write that did not complete at once. `recv` is set if the frame is an assignment.
+/// Completes a partial write. `recv` is set if the frame is an assignment.
 pub(super) async fn write<C: Connection>(
     lease: LeaseId,
     mut send: C::Sender,
@@ -75,16 +75,16 @@ pub(super) async fn write<C: Connection>(
     }
 }
 
-/// Reads the agent's answer.
+/// Reads the agent's response.
 pub(super) async fn read<C: Connection>(lease: LeaseId, mut recv: C::Receiver) -> StreamResult<C> {
-    match read_to_end(&mut recv, ANSWER_BYTES_MAX).await {
-        Ok(bytes) => StreamResult::Answered { lease, bytes },
+    match read_to_end(&mut recv, RESPONSE_BYTES_MAX).await {
+        Ok(bytes) => StreamResult::Received { lease, bytes },
         Err(error) if error.kind() == io::ErrorKind::NotConnected => StreamResult::NothingToDo,
         Err(_) => StreamResult::Broken { lease },
     }
 }
 
-/// All bytes of a stream, if they are not too many.
+/// Reads a stream to its end, failing if it exceeds `bytes_max`.
 async fn read_to_end(recv: &mut impl StreamReceiver, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut all = Vec::new();
     while let Some(bytes) = recv.read().await? {
@@ -96,11 +96,11 @@ async fn read_to_end(recv: &mut impl StreamReceiver, bytes_max: usize) -> io::Re
     Ok(all)
 }
 
-/// The result or failure on an attempt's stream; `None` if the agent ended the stream without one.
+/// Decodes the result or failure sent on an attempt stream. Returns `None` if the agent sent neither.
 ///
 /// # Errors
-/// [`FrameError`] if the bytes are not frames of the agent.
-pub(super) fn read_answer(bytes: &[u8]) -> Result<Option<AgentToHub>, FrameError> {
+/// [`FrameError`] if the bytes are not valid agent frames.
+pub(super) fn decode_response(bytes: &[u8]) -> Result<Option<AgentToHub>, FrameError> {
     let mut rest = bytes;
     loop {
         match forge_protocol::frame::decode(rest)? {
@@ -113,32 +113,32 @@ pub(super) fn read_answer(bytes: &[u8]) -> Result<Option<AgentToHub>, FrameError
     }
 }
 
-/// An agent's failure report as it is stored: a valid code, and text without control characters.
+/// Sanitises an agent's failure report, returning a well-formed code and a message without control characters.
 pub(super) fn clean_failure(code: &str, detail: &str) -> (String, String) {
     let mut code = code.to_string();
     code.retain(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
     code.truncate(CODE_BYTES_MAX);
     let log = text::clean(detail.trim(), DETAIL_BYTES_MAX);
-    (code, if log.is_empty() { "(the agent gave no reason)".into() } else { log })
+    (code, if log.is_empty() { "(no reason given)".into() } else { log })
 }
 
-/// Explains the codes of failures that this node found itself.
+/// Returns the message for a failure detected by this node.
 pub(super) fn explain_code(code: &str) -> &'static str {
     match code {
-        "not-dispatchable" => "the hub could not make the shard's assignment",
-        "stream-broken" => "the agent broke off its answer, or sent too much",
-        "no-answer" => "the agent ended the attempt without an answer",
-        "too-large-inline" => "the result is longer than the 64 KiB that travel in the log",
+        "not-dispatchable" => "the hub could not build the shard's assignment",
+        "stream-broken" => "the agent reset the stream or exceeded the size limit",
+        "no-answer" => "the agent closed the stream without sending a result",
+        "too-large-inline" => "the result exceeds the 64 KiB limit for inline results",
         "digest-mismatch" => "the result does not match its digest",
-        "blob-unreadable" => "the hub could not read the blobs that the result names",
-        _ => "the hub could not check the result",
+        "blob-unreadable" => "the hub could not read the blobs referenced by the result",
+        _ => "the hub could not validate the result",
     }
 }
 
-/// Checks that a result has the digest it claims, and is small enough for the log.
+/// Checks that a result matches its digest and is small enough to store in the log.
 ///
 /// # Errors
-/// The code of the failure.
+/// The failure code.
 pub(super) fn check_size_and_digest(digest: &Digest, bytes: &[u8]) -> Result<(), &'static str> {
     if bytes.len() > INLINE_BYTES_MAX {
         Err("too-large-inline")

@@ -1,11 +1,11 @@
-//! Sends a session's submissions to the leader, and translates the answers.
+//! Translates a session's submissions into commands, and their outcomes into replies.
 
 use crate::handle::Hub;
 use forge_event::*;
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
 
-/// Sends a submission and waits for the leader's answer.
+/// Sends a submission to the leader and waits for the outcome.
 pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submission) -> LeaderReply {
     let fact = |event: Event| Command::Fact(event.into());
     match submission {
@@ -14,20 +14,20 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submissi
             let deliveries = deliveries.into_iter().map(delivery).collect();
             match hub.command(Command::Deliver { agent, epoch, deliveries }).await {
                 Ok(committed) if committed.recorded.len() == count => LeaderReply::Recorded(committed.recorded),
-                // The log has other results than this session knows of: the agent must reconnect and compare.
+                // The log and this session disagree about the results, so the agent must reconnect and reconcile.
                 Ok(_) => LeaderReply::Stale,
-                Err(error) => refused(error),
+                Err(error) => rejected(error),
             }
         }
         Submission::ReportFailed { lease, code, log } => {
             simple(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
-            let sealed = ResultsSigned { agent, upto, head, signature };
-            let reply = simple(&hub, fact(sealed.into())).await;
-            let is_sealed = || hub.read(|w| w.agents.agents.get(&agent).is_some_and(|a| a.sealed >= upto));
-            // An earlier attempt to submit this seal was committed, though its answer was lost.
-            if reply == LeaderReply::Rejected && is_sealed() { LeaderReply::Committed } else { reply }
+            let signed = ResultsSigned { agent, upto, head, signature };
+            let reply = simple(&hub, fact(signed.into())).await;
+            let is_signed = || hub.read(|w| w.agents.agents.get(&agent).is_some_and(|a| a.sealed >= upto));
+            // An earlier submission of this signature was committed, but its response was lost.
+            if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
         Submission::Draining => simple(&hub, fact(AgentDraining { agent, epoch }.into())).await,
         Submission::AgentLost(reason) => simple(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
@@ -37,15 +37,15 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submissi
 async fn simple(hub: &Hub, command: Command) -> LeaderReply {
     match hub.command(command).await {
         Ok(_) => LeaderReply::Committed,
-        Err(error) => refused(error),
+        Err(error) => rejected(error),
     }
 }
 
-fn refused(error: CommandError) -> LeaderReply {
+fn rejected(error: CommandError) -> LeaderReply {
     match error {
         CommandError::Rejected(Rejection::StaleEpoch { .. }) => LeaderReply::Stale,
         CommandError::Rejected(Rejection::AgentUnknown) => LeaderReply::AgentUnknown,
-        // There is room again after the agent's next seal.
+        // The agent's next signature will clear the backlog.
         CommandError::Rejected(Rejection::TooManyUnsealed { .. }) => LeaderReply::Retry,
         CommandError::Rejected(_) => LeaderReply::Rejected,
         CommandError::NoLeader

@@ -1,7 +1,7 @@
-//! Reads the part of a request body that its handler did not read.
+//! Drains request bodies that a handler left unread.
 //!
-//! A client that is still sending when the server closes the connection sees a broken pipe instead of the response. So the
-//! server reads and discards the rest of the body, up to a limit, while it sends the response.
+//! A client that is still sending when the server closes the connection sees a broken pipe instead of the response. To
+//! avoid that, the server discards the rest of the body, up to a limit, while it responds.
 
 use super::middleware::Caller;
 use axum::body::{Body, BodyDataStream, HttpBody};
@@ -16,23 +16,23 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Most bytes discarded for an authenticated caller, and for others. Beyond that the connection is closed.
+/// Maximum bytes drained for authenticated and unauthenticated callers. Beyond that, the connection is closed.
 const DRAIN_BYTES_MAX: u64 = 256 << 20;
 const DRAIN_UNAUTHENTICATED_BYTES_MAX: u64 = 16 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bodies discarded concurrently.
+/// Maximum number of bodies drained concurrently.
 pub const DRAINS_MAX: usize = 256;
 
-/// A request's body. When the handler drops it, the rest is discarded in the background.
+/// A request body that is drained in the background when dropped.
 struct DrainedBody {
     body: Option<BodyDataStream>,
-    /// False while the client waits before it sends anything: it sent `Expect: 100-continue`, and nothing was read yet.
+    /// `false` while a client that sent `Expect: 100-continue` is still waiting for permission to send.
     may_send: bool,
     caller: Caller,
     drains: Arc<Semaphore>,
 }
 
-/// Replaces the request's body by one whose rest is discarded.
+/// Wraps the request body so that any unread remainder is drained.
 pub fn drain_unread(request: &mut Request, caller: &Caller, drains: &Arc<Semaphore>) {
     if request.body().is_end_stream() {
         return;
@@ -75,7 +75,7 @@ impl Drop for DrainedBody {
             }
             drop(permit);
         };
-        // Not joined: it ends with the body, with the connection, or at a limit.
+        // Detached: the task exits when the body ends, the connection closes or a limit is reached.
         runtime.spawn(async { tokio::time::timeout(DRAIN_TIMEOUT, read).await });
     }
 }

@@ -1,8 +1,8 @@
-//! Limits the number of REST connections, and closes those whose client is too slow.
+//! Limits the number of REST connections and closes those with slow clients.
 //!
-//! Anyone can connect, so a connection without a valid API key has a few seconds for each request, and is closed first when
-//! others need its place. One measure covers unfinished TLS handshakes, slow headers, idle connections and clients that do not
-//! read their response: how long the server has been waiting for the client.
+//! Anyone can connect, so an unauthenticated connection gets only a few seconds per request and is evicted first when
+//! the server is full. A single measure, how long the server has been waiting for the client, covers stalled TLS
+//! handshakes, slow headers, idle connections and unread responses.
 
 use super::limits::RestLimits;
 use axum::Extension;
@@ -26,11 +26,11 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tower::Layer;
 
-/// Without a valid API key: time for the TLS handshake and the first request together, and for each further request.
+/// Timeout on unauthenticated connections: for the TLS handshake and first request combined, then for each request.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
-/// With a valid key: time until the next request, or until the client reads the next part of a response.
+/// Timeout on authenticated connections: for the next request, or for the client to read the next response chunk.
 const AUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(120);
-/// Connections accepted beyond the limit, because some are about to close and others get a 503 response.
+/// Connections accepted beyond the limit, to replace ones that are being evicted or to receive a 503.
 const SURPLUS_MAX: usize = 256;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -46,16 +46,15 @@ struct Shared {
 #[derive(Default)]
 struct Open {
     next: u64,
-    /// By number: oldest first.
+    /// Keyed by sequence number, so oldest first.
     connections: BTreeMap<u64, Arc<Connection>>,
     per_address: HashMap<IpAddr, usize>,
 }
 
-/// One connection.
 pub struct Connection {
     number: u64,
     address: IpAddr,
-    /// The connection exceeds the limit: its requests get 503.
+    /// Whether the connection is over the limit, in which case its requests get a 503.
     pub is_surplus: bool,
     is_authenticated: AtomicBool,
     close: CancellationToken,
@@ -63,13 +62,13 @@ pub struct Connection {
     all: Connections,
 }
 
-/// Whether the server works for the client, or waits for it.
+/// Tracks whether the server is working for the client or waiting for it.
 struct Activity {
-    /// Requests being handled, and responses whose next part is being produced.
+    /// Number of requests being handled plus response chunks being produced.
     busy_count: usize,
-    /// Start of the wait, if `busy_count` is 0 and nothing is unsent.
+    /// When the wait began, if `busy_count` is 0 and nothing is unsent.
     idle_since: Instant,
-    /// Parts of responses that the client has not read yet, by number, and when each was ready.
+    /// When each response chunk that the client has yet to read became ready, by sequence number.
     unsent: BTreeMap<u64, Instant>,
     next_part: u64,
 }
@@ -79,22 +78,23 @@ impl Connection {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Call this when a request on this connection has a valid API key or a URL signed by a node.
+    /// Call this when a request on the connection presents a valid API key or signed URL.
     pub fn set_authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
-    /// How long the server has been waiting for the client; `None` if the client waits for the server, or the connection closes.
+    /// Returns how long the server has been waiting for the client, or `None` if the server is busy or the connection
+    /// is closing.
     fn waiting_time(&self, now: Instant) -> Option<Duration> {
         let activity = self.activity();
         let idle_since = (activity.busy_count == 0).then_some(activity.idle_since);
-        // An unread response counts even if the client sends other requests meanwhile.
+        // An unread response counts even if the client keeps sending other requests.
         let since = activity.unsent.values().next().copied().or(idle_since);
         since.filter(|_| !self.close.is_cancelled()).map(|since| now.saturating_duration_since(since))
     }
 }
 
-/// Marks a connection as busy while the server handles a request or produces a part of its response.
+/// Marks a connection as busy while the server handles a request or produces a response chunk.
 pub struct BusyGuard {
     connection: Arc<Connection>,
     is_busy: bool,
@@ -127,7 +127,7 @@ impl Drop for BusyGuard {
     }
 }
 
-/// A part of a response. The HTTP server drops it once it is sent, which HTTP/2 delays until the client has room for it.
+/// A response chunk. The HTTP server drops it once sent, which HTTP/2 flow control may delay.
 struct Part {
     bytes: Bytes,
     number: u64,
@@ -159,9 +159,9 @@ impl Drop for Part {
     }
 }
 
-/// A response's body that records when the server waits for the client to read it.
+/// A response body that tracks when the server is waiting for the client to read.
 pub struct TrackedBody {
-    /// `None` behind its end: the compression layer polls once more, which not every body allows.
+    /// `None` after the end of the stream: the compression layer polls once more, which not every body tolerates.
     body: Option<Body>,
     busy: Option<BusyGuard>,
 }
@@ -217,13 +217,13 @@ impl Connections {
         self.0.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a new connection; `None` if there is no room even for a 503 response.
+    /// Registers a new connection. Returns `None` if there is no capacity even to send a 503.
     fn register(&self, from: IpAddr) -> Option<Arc<Connection>> {
         let address = client_network(from);
         let RestLimits { connections: all, connections_per_address: per_address, .. } = self.0.limits;
         let mut open = self.open();
-        let from_there = open.per_address.get(&address).copied().unwrap_or(0);
-        let only = (from_there >= per_address).then_some(address);
+        let from_address = open.per_address.get(&address).copied().unwrap_or(0);
+        let only = (from_address >= per_address).then_some(address);
         let is_full = open.connections.len() >= all || only.is_some();
         let is_surplus = is_full && !open.close_one(only);
         if open.connections.len() >= all + all.min(SURPLUS_MAX) {
@@ -250,7 +250,7 @@ impl Connections {
         Some(connection)
     }
 
-    /// Closes connections whose client is too slow, until `stop`.
+    /// Closes connections with slow clients until `stop` is cancelled.
     pub async fn sweep(self, stop: CancellationToken) {
         let mut interval = tokio::time::interval(SWEEP_INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
@@ -269,20 +269,20 @@ impl Connections {
 }
 
 impl Open {
-    /// Makes room by closing a connection on which the server waits for the client: the oldest unauthenticated one, or else the
-    /// authenticated one with the longest wait. False if there is none. `only` restricts the choice to one client network.
+    /// Evicts a connection that is waiting for its client: the oldest unauthenticated one, or failing that, the one
+    /// that has waited longest. Returns `false` if there is none. `only` restricts the choice to one client network.
     fn close_one(&self, only: Option<IpAddr>) -> bool {
         let now = Instant::now();
         let fits = |c: &&Arc<Connection>| only.is_none_or(|address| c.address == address);
-        let strangers = self.connections.values().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
-        let unauthenticated = strangers.filter(fits).find(|c| c.waiting_time(now).is_some());
+        let anonymous = self.connections.values().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
+        let unauthenticated = anonymous.filter(fits).find(|c| c.waiting_time(now).is_some());
         let authenticated = || self.connections.values().filter(fits).max_by_key(|c| c.waiting_time(now));
         let chosen = unauthenticated.or_else(authenticated).filter(|c| c.waiting_time(now).is_some());
         chosen.inspect(|connection| connection.close.cancel()).is_some()
     }
 }
 
-/// The addresses that one client may have: a single IPv4 address, or an IPv6 /64.
+/// Maps an address to the network that identifies a client: a single IPv4 address or an IPv6 /64.
 fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX))),
@@ -376,24 +376,24 @@ impl AsyncWrite for Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::config::Limits;
+    use crate::ingress::LimitsConfig;
     use futures::StreamExt;
     use std::net::Ipv4Addr;
 
     #[tokio::test]
-    async fn an_unread_response_counts_as_waiting_even_if_the_client_sends_other_requests() {
-        let connections = Connections::new(RestLimits::of(&Limits::default(), 100));
-        let connection = connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room");
+    async fn unread_response_counts_as_waiting_despite_other_requests() {
+        let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 100));
+        let connection = connections.register(Ipv4Addr::LOCALHOST.into()).expect("below the limit");
         let body = TrackedBody::new(Body::from("a response"), Some(BusyGuard::new(connection.clone())));
-        let part = Body::new(body).into_data_stream().next().await.expect("a part").expect("no fault");
+        let part = Body::new(body).into_data_stream().next().await.expect("one chunk").expect("read chunk");
         assert_eq!(part, "a response");
         let later = Instant::now() + UNAUTHENTICATED_TIMEOUT;
         let is_late = || connection.waiting_time(later).is_some_and(|time| time >= UNAUTHENTICATED_TIMEOUT);
         drop(BusyGuard::new(connection.clone()));
-        assert!(is_late(), "another request has ended");
+        assert!(is_late(), "another request has completed");
         let _other = BusyGuard::new(connection.clone());
         assert!(is_late(), "another request is being handled");
         drop(part);
-        assert_eq!(connection.waiting_time(later), None, "everything is sent, and the client waits for the server");
+        assert_eq!(connection.waiting_time(later), None, "the response was sent, and the server is busy");
     }
 }

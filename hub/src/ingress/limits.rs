@@ -1,27 +1,43 @@
-//! Limits of a node's REST server: those of `node.toml`, or else defaults.
+//! Configurable limits of the REST server.
 
-use crate::node::config::Limits;
+use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 
-/// Default limit of connections if the process may open enough files.
+/// Default connection limit, provided the process has enough file descriptors.
 const CONNECTIONS_MAX: u32 = 16_384;
-const KEY_REQUESTS_MAX: NonZeroU32 = NonZeroU32::new(1000).expect("it is not 0");
-const PROJECT_REQUESTS_MAX: NonZeroU32 = NonZeroU32::new(2000).expect("it is not 0");
+const KEY_REQUESTS_MAX: NonZeroU32 = NonZeroU32::new(1000).expect("nonzero");
+const PROJECT_REQUESTS_MAX: NonZeroU32 = NonZeroU32::new(2000).expect("nonzero");
 
+/// The `[limits]` table of `node.toml`.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]
+#[serde(deny_unknown_fields)]
+pub struct LimitsConfig {
+    /// Concurrent connections. Defaults to half the available file descriptors, up to 16,384.
+    pub connections: Option<NonZeroU32>,
+    /// Concurrent connections per client address. Defaults to half of `connections`.
+    pub connections_per_address: Option<NonZeroU32>,
+    /// Requests per second per API key. Defaults to 1,000.
+    pub requests_per_key: Option<NonZeroU32>,
+    /// Requests per second per project. Defaults to 2,000.
+    pub requests_per_project: Option<NonZeroU32>,
+}
+
+/// The effective limits, with defaults applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestLimits {
     pub connections: usize,
-    /// From one IPv4 address or IPv6 /64.
+    /// Per IPv4 address or IPv6 /64.
     pub connections_per_address: usize,
     /// Per second.
     pub requests_per_key: NonZeroU32,
-    /// Per second, for all keys of the project together.
+    /// Per second, across all of the project's keys.
     pub requests_per_project: NonZeroU32,
 }
 
 impl RestLimits {
-    /// By default connections take at most half of the file descriptors; the log, blobs and links between nodes use the others.
-    pub fn of(set: &Limits, descriptors: u64) -> RestLimits {
+    /// By default, connections use at most half the file descriptors, leaving the rest for the log, blobs and peer
+    /// links.
+    pub fn of(set: &LimitsConfig, descriptors: u64) -> RestLimits {
         let own = u32::try_from(descriptors / 2).unwrap_or(u32::MAX).clamp(1, CONNECTIONS_MAX);
         let connections = set.connections.map_or(own, NonZeroU32::get);
         let per_address = set.connections_per_address.map_or(connections.div_ceil(2), NonZeroU32::get);

@@ -1,4 +1,4 @@
-//! Long polling: `Prefer: wait=30` or `?wait=30s` delays a response until a job has changed or ended.
+//! Long polling: `Prefer: wait=30` or `?wait=30s` holds a response until a job changes or finishes.
 
 use super::request::ApiRequest;
 use super::response::ApiError;
@@ -9,24 +9,24 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const TIMEOUT_MAX: DurationMs = DurationMs(60_000);
-/// Pause between two checks while the log is busy.
+/// Minimum time between checks while the log is busy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How long a request waits, and for what.
 #[derive(Clone, Copy)]
 pub struct LongPoll {
     pub timeout: DurationMs,
-    /// Wait for a change after this index; `None`: until the job has ended.
+    /// Wait for a change after this index. If `None`, wait until the job finishes.
     pub since: Option<u64>,
 }
 
-/// A whole number of seconds, however large.
+/// Parses a whole number of seconds, saturating on overflow.
 fn seconds(text: &str) -> Option<DurationMs> {
     text.trim().parse().ok().map(|seconds: u64| DurationMs(seconds.saturating_mul(1000)))
 }
 
 impl LongPoll {
-    /// Reads `wait`, `until`, `since` and the `Prefer` header; `None` if the request does not wait.
+    /// Parses `wait`, `until`, `since` and the `Prefer` header. Returns `None` if the request is not a long poll.
     ///
     /// # Errors
     /// 400 for a malformed parameter.
@@ -38,7 +38,7 @@ impl LongPoll {
         let since = request.parse_parameter("since", str::parse::<u64>)?;
         match request.parameter("until") {
             None | Some("terminal") => {}
-            Some(_) => return Err(Problem::bad_parameter("until", "it is terminal").into()),
+            Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
         }
         let until_terminal = request.parameter("until").is_some();
         let timeout = wait.or(preferred);
@@ -46,12 +46,12 @@ impl LongPoll {
             .map(|timeout| LongPoll { timeout: timeout.min(TIMEOUT_MAX), since: since.filter(|_| !until_terminal) }))
     }
 
-    /// The value of `Preference-Applied`.
+    /// Returns the value of the `Preference-Applied` header.
     pub fn applied(&self) -> String {
         format!("wait={}", self.timeout.0 / 1000)
     }
 
-    /// Waits until `done` is true for this node's state. Returns false at the timeout, or if the node shuts down.
+    /// Waits until `done` holds for this node's state. Returns `false` on timeout or shutdown.
     pub async fn until(&self, request: &ApiRequest, mut done: impl FnMut(&World) -> bool) -> bool {
         let deadline = request.deadline.min(Instant::now() + Duration::from_millis(self.timeout.0));
         let mut applied = request.hub().applied();
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_huge_number_of_seconds_is_read() {
+    fn huge_timeout_saturates() {
         assert_eq!(seconds(" 30 "), Some(DurationMs(30_000)));
         assert_eq!(seconds("18446744073709551615"), Some(DurationMs(u64::MAX)));
         assert_eq!(seconds("soon"), None);

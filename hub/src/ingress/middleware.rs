@@ -1,4 +1,4 @@
-//! The middleware of all requests: limits and a deadline, problem bodies, common headers, and the audit trail.
+//! Middleware applied to every request: admission control, deadlines, problem bodies, common headers and the audit log.
 
 use super::body_drain::drain_unread;
 use super::connections::{BusyGuard, Connection, TrackedBody};
@@ -23,24 +23,23 @@ use tokio::time::Instant;
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(75);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
-/// A request is cut off this long after its deadline. Until then its handler can say what became of it.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
-/// Delay of a 429 response. Clients that ignore `Retry-After` would otherwise repeat the request at once, and keep the node busy
-/// with rejecting them.
+/// Grace period after the deadline, during which a handler can still report the outcome itself.
+const DEADLINE_GRACE: Duration = Duration::from_millis(500);
+/// Delay before a 429 response. Without it, clients that ignore `Retry-After` would retry in a tight loop.
 const RATE_LIMITED_DELAY: Duration = Duration::from_millis(400);
 const REQUEST_ID_BYTES_MAX: usize = 128;
-/// Limit for path and query together.
+/// Maximum combined length of path and query.
 const URI_BYTES_MAX: usize = 8 << 10;
-/// Longer paths and methods are truncated in problems and in the audit trail.
+/// Paths and methods are truncated to this length in problems and in the audit log.
 const PATH_LOGGED_BYTES_MAX: usize = 256;
 
-/// Decides a request's deadline, and with which others it shares a concurrency limit.
+/// Determines a request's deadline and which concurrency limit applies to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
     Short,
-    /// Waits for a change, or exports the log.
+    /// A long poll or a log export.
     LongPoll,
-    /// Uploads or downloads a blob.
+    /// A blob upload or download.
     Transfer,
 }
 
@@ -70,11 +69,11 @@ impl RequestKind {
     }
 }
 
-/// When a handler has to stop waiting. The middleware adds it to each request.
+/// The time at which a handler must stop waiting. The middleware attaches it to every request.
 #[derive(Clone, Copy)]
 pub struct Deadline(pub Instant);
 
-/// What the handler learns about the caller while it runs. The middleware reads it afterwards.
+/// Details about the caller, filled in by the handler and read by the middleware afterwards.
 #[derive(Clone, Default)]
 pub struct Caller(Arc<Mutex<CallerState>>);
 
@@ -82,7 +81,7 @@ pub struct Caller(Arc<Mutex<CallerState>>);
 struct CallerState {
     connection: Option<Arc<Connection>>,
     key: Option<KeyId>,
-    /// The request had a valid API key or a URL signed by a node.
+    /// Whether the request had a valid API key or signed URL.
     is_authenticated: bool,
     remaining: Option<Remaining>,
 }
@@ -96,12 +95,12 @@ impl Caller {
         }
     }
 
-    /// The request has this API key, which is valid.
+    /// Records that the request was authenticated with this API key.
     pub fn set_key(&self, key: KeyId) {
         self.set(|state| (state.key, state.is_authenticated) = (Some(key), true));
     }
 
-    /// The request has a URL signed by a node.
+    /// Records that the request was authenticated with a signed URL.
     pub fn set_signed_url(&self) {
         self.set(|state| state.is_authenticated = true);
     }
@@ -119,11 +118,11 @@ impl Caller {
     }
 }
 
-/// Marks responses to authenticated callers. Only these are compressed.
+/// Marks responses to authenticated callers. Only those are compressed.
 #[derive(Clone, Copy)]
 pub struct Authenticated;
 
-/// The middleware that every request passes.
+/// Wraps every request.
 pub async fn handle(State(rest): State<RestState>, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
     let connection = request.extensions_mut().remove::<Arc<Connection>>();
@@ -148,7 +147,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
             error.into_response()
         }
         Ok(permit) => {
-            let response = with_deadline(next.run(request), deadline + ANSWER_TIME, &method, &id).await;
+            let response = with_deadline(next.run(request), deadline + DEADLINE_GRACE, &method, &id).await;
             drop(permit);
             response
         }
@@ -160,7 +159,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     }
     let mut response = finish(response, &rest, &id, &method, &path, browser.as_ref());
     if wants_nodes && caller.key.is_some() {
-        response::set_header(response.headers_mut(), response::NODES, &rest.hub.rest_urls().join(","));
+        response::set_header(response.headers_mut(), response::NODES, &rest.node_urls().join(","));
     }
     if let Some(remaining) = caller.remaining {
         remaining.write(response.headers_mut());
@@ -176,14 +175,14 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     response.map(|body| Body::new(TrackedBody::new(body, busy)))
 }
 
-/// Rejects what the node has no room for, before it reads anything of the request.
+/// Sheds load before any of the request body is read.
 fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Result<OwnedSemaphorePermit, ApiError> {
     if is_surplus {
-        return Err(Problem::new(Code::Overloaded, "the node has as many connections as it may; try again").into());
+        return Err(Problem::new(Code::Overloaded, "this node has reached its connection limit; try again").into());
     }
     let length = uri.path_and_query().map_or(0, |text| text.as_str().len());
     if length > URI_BYTES_MAX {
-        let detail = format!("path and query have {length} bytes, the limit is {URI_BYTES_MAX}");
+        let detail = format!("the request URI is {length} bytes, exceeding the limit of {URI_BYTES_MAX}");
         let status = StatusCode::URI_TOO_LONG.as_u16();
         return Err(Problem { status, ..Problem::new(Code::InvalidRequest, detail) }.into());
     }
@@ -192,7 +191,7 @@ fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Re
         RequestKind::LongPoll => return rest.concurrency.acquire_at_node(),
         RequestKind::Transfer => &rest.transfers,
     };
-    let full = |_| Problem::new(Code::Overloaded, "the node works on as many requests as it may; try again");
+    let full = |_| Problem::new(Code::Overloaded, "this node is handling too many requests; try again");
     Ok(limit.clone().try_acquire_owned().map_err(full)?)
 }
 
@@ -200,18 +199,18 @@ async fn with_deadline(work: impl Future<Output = Response>, end: Instant, metho
     match tokio::time::timeout_at(end, AssertUnwindSafe(work).catch_unwind()).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => {
-            tracing::error!(request_id = id, "a handler panicked");
+            tracing::error!(request_id = id, "request handler panicked");
             ApiError::from(Problem::new(Code::Internal, Code::Internal.example())).into_response()
         }
         Err(_) if method.is_safe() => {
-            let detail = "the node could not answer in time; try again, or ask another node";
+            let detail = "the request timed out; try again or use another node";
             ApiError::from(Problem::new(Code::Overloaded, detail)).into_response()
         }
-        Err(_) => ApiError::from(Problem::new(Code::OutcomeUnknown, "the deadline passed")).into_response(),
+        Err(_) => ApiError::from(Problem::new(Code::OutcomeUnknown, "the request timed out")).into_response(),
     }
 }
 
-/// The caller's request id or trace id, or else a random one.
+/// Returns the caller's request id or trace id, or generates a random one.
 fn request_id(headers: &HeaderMap, rest: &RestState) -> String {
     let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok());
     let fits = |id: &&str| (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic());
@@ -223,13 +222,13 @@ fn request_id(headers: &HeaderMap, rest: &RestState) -> String {
     }
 }
 
-/// Whether a person opened an address outside of the API, and would see JSON in place of a page.
+/// Returns whether a browser navigated to a non-API path and so expects an HTML error page.
 fn is_from_browser(request: &Request) -> bool {
     let accepted = request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|kinds| kinds.starts_with("text/html")) && !request.uri().path().starts_with("/v1/")
 }
 
-/// Writes the body of a problem, and the headers that every response has. `browser` has the headers of a person's request.
+/// Renders any problem body and adds the common headers. `browser` holds the request headers if an HTML page is wanted.
 fn finish(
     mut response: Response,
     rest: &RestState,
@@ -242,7 +241,7 @@ fn finish(
     let problem = response.extensions_mut().remove::<Problem>().or_else(|| framework_problem(&response, method, path));
     if let Some(mut problem) = problem {
         problem = problem.with("instance", path).with("request_id", id).with("log_index", applied.0);
-        rest.hub.metrics().refused(problem.code.name());
+        rest.metrics.record_error(problem.code.name());
         response = match browser {
             Some(headers) => forge_dashboard::problem_page(headers, &problem),
             None => problem_response(problem, response.headers().get(header::ALLOW).cloned()),
@@ -259,7 +258,7 @@ fn finish(
     response
 }
 
-/// The problem for an error response that axum made, such as 404 or 405.
+/// Converts an error response generated by axum, such as 404 or 405, to a problem.
 fn framework_problem(response: &Response, method: &Method, path: &str) -> Option<Problem> {
     let status = response.status();
     if !status.is_client_error() && !status.is_server_error() {
@@ -273,11 +272,14 @@ fn framework_problem(response: &Response, method: &Method, path: &str) -> Option
         StatusCode::NOT_FOUND => Problem::not_found(path),
         StatusCode::METHOD_NOT_ALLOWED => {
             let allowed = response.headers().get(header::ALLOW).and_then(|v| v.to_str().ok()).unwrap_or_default();
-            let takes = if allowed.is_empty() { String::new() } else { format!(", it takes {allowed}") };
-            Problem::new(Code::MethodNotAllowed, format!("{path} does not take {}{takes}", truncated(method.as_str())))
+            let takes = if allowed.is_empty() { String::new() } else { format!("; allowed methods: {allowed}") };
+            Problem::new(
+                Code::MethodNotAllowed,
+                format!("{path} does not support {}{takes}", truncated(method.as_str())),
+            )
         }
-        StatusCode::PAYLOAD_TOO_LARGE => Problem::new(Code::PayloadTooLarge, "the body is too large"),
-        status if status.is_client_error() => Problem::new(Code::InvalidRequest, "the request could not be read"),
+        StatusCode::PAYLOAD_TOO_LARGE => Problem::new(Code::PayloadTooLarge, "request body is too large"),
+        status if status.is_client_error() => Problem::new(Code::InvalidRequest, "malformed request"),
         _ => Problem::new(Code::Internal, Code::Internal.example()),
     })
 }
@@ -310,7 +312,7 @@ struct AuditRecord<'a> {
     started: Instant,
 }
 
-/// Counts a request, and writes it to the audit trail: this node's log output (target `audit`), not the replicated log.
+/// Updates the metrics and writes the audit log, which is the tracing target `audit` rather than the replicated log.
 fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     let status = response.status().as_u16();
     let took = record.started.elapsed();
@@ -320,28 +322,28 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
         || content_type.starts_with(b"text/event-stream");
     rest.count_response(record.route, record.method, status, (!has_waited).then_some(took));
     if record.code == Some(Code::Unauthenticated) {
-        rest.hub.metrics().auth_failed.inc();
+        rest.metrics.auth_failed.inc();
     }
     let ms = took.as_millis() as u64;
     let key = record.key.map(|k| k.to_string());
     let (id, method, path) = (record.id, truncated(record.method.as_str()), record.path);
     match record.code {
-        // Anyone can cause these lines, so their number is limited: they must not fill a disk.
+        // Anyone can trigger these lines, so they are rate-limited to keep them from filling the disk.
         _ if record.key.is_none() && rest.unauthenticated_audit.check().is_err() => {}
         Some(code @ (Code::Unauthenticated | Code::Forbidden)) => {
-            tracing::warn!(target: "audit", request_id = id, method, path, status, key, code = code.name(), ms, "not let in");
+            tracing::warn!(target: "audit", request_id = id, method, path, status, key, code = code.name(), ms, "access denied");
         }
         Some(code) => {
-            tracing::info!(target: "audit", request_id = id, method, path, status, key, code = code.name(), ms, "refused");
+            tracing::info!(target: "audit", request_id = id, method, path, status, key, code = code.name(), ms, "request failed");
         }
         None if record.key.is_some() => {
-            tracing::info!(target: "audit", request_id = id, method, path, status, key, ms, "answered");
+            tracing::info!(target: "audit", request_id = id, method, path, status, key, ms, "request completed");
         }
-        None => tracing::debug!(target: "audit", request_id = id, method, path, status, ms, "answered"),
+        None => tracing::debug!(target: "audit", request_id = id, method, path, status, ms, "request completed"),
     }
 }
 
-/// The beginning of a path or method, cut between two characters: clients may send long ones in any UTF-8.
+/// Truncates a path or method at a character boundary. Clients can send arbitrarily long UTF-8.
 pub fn truncated(path: &str) -> &str {
     &path[..path.floor_char_boundary(PATH_LOGGED_BYTES_MAX)]
 }
@@ -355,7 +357,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_change_that_takes_too_long_has_an_unknown_outcome() {
+    async fn only_timed_out_writes_have_an_unknown_outcome() {
         for (method, code) in [(Method::GET, Code::Overloaded), (Method::POST, Code::OutcomeUnknown)] {
             let cut_off = with_deadline(std::future::pending(), Instant::now(), &method, "r1").await;
             assert_eq!(cut_off.extensions().get::<Problem>().map(|problem| problem.code), Some(code));
@@ -363,8 +365,8 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_cut_between_characters() {
-        let uri: Uri = format!("/{}", "ä".repeat(200)).parse().expect("a client may send this");
+    fn path_is_truncated_at_a_character_boundary() {
+        let uri: Uri = format!("/{}", "ä".repeat(200)).parse().expect("valid URI");
         assert_eq!(truncated(uri.path()).len(), PATH_LOGGED_BYTES_MAX - 1);
         assert_eq!(truncated("/v1"), "/v1");
     }

@@ -1,4 +1,7 @@
-//! The REST server: axum, one file per resource. `middleware.rs` and `request.rs` hold what all requests have in common.
+//! Ingress: the HTTP server for the REST API and the dashboard.
+//!
+//! Every request passes through `middleware.rs`. Handlers live in `routes/` and authenticate through the extractor in
+//! `request.rs`.
 
 mod body_drain;
 mod concurrency;
@@ -14,14 +17,14 @@ mod response;
 mod routes;
 mod state;
 mod tls;
-pub(crate) mod trace_context;
+mod trace_context;
 mod view;
 
-pub use limits::RestLimits;
+pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;
-pub use tls::{CA_FILE, CA_KEY_FILE, RestCa, RestTls, TlsError};
+pub use state::Services;
+pub use tls::{RestCa, RestTls, TlsError};
 
-use crate::handle::Hub;
 use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
@@ -35,33 +38,34 @@ use tokio_util::sync::CancellationToken;
 use tower_http::compression::CompressionLayer;
 use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
 
-/// Time for open requests to finish when the node shuts down.
+/// Grace period for in-flight requests during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for a request's headers, and for HTTP/1's read buffer. Units: bytes.
+/// Maximum size of the request headers and of the HTTP/1 read buffer.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// Concurrent requests on one HTTP/2 connection. Clients assume 100 before they receive the server's settings, so a lower
-/// limit would reject some of their first requests.
+/// Maximum number of concurrent requests per HTTP/2 connection. Clients assume 100 until they receive the server's
+/// settings, so a lower limit would reject some initial requests.
 const STREAMS_MAX: u32 = 100;
-/// Shorter responses are not compressed. Units: bytes.
+/// Smaller responses are not compressed.
 const COMPRESS_BYTES_MIN: u64 = 1024;
 
-/// The REST server could not start, or stopped with an error.
+/// The REST server failed to start or exited with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("refusing to serve REST on {address} without TLS: only loopback addresses may do without")]
+    #[error("cannot serve REST on {address} without TLS: plain HTTP is only allowed on loopback addresses")]
     PlainBeyondLoopback { address: SocketAddr },
-    #[error("serving REST on {address}")]
+    #[error("failed to serve REST on {address}")]
     Io { address: SocketAddr, source: io::Error },
-    #[error("reading the address of the REST listener")]
+    #[error("failed to get the REST listener's address")]
     Address(#[source] io::Error),
 }
 
-/// Serves REST until `shutdown`. Event streams then end with `bye`, and open requests have 5 seconds to finish.
+/// Serves REST until `shutdown` is cancelled. Event streams then end with `bye`, and in-flight requests get 5 seconds
+/// to finish.
 ///
 /// # Errors
-/// Without TLS on an address that is not loopback, or if the listener breaks.
+/// Fails if TLS is disabled on a non-loopback address, or if the listener fails.
 pub async fn serve(
-    hub: Hub,
+    services: Services,
     listener: TcpListener,
     tls: Option<RestTls>,
     limits: RestLimits,
@@ -74,7 +78,7 @@ pub async fn serve(
     let broken = |source| ServeError::Io { address, source };
     let (routes, description) = routes::routes().split_for_parts();
     let description = routes::docs::description(&description);
-    let state = RestState::new(hub, limits, shutdown.clone(), &description);
+    let state = RestState::new(services, limits, shutdown.clone(), &description);
     let app = router(routes, &description, state).into_make_service();
     let connections = Connections::new(limits);
     let sweeper = tokio::spawn(connections.clone().sweep(shutdown.clone()));
@@ -121,13 +125,14 @@ fn router(routes: Router<RestState>, description: &Value, state: RestState) -> R
         )
 }
 
-/// What the dashboard gets of this node.
+/// Builds the dashboard's interface to this node.
 fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
     let hub = state.hub.clone();
     forge_dashboard::Node {
         api,
         copy_context: |from, to| {
-            // The connection counts as authenticated, and the audit trail names the key, once the API has accepted it.
+            // Share the caller, so that a key accepted by the API authenticates the connection and appears in the audit
+            // log.
             if let Some(caller) = from.get::<middleware::Caller>() {
                 to.insert(caller.clone());
             }
@@ -136,9 +141,9 @@ fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
             }
         },
         applied: hub.applied(),
-        login_links: hub.login_links().clone(),
-        serves_tls: hub.serves_tls(),
-        is_export: hub.is_export(),
+        login_links: state.login_links.clone(),
+        serves_tls: state.serves_tls,
+        is_export: state.is_export,
         shutdown: state.shutdown.clone(),
         now: Box::new(move || hub.clock().now()),
     }

@@ -1,37 +1,37 @@
-//! Pagination of lists.
+//! Cursor-based pagination.
 
 use super::request::ApiRequest;
 use super::response::ApiError;
 use forge_api::{Problem, page};
 
-/// The page that a request asks for.
+/// The pagination parameters of a request.
 pub struct PageRequest {
     pub limit: usize,
     /// Key of the previous page's last item.
     pub after: Option<u64>,
     pub descending: bool,
-    /// Index of the last event of the state that all pages show. Set it before [`PageRequest::page_of`] for a list that is different at
-    /// each moment, so that its next pages show the same one.
+    /// The event index that all pages are pinned to. For lists that change over time, set this before calling
+    /// [`PageRequest::page_of`] so that later pages see the same state.
     pub moment: Option<u64>,
-    /// Path, order and filters of the list. Page tokens are valid for exactly these.
+    /// The list's path, order and filters. A page token is only valid for this exact combination.
     list: String,
 }
 
 impl PageRequest {
-    /// Reads `limit`, `page_token` and `order`. `filters` names the list's filter parameters.
+    /// Parses `limit`, `page_token` and `order`. `filters` names the list's filter parameters.
     ///
     /// # Errors
-    /// 400 for a parameter out of range, or the token of another list.
+    /// 400 if a parameter is out of range or the token belongs to a different list.
     pub fn parse(request: &ApiRequest, filters: &[&str], descending: bool) -> Result<PageRequest, ApiError> {
         let limit = request.parse_parameter("limit", |text| match text.parse() {
             Ok(n) if (1..=page::LIMIT_MAX).contains(&n) => Ok(n),
-            _ => Err(format!("it is 1 to {}", page::LIMIT_MAX)),
+            _ => Err(format!("must be between 1 and {}", page::LIMIT_MAX)),
         })?;
         let descending = match request.parameter("order") {
             None => descending,
             Some("asc") => false,
             Some("desc") => true,
-            Some(_) => return Err(Problem::bad_parameter("order", "it is asc or desc").into()),
+            Some(_) => return Err(Problem::bad_parameter("order", "expected `asc` or `desc`").into()),
         };
         let project = request.requested_project()?.or(request.key_project);
         let mut list = format!("{} {descending} {project:?}", request.path);
@@ -46,7 +46,7 @@ impl PageRequest {
         Ok(PageRequest { limit, after, descending, moment: moment.flatten(), list })
     }
 
-    /// The page made of the first `items`, given in the list's order with their keys, starting behind `after`.
+    /// Builds a page from keyed `items`, which must be in list order and start after the cursor.
     pub fn page_of<T>(&self, items: impl IntoIterator<Item = (u64, T)>, as_of_index: u64) -> page::Page<T> {
         let mut items = items.into_iter();
         let mut data = Vec::new();
@@ -59,12 +59,12 @@ impl PageRequest {
         page::Page { data, next_page_token, as_of_index }
     }
 
-    /// Items with ascending keys, in the requested order.
+    /// Reverses ascending `items` if descending order was requested.
     pub fn in_order<'i, I: DoubleEndedIterator + 'i>(&self, items: I) -> Box<dyn Iterator<Item = I::Item> + 'i> {
         if self.descending { Box::new(items.rev()) } else { Box::new(items) }
     }
 
-    /// True if `key` comes after the previous page.
+    /// Returns whether `key` comes after the previous page.
     pub fn includes(&self, key: u64) -> bool {
         match self.after {
             None => true,
@@ -73,7 +73,7 @@ impl PageRequest {
         }
     }
 
-    /// The first and last of at most `length` keys from `first` to `last` that follow the previous page.
+    /// Returns the inclusive bounds of up to `length` keys in `first..=last` that follow the previous page.
     pub fn window(&self, first: u64, last: u64, length: u64) -> (u64, u64) {
         if self.descending {
             let last = self.after.map_or(last, |after| after.saturating_sub(1).min(last));
@@ -83,7 +83,7 @@ impl PageRequest {
         (first, last.min(first.saturating_add(length - 1)))
     }
 
-    /// The token of the page that starts behind `key`.
+    /// Returns the token for the page that starts after `key`.
     pub fn token(&self, key: u64) -> String {
         let moment = self.moment.map_or_else(String::new, |moment| format!("{moment:016x}"));
         let token = page::token(&format!("{}{moment}", self.list), key);
@@ -91,7 +91,7 @@ impl PageRequest {
     }
 }
 
-/// The key and the moment in a token.
+/// Decodes the cursor and the pinned event index from a token.
 fn read_token(list: &str, token: &str) -> Result<(u64, Option<u64>), &'static str> {
     let (moment, rest) = token.split_at_checked(token.len().saturating_sub(page::TOKEN_CHARS)).unwrap_or(("", token));
     let key = page::key(&format!("{list}{moment}"), rest)?;

@@ -1,4 +1,4 @@
-//! Query parameters, and what the API description says about each operation.
+//! Validates query parameters and looks up required scopes, both driven by the OpenAPI document.
 
 use super::response::ApiError;
 use axum::extract::{MatchedPath, Query};
@@ -13,16 +13,16 @@ use std::collections::{HashMap, HashSet};
 const COMMON: [&str; 2] = ["project", "consistency"];
 const COUNT_MAX: usize = 128;
 
-/// What the API description says about an operation.
+/// An operation as declared in the OpenAPI document.
 pub struct Operation {
     parameters: Vec<Parameter>,
-    /// A key needs one of these scopes. Every key may do it if there are none.
+    /// The key needs at least one of these scopes. If empty, any key is allowed.
     pub scopes: Vec<Scope>,
 }
 
 struct Parameter {
     name: String,
-    /// Whether it takes any text. Then an empty one counts as absent.
+    /// Whether the parameter is a free-form string, in which case an empty value counts as absent.
     is_text: bool,
 }
 
@@ -41,7 +41,7 @@ impl Operations {
         Operations(paths.map(|(path, item)| (path.clone(), operations(path, item))).collect())
     }
 
-    /// The operation that a request asks for; `None` if the description does not list it.
+    /// Returns the operation that a request targets, or `None` if it is undocumented.
     pub fn find(&self, parts: &Parts) -> Option<&Operation> {
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
         self.0.get(parts.extensions.get::<MatchedPath>()?.as_str())?.get(method)
@@ -56,50 +56,50 @@ fn operation(path: &str, method: &str, described: &Value) -> Operation {
         Some(Parameter { name: parameter["name"].as_str()?.into(), is_text })
     });
     let scopes = list("security").filter_map(|scheme| scheme["key"][0].as_str());
-    let mut scopes: Vec<Scope> = scopes.map(|name| Scope::named(name).expect("a scope has this name")).collect();
-    // Who manages the cluster may see its agents.
+    let mut scopes: Vec<Scope> = scopes.map(|name| Scope::named(name).expect("documented scopes exist")).collect();
+    // Cluster administrators may also view agents.
     if scopes == [Scope::AgentsAdmin] && method == "get" {
         scopes.push(Scope::ClusterAdmin);
     }
-    // A project that the key may not see gives 404, whatever its scopes: the handlers check them.
+    // These handlers check scopes themselves, so that an inaccessible project is always a 404.
     if path.starts_with("/v1/projects/") {
         scopes.clear();
     }
     Operation { parameters: parameters.collect(), scopes }
 }
 
-/// Name and value of each query parameter of a request.
+/// Returns a request's query parameters as name-value pairs.
 ///
 /// # Errors
-/// 400 for a parameter that the operation does not accept, that is given twice, or that has no value and needs one.
+/// 400 if a parameter is unknown, repeated or missing its value.
 pub fn read(uri: &Uri, operation: Option<&Operation>) -> Result<Vec<(String, String)>, ApiError> {
     let count = uri.query().map_or(0, |query| query.split('&').count());
     if count > COUNT_MAX {
-        let detail = format!("{count} parameters, the limit is {COUNT_MAX}");
+        let detail = format!("{count} parameters exceed the limit of {COUNT_MAX}");
         return Err(Problem::bad_parameter("query", detail).into());
     }
     let pairs = Query::<Vec<(String, String)>>::try_from_uri(uri);
     let Query(pairs) = pairs.map_err(|e| Problem::bad_parameter("query", e.body_text()))?;
     let mut seen = HashSet::new();
     if let Some((name, _)) = pairs.iter().find(|(name, _)| !seen.insert(name)) {
-        return Err(Problem::bad_parameter(name, "is given twice").into());
+        return Err(Problem::bad_parameter(name, "specified more than once").into());
     }
     let Some(operation) = operation else { return Ok(pairs) };
-    // `label.NAME` in the description allows any name.
+    // `label.NAME` in the OpenAPI document matches any label name.
     let fits = |own: &str, name: &str| own == name || own.strip_suffix("NAME").is_some_and(|s| name.starts_with(s));
     let known: Vec<&str> = operation.parameters.iter().map(|parameter| &*parameter.name).chain(COMMON).collect();
     if let Some((name, _)) = pairs.iter().find(|(name, _)| !known.iter().any(|own| fits(own, name))) {
         if name == "at" {
             return Err(Problem::new(Code::PointInTimeUnsupported, Code::PointInTimeUnsupported.example())
-                .with_fix("leave out `at`")
+                .with_fix("remove the `at` parameter")
                 .into());
         }
-        let problem = Problem::bad_parameter(name, "there is no such parameter here");
+        let problem = Problem::bad_parameter(name, "unknown parameter");
         return Err(problem.with_fix(fields::suggestion(name, &known)).into());
     }
     let takes_text = |name: &str| operation.parameters.iter().any(|own| own.is_text && fits(&own.name, name));
     if let Some((name, _)) = pairs.iter().find(|(name, value)| value.is_empty() && !takes_text(name)) {
-        return Err(Problem::bad_parameter(name, "it has no value; leave it out").into());
+        return Err(Problem::bad_parameter(name, "missing value; provide one or omit the parameter").into());
     }
     Ok(pairs)
 }

@@ -1,4 +1,5 @@
-//! Limits the requests per second of each API key and project. Each node counts for itself: the limits protect its process.
+//! Rate limits per API key and per project. Each node counts independently, since the limits exist to protect that
+//! node.
 
 use super::limits::RestLimits;
 use super::response::{self, ApiError};
@@ -24,7 +25,7 @@ pub struct RateLimits {
 
 type Limiter<K> = RateLimiter<K, HashMapStateStore<K>, DefaultClock, StateInformationMiddleware>;
 
-/// Requests that a caller has left in this second.
+/// A caller's remaining quota in the current second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Remaining {
     limits: RestLimits,
@@ -40,10 +41,10 @@ impl RateLimits {
     /// Counts a request.
     ///
     /// # Errors
-    /// 429 beyond a limit.
+    /// 429 if a limit is exceeded.
     pub fn count(&self, key: KeyId, project: Option<ProjectId>) -> (Remaining, Result<(), ApiError>) {
         let of_key = available(&self.keys, &key);
-        // Requests beyond the key's limit do not count against its project's.
+        // Requests over the key's limit do not count against the project's.
         let of_project = project.map(|project| if of_key > 0 { available(&self.projects, &project) } else { 1 });
         let remaining = Remaining {
             limits: self.limits,
@@ -51,11 +52,14 @@ impl RateLimits {
             project: of_project.map(|left| left.saturating_sub(1)),
         };
         let over = match (of_key, of_project) {
-            (0, _) => format!("key {key} may make {} requests a second at this node", self.limits.requests_per_key),
+            (0, _) => format!(
+                "key {key} exceeded its limit of {} requests per second on this node",
+                self.limits.requests_per_key
+            ),
             (_, Some(0)) => {
                 let project = project.unwrap_or_default();
                 format!(
-                    "project {project} may make {} requests a second at this node",
+                    "project {project} exceeded its limit of {} requests per second on this node",
                     self.limits.requests_per_project
                 )
             }
@@ -66,7 +70,7 @@ impl RateLimits {
 }
 
 impl Remaining {
-    /// Writes `RateLimit` and `RateLimit-Policy`.
+    /// Sets the `RateLimit` and `RateLimit-Policy` headers.
     pub fn write(self, headers: &mut HeaderMap) {
         let Remaining { limits, key, project } = self;
         let (per_key, per_project) = (limits.requests_per_key, limits.requests_per_project);
@@ -84,7 +88,7 @@ fn limiter<K: Hash + Eq + Clone>(per_second: NonZeroU32) -> Limiter<K> {
     RateLimiter::hashmap(Quota::per_second(per_second)).with_middleware()
 }
 
-/// Requests left, this one included; 0 if this one exceeds the limit.
+/// Returns the remaining quota including this request, or 0 if this request exceeds the limit.
 fn available<K: Hash + Eq + Clone>(limiter: &Limiter<K>, who: &K) -> u32 {
     limiter.check_key(who).map_or(0, |state| state.remaining_burst_capacity().saturating_add(1))
 }
@@ -92,12 +96,13 @@ fn available<K: Hash + Eq + Clone>(limiter: &Limiter<K>, who: &K) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::config::Limits;
+    use crate::ingress::LimitsConfig;
 
     #[test]
-    fn a_keys_requests_count_for_its_project_as_well() {
+    fn requests_count_against_both_key_and_project() {
         let limit = NonZeroU32::new;
-        let set = Limits { requests_per_key: limit(3), requests_per_project: limit(4), ..Limits::default() };
+        let set =
+            LimitsConfig { requests_per_key: limit(3), requests_per_project: limit(4), ..LimitsConfig::default() };
         let rates = RateLimits::new(RestLimits::of(&set, 100));
         let (one, other, project) = (KeyId(1), KeyId(2), Some(ProjectId(4)));
         let first = rates.count(one, project);
@@ -107,11 +112,11 @@ mod tests {
         assert_eq!(headers[RATE_LIMIT_POLICY], "\"key\";q=3;w=1, \"project\";q=4;w=1");
         assert_eq!(headers[RATE_LIMIT], "\"key\";r=2;t=1, \"project\";r=3;t=1");
         assert!(rates.count(one, project).1.is_ok() && rates.count(one, project).1.is_ok());
-        let over = rates.count(one, project).1.expect_err("the key's fourth");
+        let over = rates.count(one, project).1.expect_err("the key's limit is 3");
         assert!(over.0.detail.contains("key k1"), "{}", over.0.detail);
         assert!(rates.count(other, project).1.is_ok());
-        let over = rates.count(other, project).1.expect_err("the project's fifth");
+        let over = rates.count(other, project).1.expect_err("the project's limit is 4");
         assert!(over.0.detail.contains("project p4"), "{}", over.0.detail);
-        assert!(rates.count(other, None).1.is_ok(), "a key of the cluster has no project");
+        assert!(rates.count(other, None).1.is_ok(), "a cluster key has no project limit");
     }
 }

@@ -1,4 +1,4 @@
-//! An authenticated request: its API key, its parameters and body, and how fresh the state must be that answers it.
+//! The extractor for authenticated requests: API key, parameters, body and read consistency.
 
 use super::middleware::{Caller, Deadline, RequestKind};
 use super::query;
@@ -24,43 +24,44 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// Largest JSON body. Units: bytes.
+/// Maximum size of a JSON body.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// Time for a whole JSON body to arrive.
+/// Timeout for receiving a JSON body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time for this node to reach the index in `Forge-Min-Index`.
+/// Timeout for this node to reach the index in `Forge-Min-Index`.
 const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests that may wait at once for this node to catch up with `Forge-Min-Index`.
+/// Limits the number of requests waiting for this node to reach `Forge-Min-Index`.
 static INDEX_WAITS: Semaphore = Semaphore::const_new(128);
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// A request whose API key is valid, and has a scope that the API description asks for.
+/// A request with a valid API key that has the scope required by the operation.
 pub struct ApiRequest {
     pub rest: RestState,
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
     pub key: KeyId,
-    /// When the request has to stop waiting, whatever it waits for.
+    /// The deadline for anything the request waits on.
     pub deadline: Instant,
     parameters: Vec<(String, String)>,
     scopes: Vec<Scope>,
-    /// The project that the key belongs to; `None` for a cluster key.
+    /// The key's project, or `None` for a cluster key.
     pub key_project: Option<ProjectId>,
-    /// Held by long polls: counts them against their project's limit.
+    /// Held by long polls to count them against their project's limit.
     _long_poll: Option<OwnedSemaphorePermit>,
 }
 
 impl FromRequestParts<RestState> for ApiRequest {
     type Rejection = ApiError;
 
-    /// Checks the key before anything else of the request is read.
+    /// Authenticates the request before looking at anything else in it.
     async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<ApiRequest, ApiError> {
         let presented = presented_key(&parts.headers)?;
         let check = || rest.hub.read(|w| (check_key(w, &presented, rest.hub.clock().now()), w.head.events));
         let (mut checked, applied) = check();
-        // A key's id is the index of the event that created it. If this node has not applied that event yet, it catches up.
+        // A key's id is the index of the event that created it. If this node has not applied that event yet, catch up
+        // first.
         if matches!(checked, Err(None)) && presented.id.0 > applied {
             rest.hub.barrier_for_unknown_key().await?;
             checked = check().0;
@@ -74,8 +75,8 @@ impl FromRequestParts<RestState> for ApiRequest {
         counted?;
         let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
         let long_poll = is_long_poll.then(|| rest.concurrency.acquire_in_project(key_project)).transpose()?;
-        if rest.hub.is_export() && !matches!(parts.method, Method::GET | Method::HEAD) {
-            return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which nobody can change").into());
+        if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
+            return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
         let operation = rest.operations.find(parts);
         let parameters = query::read(&parts.uri, operation)?;
@@ -101,7 +102,7 @@ impl FromRequestParts<RestState> for ApiRequest {
 
 fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
     let value = headers.get(header::AUTHORIZATION);
-    let missing = || Problem::new(Code::Unauthenticated, "send `Authorization: Bearer fk_…`");
+    let missing = || Problem::new(Code::Unauthenticated, "missing API key; send `Authorization: Bearer fk_…`");
     let text = value.ok_or_else(missing)?.to_str().map_err(|_| missing())?;
     let (scheme, token) = text.split_once(' ').ok_or_else(missing)?;
     if !scheme.eq_ignore_ascii_case("bearer") {
@@ -110,16 +111,16 @@ fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
     key::parse(token.trim()).map_err(|e| Problem::new(Code::Unauthenticated, e).into())
 }
 
-/// Why a key is refused. A wrong secret and an unknown id give the same text, so that nobody can find out which keys exist.
+/// Builds the 401 problem. A wrong secret and an unknown id get the same message, which prevents key enumeration.
 fn unauthenticated(ended: Option<KeyId>) -> Problem {
     let detail = match ended {
-        None => "the API key is not one of this cluster".to_string(),
-        Some(key) => format!("the API key {key} is revoked or expired"),
+        None => "invalid API key for this cluster".to_string(),
+        Some(key) => format!("API key {key} has been revoked or has expired"),
     };
     Problem::new(Code::Unauthenticated, detail)
 }
 
-/// The key's scopes and project. The error is the key's id if it has ended, or else `None`.
+/// Returns the key's scopes and project. The error holds the key's id if it has been revoked or has expired.
 fn check_key(
     world: &World,
     presented: &key::ApiKey,
@@ -137,19 +138,19 @@ fn check_key(
 }
 
 async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
-    // Copied into one buffer: a client may send single bytes, and each part that is kept takes some forty.
+    // Copy into one buffer: a client can send single-byte chunks, and each retained chunk costs about 40 bytes.
     let whole = Limited::new(body, BODY_BYTES_MAX).into_data_stream().try_fold(Vec::new(), |mut bytes, part| {
         bytes.extend_from_slice(&part);
         ready(Ok(bytes))
     });
     let read = tokio::time::timeout(timeout, whole).await;
     let read = read.map_err(|_| {
-        let detail = format!("the body did not come within {} s", timeout.as_secs());
+        let detail = format!("timed out after {} s waiting for the request body", timeout.as_secs());
         Problem { status: StatusCode::REQUEST_TIMEOUT.as_u16(), ..Problem::new(Code::InvalidRequest, detail) }
     })?;
     let problem = |error: axum::BoxError| match error.is::<LengthLimitError>() {
-        true => Problem::new(Code::PayloadTooLarge, format!("the body passes the limit of {BODY_BYTES_MAX} bytes")),
-        false => Problem::new(Code::InvalidRequest, format!("the body was cut: {error}")),
+        true => Problem::new(Code::PayloadTooLarge, format!("request body exceeds {} MiB", BODY_BYTES_MAX >> 20)),
+        false => Problem::new(Code::InvalidRequest, format!("request body was truncated: {error}")),
     };
     Ok(read.map_err(problem)?)
 }
@@ -159,38 +160,38 @@ impl ApiRequest {
         &self.rest.hub
     }
 
-    /// A query parameter; empty counts as absent.
+    /// Returns a query parameter. An empty value counts as absent.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str()).filter(|v| !v.is_empty())
     }
 
-    /// A query parameter that is a comma-separated list.
+    /// Returns a query parameter as a comma-separated list.
     pub fn parameter_list(&self, name: &str) -> Option<Vec<&str>> {
         self.parameter(name).map(|text| text.split(',').map(str::trim).filter(|word| !word.is_empty()).collect())
     }
 
-    /// A comma-separated list whose items must all be in `known`.
+    /// Like [`ApiRequest::parameter_list`], but every item must be in `known`.
     ///
     /// # Errors
-    /// 400 for the first that is not.
+    /// 400 for the first unknown item.
     pub fn parameter_list_of(&self, name: &str, known: &[&str]) -> Result<Option<Vec<&str>>, ApiError> {
         let words = self.parameter_list(name);
         match words.iter().flatten().find(|word| !known.contains(word)) {
             Some(other) => {
-                let problem = Problem::bad_parameter(name, format!("there is no `{other}`"));
+                let problem = Problem::bad_parameter(name, format!("unknown value `{other}`"));
                 Err(problem.with_fix(fields::suggestion(other, known)).into())
             }
             None => Ok(words),
         }
     }
 
-    /// Name (without `prefix`) and value of each parameter that starts with `prefix`.
+    /// Returns the parameters whose names start with `prefix`, with the prefix stripped.
     pub fn parameters_with_prefix<'r>(&'r self, prefix: &'r str) -> impl Iterator<Item = (&'r str, &'r str)> + 'r {
         self.parameters.iter().filter_map(move |(n, v)| Some((n.strip_prefix(prefix)?, v.as_str())))
     }
 
     /// # Errors
-    /// 400 with the error of `parse`.
+    /// 400 with the error from `parse`.
     pub fn parse_parameter<T, E: std::fmt::Display>(
         &self,
         name: &str,
@@ -211,25 +212,27 @@ impl ApiRequest {
         }
         let names = |scopes: &[Scope]| scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(" or ");
         let has = self.scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(", ");
-        let detail = format!("this needs the scope {}; key {} has {has}", names(any), self.key);
+        let detail = format!("requires scope {}, but key {} has {has}", names(any), self.key);
         Err(Problem::new(Code::Forbidden, detail).with("missing_scope", any.first().map(|s| s.name())).into())
     }
 
-    /// The project that this request is about: `?project=`, or else the key's own.
+    /// Returns the request's project: `?project=` if given, otherwise the key's own.
     ///
     /// # Errors
-    /// 404 for a project that the key may not use, 400 if a cluster key names none.
+    /// 404 if the key cannot access the project, or 400 if a cluster key does not specify one.
     pub fn project(&self) -> Result<ProjectId, ApiError> {
         match self.requested_project()?.or(self.key_project) {
             Some(project) => Ok(project),
-            None => Err(Problem::bad_parameter("project", "a cluster key says which with ?project=p7").into()),
+            None => {
+                Err(Problem::bad_parameter("project", "required when using a cluster key, e.g. ?project=p7").into())
+            }
         }
     }
 
-    /// The project in `?project=`.
+    /// Returns the project given in `?project=`, if any.
     ///
     /// # Errors
-    /// 404 if the key may not use it.
+    /// 404 if the key cannot access it.
     pub fn requested_project(&self) -> Result<Option<ProjectId>, ApiError> {
         match self.parameter("project") {
             Some(_) => self.hub().read(|world| self.requested_project_in(world)),
@@ -245,10 +248,10 @@ impl ApiRequest {
         if exists { Ok(Some(project)) } else { Err(Problem::not_found(format!("project {text}")).into()) }
     }
 
-    /// The job with this id.
+    /// Looks up a job by id.
     ///
     /// # Errors
-    /// 404 if there is none, or if it belongs to another project.
+    /// 404 if it does not exist or belongs to another project.
     pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
         let missing = || Problem::not_found(format!("job {id}"));
         let number: JobId = id.parse().map_err(|_| missing())?;
@@ -260,37 +263,38 @@ impl ApiRequest {
         if is_visible { Ok((number, job)) } else { Err(missing()) }
     }
 
-    /// Whether responses may name agents. Job owners must not learn which agents hold copies of a shard: they could collude.
+    /// Returns whether responses may identify agents. Job owners must not learn which agents are running a shard, or
+    /// they could collude with them.
     pub fn may_see_agents(&self) -> bool {
         [Scope::ClusterAdmin, Scope::AuditRead, Scope::AgentsAdmin].into_iter().any(|scope| self.has_scope(scope))
     }
 
-    /// This time, or what is left until the deadline if that is less.
+    /// Caps `time` at the time remaining until the deadline.
     fn at_most(&self, time: Duration) -> Duration {
         time.min(self.deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// As [`Hub::barrier`], until the deadline at most.
+    /// Like [`Hub::barrier`], but bounded by the request's deadline.
     ///
     /// # Errors
-    /// 503 if no quorum answers in time.
+    /// 503 if no quorum responds in time.
     pub async fn barrier(&self) -> Result<(), ApiError> {
         let reached = timeout_at(self.deadline, self.hub().barrier()).await;
         Ok(reached.unwrap_or(Err(CommandError::NoLeader)).map(drop)?)
     }
 
-    /// The state that answers a read: the present one, or that of `at`.
+    /// Returns the state to read from: the current one, or the past state selected by `at`.
     ///
     /// # Errors
-    /// 503 if this node cannot be as fresh as the request asks, 404 or 410 for a moment that it does not have.
+    /// 503 if the requested consistency cannot be met, or 404 or 410 if the past state is unavailable.
     pub async fn view(&self) -> Result<View, ApiError> {
         self.wait_for_consistency().await?.at_moment_of(self).await
     }
 
-    /// Waits until this node's state is as fresh as the request asks (`consistency`, `Forge-Min-Index`).
+    /// Waits until this node's state satisfies `consistency` and `Forge-Min-Index`.
     ///
     /// # Errors
-    /// 503 if that is not possible now.
+    /// 503 if that is currently impossible.
     pub async fn wait_for_consistency(&self) -> Result<View, ApiError> {
         self.wait_for_min_index().await?;
         match self.parameter("consistency") {
@@ -300,11 +304,11 @@ impl ApiRequest {
                 Ok(View::present(self.hub()))
             }
             Some("local") => Ok(View::local(self.hub())),
-            Some(_) => Err(Problem::bad_parameter("consistency", "it is linearizable, lease or local").into()),
+            Some(_) => Err(Problem::bad_parameter("consistency", "expected `linearizable`, `lease` or `local`").into()),
         }
     }
 
-    /// For requests that always read this node's own state: waits for `Forge-Min-Index` only.
+    /// Waits only for `Forge-Min-Index`. For endpoints that always read the local state.
     pub async fn wait_for_index(&self) -> Result<View, ApiError> {
         self.wait_for_min_index().await?;
         Ok(View::local(self.hub()))
@@ -313,9 +317,10 @@ impl ApiRequest {
     async fn wait_for_min_index(&self) -> Result<(), ApiError> {
         let Some(value) = self.headers.get(response::MIN_INDEX) else { return Ok(()) };
         let index = value.to_str().ok().and_then(|t| t.parse().ok()).map(EventIndex);
-        let index = index.ok_or_else(|| Problem::bad_parameter("Forge-Min-Index", "it is an index"))?;
-        // Waiting requests must leave room for others.
-        let busy = |_| Problem::new(Code::Overloaded, "many requests wait for this node to catch up; try again");
+        let index = index.ok_or_else(|| Problem::bad_parameter("Forge-Min-Index", "expected an event index"))?;
+        // Waiting requests must not crowd out other requests.
+        let busy =
+            |_| Problem::new(Code::Overloaded, "too many requests are waiting for this node to catch up; try again");
         let _waiting = match *self.hub().applied().borrow() >= index {
             true => None,
             false => Some(INDEX_WAITS.try_acquire().map_err(busy)?),
@@ -324,25 +329,25 @@ impl ApiRequest {
             return Ok(());
         }
         let here = *self.hub().applied().borrow();
-        let detail = format!("this node is at index {here}, {index} was asked for");
+        let detail = format!("this node is at index {here}, behind the requested index {index}");
         Err(Problem::new(Code::ReplicaBehind, detail).into())
     }
 
-    /// Checks the key again after this node has caught up or waited: it may have been revoked on another node.
+    /// Revalidates the key after catching up or waiting, since it may have been revoked through another node.
     pub fn recheck_key(&self) -> Result<(), ApiError> {
         let now = self.hub().clock().now();
         let live = self.hub().read(|w| w.projects.keys.get(&self.key).is_some_and(|k| k.is_live(now.max(w.at))));
         if live { Ok(()) } else { Err(unauthenticated(Some(self.key)).into()) }
     }
 
-    /// When the key expires; in a year if it does not.
+    /// Returns when the key expires, capped at one year from now.
     pub fn expires_at(&self) -> Instant {
         let now = self.hub().clock().now();
         let end = self.hub().read(|w| w.projects.keys.get(&self.key).and_then(|k| k.expires_at));
         Instant::now() + end.map_or(YEAR, |end| Duration::from_millis(end.since(now).0).min(YEAR))
     }
 
-    /// Responds with what `read` takes from the state that answers this request.
+    /// Runs `read` on the request's view of the state and responds with the result.
     pub async fn respond<T: Serialize>(
         &self,
         read: impl Fn(&World) -> Result<T, Problem>,
@@ -351,13 +356,13 @@ impl ApiRequest {
     }
 
     /// # Errors
-    /// 400 if the body is not JSON, 413 past 1 MiB, 415 for another content type.
+    /// 400 if the body is not valid JSON, 413 if it exceeds 1 MiB, or 415 for any other content type.
     pub async fn json_body(&self, body: Body) -> Result<Value, ApiError> {
         let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
         self.parse_json(&bytes)
     }
 
-    /// As [`ApiRequest::json_body`]; an absent body reads as `{}`.
+    /// Like [`ApiRequest::json_body`], but treats an empty body as `{}`.
     pub async fn json_body_or_empty(&self, body: Body) -> Result<Value, ApiError> {
         let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
         if bytes.is_empty() { Ok(json!({})) } else { self.parse_json(&bytes) }
@@ -367,15 +372,15 @@ impl ApiRequest {
         if let Some(kind) = self.headers.get(header::CONTENT_TYPE) {
             let kind = kind.to_str().unwrap_or_default().split(';').next().unwrap_or_default().trim();
             if !kind.eq_ignore_ascii_case("application/json") && !kind.ends_with("+json") {
-                let detail = format!("the body is {kind}, it must be application/json");
+                let detail = format!("unsupported content type {kind}; expected application/json");
                 return Err(Problem::new(Code::UnsupportedMediaType, detail).into());
             }
         }
         fields::parse(bytes)
-            .map_err(|e| Problem::new(Code::InvalidRequest, format!("the body is not JSON: {e}")).into())
+            .map_err(|e| Problem::new(Code::InvalidRequest, format!("request body is not valid JSON: {e}")).into())
     }
 
-    /// The API key and request that cause an event, as the log records them.
+    /// Returns the origin that the log records for this request's events.
     ///
     /// # Errors
     /// 400 for a malformed Idempotency-Key.
@@ -388,22 +393,22 @@ impl ApiRequest {
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
     }
 
-    /// Commits an event that this request causes, and waits until this node has applied it.
+    /// Commits an event on behalf of this request and waits for this node to apply it.
     ///
     /// # Errors
-    /// What the leader answered.
+    /// The leader's rejection, or a failure to reach it.
     pub async fn commit(&self, body: &Value, event: impl Into<Event>) -> Result<Committed, ApiError> {
         let fact = Fact { origin: Some(self.origin(body)?), event: event.into() };
         let committed = self.hub().command_until(self.deadline, Command::Fact(fact)).await?;
-        // The event is committed in any case: the response does not depend on whether this node has applied it in time.
+        // The event is committed either way, so a timeout here does not affect the response.
         self.hub().wait_applied(committed.index, self.at_most(MIN_INDEX_TIMEOUT)).await;
         Ok(committed)
     }
 
-    /// The index at which an earlier copy of this request (same Idempotency-Key) was committed.
+    /// Returns the index at which an earlier request with the same Idempotency-Key was committed.
     ///
     /// # Errors
-    /// 422 if the Idempotency-Key was used for another request.
+    /// 422 if the Idempotency-Key was used for a different request.
     pub fn earlier_commit(&self, body: &Value) -> Result<Option<EventIndex>, ApiError> {
         let origin = self.origin(body)?;
         let Some(idempotency) = origin.idempotency else { return Ok(None) };
@@ -418,18 +423,18 @@ impl ApiRequest {
     }
 
     /// # Errors
-    /// 412 if `If-Match` names another version.
+    /// 412 if `If-Match` does not match `etag`.
     pub fn check_if_match(&self, etag: &str) -> Result<(), ApiError> {
         let given = self.headers.get_all(header::IF_MATCH).iter().filter_map(|v| v.to_str().ok()).collect::<Vec<_>>();
         let fits = |v: &&str| v.split(',').map(str::trim).any(|v| v == "*" || v == etag);
         if given.is_empty() || given.iter().any(fits) {
             return Ok(());
         }
-        Err(Problem::new(Code::StaleEtag, format!("the object is now {etag}")).into())
+        Err(Problem::new(Code::StaleEtag, format!("the resource has changed; its current ETag is {etag}")).into())
     }
 
-    /// The response to a request that was committed.
-    pub fn answered(&self, status: StatusCode, committed: &Committed, body: &impl Serialize) -> Response {
+    /// Builds the response to a committed request.
+    pub fn respond_committed(&self, status: StatusCode, committed: &Committed, body: &impl Serialize) -> Response {
         let applied = *self.hub().applied().borrow();
         let mut response = response::with_log_index(response::json(status, body), committed.index.max(applied));
         if committed.replayed {
@@ -438,9 +443,9 @@ impl ApiRequest {
         response
     }
 
-    /// 201, after a commit.
+    /// Builds a 201 response to a committed request.
     pub fn created(&self, committed: &Committed, location: Option<String>, body: &impl Serialize) -> Response {
-        let mut response = self.answered(StatusCode::CREATED, committed, body);
+        let mut response = self.respond_committed(StatusCode::CREATED, committed, body);
         if let Some(location) = location {
             response::set_header(response.headers_mut(), header::LOCATION, &location);
         }

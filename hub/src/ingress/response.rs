@@ -1,4 +1,4 @@
-//! Responses: JSON with the log index that it reflects, or a problem.
+//! Response builders: JSON bodies, problems, and conditional and range responses.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -10,13 +10,13 @@ use forge_projections::{CommandError, FieldFault, Rejection};
 use serde::Serialize;
 
 pub const LOG_INDEX: HeaderName = HeaderName::from_static("forge-log-index");
-/// The time of the moment that an answer about the past shows.
+/// The timestamp of the state shown by a point-in-time response.
 pub const LOG_TIME: HeaderName = HeaderName::from_static("forge-log-time");
 pub const AGE_MS: HeaderName = HeaderName::from_static("forge-age-ms");
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("forge-request-id");
 pub const TERM: HeaderName = HeaderName::from_static("forge-term");
 pub const NODE: HeaderName = HeaderName::from_static("forge-node");
-/// URLs of all nodes. Sent to clients whose request has this header, too.
+/// The URLs of all nodes. Only sent if the request also includes this header.
 pub const NODES: HeaderName = HeaderName::from_static("forge-nodes");
 pub const VERSION: HeaderName = HeaderName::from_static("forge-version");
 pub const MIN_INDEX: HeaderName = HeaderName::from_static("forge-min-index");
@@ -24,7 +24,7 @@ pub const RESULT_DIGEST: HeaderName = HeaderName::from_static("forge-result-dige
 pub const REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 pub const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
-/// A problem as a handler returns it. The middleware adds the request id and the log index, and writes the body.
+/// A problem returned by a handler. The middleware adds the request id and log index and renders the body.
 #[derive(Debug)]
 pub struct ApiError(pub Box<Problem>);
 
@@ -47,9 +47,9 @@ impl From<CommandError> for ApiError {
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> ApiError {
-        // The response does not show the detail of an internal error, so the node's log must.
+        // The response hides the details of internal errors, so log them here.
         if let Rejection::Internal { detail } = &rejection {
-            tracing::error!(detail, "a command was rejected that no caller can cause");
+            tracing::error!(detail, "command rejected with an internal error");
         }
         Problem::from(rejection).into()
     }
@@ -62,7 +62,7 @@ impl From<Vec<FieldFault>> for ApiError {
 }
 
 impl ApiError {
-    /// Turns 404 into 422 at `field`: the path exists, but the object that this field of the body names does not.
+    /// Converts a 404 to a 422 on `field`, for when the path exists but an object referenced in the body does not.
     pub fn at_field(self, field: &str) -> ApiError {
         if self.0.code != Code::NotFound {
             return self;
@@ -71,7 +71,7 @@ impl ApiError {
             pointer: format!("/{field}"),
             code: Code::NotFound.name().into(),
             detail: self.0.detail,
-            fix: Some(format!("name in `{field}` one that exists and that this key may use")),
+            fix: Some(format!("set `{field}` to an existing resource that this key can access")),
         };
         vec![fault].into()
     }
@@ -86,7 +86,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// The problem for history that cannot be read.
+/// Converts a log read error to a problem.
 pub fn history_problem(error: &ReadError) -> Problem {
     match error {
         ReadError::Incomplete { from } => {
@@ -97,7 +97,7 @@ pub fn history_problem(error: &ReadError) -> Problem {
             .with("last_index", last.0),
         ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
         ReadError::Corrupt { .. } | ReadError::Io { .. } => {
-            tracing::error!(%error, "history cannot be read");
+            tracing::error!(%error, "failed to read log history");
             Problem::new(Code::Internal, Code::Internal.example())
         }
     }
@@ -108,7 +108,7 @@ pub fn json(status: StatusCode, body: &impl Serialize) -> Response {
     with_type(status, "application/json", bytes)
 }
 
-/// A response with a body of this content type.
+/// Builds a response with the given content type.
 pub fn with_type(status: StatusCode, content_type: &'static str, body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
@@ -122,7 +122,7 @@ pub fn with_log_index(mut response: Response, index: EventIndex) -> Response {
     response
 }
 
-/// Says in a header if the request had been applied before.
+/// Sets `Idempotency-Replayed` if the request had already been applied.
 pub fn mark_replayed(mut response: Response, replayed: bool) -> Response {
     if replayed {
         set_header(response.headers_mut(), REPLAYED, "true");
@@ -130,38 +130,38 @@ pub fn mark_replayed(mut response: Response, replayed: bool) -> Response {
     response
 }
 
-/// Adds a header whose value consists of visible ASCII characters.
+/// Sets a header. The value must be visible ASCII.
 pub fn set_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     match HeaderValue::from_str(value) {
         Ok(value) => drop(headers.insert(name, value)),
-        Err(_) => tracing::error!(header = %name, "a header value is not visible ASCII"),
+        Err(_) => tracing::error!(header = %name, "header value is not visible ASCII"),
     }
 }
 
-/// True if `If-None-Match` names this version: the client has it already.
+/// Returns whether `If-None-Match` matches `etag`.
 pub fn etag_matches(request: &HeaderMap, etag: &str) -> bool {
     let known = request.get_all(header::IF_NONE_MATCH).iter().filter_map(|v| v.to_str().ok());
     known.flat_map(|v| v.split(',')).map(str::trim).any(|v| v == "*" || v.trim_start_matches("W/") == etag)
 }
 
-/// 304, without a body.
+/// Builds an empty 304 response.
 pub fn not_modified() -> Response {
     let mut empty = Response::new(Body::empty());
     *empty.status_mut() = StatusCode::NOT_MODIFIED;
     empty
 }
 
-/// `response` with its ETag, or 304 if the client has this version already.
+/// Returns `response` with its ETag, or a 304 if the client already has this version.
 pub fn conditional(request: &HeaderMap, etag: &str, response: impl FnOnce() -> Response) -> Response {
     let mut response = if etag_matches(request, etag) { not_modified() } else { response() };
     set_header(response.headers_mut(), header::ETAG, etag);
     response
 }
 
-/// All of `bytes`, or the part that the request's `Range` header selects.
+/// Responds with `bytes`, or with the part selected by the request's `Range` header.
 pub fn with_range(request: &HeaderMap, content_type: &'static str, bytes: Vec<u8>) -> Response {
     let length = bytes.len() as u64;
-    match asked_range(request).map(|text| parse_range(text, length)) {
+    match requested_range(request).map(|text| parse_range(text, length)) {
         None => with_type(StatusCode::OK, content_type, bytes),
         Some(None) => range_not_satisfiable(length),
         Some(Some((first, last))) => {
@@ -173,20 +173,21 @@ pub fn with_range(request: &HeaderMap, content_type: &'static str, bytes: Vec<u8
     }
 }
 
-/// The `Range` header, unless it counts in another unit than bytes: then servers have to ignore it (RFC 9110).
-pub fn asked_range(request: &HeaderMap) -> Option<&str> {
+/// Returns the `Range` header unless its unit is not bytes, in which case RFC 9110 says to ignore it.
+pub fn requested_range(request: &HeaderMap) -> Option<&str> {
     let range = request.get(header::RANGE).and_then(|value| value.to_str().ok());
     range.filter(|text| text.starts_with("bytes="))
 }
 
-/// 416.
+/// Builds a 416 response.
 pub fn range_not_satisfiable(length: u64) -> Response {
     let mut response = with_type(StatusCode::RANGE_NOT_SATISFIABLE, "application/octet-stream", Body::empty());
     set_header(response.headers_mut(), header::CONTENT_RANGE, &format!("bytes */{length}"));
     response
 }
 
-/// First and last byte of `bytes=a-b`, `bytes=a-` or `bytes=-n`; `None` if a body of `length` bytes has no such bytes.
+/// Parses `bytes=a-b`, `bytes=a-` or `bytes=-n` into an inclusive range. Returns `None` if it is unsatisfiable for
+/// `length`.
 pub fn parse_range(text: &str, length: u64) -> Option<(u64, u64)> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     let end = length.checked_sub(1)?;
@@ -203,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_read_as_http_has_them() {
+    fn byte_ranges_follow_rfc_9110() {
         assert_eq!(parse_range("bytes=0-99", 1000), Some((0, 99)));
         assert_eq!(parse_range("bytes=900-", 1000), Some((900, 999)));
         assert_eq!(parse_range("bytes=-100", 1000), Some((900, 999)));

@@ -1,12 +1,19 @@
-//! State that all request handlers share.
+//! State shared by all request handlers.
 
 use super::body_drain::DRAINS_MAX;
 use super::concurrency::ConcurrencyLimits;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
+use crate::cluster::peers::Peers;
 use crate::handle::Hub;
+use crate::storage::blobs::BlobStore;
+use crate::storage::history::History;
+use crate::storage::past::PastStates;
+use crate::telemetry::activity::Activity;
+use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
+use forge_dashboard::LoginLinks;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use serde_json::Value;
 use std::num::NonZeroU32;
@@ -16,26 +23,56 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// Concurrent short requests; further ones get 503.
+/// Maximum number of concurrent short requests. Further ones get a 503.
 const REQUESTS_MAX: usize = 1024;
-/// Concurrent blob uploads and downloads.
+/// Maximum number of concurrent blob uploads and downloads.
 const TRANSFERS_MAX: usize = 4096;
-/// Requests that read a long part of the log at once; further ones wait.
+/// Maximum number of concurrent long scans of the log. Further ones wait.
 const LONG_READS_MAX: usize = 2;
-/// Concurrent NDJSON exports. Each holds a replayed state in memory until its client has read everything.
+/// Maximum number of concurrent NDJSON exports. Each holds a replayed state in memory until its client finishes
+/// reading.
 const EXPORTS_MAX: usize = 16;
-/// Audit lines per second for requests without a valid API key: anyone can cause them.
-const UNAUTHENTICATED_AUDIT_MAX: NonZeroU32 = NonZeroU32::new(20).expect("it is not 0");
-/// HTTP methods with a metrics label of their own. Clients can invent others, which share one label.
+/// Maximum audit lines per second for unauthenticated requests, which anyone can trigger.
+const UNAUTHENTICATED_AUDIT_MAX: NonZeroU32 = NonZeroU32::new(20).expect("nonzero");
+/// HTTP methods that get their own metrics label. Clients can invent others, so those share one label.
 const METHODS: [Method; 7] =
     [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::OPTIONS];
 
-/// Handle to the shared state; cheap to clone.
+/// The subsystems that the REST API exposes.
+#[derive(Clone)]
+pub struct Services {
+    pub hub: Hub,
+    pub peers: Peers,
+    pub blobs: BlobStore,
+    pub history: History,
+    pub past: Arc<PastStates>,
+    pub metrics: Arc<Metrics>,
+    pub activity: Arc<Activity>,
+    pub login_links: LoginLinks,
+    pub serves_tls: bool,
+    /// Whether this is a read-only view of an exported log rather than a cluster node.
+    pub is_export: bool,
+}
+
+impl Services {
+    /// Returns the path of a single-use link that logs in to the dashboard with this API key.
+    pub fn login_link(&self, key: &str) -> String {
+        self.login_links.add(self.hub.clock().random(), key)
+    }
+
+    /// Returns the REST URLs of all nodes.
+    pub fn node_urls(&self) -> Vec<String> {
+        let scheme = if self.serves_tls { "https" } else { "http" };
+        self.hub.read(|w| w.cluster.members().map(|(_, n)| format!("{scheme}://{}", n.addresses.rest)).collect())
+    }
+}
+
+/// The server's limits and, through `Deref`, its [`Services`]. Cheap to clone.
 #[derive(Clone)]
 pub struct RestState(Arc<Shared>);
 
 pub struct Shared {
-    pub hub: Hub,
+    services: Services,
     /// Cancelled when the node shuts down.
     pub shutdown: CancellationToken,
     pub requests: Arc<Semaphore>,
@@ -45,10 +82,17 @@ pub struct Shared {
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
     pub rate_limits: RateLimits,
-    /// What the API description says.
     pub operations: Operations,
-    /// Lines of the audit trail for requests without a valid key.
+    /// Rate-limits audit lines for unauthenticated requests.
     pub unauthenticated_audit: DefaultDirectRateLimiter,
+}
+
+impl Deref for Shared {
+    type Target = Services;
+
+    fn deref(&self) -> &Services {
+        &self.services
+    }
 }
 
 impl Deref for RestState {
@@ -60,9 +104,9 @@ impl Deref for RestState {
 }
 
 impl RestState {
-    pub fn new(hub: Hub, limits: RestLimits, shutdown: CancellationToken, description: &Value) -> RestState {
+    pub fn new(services: Services, limits: RestLimits, shutdown: CancellationToken, description: &Value) -> RestState {
         RestState(Arc::new(Shared {
-            hub,
+            services,
             shutdown,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
@@ -76,14 +120,14 @@ impl RestState {
         }))
     }
 
-    /// Waits until one more request may read a long part of the log.
+    /// Waits for a permit to scan a long stretch of the log.
     pub async fn permit_long_read(&self) -> OwnedSemaphorePermit {
-        self.long_reads.clone().acquire_owned().await.expect("nobody closes it")
+        self.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// Counts an answered request. `took` is `None` if it waited on purpose.
+    /// Counts a response. `took` is `None` for requests that wait by design.
     pub fn count_response(&self, route: &str, method: &Method, status: u16, took: Option<Duration>) {
         let method = if METHODS.contains(method) { method.as_str() } else { "_OTHER" };
-        self.hub.metrics().answered(route, method, status, took);
+        self.metrics.record_response(route, method, status, took);
     }
 }

@@ -1,38 +1,29 @@
-//! TLS for REST: the cluster's own CA, and the certificates that it issues for nodes.
+//! TLS for REST: the cluster's private CA and the node certificates it issues.
 
-use crate::node::config::write_private;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The CA's certificate in a data folder. Clients trust it.
-pub const CA_FILE: &str = "ca.pem";
-/// The CA's private key in a data folder.
-pub const CA_KEY_FILE: &str = "ca.key";
 const CA_NAME: &str = "Forge Hub REST CA";
 
-/// TLS could not be set up.
+/// An error setting up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("making a certificate for {names:?}")]
+    #[error("failed to create a certificate for {names:?}")]
     Certificate { names: Vec<String>, source: rcgen::Error },
-    #[error("the REST CA cannot be read: {why}")]
+    #[error("malformed REST CA: {why}")]
     Malformed { why: String },
-    #[error("{path}")]
-    File { path: PathBuf, source: io::Error },
-    #[error("the TLS configuration is refused")]
+    #[error("invalid TLS configuration")]
     Config(#[source] rustls::Error),
 }
 
-/// The cluster's REST CA. Nodes and agents do not use it for their own links: they know each other's public keys.
+/// The cluster's REST CA. QUIC links do not use it: nodes and agents pin each other's public keys.
 #[derive(Clone)]
 pub struct RestCa {
-    /// PEM.
+    /// In PEM format, as is `key`.
     pub certificate: String,
     pub key: String,
 }
@@ -44,10 +35,10 @@ impl std::fmt::Debug for RestCa {
 }
 
 impl RestCa {
-    /// A new CA.
+    /// Generates a new CA.
     ///
     /// # Errors
-    /// If the crypto library refuses.
+    /// Fails if key generation or signing fails.
     pub fn generate() -> Result<RestCa, TlsError> {
         let failed = |source| TlsError::Certificate { names: vec![CA_NAME.into()], source };
         let key = KeyPair::generate().map_err(failed)?;
@@ -55,34 +46,10 @@ impl RestCa {
         Ok(RestCa { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
-    /// Reads the CA of a data folder.
+    /// Issues a server certificate for these host names or IP addresses, given without ports.
     ///
     /// # Errors
-    /// If a file cannot be read.
-    pub fn load(folder: &Path) -> Result<RestCa, TlsError> {
-        let read = |name: &str| {
-            let path = folder.join(name);
-            std::fs::read_to_string(&path).map_err(|source| TlsError::File { path, source })
-        };
-        Ok(RestCa { certificate: read(CA_FILE)?, key: read(CA_KEY_FILE)? })
-    }
-
-    /// Writes both files with mode 0600.
-    ///
-    /// # Errors
-    /// If a file cannot be written.
-    pub fn save(&self, folder: &Path) -> Result<(), TlsError> {
-        for (name, text) in [(CA_FILE, &self.certificate), (CA_KEY_FILE, &self.key)] {
-            let path = folder.join(name);
-            write_private(&path, text.as_bytes()).map_err(|source| TlsError::File { path, source })?;
-        }
-        Ok(())
-    }
-
-    /// Issues a certificate for a node with these host names or addresses (without ports).
-    ///
-    /// # Errors
-    /// If the CA or a name is malformed.
+    /// Fails if the CA or a name is malformed.
     pub fn issue(&self, hosts: &[String]) -> Result<RestTls, TlsError> {
         let failed = |source| TlsError::Certificate { names: hosts.to_vec(), source };
         let signer = KeyPair::from_pem(&self.key).map_err(|e| TlsError::Malformed { why: e.to_string() })?;
@@ -101,7 +68,7 @@ impl RestCa {
     }
 }
 
-/// The parameters of every REST CA. CAs of different clusters differ in their key alone.
+/// Returns the CA parameters. They are the same for every cluster, and only the key differs.
 fn authority() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -111,21 +78,21 @@ fn authority() -> CertificateParams {
     params
 }
 
-/// Twenty years: the CA is never renewed. Nodes get a new certificate at every start.
+/// Valid for twenty years, because the CA is never renewed. Nodes get a new certificate on every start.
 fn validity(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(2026, 1, 1);
     params.not_after = rcgen::date_time_ymd(2046, 1, 1);
 }
 
-/// A node's certificate and key, ready to serve.
+/// A node's TLS server configuration.
 #[derive(Clone, Debug)]
 pub struct RestTls(Arc<ServerConfig>);
 
 impl RestTls {
-    /// Serves with this chain (leaf first) and key.
+    /// Creates a configuration from a certificate chain (leaf first) and its private key.
     ///
     /// # Errors
-    /// If they do not belong together.
+    /// Fails if the key does not match the certificate.
     pub fn new(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<RestTls, TlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -145,16 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saved_ca_issues_for_names_and_addresses() {
-        let folder = std::env::temp_dir().join(format!("forge-ca-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).expect("a folder");
-        RestCa::generate().and_then(|ca| ca.save(&folder)).expect("saves");
-        let ca = RestCa::load(&folder).expect("loads");
-        let mode = std::os::unix::fs::PermissionsExt::mode(
-            &std::fs::metadata(folder.join(CA_KEY_FILE)).expect("there").permissions(),
-        );
-        assert_eq!(mode & 0o777, 0o600);
-        std::fs::remove_dir_all(&folder).expect("removes");
+    fn ca_issues_certificates_for_names_and_addresses() {
+        let ca = RestCa::generate().expect("generate CA");
         assert!(ca.issue(&["127.0.0.1".into(), "::1".into(), "hub.example.org".into()]).is_ok());
         assert!(ca.issue(&["not a name ü".into()]).is_err());
     }

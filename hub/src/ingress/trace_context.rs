@@ -1,10 +1,10 @@
-//! W3C trace context: a job keeps the trace of the request that submitted it, as a label.
+//! W3C Trace Context: a job stores the `traceparent` of the request that submitted it as a label.
 
 use axum::http::HeaderMap;
 use forge_api::change::{TRACEPARENT, trace_and_span};
 use forge_event::limits::LABELS_MAX;
 
-/// The header, if it is well-formed.
+/// Returns the `traceparent` header if it is well-formed.
 pub fn traceparent(headers: &HeaderMap) -> Option<&str> {
     headers.get(TRACEPARENT)?.to_str().ok().filter(|text| trace_and_span(text).is_some())
 }
@@ -13,14 +13,14 @@ pub fn trace_id(traceparent: &str) -> Option<&str> {
     trace_and_span(traceparent).map(|(trace, _)| trace)
 }
 
-/// Sets the label from the header. Without the header, a label stays that the client set itself.
+/// Sets the label from the header. Without the header, a label set by the client is preserved.
 pub fn add_to(labels: &mut Vec<(String, String)>, headers: &HeaderMap) {
     if let Some(value) = traceparent(headers) {
         set(labels, Some(value));
     }
 }
 
-/// Gives `to` the label that `from` has.
+/// Copies the label from `from` to `to`.
 pub fn copy(from: &[(String, String)], to: &mut Vec<(String, String)>) {
     set(to, from.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str()));
 }
@@ -39,7 +39,7 @@ mod tests {
     use axum::http::HeaderValue;
 
     #[test]
-    fn only_a_well_formed_header_counts() {
+    fn malformed_header_is_ignored() {
         let read = |text: &'static str| {
             let headers =
                 HeaderMap::from_iter([(TRACEPARENT.parse().expect("a name"), HeaderValue::from_static(text))]);

@@ -1,9 +1,9 @@
-//! The state that answers a read: the present one, or with `?at=` one of the past.
+//! The state that a read request sees: the current one, or a past one selected with `?at=`.
 
 use super::request::ApiRequest;
 use super::response::{self, ApiError, history_problem};
 use crate::handle::Hub;
-use crate::storage::past::{Moment, PastError};
+use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, text};
@@ -12,57 +12,57 @@ use forge_projections::World;
 use serde::Serialize;
 use std::sync::Arc;
 
-/// Answers about the past never change. They depend on the caller's key.
+/// Point-in-time responses never change, but they depend on the caller's key.
 const FOREVER: &str = "private, max-age=31536000, immutable";
 
-/// The state that answers a request.
+/// The state that a request reads from.
 pub struct View {
     hub: Hub,
     /// Set for `consistency=local`.
     age_ms: Option<u64>,
-    /// Without it, every read sees the present state.
+    /// A pinned state. If `None`, every read sees the current state.
     copy: Option<Arc<World>>,
     past: Option<Past>,
 }
 
-/// What answers about the past need.
+/// Context for a point-in-time response.
 struct Past {
     headers: HeaderMap,
     time: Timestamp,
-    /// False if the log may still get events before the given time.
+    /// `false` if events may still be committed before the requested time.
     is_settled: bool,
 }
 
 impl View {
-    /// The present state of this node.
+    /// Returns a view of this node's current state.
     pub fn present(hub: &Hub) -> View {
         View { hub: hub.clone(), age_ms: None, copy: None, past: None }
     }
 
-    /// As [`View::present`], and says how old the state may be.
+    /// Like [`View::present`], but also reports how stale the state may be.
     pub fn local(hub: &Hub) -> View {
         let leads = hub.leader() == Some(hub.node());
         let age = hub.clock().now().since(hub.read(|w| w.at));
         View { age_ms: Some(if leads { 0 } else { age.0 }), ..View::present(hub) }
     }
 
-    /// The same state for all reads, however long they take.
+    /// Pins the view, so that all subsequent reads see the same state.
     pub fn fixed(mut self) -> View {
         self.copy.get_or_insert_with(|| Arc::new(self.hub.read(World::clone)));
         self
     }
 
-    /// The state that the request's `at` names; this one without it.
+    /// Switches to the past state selected by the request's `at` parameter, if it has one.
     ///
     /// # Errors
-    /// As [`state_at`].
+    /// See [`state_at`].
     pub async fn at_moment_of(mut self, request: &ApiRequest) -> Result<View, ApiError> {
         let Some(moment) = request.parse_parameter("at", moment)? else { return Ok(self) };
         let is_settled = match moment {
             Moment::Event(_) => true,
             Moment::Time(time) => self.hub.read(|world| world.at > time),
         };
-        let world = state_at(&self.hub, moment).await?;
+        let world = state_at(&request.rest.past, moment).await?;
         let time = match moment {
             Moment::Event(_) => world.at,
             Moment::Time(time) => time,
@@ -84,10 +84,10 @@ impl View {
         }
     }
 
-    /// As [`View::read`]. What exists only now is reported as `not-yet-created`.
+    /// Like [`View::read`], but reports `not-yet-created` for a resource that exists now and did not exist then.
     ///
     /// # Errors
-    /// That of `query`.
+    /// Any error from `query`.
     pub fn find<T>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<T, Problem> {
         let found = self.read(&query);
         match found {
@@ -99,12 +99,12 @@ impl View {
         }
     }
 
-    /// The last event of the state.
+    /// Returns the index of the state's last event.
     pub fn index(&self) -> EventIndex {
         self.read(|world| EventIndex(world.head.events))
     }
 
-    /// The time now, or that of the past moment.
+    /// Returns the current time, or the time of the past state.
     pub fn now(&self) -> Timestamp {
         match &self.past {
             Some(past) => past.time,
@@ -112,16 +112,16 @@ impl View {
         }
     }
 
-    /// Responds with what `query` takes from the state.
+    /// Runs `query` and responds with the result.
     ///
     /// # Errors
-    /// That of `query`.
+    /// Any error from `query`.
     pub fn respond<T: Serialize>(self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<Response, ApiError> {
         let (index, body) = self.find(|world| Ok((EventIndex(world.head.events), query(world)?)))?;
         Ok(self.mark(response::with_log_index(response::json(StatusCode::OK, &body), index)))
     }
 
-    /// Adds the headers that say how old the state is, and how long the answer stays true.
+    /// Adds the staleness and caching headers.
     pub fn mark(self, mut response: Response) -> Response {
         if let Some(age) = self.age_ms {
             response.headers_mut().insert(response::AGE_MS, age.into());
@@ -132,7 +132,7 @@ impl View {
         if !past.is_settled {
             return response;
         }
-        // A later version may add fields.
+        // The representation depends on the build, so include its version.
         let etag = format!("\"@{index}-{}\"", env!("CARGO_PKG_VERSION"));
         if response::etag_matches(&past.headers, &etag) {
             response = response::with_log_index(response::not_modified(), index);
@@ -145,32 +145,33 @@ impl View {
     }
 }
 
-/// The state at a moment.
+/// Returns the state at `moment`.
 ///
 /// # Errors
-/// 404 for a moment outside of the log, 410 if this node does not have it, 503 if it takes long.
-pub async fn state_at(hub: &Hub, moment: Moment) -> Result<Arc<World>, ApiError> {
-    Ok(hub.state_at(moment).await.map_err(past_problem)?)
+/// 404 if it is outside the log, 410 if this node no longer has that history, or 503 if the replay times out.
+pub async fn state_at(past: &Arc<PastStates>, moment: Moment) -> Result<Arc<World>, ApiError> {
+    Ok(past.state_at(moment).await.map_err(past_problem)?)
 }
 
-/// A moment of the log: the index of an event, or a time.
+/// Parses a point in the log: an event index, a date or a timestamp.
 ///
 /// # Errors
-/// What it looks like.
+/// A description of the expected format.
 pub fn moment(text: &str) -> Result<Moment, &'static str> {
     match text.parse::<u64>() {
-        Ok(0) => Err("events are counted from 1"),
+        Ok(0) => Err("event indexes start at 1"),
         Ok(index) => Ok(Moment::Event(EventIndex(index))),
         Err(_) => text::day_or_time(text)
             .map(Moment::Time)
-            .map_err(|_| "it is the index of an event, a day, or a time such as 2026-11-23T10:14:03Z"),
+            .map_err(|_| "expected an event index, a date, or a timestamp such as 2026-11-23T10:14:03Z"),
     }
 }
 
 fn past_problem(error: PastError) -> Problem {
     match error {
         PastError::NotReached { .. } | PastError::BeforeStart { .. } => {
-            Problem::new(Code::NotFound, format!("at: {error}")).with_fix("name a moment that the log has")
+            Problem::new(Code::NotFound, format!("at: {error}"))
+                .with_fix("choose an event index or time within the log")
         }
         PastError::Busy => Problem::new(Code::Overloaded, error.to_string()),
         PastError::Failed => Problem::new(Code::Internal, Code::Internal.example()),

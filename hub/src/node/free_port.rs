@@ -1,20 +1,20 @@
-//! Ports for servers that start later.
+//! Picks free ports for servers that will start later.
 
 use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Below the ports that Linux, macOS and Windows give to outgoing connections: those could take the port of a server
-/// that does not run at the moment.
+/// Below the ephemeral port ranges of Linux, macOS and Windows, so that an outgoing connection cannot take the port
+/// while its server is down.
 const FIRST: u16 = 20_000;
 const COUNT: u16 = 12_000;
 
-/// Processes begin at different ports.
+/// Each process starts at a different offset.
 static NEXT: LazyLock<AtomicU16> =
     LazyLock::new(|| AtomicU16::new((std::process::id() * 64 % u32::from(COUNT)) as u16));
 
-/// A port on which nothing listens with TCP or UDP; a process gets each port once. `None` if there is none,
-/// or if `ip` is not an address of this machine.
+/// Returns a port that is free for both TCP and UDP, cycling through the range to avoid repeats. Returns `None` if
+/// there is none or `ip` is not a local address.
 pub fn free_port(ip: IpAddr) -> Option<u16> {
     let mut ports = (0..COUNT).map(|_| FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT);
     ports.find(|&port| TcpListener::bind((ip, port)).is_ok() && UdpSocket::bind((ip, port)).is_ok())

@@ -1,15 +1,16 @@
-//! Creates a node's data folder, for a new cluster or for joining one.
+//! Initialises a data directory, either bootstrapping a new cluster or joining an existing one.
 
+use super::config::{ConfigError, Listen, NodeFile, Seed};
+use super::data_dir::{
+    ADMIN_KEY_FILE, DataDirError, FORMAT, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private,
+};
+use super::free_port::free_port;
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
 use crate::cluster::genesis::{self, FoundError};
 use crate::cluster::join::{self, JoinError};
-use crate::ingress::{RestCa, TlsError};
-use crate::node::config::{ConfigError, Limits, Listen, NodeFile, Seed, write_private};
-use crate::node::data_folder::holds_a_node;
-use crate::node::free_port::free_port;
-use crate::node::{IDENTITY_FILE, LOG_FOLDER};
-use crate::storage::committed::CommittedWorld;
+use crate::handle::committed::CommittedWorld;
+use crate::ingress::{LimitsConfig, RestCa, TlsError};
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_event::digest::hex;
@@ -27,10 +28,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The first API key's file in a data folder.
-pub const ADMIN_KEY_FILE: &str = "admin.key";
-
-/// Settings of a new node.
+/// Settings for a new node.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub listen: Listen,
@@ -48,29 +46,31 @@ pub struct Founded {
 
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    #[error("{0} holds a node already; choose an empty folder")]
+    #[error("{0} already contains a node; choose an empty directory")]
     Taken(PathBuf),
-    #[error("{path}")]
+    #[error("cannot access {path}")]
     File { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("the node's identity")]
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error("failed to create the node's key")]
     Identity(#[from] IdentityError),
-    #[error("the REST CA")]
+    #[error("failed to create the REST CA")]
     Tls(#[from] TlsError),
-    #[error("the new log")]
+    #[error("failed to create the log")]
     Log(#[from] OpenError),
-    #[error("founding the cluster")]
+    #[error("failed to bootstrap the cluster")]
     Found(#[from] FoundError),
-    #[error("a token of `forge cluster add` is needed; this one is for an agent")]
+    #[error("this is an agent enrolment token; create a join token with `forge cluster add`")]
     WrongToken,
-    #[error("no node of the token answers: {0}")]
+    #[error("none of the nodes in the join token is reachable: {0}")]
     Unreachable(io::Error),
-    #[error("joining the cluster")]
+    #[error("failed to join the cluster")]
     Join(#[from] JoinError),
 }
 
-/// A transport that reaches nobody, for a node that works on its own.
+/// A transport and directory with no peers, for a node operating offline.
 pub(crate) struct NoPeers;
 
 impl Transport for NoPeers {
@@ -97,16 +97,16 @@ impl Directory for NoPeers {
 ///
 /// # Errors
 /// [`InitError`].
-pub async fn found(folder: &Path, cluster_name: &str, settings: Settings) -> Result<Founded, InitError> {
-    let new_folder = NewFolder::new(folder)?;
-    let (identity, clock) = (prepare(folder)?, Clock::system());
+pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<Founded, InitError> {
+    let new_dir = NewDir::new(dir)?;
+    let (identity, clock) = (prepare(dir)?, Clock::system());
     let file = node_file(NodeId(1).to_string(), cluster_name.to_owned(), settings);
     let ca = RestCa::generate()?;
-    ca.save(folder)?;
+    save_ca(dir, &ca)?;
     let secret: [u8; key::SECRET_BYTES] = clock.random();
     let committed = Arc::new(CommittedWorld::default());
     let (_links, inbox) = tokio::sync::mpsc::channel(1);
-    let log = folder.join(LOG_FOLDER);
+    let log = dir.join(LOG_DIR);
     forge_log::create(&log, NodeId(1), Some(identity.public_key())).map_err(OpenError::Store)?;
     let options = Options::production(NodeId(1), log);
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
@@ -116,24 +116,24 @@ pub async fn found(folder: &Path, cluster_name: &str, settings: Settings) -> Res
     genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
     log.shutdown().await;
     let admin_key = key::compose("admin", ADMIN_KEY, &secret);
-    write_secret(&folder.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
-    file.save(folder)?;
-    new_folder.keep();
+    write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
+    file.save(dir)?;
+    new_dir.keep();
     let cluster = committed.read(|w| w.genesis);
     Ok(Founded { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
 }
 
-/// Creates a node that joins the cluster of `token`; gives its id.
+/// Creates a node that joins the cluster identified by `token`, and returns its id.
 ///
 /// # Errors
 /// [`InitError`].
-pub async fn join(folder: &Path, token: &Token, settings: Settings) -> Result<NodeId, InitError> {
+pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeId, InitError> {
     if token.kind != TokenKind::Node {
         return Err(InitError::WrongToken);
     }
-    let new_folder = NewFolder::new(folder)?;
-    let identity = Arc::new(prepare(folder)?);
-    // The cluster gives the node its id and tells its own name.
+    let new_dir = NewDir::new(dir)?;
+    let identity = Arc::new(prepare(dir)?);
+    // The node id and cluster name are filled in from the response.
     let mut file = node_file(String::new(), String::new(), settings);
     let public_key = identity.public_key();
     let local = SocketAddr::new(file.listen.peers.ip(), 0);
@@ -153,13 +153,13 @@ pub async fn join(folder: &Path, token: &Token, settings: Settings) -> Result<No
             Ok(welcome) => {
                 file.node = welcome.node.to_string();
                 file.cluster_name = welcome.cluster_name;
-                let log = folder.join(LOG_FOLDER);
-                let made = forge_log::create(&log, welcome.node, Some(public_key));
-                made.map_err(|source| InitError::File { path: log, source })?;
+                let log = dir.join(LOG_DIR);
+                let created = forge_log::create(&log, welcome.node, Some(public_key));
+                created.map_err(|source| InitError::File { path: log, source })?;
                 file.seeds = welcome.members.iter().filter(|m| m.node != welcome.node).map(seed).collect();
-                RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem }.save(folder)?;
-                file.save(folder)?;
-                new_folder.keep();
+                save_ca(dir, &RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem })?;
+                file.save(dir)?;
+                new_dir.keep();
                 transport.close();
                 return Ok(welcome.node);
             }
@@ -172,6 +172,7 @@ pub async fn join(folder: &Path, token: &Token, settings: Settings) -> Result<No
 
 fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
     NodeFile {
+        format: FORMAT,
         node,
         cluster_name,
         listen: choose_free_ports(settings.listen),
@@ -179,7 +180,7 @@ fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile
         plain_rest: settings.plain_rest,
         seeds: Vec::new(),
         blobs: None,
-        limits: Limits::default(),
+        limits: LimitsConfig::default(),
     }
 }
 
@@ -187,31 +188,31 @@ fn seed(member: &SeedNode) -> Seed {
     Seed { node: member.node.to_string(), peers: member.peers.clone(), public_key: hex(&member.public_key) }
 }
 
-/// A new data folder. Its content is removed again unless [`NewFolder::keep`] is called.
-struct NewFolder {
-    folder: PathBuf,
-    /// Files that existed before.
+/// A guard that removes everything created in a new data directory unless [`NewDir::keep`] is called.
+struct NewDir {
+    dir: PathBuf,
+    /// Entries that already existed.
     before: BTreeSet<OsString>,
-    /// Folders that were created, deepest first.
-    made: Vec<PathBuf>,
+    /// Directories that were created, deepest first.
+    created: Vec<PathBuf>,
     keep: bool,
 }
 
-impl NewFolder {
+impl NewDir {
     /// # Errors
-    /// If the folder holds a node, or cannot be looked at.
-    fn new(folder: &Path) -> Result<NewFolder, InitError> {
-        if holds_a_node(folder) {
-            return Err(InitError::Taken(folder.to_owned()));
+    /// Fails if the directory already contains a node or cannot be listed.
+    fn new(dir: &Path) -> Result<NewDir, InitError> {
+        if holds_a_node(dir) {
+            return Err(InitError::Taken(dir.to_owned()));
         }
         let missing = |f: &&Path| !f.as_os_str().is_empty() && !f.exists();
-        let made = folder.ancestors().take_while(missing).map(Path::to_owned).collect();
-        let before = match std::fs::read_dir(folder) {
+        let created = dir.ancestors().take_while(missing).map(Path::to_owned).collect();
+        let before = match std::fs::read_dir(dir) {
             Ok(entries) => entries.flatten().map(|entry| entry.file_name()).collect(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-            Err(source) => return Err(InitError::File { path: folder.to_owned(), source }),
+            Err(source) => return Err(InitError::File { path: dir.to_owned(), source }),
         };
-        Ok(NewFolder { folder: folder.to_owned(), before, made, keep: false })
+        Ok(NewDir { dir: dir.to_owned(), before, created, keep: false })
     }
 
     fn keep(mut self) {
@@ -219,27 +220,27 @@ impl NewFolder {
     }
 }
 
-impl Drop for NewFolder {
+impl Drop for NewDir {
     fn drop(&mut self) {
         if self.keep {
             return;
         }
-        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         for entry in entries.filter(|entry| !self.before.contains(&entry.file_name())) {
             let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
             let _ = if is_folder { std::fs::remove_dir_all(entry.path()) } else { std::fs::remove_file(entry.path()) };
         }
-        for folder in &self.made {
-            let _ = std::fs::remove_dir(folder);
+        for dir in &self.created {
+            let _ = std::fs::remove_dir(dir);
         }
     }
 }
 
-/// Creates the folder with a new key in it.
-fn prepare(folder: &Path) -> Result<Identity, InitError> {
-    private_folder(folder).map_err(|source| InitError::File { path: folder.to_owned(), source })?;
+/// Creates the directory and generates the node's key.
+fn prepare(dir: &Path) -> Result<Identity, InitError> {
+    private_folder(dir).map_err(|source| InitError::File { path: dir.to_owned(), source })?;
     let identity = Identity::generate();
-    identity.save(&folder.join(IDENTITY_FILE))?;
+    identity.save(&dir.join(IDENTITY_FILE))?;
     Ok(identity)
 }
 
@@ -247,7 +248,7 @@ fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), InitError> {
     write_private(path, bytes).map_err(|source| InitError::File { path: path.to_owned(), source })
 }
 
-/// Replaces port 0 by free ports, so that the node keeps its addresses.
+/// Replaces port 0 with a concrete free port, so that the node's addresses are stable across restarts.
 fn choose_free_ports(listen: Listen) -> Listen {
     let choose = |at: SocketAddr| match at.port() {
         0 => SocketAddr::new(at.ip(), free_port(at.ip()).unwrap_or(0)),

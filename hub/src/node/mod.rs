@@ -1,29 +1,37 @@
-//! Starts and stops a node: connects the log, the core, REST and the listener for agents.
+//! Node startup and shutdown: opens the data directory and wires the subsystems together.
 
 pub mod config;
 pub mod core;
-pub mod data_folder;
+pub mod data_dir;
 pub mod exported;
 pub mod free_port;
 pub mod init;
 pub mod log_thread;
-pub(crate) mod os_limits;
+mod os_limits;
 pub mod recover;
+#[cfg(test)]
+mod tests;
 
-use self::config::{BlobStore, ConfigError, Listen, NodeFile};
-use self::core::{CoreParts, Offload, run_until};
-use self::data_folder::{FolderError, RecoveryAdvice};
+use self::config::{ConfigError, Listen, NodeFile};
+use self::core::{CoreParts, NodeResources, run_until};
+use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
-use crate::handle::{Hub, NodeResources, RestAccess};
-use crate::ingress::{self, RestCa, RestLimits, ServeError, TlsError};
-use crate::storage::blobs::{self, Bucket, Folder, StoreError};
-use crate::storage::committed::CommittedWorld;
+use crate::cluster::peers::Peers;
+use crate::cluster::{removal, voters};
+use crate::dispatcher::{AgentListener, RestAccess};
+use crate::handle::Hub;
+use crate::handle::committed::CommittedWorld;
+use crate::ingress::{self, RestCa, RestLimits, ServeError, Services, TlsError};
+use crate::planner::Offload;
+use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
+use crate::storage::history::{self, History};
 use crate::storage::kv::{self, Kv};
+use crate::storage::past::{self, PastStates};
+use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
-use crate::{cluster::peers, cluster::removal, cluster::voters, storage::history, storage::past, telemetry::activity};
 use forge_event::{Addresses, NodeId, NodeMoved};
 use forge_log::{Fault, Log, OpenError, Options, RaftLog};
 use forge_network::{Identity, IdentityError, Incoming, QuicTransport};
@@ -38,46 +46,42 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-/// The node's key, in its data folder.
-pub const IDENTITY_FILE: &str = "node.key";
-/// The log, in a node's data folder.
-pub const LOG_FOLDER: &str = "log";
 /// Exit code after a storage failure.
 pub const STORAGE_EXIT: u8 = 74;
-/// Time for the servers of a stopping node to finish their requests, and then for its other tasks to end.
-const DRAIN_WAIT: Duration = Duration::from_secs(15);
-/// Time for another node to take over the leadership.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(3);
-/// Links of new or removed nodes that are served at once.
+/// Grace period during shutdown, first for the servers and then for the remaining tasks.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for another node to take over leadership.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of concurrent links from joining or removed nodes.
 const JOINERS_MAX: usize = 16;
-/// Blobs that are exchanged with other nodes at once.
+/// Maximum number of concurrent inbound blob transfers.
 const BLOB_LINKS_MAX: usize = 32;
-/// Pause before the node's new address is sent to the cluster again.
+/// Retry interval for publishing the node's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("the node's identity")]
+    #[error("failed to load the node's key")]
     Identity(#[from] IdentityError),
     #[error(transparent)]
-    Folder(#[from] FolderError),
-    #[error("the log of {folder}")]
-    Log { folder: PathBuf, source: OpenError },
-    #[error("starting the log thread")]
+    DataDir(#[from] DataDirError),
+    #[error("failed to open the log in {dir}")]
+    Log { dir: PathBuf, source: OpenError },
+    #[error("failed to start the log thread")]
     Thread(#[source] io::Error),
-    #[error("listening for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { ", where another process listens: stop it, or choose another port with --listen" } else { "" })]
+    #[error("failed to listen for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { " (another process is using this port; stop it or choose another port with --listen)" } else { "" })]
     Listen { what: &'static str, address: SocketAddr, source: io::Error },
-    #[error("TLS for REST")]
+    #[error("failed to set up TLS for REST")]
     Tls(#[from] TlsError),
-    #[error("the REST server")]
+    #[error("failed to start the REST server")]
     Rest(#[from] ServeError),
-    #[error("the blob folder")]
+    #[error("failed to open the blob directory")]
     Blobs(#[source] io::Error),
-    #[error("the object store of the blobs, bucket {bucket}")]
+    #[error("cannot use object store bucket {bucket}")]
     Store { bucket: String, source: StoreError },
-    #[error("a recovery of {0} was begun and did not end: repeat `forge hub recover --data {0}`")]
+    #[error("recovery of {0} was interrupted; run `forge hub recover --data {0}` again")]
     Recovering(PathBuf),
 }
 
@@ -86,9 +90,34 @@ fn cannot_listen(what: &'static str, address: SocketAddr) -> impl Fn(io::Error) 
 }
 
 /// A running node.
+///
+/// # Examples
+///
+/// Bootstrap a single-node cluster and read its state through the [`Hub`] handle:
+///
+/// ```
+/// use forge_hub::Node;
+/// use forge_hub::node::config::{Listen, NodeFile};
+/// use forge_hub::node::init::{self, Settings};
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let dir = tempfile::tempdir()?;
+/// let any_port = "127.0.0.1:0".parse()?;
+/// let listen = Listen { rest: any_port, agents: any_port, peers: any_port };
+/// init::found(dir.path(), "example", Settings { listen, advertise: None, plain_rest: true }).await?;
+///
+/// let node = Node::start(dir.path(), NodeFile::load(dir.path())?).await?;
+/// node.hub.barrier().await.expect("a single node is its own quorum");
+/// assert_eq!(node.hub.read(|world| world.cluster.members().count()), 1);
+/// node.drain().await;
+/// # Ok(())
+/// # }
+/// ```
 pub struct Node {
     pub hub: Hub,
-    folder: PathBuf,
+    services: Services,
+    dir: PathBuf,
     pub name: String,
     /// The bound addresses.
     pub listen: Listen,
@@ -96,7 +125,7 @@ pub struct Node {
     pub ca_pem: Option<String>,
     stop: CancellationToken,
     listeners: CancellationToken,
-    /// The servers for REST and agents. They end with `listeners`, all other tasks with `stop`.
+    /// The REST and agent servers. They stop when `listeners` is cancelled, and all other tasks when `stop` is.
     servers: JoinSet<()>,
     tasks: JoinSet<()>,
     transport: Arc<QuicTransport>,
@@ -104,41 +133,57 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts the node of a data folder that `init` or `join` made. Must be called in a tokio runtime.
+    /// Starts a node from an initialised data directory. Must be called within a Tokio runtime.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn start(folder: &Path, file: NodeFile) -> Result<Node, NodeError> {
-        let node = file.node(folder)?;
-        data_folder::check(folder)?;
-        if recover::is_unfinished(folder) {
-            return Err(NodeError::Recovering(folder.to_owned()));
+    pub async fn start(dir: &Path, file: NodeFile) -> Result<Node, NodeError> {
+        let node = file.node(dir)?;
+        data_dir::check(dir)?;
+        if recover::is_unfinished(dir) {
+            return Err(NodeError::Recovering(dir.to_owned()));
         }
         let descriptors = os_limits::raise_descriptor_limit();
-        // Checked before anything runs, because the operator must correct mistakes here.
+        // Check this before starting anything, since a misconfiguration needs the operator's attention.
         let bucket = match &file.blobs {
             Some(settings) => Some(open_bucket(settings, node).await?),
             None => None,
         };
-        let identity = Arc::new(Identity::load(&folder.join(IDENTITY_FILE))?);
+        let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
         let log_thread = LogThread::start().map_err(NodeError::Thread)?;
-        let ca = RestCa::load(folder)?;
+        let ca = data_dir::load_ca(dir)?;
         let ca_pem = (!file.plain_rest).then(|| ca.certificate.clone());
-        let rest = RestAccess { ca_pem: ca_pem.clone() };
-        let opening = open(node, folder.to_owned(), file.clone(), identity, bucket, rest, stop.clone());
+        let resources =
+            NodeResources { bucket, rest: Some(RestAccess { ca_pem: ca_pem.clone() }), ..NodeResources::default() };
+        let metrics = Arc::new(Metrics::with_disk(dir.join(LOG_DIR)));
+        let opening =
+            open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
-        let core::Core { hub, mut tasks, joiners, blob_links } = started;
+        let core::Core { hub, peers, blobs, dispatcher, mut tasks, joiners, blob_links } = started;
         tasks.spawn(os_limits::keep_blocking_thread(stop.clone()));
-        // On the main runtime, away from the log thread.
-        let owner = hub.clone();
-        tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(owner.clone(), link.link)));
-        tasks.spawn(blobs::scrub(hub.clone(), stop.clone()));
-        tasks.spawn(run_until(stop.clone(), history::index(hub.clone())));
-        tasks.spawn(run_until(stop.clone(), peers::poll(hub.clone())));
-        tasks.spawn(run_until(stop.clone(), activity::report(hub.clone())));
-        tasks.spawn(run_until(stop.clone(), past::forget_unused(hub.clone())));
+        // Open the database only now that the log's lock keeps other processes out of the directory.
+        let kv = open_kv(dir).await;
+        let services = Services {
+            hub: hub.clone(),
+            peers: peers.clone(),
+            blobs: blobs.clone(),
+            history: History::new(hub.clone(), kv.clone()),
+            past: PastStates::new(hub.clone()),
+            metrics: metrics.clone(),
+            activity: Arc::default(),
+            login_links: forge_dashboard::LoginLinks::default(),
+            serves_tls: !file.plain_rest,
+            is_export: false,
+        };
+        // These run on the main runtime, off the log thread.
+        tasks.spawn(blobs::scrub(blobs.clone(), kv, metrics.clone(), stop.clone()));
+        tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
+        tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
+        tasks.spawn(run_until(stop.clone(), peers.poll()));
+        tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
+        tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
         let secrets = JoinSecrets {
             cluster_name: file.cluster_name.clone(),
             ca_pem: ca.certificate.clone(),
@@ -149,17 +194,20 @@ impl Node {
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
-        listen.agents = crate::dispatcher::serve(hub.clone(), file.listen.agents, listeners.clone(), &mut servers)
-            .map_err(cannot_listen("agents", file.listen.agents))?;
+        let agents =
+            AgentListener::bind(&identity, file.listen.agents).map_err(cannot_listen("agents", file.listen.agents))?;
+        listen.agents = agents.address();
+        servers.spawn(agents.run(dispatcher, listeners.clone()));
         let limits = RestLimits::of(&file.limits, descriptors);
-        listen.rest = serve_rest(&hub, &file, &ca, limits, listeners.clone(), &mut servers)?;
+        listen.rest = serve_rest(services.clone(), &file, &ca, limits, listeners.clone(), &mut servers)?;
         let addresses = NodeFile { listen, ..file.clone() }.addresses();
         tasks.spawn(run_until(stop.clone(), publish_addresses(hub.clone(), addresses)));
         let (name, plain_rest) = (file.cluster_name, file.plain_rest);
-        let folder = folder.to_owned();
+        let dir = dir.to_owned();
         Ok(Node {
             hub,
-            folder,
+            services,
+            dir,
             name,
             listen,
             plain_rest,
@@ -178,30 +226,35 @@ impl Node {
         format!("{scheme}://{}", self.listen.rest)
     }
 
-    /// Resolves if the log fails permanently. The process must then exit with [`STORAGE_EXIT`] at once.
+    /// Returns the path of a single-use link that logs in to the dashboard with this API key.
+    pub fn login_link(&self, key: &str) -> String {
+        self.services.login_link(key)
+    }
+
+    /// Resolves if the log fails permanently. The process must then exit immediately with [`STORAGE_EXIT`].
     pub async fn fatal(&self) -> Fault {
         self.hub.log().fatal().await
     }
 
-    /// What the operator should know and do after such a failure.
+    /// Returns guidance for the operator after a [fatal](Node::fatal) error.
     pub fn recovery_advice(&self) -> RecoveryAdvice {
-        // Nodes in reserve may lack the latest events and cannot lead.
+        // Reserve nodes may be missing the latest events and cannot become leader.
         let alone = self.hub.log().status().members.iter().all(|m| !m.voter || m.node == self.hub.node());
-        RecoveryAdvice::after_storage_failure(&self.hub.node().to_string(), &self.folder, Some(alone))
+        RecoveryAdvice::after_storage_failure(&self.hub.node().to_string(), &self.dir, Some(alone))
     }
 
-    /// Resolves once this node was removed from its cluster.
+    /// Resolves once this node has been removed from the cluster.
     pub async fn removed(&self) {
-        removal::wait(&self.hub).await;
+        removal::wait(&self.services.peers).await;
     }
 
-    /// Hands over leadership, finishes open requests and stops.
+    /// Shuts down gracefully: transfers leadership, finishes in-flight requests and stops all tasks.
     pub async fn drain(mut self) {
         self.listeners.cancel();
         if self.hub.is_leader() {
-            hand_over(&self.hub).await;
+            hand_over(&self.hub, &self.services.peers).await;
         }
-        // Open requests still need the sequencer and the links to other nodes.
+        // In-flight requests still need the sequencer and the peer links.
         finish(&mut self.servers).await;
         self.stop.cancel();
         finish(&mut self.tasks).await;
@@ -210,54 +263,51 @@ impl Node {
     }
 }
 
-/// Waits for tasks that were told to end.
+/// Waits for cancelled tasks to exit.
 async fn finish(tasks: &mut JoinSet<()>) {
-    let finished = tokio::time::timeout(DRAIN_WAIT, async { while tasks.join_next().await.is_some() {} });
+    let finished = tokio::time::timeout(DRAIN_TIMEOUT, async { while tasks.join_next().await.is_some() {} });
     if finished.await.is_err() {
-        warn!("some requests did not finish in time");
+        warn!("timed out waiting for requests to finish");
     }
 }
 
-/// Opens and tests the object store. If the store is merely unreachable, the node starts anyway, so that it can vote.
-async fn open_bucket(settings: &BlobStore, node: NodeId) -> Result<Bucket, NodeError> {
+/// Opens and checks the object store. If it is merely unreachable, the node starts anyway so that it can vote.
+async fn open_bucket(settings: &BucketConfig, node: NodeId) -> Result<Bucket, NodeError> {
     let wrong = |source| NodeError::Store { bucket: settings.bucket.clone(), source };
     let bucket = Bucket::open(settings).map_err(wrong)?;
     match bucket.check(&node.to_string()).await {
-        Ok(()) => info!(?bucket, "blobs lie in an object store"),
-        Err(error) if error.may_pass() => {
-            let why = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            warn!(?bucket, %error, why, "the object store cannot be used now");
+        Ok(()) => info!(?bucket, "storing blobs in object store"),
+        Err(error) if error.is_transient() => {
+            let reason = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            warn!(?bucket, %error, reason, "object store is currently unavailable");
         }
         Err(error) => return Err(wrong(error)),
     }
     Ok(bucket)
 }
 
-/// Opens the local database; the node also works without it, only slower.
-fn open_kv(folder: &Path) -> Option<Arc<Kv>> {
-    let opened = Kv::open(&folder.join(kv::FILE));
-    opened
-        .inspect_err(|error| warn!(%error, "the local database of blobs and history cannot be opened"))
-        .ok()
-        .map(Arc::new)
+/// Opens the local database, which can be slow after a crash. The node also works without it, only more slowly.
+async fn open_kv(dir: &Path) -> Option<Arc<Kv>> {
+    let path = dir.join(kv::FILE);
+    let opened = tokio::task::spawn_blocking(move || Kv::open(&path)).await.ok()?;
+    opened.inspect_err(|error| warn!(%error, "failed to open the local database")).ok().map(Arc::new)
 }
 
-/// Opens the log and the links between nodes, and starts the core. Runs on the log thread.
+/// Opens the log and the peer transport and starts the core. Runs on the log thread.
 async fn open(
     node: NodeId,
-    folder: PathBuf,
+    dir: PathBuf,
     file: NodeFile,
     identity: Arc<Identity>,
-    bucket: Option<Bucket>,
-    rest: RestAccess,
+    mut resources: NodeResources,
+    metrics: Arc<Metrics>,
     stop: CancellationToken,
 ) -> Result<(Arc<QuicTransport>, core::Core), NodeError> {
     let committed = Arc::new(CommittedWorld::default());
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file)));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
-    let metrics = Arc::new(Metrics::default());
-    let mut options = Options::production(node, folder.join(LOG_FOLDER));
+    let mut options = Options::production(node, dir.join(LOG_DIR));
     options.public_key = Some(identity.public_key());
     options.on_fsync = Some({
         let metrics = metrics.clone();
@@ -267,21 +317,11 @@ async fn open(
         })
     });
     let opened = RaftLog::start(options, committed.clone(), transport.clone(), inbox).await;
-    let (log, inbox) = opened.map_err(|source| NodeError::Log { folder: folder.clone(), source })?;
+    let (log, inbox) = opened.map_err(|source| NodeError::Log { dir: dir.clone(), source })?;
     let log: Arc<dyn Log> = log;
     directory.set_log(&log);
-    // Only now, because the opened log keeps other processes away from this folder. A repair after a crash can take long, and
-    // Raft runs on this thread.
-    let database = folder.clone();
-    let kv = tokio::task::spawn_blocking(move || open_kv(&database)).await.ok().flatten();
-    let resources = NodeResources {
-        log_folder: Some(folder.join(LOG_FOLDER)),
-        blobs: Some(Arc::new(Folder::open(folder.join(blobs::FOLDER)).map_err(NodeError::Blobs)?)),
-        bucket,
-        kv,
-        rest: Some(rest),
-        is_export: false,
-    };
+    resources.log_dir = Some(dir.join(LOG_DIR));
+    resources.blobs = Some(BlobDir::open(dir.join(blobs::DIR)).map_err(NodeError::Blobs)?);
     let parts = CoreParts {
         node,
         identity,
@@ -298,26 +338,26 @@ async fn open(
     Ok((transport, core::start(parts)))
 }
 
-/// Gives leadership to the voter with the newest log, or to a node in reserve if there is no other voter.
-async fn hand_over(hub: &Hub) {
+/// Transfers leadership to the most up-to-date voter, or to a reserve node if there is no other voter.
+async fn hand_over(hub: &Hub, peers: &Peers) {
     let voter = voters::successor(&hub.log().status(), |_| true);
-    let reserve = hub.member_statuses().into_iter().flatten().find(|m| m.in_reserve).map(|m| m.node);
+    let reserve = peers.member_statuses().into_iter().flatten().find(|m| m.in_reserve).map(|m| m.node);
     let Some(next) = voter.or(reserve) else { return };
-    if let Err(error) = hub.transfer_leadership(next).await {
-        warn!(?error, "leadership was not handed over");
+    if let Err(error) = peers.transfer_leadership(next).await {
+        warn!(?error, "failed to transfer leadership");
         return;
     }
     let votes = || hub.log().status().members.iter().any(|m| m.node == hub.node() && m.voter);
-    let handed = tokio::time::timeout(HAND_OVER_WAIT, async {
+    let handed = tokio::time::timeout(HANDOVER_TIMEOUT, async {
         let mut role = hub.log().role();
         let _ = role.wait_for(|r| r.leads().is_none()).await;
-        // Of two voters both are needed. So this node keeps running until the new leader has removed its vote.
+        // With two voters, quorum needs both, so keep running until the new leader has demoted this node.
         while voter.is_none() && votes() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
     if handed.await.is_err() {
-        warn!(to = %next, "leadership was not taken over in time");
+        warn!(to = %next, "timed out waiting for the new leader to take over");
     }
 }
 
@@ -329,7 +369,7 @@ fn seed_nodes(file: &NodeFile) -> Vec<SeedNode> {
     known.collect()
 }
 
-/// Serves links, at most `links_max` at once, until the core stops.
+/// Serves up to `links_max` links concurrently until the core stops.
 async fn serve_links<F: Future<Output = ()> + Send + 'static>(
     mut links: mpsc::Receiver<Incoming>,
     links_max: usize,
@@ -348,7 +388,7 @@ async fn serve_links<F: Future<Output = ()> + Send + 'static>(
 }
 
 fn serve_rest(
-    hub: &Hub,
+    services: Services,
     file: &NodeFile,
     ca: &RestCa,
     limits: RestLimits,
@@ -371,10 +411,9 @@ fn serve_rest(
         hosts.dedup();
         Some(ca.issue(&hosts)?)
     };
-    let hub = hub.clone();
     tasks.spawn(async move {
-        if let Err(error) = ingress::serve(hub, listener, tls, limits, shutdown).await {
-            error!(%error, "the REST server failed");
+        if let Err(error) = ingress::serve(services, listener, tls, limits, shutdown).await {
+            error!(%error, "REST server failed");
         }
     });
     Ok(bound)
@@ -390,7 +429,7 @@ async fn publish_addresses(hub: Hub, addresses: Addresses) {
             Some(_) => {
                 let fact = NodeMoved { node, addresses: addresses.clone() };
                 if hub.command(Command::Fact(fact.into())).await.is_ok() {
-                    info!(%node, "the cluster knows the new addresses");
+                    info!(%node, "published new node addresses");
                     return;
                 }
             }

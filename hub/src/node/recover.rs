@@ -1,16 +1,17 @@
-//! Recovers a cluster from one node, after the majority was lost for good.
+//! Disaster recovery: restarts a cluster from a single node after quorum has been permanently lost.
 //!
-//! The log continues with its history, keys and accounts, and the other nodes are removed from it. If a removed node
-//! starts again, this node refuses its connections and tells it to stop ([`crate::cluster::removal`]).
+//! History, keys and accounts are preserved, and all other nodes are removed. If one of them comes back, this node
+//! rejects its connections and tells it to shut down (see `cluster::removal`).
 
+use super::config::{ConfigError, NodeFile};
+use super::data_dir::{IDENTITY_FILE, LOG_DIR, write_private};
+use super::init::NoPeers;
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
-use crate::node::config::{ConfigError, NodeFile, write_private};
-use crate::node::init::NoPeers;
-use crate::node::{IDENTITY_FILE, LOG_FOLDER};
-use crate::sequencer::{self, ReplyTo, Request, Sequencer};
-use crate::storage::blobs::{self, Folder};
-use crate::storage::committed::CommittedWorld;
+use crate::handle::committed::CommittedWorld;
+use crate::handle::{ReplyTo, Request};
+use crate::sequencer::{self, Sequencer};
+use crate::storage::blobs::{self, BlobDir};
 use crate::telemetry::metrics::Metrics;
 use forge_adapters::Registry;
 use forge_event::{Digest, EventIndex, Fact, NodeId, NodeRemoved, RequestOrigin, Scope, Timestamp};
@@ -28,24 +29,24 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// This file exists while a recovery is incomplete.
+/// Marker file that exists while a recovery is in progress.
 const MARK_FILE: &str = "recovering";
-/// Time for each step, such as reading the log again.
-const STEP_WAIT: Duration = Duration::from_secs(120);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// Timeout for each step, such as replaying the log.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The state of the recovered cluster.
+/// The outcome of a recovery.
 #[derive(Clone, Debug)]
 pub struct Recovered {
     pub node: NodeId,
     /// Nodes that were removed.
     pub removed: Vec<NodeId>,
-    /// The last event of this node, and its time. Later events are lost, even acknowledged ones.
+    /// The last event on this node, and its time. Any later events are lost, even acknowledged ones.
     pub last: EventIndex,
     pub at: Timestamp,
-    /// Blobs that the log names and this node lacks.
+    /// Number of recorded blobs that this node does not have.
     pub blobs_missing: u64,
-    /// Older history is missing on this node.
+    /// Whether part of the log's history is missing on this node.
     pub history_missing: bool,
 }
 
@@ -53,44 +54,45 @@ pub struct Recovered {
 pub enum RecoverError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("the node's identity")]
+    #[error("failed to load the node's key")]
     Identity(#[from] IdentityError),
-    #[error("the node's log cannot be used; if the node runs, stop it first")]
+    #[error("failed to open the log; if the node is running, stop it first")]
     Log(#[from] OpenError),
-    #[error("{0} is not part of a cluster that lost nodes: start it with `forge hub run`")]
+    #[error("{0} is the only voter and does not need recovery; start it with `forge hub run`")]
     NothingLost(NodeId),
     #[error(
-        "{} of the old cluster still answers: start this node with `forge hub run`, and they may go on together. \
-         If they cannot, stop them for good and repeat this with --force-i-understand",
+        "other nodes are still reachable: {}. Start this node with `forge hub run` so that they can form a quorum. \
+         If they cannot, shut them down permanently and rerun with --force-i-understand",
         .0.iter().map(|(node, address)| format!("{node} ({address})")).collect::<Vec<_>>().join(", ")
     )]
     OthersLive(Vec<(NodeId, String)>),
     #[error(
-        "only this node voted, and {} has a copy of its log that may be older: stop it for good, and repeat this with \
-         --force-i-understand. It can join again with an empty folder",
+        "this node was the only voter, but nodes with a possibly outdated copy of the log are still reachable: {}. \
+         Shut them down and rerun with --force-i-understand. They can rejoin with an empty data directory",
         .0.iter().map(|(node, address)| format!("{node} ({address})")).collect::<Vec<_>>().join(", ")
     )]
     CopiesLive(Vec<(NodeId, String)>),
-    #[error("whether other nodes of the old cluster still answer cannot be asked: no UDP port could be opened")]
-    CannotAsk(#[source] io::Error),
-    #[error("no API key with the scope cluster:admin is live in this node's data")]
+    #[error("failed to open a UDP port to check whether the other nodes are reachable")]
+    Probe(#[source] io::Error),
+    #[error("this node's data contains no valid API key with the cluster:admin scope")]
     NoKey,
-    #[error("{path}")]
+    #[error("cannot access {path}")]
     File { path: PathBuf, source: io::Error },
-    #[error("{what} did not end in time; repeat the command")]
+    #[error("timed out {what}; run the command again")]
     Deadline { what: &'static str },
-    #[error("removing {node} from the log: {why:?}; repeat the command")]
-    NotRemoved { node: NodeId, why: CommandError },
+    #[error("failed to remove {node} from the cluster: {reason:?}; run the command again")]
+    NotRemoved { node: NodeId, reason: CommandError },
 }
 
-/// Makes this node the only one of its cluster. The node must not be running.
+/// Makes this node the sole member of its cluster. The node must not be running.
 ///
-/// If the node stopped because its storage failed, the recovery checks the data and continues if it is intact.
+/// If the node stopped after a storage failure, its data is verified and reused if intact.
 ///
 /// # Errors
-/// [`RecoverError`]; without `force` also if another node still answers. The recovery can be repeated.
-pub async fn recover(folder: &Path, force: bool) -> Result<Recovered, RecoverError> {
-    let (mark, poison) = (folder.join(MARK_FILE), folder.join(LOG_FOLDER).join(POISON_FILE));
+/// [`RecoverError`], including when another node is still reachable and `force` is not set. It is safe to retry.
+pub async fn recover(dir: &Path, force: bool) -> Result<Recovered, RecoverError> {
+    let file = NodeFile::load(dir)?;
+    let (mark, poison) = (dir.join(MARK_FILE), dir.join(LOG_DIR).join(POISON_FILE));
     let aside = poison.with_extension("before");
     let bad = |path: &Path| {
         let path = path.to_owned();
@@ -99,14 +101,14 @@ pub async fn recover(folder: &Path, force: bool) -> Result<Recovered, RecoverErr
     let mut changed = mark.exists();
     let failed = poison.exists() || aside.exists();
     if poison.exists() {
-        // The mark prevents the node from starting, even if this process is killed now.
+        // The marker keeps the node from starting even if this process is killed now.
         set_mark(&mark).map_err(bad(&mark))?;
-        for file in ["raft.redb", "raft.journal"].map(|name| folder.join(LOG_FOLDER).join(name)) {
+        for file in ["raft.redb", "raft.journal"].map(|name| dir.join(LOG_DIR).join(name)) {
             rewrite(&file).map_err(bad(&file))?;
         }
         std::fs::rename(&poison, &aside).map_err(bad(&poison))?;
     }
-    let done = make_only_member(folder, force, failed, &mut changed).await;
+    let done = make_only_member(dir, file, force, failed, &mut changed).await;
     if failed {
         let after = if done.is_ok() { std::fs::remove_file(&aside) } else { std::fs::rename(&aside, &poison) };
         after.map_err(bad(&aside))?;
@@ -118,20 +120,20 @@ pub async fn recover(folder: &Path, force: bool) -> Result<Recovered, RecoverErr
 }
 
 fn set_mark(mark: &Path) -> io::Result<()> {
-    write_private(mark, b"`forge hub recover` was begun here and did not end: repeat it\n")
+    write_private(mark, b"`forge hub recover` was interrupted; run it again\n")
 }
 
-/// Sets `changed` before it writes to the log.
+/// Sets `changed` before writing to the log.
 async fn make_only_member(
-    folder: &Path,
+    dir: &Path,
+    file: NodeFile,
     force: bool,
     failed: bool,
     changed: &mut bool,
 ) -> Result<Recovered, RecoverError> {
-    let file = NodeFile::load(folder)?;
-    let node = file.node(folder)?;
-    let identity = Arc::new(Identity::load(&folder.join(IDENTITY_FILE))?);
-    let (log, committed) = open(node, folder).await?;
+    let node = file.node(dir)?;
+    let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
+    let (log, committed) = open(node, dir).await?;
     let mut others = committed.read(SeedNode::all);
     others.retain(|other| other.node != node);
     let is_alone = log.status().members.iter().filter(|m| m.voter).all(|m| m.node == node);
@@ -143,25 +145,25 @@ async fn make_only_member(
     if !live.is_empty() {
         return Err(if is_alone && failed { RecoverError::CopiesLive(live) } else { RecoverError::OthersLive(live) });
     }
-    let mark = folder.join(MARK_FILE);
+    let mark = dir.join(MARK_FILE);
     set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;
     *changed = true;
-    make_sole_voter(Options::production(node, folder.join(LOG_FOLDER)), file.addresses().peers)
+    make_sole_voter(Options::production(node, dir.join(LOG_DIR)), file.addresses().peers)
         .await
         .map_err(OpenError::Store)?;
 
-    let (log, committed) = open(node, folder).await?;
+    let (log, committed) = open(node, dir).await?;
     let removed = remove(node, &log, &committed).await;
     let status = log.status();
     let history_missing =
         status.incomplete || !status.damaged.is_empty() || (failed && !history_is_readable(&log).await);
     log.shutdown().await;
     let (removed, last, at) = removed?;
-    let blobs_missing = if file.blobs.is_some() { 0 } else { missing_blobs(folder, &committed)? };
+    let blobs_missing = if file.blobs.is_some() { 0 } else { missing_blobs(dir, &committed)? };
     Ok(Recovered { node, removed, last, at, blobs_missing, history_missing })
 }
 
-/// Whether all events can be read. After a storage failure this must be checked.
+/// Returns whether every event is readable, which cannot be assumed after a storage failure.
 async fn history_is_readable(log: &Arc<dyn Log>) -> bool {
     let mut history = log.read(EventIndex(1));
     while let Some(batch) = history.next().await {
@@ -172,40 +174,39 @@ async fn history_is_readable(log: &Arc<dyn Log>) -> bool {
     true
 }
 
-/// Whether a recovery of this folder is incomplete.
-pub fn is_unfinished(folder: &Path) -> bool {
-    folder.join(MARK_FILE).exists()
+/// Returns whether a recovery of this directory was interrupted.
+pub fn is_unfinished(dir: &Path) -> bool {
+    dir.join(MARK_FILE).exists()
 }
 
-/// Opens the log without a network, and waits until all committed entries are applied.
-async fn open(node: NodeId, folder: &Path) -> Result<(Arc<dyn Log>, Arc<CommittedWorld>), RecoverError> {
+/// Opens the log offline and waits until all committed entries have been applied.
+async fn open(node: NodeId, dir: &Path) -> Result<(Arc<dyn Log>, Arc<CommittedWorld>), RecoverError> {
     let committed = Arc::new(CommittedWorld::default());
     let (_links, inbox) = mpsc::channel(1);
-    let options = Options::production(node, folder.join(LOG_FOLDER));
+    let options = Options::production(node, dir.join(LOG_DIR));
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
     let log: Arc<dyn Log> = log;
     let read = async {
-        // Raft publishes its members shortly after it starts.
+        // Raft publishes its membership shortly after starting.
         while log.status().members.is_empty() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         log.wait_applied(log.status().committed.unwrap_or(0)).await
     };
-    match tokio::time::timeout(STEP_WAIT, read).await {
+    match tokio::time::timeout(STEP_TIMEOUT, read).await {
         Ok(true) => Ok((log, committed)),
-        _ => Err(RecoverError::Deadline { what: "reading the log" }),
+        _ => Err(RecoverError::Deadline { what: "replaying the log" }),
     }
 }
 
-/// The other nodes that answer at their last known address with their known key.
+/// Returns the other nodes that respond at their last known address with the expected key.
 async fn reachable(
     identity: Arc<Identity>,
     listen: SocketAddr,
     others: &[SeedNode],
 ) -> Result<Vec<(NodeId, String)>, RecoverError> {
     let listen = SocketAddr::new(listen.ip(), 0);
-    let (transport, _inbox) =
-        QuicTransport::bind(identity, listen, Arc::new(NoPeers)).map_err(RecoverError::CannotAsk)?;
+    let (transport, _inbox) = QuicTransport::bind(identity, listen, Arc::new(NoPeers)).map_err(RecoverError::Probe)?;
     let asked = others.iter().map(async |other| {
         transport.join(&other.peers, other.public_key).await.ok().map(|_| (other.node, other.peers.clone()))
     });
@@ -214,17 +215,17 @@ async fn reachable(
     Ok(live)
 }
 
-/// Becomes the leader and records the removal of the other nodes. Gives them, and where the log ended before.
+/// Becomes leader and records the removal of the other nodes. Returns those nodes and the previous end of the log.
 async fn remove(
     node: NodeId,
     log: &Arc<dyn Log>,
     committed: &Arc<CommittedWorld>,
 ) -> Result<(Vec<NodeId>, EventIndex, Timestamp), RecoverError> {
     let mut role = log.role();
-    let late = RecoverError::Deadline { what: "leading the log alone" };
-    let leads = tokio::time::timeout(STEP_WAIT, role.wait_for(|r| r.leads().is_some())).await;
+    let late = RecoverError::Deadline { what: "waiting to become leader" };
+    let leads = tokio::time::timeout(STEP_TIMEOUT, role.wait_for(|r| r.leads().is_some())).await;
     let Some(end) = leads.ok().and_then(Result::ok).and_then(|r| r.leads()) else { return Err(late) };
-    if !matches!(tokio::time::timeout(STEP_WAIT, log.wait_applied(end)).await, Ok(true)) {
+    if !matches!(tokio::time::timeout(STEP_TIMEOUT, log.wait_applied(end)).await, Ok(true)) {
         return Err(late);
     }
     let (last, at, clock) = (committed.applied(), committed.read(|w| w.at), Clock::system());
@@ -251,13 +252,13 @@ async fn remove(
     }));
     let mut removed = Ok(());
     for other in &others {
-        let (answer, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         let fact = Fact { origin: Some(by), event: NodeRemoved { node: *other }.into() };
-        // The sequencer runs until `stop`, so sending cannot fail.
-        let _ = requests.send(Request { command: Command::Fact(fact), reply: ReplyTo::Channel(answer) }).await;
-        let answer = tokio::time::timeout(STEP_WAIT, answered).await.ok().and_then(Result::ok);
-        if let Err(why) = answer.unwrap_or(Err(CommandError::Unknown)) {
-            removed = Err(RecoverError::NotRemoved { node: *other, why });
+        // The sequencer runs until `stop` is cancelled, so this cannot fail.
+        let _ = requests.send(Request { command: Command::Fact(fact), reply: ReplyTo::Channel(response) }).await;
+        let response = tokio::time::timeout(STEP_TIMEOUT, receiver).await.ok().and_then(Result::ok);
+        if let Err(reason) = response.unwrap_or(Err(CommandError::Unknown)) {
+            removed = Err(RecoverError::NotRemoved { node: *other, reason });
             break;
         }
     }
@@ -266,10 +267,10 @@ async fn remove(
     removed.map(|()| (others, last, at))
 }
 
-fn missing_blobs(folder: &Path, committed: &CommittedWorld) -> Result<u64, RecoverError> {
-    let path = folder.join(blobs::FOLDER);
+fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverError> {
+    let path = dir.join(blobs::DIR);
     let bad = |source| RecoverError::File { path: path.clone(), source };
-    let kept = Folder::open(path.clone()).map_err(bad)?;
+    let kept = BlobDir::open(path.clone()).map_err(bad)?;
     let named: Vec<_> =
         committed.read(|w| w.projects.blobs.from(Digest::default()).map(|(digest, _)| digest).collect());
     let mut missing = 0;

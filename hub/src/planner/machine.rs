@@ -1,40 +1,40 @@
-//! Chooses the effects to start: those that the state wants and that are not running. Pure.
+//! Chooses which effects to start: those that are due and not already running. Pure.
 
 use forge_event::{EffectId, JobId, ProjectId, Term};
 use forge_projections::World;
 use std::collections::BTreeMap;
 
-/// Effects that run at once.
+/// Maximum number of concurrent effects.
 const RUNNING_MAX: usize = 8;
-/// Effects of one project that run at once, so that long ones do not block other projects.
-const RUNNING_OF_PROJECT_MAX: usize = 6;
-/// Jobs of a project that are considered at once.
-const LOOKED_AT_MAX: usize = 64;
+/// Maximum number of concurrent effects per project, so that slow ones cannot starve other projects.
+const RUNNING_PER_PROJECT_MAX: usize = 6;
+/// Maximum number of jobs examined per project in one poll.
+const SCAN_MAX: usize = 64;
 
-/// An effect to start, and its attempt number.
+/// An effect to start, with its attempt number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
     pub effect: EffectId,
     pub try_number: u8,
 }
 
-/// Running effects of the current term.
+/// Tracks the effects running in the current term.
 #[derive(Debug, Default)]
 pub struct Machine {
     term: Term,
     running: BTreeMap<EffectId, ProjectId>,
-    /// The project that was served last.
+    /// The project served most recently.
     last: ProjectId,
 }
 
 impl Machine {
-    /// The effects to start in the state `world`.
+    /// Returns the effects to start.
     pub fn poll(&mut self, world: &World, term: Term) -> Vec<Start> {
         if term != self.term {
-            // Effects of older terms count as failed, here and in the log.
+            // Effects from earlier terms count as failed, both here and in the log.
             *self = Machine { term, ..Machine::default() };
         }
-        // Wait for the term's first event, which cancels the effects of the leader before.
+        // Wait for the term's first event, which cancels the previous leader's effects.
         if world.cluster.leader.is_none_or(|(_, started, _)| started != term) {
             return Vec::new();
         }
@@ -49,30 +49,30 @@ impl Machine {
         starts
     }
 
-    /// The next effect to start. Projects take turns, however many jobs each of them has.
+    /// Picks the next effect, round-robin across projects regardless of how many jobs each has.
     fn next(&self, world: &World) -> Option<(ProjectId, Start)> {
         let project_from = |from: ProjectId| {
             let mut due = world.jobs.effects_due.range_from(&(from, JobId(0)));
             due.next().map(|((project, _), ())| *project)
         };
-        let behind = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
-        let rest = std::iter::successors(behind(&self.last), behind);
-        let again = std::iter::successors(project_from(ProjectId(0)), behind).take_while(|p| *p <= self.last);
+        let next_after = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
+        let rest = std::iter::successors(next_after(&self.last), next_after);
+        let again = std::iter::successors(project_from(ProjectId(0)), next_after).take_while(|p| *p <= self.last);
         rest.chain(again).find_map(|project| Some((project, self.first_of(world, project)?)))
     }
 
     fn first_of(&self, world: &World, project: ProjectId) -> Option<Start> {
-        if self.running.values().filter(|p| **p == project).count() >= RUNNING_OF_PROJECT_MAX {
+        if self.running.values().filter(|p| **p == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;
         }
         let due = world.jobs.effects_due.range_from(&(project, JobId(0))).map(|(key, ())| *key);
-        let due = due.take_while(|(p, _)| *p == project).take(LOOKED_AT_MAX);
+        let due = due.take_while(|(p, _)| *p == project).take(SCAN_MAX);
         let mut due = due.filter_map(|(_, job)| world.effect_due(job));
         let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
         Some(Start { effect, try_number })
     }
 
-    /// The effect finished, or could not be started.
+    /// Records that an effect has finished or failed to start.
     pub fn ended(&mut self, effect: EffectId) {
         self.running.remove(&effect);
     }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn projects_take_batches_however_many_jobs_each_submits() {
+    fn projects_are_served_round_robin() {
         let mut world = World::default();
         world.begin_batch(Timestamp(0), [0; 32], forge_projections::decide::RULES_VERSION);
         let project = || ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into();
@@ -117,13 +117,13 @@ mod tests {
         }
         let mut machine = Machine::default();
         let projects = |starts: Vec<Start>| -> Vec<u64> {
-            let job = |start: Start| world.jobs.jobs.get(&start.effect.job()).expect("it is there").project().0;
+            let job = |start: Start| world.jobs.jobs.get(&start.effect.job()).expect("exists").project().0;
             starts.into_iter().map(job).collect()
         };
         let starts = machine.poll(&world, 1);
         let (of_first, last) = (starts[0].effect, starts[7].effect);
         assert_eq!(projects(starts), [1, 2, 3, 1, 3, 1, 1, 1]);
-        assert!(machine.poll(&world, 1).is_empty(), "as many run as may");
+        assert!(machine.poll(&world, 1).is_empty(), "the concurrency limit has been reached");
         machine.ended(of_first);
         machine.ended(last);
         assert_eq!(projects(machine.poll(&world, 1)), [1, 1]);

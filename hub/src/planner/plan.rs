@@ -1,36 +1,39 @@
-//! Divides the next stage of a job into shards.
+//! Splits the next stage of a job into shards.
 
-use super::effect::{ask_adapter, fault};
-use crate::handle::Hub;
+use super::Planner;
+use super::effect::{fault, with_adapter};
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Fault, Plan, PlanHints};
 use tokio::runtime::Handle;
 
 /// # Errors
-/// A code and detail for the job's `error`.
-pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
-    let known = hub.read(|w| {
+/// A fault that becomes the job's `error`.
+pub fn run(planner: &Planner, runtime: Option<Handle>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
+    let known = planner.hub.read(|w| {
         let state = w.jobs.jobs.get(&job)?;
         Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&state.submitted.requirements)))
     });
-    // `ask_adapter` refuses an unknown job.
+    // `with_adapter` reports an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();
     let hints = PlanHints { shard_cells, slots };
-    let plan = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
+    let plan = with_adapter(planner, runtime, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
     let shards = shards(&plan, first)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())
 }
 
-/// The plan's shards, numbered after those of earlier stages.
+/// Returns the plan's shard range, numbered after the shards of earlier stages.
 fn shards(plan: &Plan, first: u64) -> Result<Run, Fault> {
     let end = first + plan.shard_count;
     if plan.shard_count == 0 || end >= JOB_SHARDS_MAX {
-        return Err(fault("plan-too-large", format!("the plan makes {end} shards; a job has 1 to 2^32 - 1")));
+        return Err(fault(
+            "plan-too-large",
+            format!("the plan has {end} shards; a job must have between 1 and 2^32 - 1"),
+        ));
     }
     if plan.body.len() > INLINE_BYTES_MAX {
-        let detail = format!("the plan has {} bytes; at most {INLINE_BYTES_MAX} travel in the log", plan.body.len());
+        let detail = format!("the plan is {} bytes, exceeding the limit of {INLINE_BYTES_MAX}", plan.body.len());
         return Err(fault("too-large-inline", detail));
     }
     Ok(Run { first: first as u32, last: (end - 1) as u32 })

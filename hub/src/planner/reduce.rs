@@ -1,7 +1,7 @@
 //! Combines a job's finished stages into its result document.
 
-use super::effect::{ask_adapter, fault};
-use crate::handle::Hub;
+use super::Planner;
+use super::effect::{fault, with_adapter};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::*;
 use forge_projections::adapter::Fault;
@@ -10,20 +10,26 @@ use std::collections::BTreeSet;
 use tokio::runtime::Handle;
 
 /// # Errors
-/// A code and detail for the job's `error`.
-pub fn run(hub: &Hub, runtime: Option<Handle>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
-    let document = ask_adapter(hub, runtime, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
+/// A fault that becomes the job's `error`.
+pub fn run(
+    planner: &Planner,
+    runtime: Option<Handle>,
+    job: JobId,
+    version: u32,
+    try_number: u8,
+) -> Result<Fact, Fault> {
+    let document = with_adapter(planner, runtime, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
     if document.len() > INLINE_BYTES_MAX {
-        let detail = format!("the result has {} bytes; at most {INLINE_BYTES_MAX} travel in the log", document.len());
+        let detail = format!("the result is {} bytes, exceeding the limit of {INLINE_BYTES_MAX}", document.len());
         return Err(fault("too-large-inline", detail));
     }
     let (digest, bytes) = (Digest::of(&document), document.len() as u64);
     let outputs = named_blobs(&document);
-    tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "a reduction is made");
+    tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "reduction finished");
     Ok(JobReduced { job, version, try_number, digest, bytes, document: Some(document), outputs }.into())
 }
 
-/// All blobs in a document, sorted. They are objects with the fields `digest` and `bytes`.
+/// Returns the sorted digests of the blobs a document references, that is, of objects with `digest` and `bytes` fields.
 fn named_blobs(document: &[u8]) -> Vec<Digest> {
     fn collect(value: &Value, found: &mut BTreeSet<Digest>) {
         match value {
@@ -39,7 +45,7 @@ fn named_blobs(document: &[u8]) -> Vec<Digest> {
         }
     }
     let mut found = BTreeSet::new();
-    // A document that is not JSON names no blobs.
+    // A document that is not JSON references no blobs.
     collect(&serde_json::from_slice(document).unwrap_or_default(), &mut found);
     found.into_iter().collect()
 }

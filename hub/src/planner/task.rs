@@ -1,8 +1,7 @@
-//! Runs effects: records the start, does the work, records the outcome.
+//! The planner's task: records each effect's start, runs it, and records its outcome.
 
-use super::effect;
 use super::machine::{Machine, Start};
-use crate::handle::Hub;
+use super::{Planner, effect};
 use forge_event::{EffectId, EffectStarted};
 use forge_projections::Command;
 use futures::future::BoxFuture;
@@ -10,10 +9,11 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
 use tracing::{Instrument, debug, info_span};
 
-/// The state is checked at least this often.
+/// Maximum time between polls of the state.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn run(hub: Hub) {
+pub async fn run(planner: &Planner) {
+    let hub = &planner.hub;
     let mut machine = Machine::default();
     let mut running: FuturesUnordered<BoxFuture<'static, EffectId>> = FuturesUnordered::new();
     let (mut applied, mut role) = (hub.applied(), hub.log().role());
@@ -22,12 +22,13 @@ pub async fn run(hub: Hub) {
         let leads = now.leads().is_some();
         if leads {
             for start in hub.read(|world| machine.poll(world, now.term)) {
-                running.push(Box::pin(work(hub.clone(), start).instrument(info_span!("effect", id = %start.effect))));
+                running
+                    .push(Box::pin(work(planner.clone(), start).instrument(info_span!("effect", id = %start.effect))));
             }
         }
         tokio::select! { biased;
             Some(effect) = running.next() => machine.ended(effect),
-            // Only the leader starts effects, so other nodes wait for a change of role.
+            // Only the leader starts effects, so followers just wait for a role change.
             changed = async { if leads { applied.changed().await } else { role.changed().await } } => {
                 if changed.is_err() { return }
             }
@@ -38,19 +39,20 @@ pub async fn run(hub: Hub) {
 
 /// Runs one effect.
 ///
-/// If the leader refuses a record, or its outcome is unknown, a later look at the state decides. The pause gives this
-/// node time to apply the newer state.
-async fn work(hub: Hub, start: Start) -> EffectId {
+/// If a record is rejected or its outcome is unknown, a later poll sorts it out. The sleep gives this node time to
+/// apply the newer state first.
+async fn work(planner: Planner, start: Start) -> EffectId {
+    let hub = &planner.hub;
     let Start { effect, try_number } = start;
     let record = EffectStarted { effect, try_number, node: hub.node() };
     if let Err(error) = hub.command_as_leader(Command::Fact(record.into())).await {
-        debug!(%effect, ?error, "an effect was not started");
+        debug!(%effect, ?error, "failed to start effect");
         tokio::time::sleep(INTERVAL).await;
         return effect;
     }
-    let outcome = effect::run(&hub, effect, try_number).await;
+    let outcome = effect::run(&planner, effect, try_number).await;
     if let Err(error) = hub.command_as_leader(Command::Fact(outcome)).await {
-        debug!(%effect, ?error, "the outcome of an effect was not recorded");
+        debug!(%effect, ?error, "failed to record effect outcome");
         tokio::time::sleep(INTERVAL).await;
     }
     effect

@@ -1,11 +1,12 @@
-//! Groups the results of one agent into events.
+//! Packs an agent's results into events.
 
 use forge_event::*;
 use forge_projections::Delivery;
 
-/// The events for an agent's results, sorted by job, attempt and shard. Positions continue after `position`.
+/// Converts an agent's results, which must be sorted by job, attempt and shard, into events. Positions continue from
+/// `position`.
 ///
-/// Consecutive results of one job and attempt with equal checks share an event.
+/// Consecutive results with the same job, attempt and checks share one event.
 pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[Delivery]) -> Vec<ResultReceived> {
     let mut facts: Vec<ResultReceived> = Vec::new();
     for (next, delivery) in (position + 1..).zip(deliveries) {

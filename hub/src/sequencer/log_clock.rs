@@ -1,10 +1,10 @@
-//! Log time within one term. It follows the leader's clock and corrects differences slowly. Pure.
+//! Log time within one term. It tracks the leader's clock and slews gradually to correct any offset. Pure.
 
 use forge_event::{DurationMs, Timestamp};
 
-/// Clocks that differ by no more than this agree.
+/// Two clocks agree if they differ by no more than this.
 pub const SKEW_MAX: DurationMs = DurationMs(2_000);
-/// A correction gains or loses one millisecond in this many.
+/// Slewing gains or loses 1 ms per this many milliseconds.
 const SLEW: u64 = 10;
 
 /// Converts wall time to log time.
@@ -13,15 +13,15 @@ pub struct LogClock {
     /// Log time and wall time at the start of the term.
     log: Timestamp,
     wall: Timestamp,
-    /// The difference that remains to be corrected.
+    /// The offset to correct.
     gap: DurationMs,
-    /// Wall time was behind log time.
+    /// Whether wall time was behind log time.
     behind: bool,
 }
 
 impl LogClock {
-    /// Starts a term at wall time `wall`, on a log that ends at `last`. Log time jumps to wall time if the difference
-    /// is small, or if most nodes' clocks agree with `wall`.
+    /// Starts a term at wall time `wall` on a log whose last timestamp is `last`. Log time jumps forward to wall time
+    /// if the gap is small or a quorum has `agreed` with this clock.
     pub fn start(last: Timestamp, wall: Timestamp, agreed: bool) -> LogClock {
         let (ahead, behind) = (wall.since(last), last.since(wall));
         if behind == DurationMs(0) && (agreed || ahead <= SKEW_MAX) {
@@ -30,21 +30,21 @@ impl LogClock {
         LogClock { log: last, wall, gap: ahead.max(behind), behind: behind > DurationMs(0) }
     }
 
-    /// Whether the other nodes must be asked for their clocks first.
+    /// Returns whether the gap is large enough to require checking the other nodes' clocks.
     pub fn needs_agreement(last: Timestamp, wall: Timestamp) -> bool {
         wall.since(last) > SKEW_MAX
     }
 
-    /// Log time at wall time `wall`.
+    /// Returns the log time at wall time `wall`.
     ///
-    /// Invariant: never goes back, as long as `wall` does not.
+    /// Invariant: monotonic in `wall`.
     pub fn at(&self, wall: Timestamp) -> Timestamp {
         let elapsed = wall.since(self.wall).0;
         let slewed = (elapsed / SLEW).min(self.gap.0);
         self.log.after(DurationMs(if self.behind { elapsed - slewed } else { elapsed + slewed }))
     }
 
-    /// Whether log time will differ from wall time for a while.
+    /// Returns whether log time starts out more than [`SKEW_MAX`] away from wall time.
     pub fn is_slewing(&self) -> bool {
         self.gap > SKEW_MAX
     }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_speeds_log_time_up_by_a_tenth() {
+    fn unconfirmed_clock_speeds_up_log_time_by_ten_percent() {
         let wild = LogClock::start(LAST, later(720 * HOUR), false);
         assert!(wild.is_slewing());
         assert_eq!(wild.at(later(720 * HOUR)), LAST);
@@ -82,7 +82,7 @@ mod tests {
     fn a_slow_clock_never_stops_log_time() {
         let slow = LogClock::start(LAST, Timestamp(0), true);
         assert_eq!(slow.at(Timestamp(10_000)), later(9_000));
-        // Both are equal again once wall time has caught up.
+        // The two converge once wall time has caught up.
         let wall = Timestamp(10 * HOUR + 10_000);
         assert_eq!(slow.at(wall), wall);
         assert!((0..100_000).step_by(7).all(|ms| slow.at(Timestamp(ms)) <= slow.at(Timestamp(ms + 7))));

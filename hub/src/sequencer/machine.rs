@@ -1,10 +1,11 @@
-//! The sequencer's state machine, without I/O. It collects commands into a turn and closes it when it can be appended.
+//! The sequencer's state machine, which collects commands into event batches. Pure.
 //!
-//! Each fact is checked against `head`, a speculative copy of the state, and applied to it at once. The scheduler's
-//! decisions are then derived on `head` too, so an invalid turn never reaches the log. If this panics, only the
-//! requests of that turn fail.
+//! Each fact is validated against `head`, a speculative copy of the state, and applied to it immediately. Decisions are
+//! then derived on `head` as well, so an invalid batch never reaches the log. A panic fails only the requests in that
+//! batch.
 
 use super::group_results;
+use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
 use forge_projections::decide::RULES_VERSION;
@@ -12,34 +13,23 @@ use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Re
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// A turn of this size is closed even while others are in flight. With its headers it fits into 64 KiB.
-const SEAL_BYTES: usize = 60 * 1024;
-/// Appended turns that may wait for their commit.
+/// A batch of this size is closed even if others are in flight. With its headers, it fits in 64 KiB.
+const BATCH_BYTES_TARGET: usize = 60 * 1024;
+/// Maximum number of appended batches awaiting commit.
 const IN_FLIGHT_MAX: usize = 4;
-/// Bytes that a result adds to a turn besides its own: its event, its outcome and its payment.
+/// Overhead of one result in a batch: its event, outcome and payment.
 const DELIVERY_BYTES: usize = 96;
-/// After `decide` found nothing to do, it is not called again for this long. Units: ms.
+/// Back-off after `decide` finds nothing to do.
 const DECIDE_PAUSE: DurationMs = DurationMs(5);
 
-pub type Answer = Result<Committed, CommandError>;
-
-/// A closed turn, ready to be appended.
-#[derive(Debug)]
-pub struct SealedBatch {
-    pub frame: Vec<u8>,
-    pub events: u64,
-    /// Position and digest of the log after this turn.
-    pub head: Head,
-}
-
-/// A request whose fact is in a turn.
+/// A request waiting for its batch to commit.
 #[derive(Debug)]
 struct Waiter<T> {
     token: T,
     committed: Committed,
 }
 
-/// Results that wait until the turn is closed.
+/// Results buffered until the batch is closed.
 #[derive(Debug)]
 struct DeliveryRequest<T> {
     token: T,
@@ -48,13 +38,13 @@ struct DeliveryRequest<T> {
     deliveries: Vec<Delivery>,
 }
 
-/// An agent's results in the open turn, and the requests that delivered them.
+/// An agent's results in the open batch, and the requests that delivered them.
 #[derive(Debug)]
 struct NumberedDeliveries<T> {
     agent: AgentId,
-    /// Position of the result before the first one.
+    /// Position of the agent's last result before these.
     position: u64,
-    /// Results that the log did not have yet, in the order of their positions.
+    /// Results not yet in the log, in position order.
     fresh: Vec<(LeaseId, Digest)>,
     requests: Vec<(T, Vec<(LeaseId, Digest)>)>,
 }
@@ -71,34 +61,34 @@ struct OpenBatch<T> {
     delivered: Vec<NumberedDeliveries<T>>,
 }
 
-/// The leader's sequencer. `T` identifies a request; its answer is returned with it.
+/// The sequencer's state. `T` is a token that identifies a request and is returned with its response.
 #[derive(Debug)]
 pub struct Machine<T> {
     head: World,
     open: Option<OpenBatch<T>>,
-    /// Requests of the appended turns, oldest first.
+    /// Requests in each appended batch, oldest batch first.
     in_flight: VecDeque<Vec<Waiter<T>>>,
-    answers: Vec<(T, Answer)>,
+    responses: Vec<(T, CommandResult)>,
     /// `decide` need not be called before this time.
     decide_after: Timestamp,
-    /// Applying a command panicked, or an append was not committed: `head` may be wrong.
+    /// Set when `head` can no longer be trusted, because a command panicked or an append failed.
     broken: bool,
 }
 
 impl<T> Machine<T> {
-    /// Starts with a copy of the committed state, which must include everything before this term.
+    /// Starts from a copy of the committed state, which must include every entry from earlier terms.
     pub fn new(committed: World) -> Self {
         Machine {
             head: committed,
             open: None,
             in_flight: VecDeque::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             decide_after: Timestamp(0),
             broken: false,
         }
     }
 
-    /// The speculative state.
+    /// Returns the speculative state.
     pub fn head(&self) -> &World {
         &self.head
     }
@@ -107,22 +97,22 @@ impl<T> Machine<T> {
         self.broken
     }
 
-    /// Appended turns without an outcome.
+    /// Returns the number of appended batches whose outcome is pending.
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// Takes the answers that are ready.
-    pub fn take_answers(&mut self) -> Vec<(T, Answer)> {
-        std::mem::take(&mut self.answers)
+    /// Takes the responses that are ready to be sent.
+    pub fn take_responses(&mut self) -> Vec<(T, CommandResult)> {
+        std::mem::take(&mut self.responses)
     }
 
-    /// Whether the open turn can take another command.
+    /// Returns whether the open batch can accept another command.
     pub fn has_room(&self) -> bool {
         !self.broken && self.open.as_ref().is_none_or(|o| o.bytes < BATCH_FACT_BYTES_MAX / 2)
     }
 
-    /// When to call [`Machine::seal`] even if no command arrives.
+    /// Returns when to call [`Machine::seal`] even if no command arrives.
     pub fn wake_at(&self) -> Option<Timestamp> {
         if self.broken || self.open.is_some() || !self.in_flight.is_empty() {
             return None;
@@ -130,7 +120,7 @@ impl<T> Machine<T> {
         self.head.next_decision_time().map(|at| at.max(self.decide_after))
     }
 
-    /// Takes a command. A refused command is answered at once, any other after its turn is committed.
+    /// Submits a command. A rejection is reported immediately, and success once the batch is committed.
     pub fn submit(
         &mut self,
         command: Command,
@@ -140,7 +130,7 @@ impl<T> Machine<T> {
         adapters: &dyn Adapters,
     ) {
         if self.broken {
-            return self.answers.push((token, Err(CommandError::NoLeader)));
+            return self.responses.push((token, Err(CommandError::NoLeader)));
         }
         self.open(now, salt);
         if let Command::Deliver { agent, epoch, deliveries } = command {
@@ -150,16 +140,16 @@ impl<T> Machine<T> {
         if let Some(log) = attempt_log_of(&command)
             && let Err(error) = self.apply_fact(log.into(), at, adapters)
         {
-            return self.answers.push((token, Err(error)));
+            return self.responses.push((token, Err(error)));
         }
         let fact = match fact_of(&self.head, command, at) {
             Ok(fact) => fact,
-            Err(rejection) => return self.answers.push((token, Err(rejection.into()))),
+            Err(rejection) => return self.responses.push((token, Err(rejection.into()))),
         };
-        if let Some(committed) = self.find_earlier_answer(&fact, at) {
+        if let Some(committed) = self.find_earlier_response(&fact, at) {
             return match committed {
-                Ok(committed) => self.answer_after_commit(Waiter { token, committed }),
-                Err(rejection) => self.answers.push((token, Err(rejection.into()))),
+                Ok(committed) => self.respond_after_commit(Waiter { token, committed }),
+                Err(rejection) => self.responses.push((token, Err(rejection.into()))),
             };
         }
         match self.apply_fact(fact, at, adapters) {
@@ -167,12 +157,12 @@ impl<T> Machine<T> {
                 let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
                 self.batch().waiters.push(Waiter { token, committed });
             }
-            Err(error) => self.answers.push((token, Err(error))),
+            Err(error) => self.responses.push((token, Err(error))),
         }
     }
 
     fn batch(&mut self) -> &mut OpenBatch<T> {
-        self.open.as_mut().expect("a turn is open while a command is taken")
+        self.open.as_mut().expect("a batch is open while a command is being processed")
     }
 
     fn at(&self) -> Timestamp {
@@ -197,7 +187,7 @@ impl<T> Machine<T> {
         });
     }
 
-    /// Checks a fact and applies it to `head`; gives its index.
+    /// Validates a fact, applies it to `head` and returns its index.
     fn apply_fact(&mut self, fact: Fact, at: Timestamp, adapters: &dyn Adapters) -> Result<EventIndex, CommandError> {
         let head = &mut self.head;
         let applied = catch_unwind(AssertUnwindSafe(|| {
@@ -221,8 +211,8 @@ impl<T> Machine<T> {
         }
     }
 
-    /// The answer to an earlier request with the same idempotency key.
-    fn find_earlier_answer(&self, fact: &Fact, at: Timestamp) -> Option<Result<Committed, Rejection>> {
+    /// Returns the outcome of an earlier request with the same idempotency key.
+    fn find_earlier_response(&self, fact: &Fact, at: Timestamp) -> Option<Result<Committed, Rejection>> {
         let by = fact.origin?;
         let project = self.head.projects.memory_of(by.key);
         let first = self.head.projects.recall(project, by.idempotency?, at)?;
@@ -234,12 +224,12 @@ impl<T> Machine<T> {
         })
     }
 
-    /// Answers once everything that `head` contains is committed.
-    fn answer_after_commit(&mut self, waiter: Waiter<T>) {
+    /// Responds once everything in `head` has been committed.
+    fn respond_after_commit(&mut self, waiter: Waiter<T>) {
         match (&mut self.open, self.in_flight.back_mut()) {
             (Some(open), _) if !open.facts.is_empty() || !open.delivering.is_empty() => open.waiters.push(waiter),
             (_, Some(last)) => last.push(waiter),
-            _ => self.answers.push((waiter.token, Ok(waiter.committed))),
+            _ => self.responses.push((waiter.token, Ok(waiter.committed))),
         }
     }
 
@@ -253,7 +243,7 @@ impl<T> Machine<T> {
             Some(_) => None,
         };
         match rejection {
-            Some(rejection) => self.answers.push((delivering.token, Err(rejection.into()))),
+            Some(rejection) => self.responses.push((delivering.token, Err(rejection.into()))),
             None => {
                 let bytes: usize =
                     delivering.deliveries.iter().map(|d| d.inline.as_ref().map_or(0, Vec::len) + DELIVERY_BYTES).sum();
@@ -264,13 +254,13 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Closes the open turn. `None` if it should wait for more commands, or if there is nothing to write.
+    /// Closes the open batch and encodes it. Returns `None` if it should wait for more commands or there is nothing to write.
     pub fn seal(
         &mut self,
         now: Timestamp,
         salt: impl FnOnce() -> [u8; 32],
         adapters: &dyn Adapters,
-    ) -> Option<SealedBatch> {
+    ) -> Option<Vec<u8>> {
         if self.broken || self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
@@ -279,7 +269,7 @@ impl<T> Machine<T> {
             self.open(now, salt);
         }
         let bytes = self.batch().bytes;
-        if !self.in_flight.is_empty() && bytes < SEAL_BYTES {
+        if !self.in_flight.is_empty() && bytes < BATCH_BYTES_TARGET {
             return None;
         }
         self.apply_deliveries(adapters);
@@ -287,30 +277,30 @@ impl<T> Machine<T> {
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
             self.decide_after = now.after(DECIDE_PAUSE);
-            // Only requests about results that were recorded earlier can wait here. They are answered when nothing is
-            // in flight.
+            // Any remaining requests concern results that were recorded earlier. They complete once nothing is in
+            // flight.
             let mut waiters = open.waiters;
             for one in open.delivered {
-                waiters.extend(self.answer_deliveries(one, EventIndex(open.expected.events), open.at));
+                waiters.extend(self.delivery_responses(one, EventIndex(open.expected.events), open.at));
             }
             match self.in_flight.back_mut() {
                 Some(last) => last.append(&mut waiters),
-                None => self.answers.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed)))),
+                None => self.responses.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed)))),
             }
             return None;
         }
         let OpenBatch { expected, at, salt, facts, mut waiters, delivered, .. } = open;
         let index = EventIndex(expected.events + facts.len() as u64);
         for one in delivered {
-            waiters.extend(self.answer_deliveries(one, index, at));
+            waiters.extend(self.delivery_responses(one, index, at));
         }
         let batch = EventBatch { expected, at, salt, rules_version: RULES_VERSION, facts, decisions };
         let frame = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
-        Some(SealedBatch { frame, events: batch.len(), head: self.head.head })
+        Some(frame)
     }
 
-    /// Derives the scheduler's decisions on `head`. A panic gives up the turn.
+    /// Derives decisions on `head`. A panic abandons the batch.
     fn decide_on_head(&mut self, adapters: &dyn Adapters) -> Option<Vec<Event>> {
         let head = &mut self.head;
         let decided = catch_unwind(AssertUnwindSafe(|| head.decide(adapters)));
@@ -320,7 +310,7 @@ impl<T> Machine<T> {
         decided.ok()
     }
 
-    /// Numbers the open turn's results, agent by agent, and adds them as facts.
+    /// Assigns positions to the open batch's results, agent by agent, and adds them as facts.
     fn apply_deliveries(&mut self, adapters: &dyn Adapters) {
         let at = self.at();
         let mut by_agent: BTreeMap<(AgentId, Epoch), Vec<DeliveryRequest<T>>> = BTreeMap::new();
@@ -339,9 +329,9 @@ impl<T> Machine<T> {
             fresh.sort_by_key(|d| ((d.lease.job, d.lease.attempt, d.lease.shard), d.digest));
             fresh.dedup_by_key(|d| (d.lease, d.digest));
             let facts = group_results::group_results(agent, epoch, position, &fresh);
-            let refused = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, adapters).err());
-            match refused {
-                Some(error) => self.answers.extend(results.into_iter().map(|(token, _)| (token, Err(error.clone())))),
+            let rejected = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, adapters).err());
+            match rejected {
+                Some(error) => self.responses.extend(results.into_iter().map(|(token, _)| (token, Err(error.clone())))),
                 None => {
                     let fresh = fresh.iter().map(|d| (d.lease, d.digest)).collect();
                     self.batch().delivered.push(NumberedDeliveries { agent, position, fresh, requests: results });
@@ -350,7 +340,7 @@ impl<T> Machine<T> {
         }
     }
 
-    /// Whether the log has this result already. It cannot if the lease is live.
+    /// Returns whether the result is already in the log. It cannot be while its lease is live.
     fn is_recorded(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> bool {
         let held = self.head.scheduler.leases.holds(agent, lease);
         !held && self.position_of(agent, lease, digest).is_some()
@@ -365,8 +355,8 @@ impl<T> Machine<T> {
             .map(|(position, _)| position)
     }
 
-    /// Answers for the results of a turn, after its decisions are made.
-    fn answer_deliveries(&self, delivered: NumberedDeliveries<T>, index: EventIndex, at: Timestamp) -> Vec<Waiter<T>> {
+    /// Builds the responses for a batch's results, once its decisions have been made.
+    fn delivery_responses(&self, delivered: NumberedDeliveries<T>, index: EventIndex, at: Timestamp) -> Vec<Waiter<T>> {
         let NumberedDeliveries { agent, position, fresh, requests } = delivered;
         let key = |(lease, digest): &(LeaseId, Digest)| ((lease.job, lease.attempt, lease.shard), *digest);
         let recorded = |(lease, digest): (LeaseId, Digest)| {
@@ -385,38 +375,38 @@ impl<T> Machine<T> {
         waiters.collect()
     }
 
-    /// The oldest appended turn is committed.
+    /// Records that the oldest in-flight batch was committed.
     pub fn committed(&mut self) {
-        let waiters = self.in_flight.pop_front().expect("an append was made for each outcome");
-        self.answers.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed))));
+        let waiters = self.in_flight.pop_front().expect("every outcome has a matching append");
+        self.responses.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed))));
     }
 
-    /// The oldest appended turn was not committed, or that is unknown: `head` may be wrong.
+    /// Records that the oldest in-flight batch failed or has an unknown outcome, which invalidates `head`.
     pub fn not_committed(&mut self, error: CommandError) {
         self.broken = true;
-        let waiters = self.in_flight.pop_front().expect("an append was made for each outcome");
-        self.answers.extend(waiters.into_iter().map(|w| (w.token, Err(error.clone()))));
+        let waiters = self.in_flight.pop_front().expect("every outcome has a matching append");
+        self.responses.extend(waiters.into_iter().map(|w| (w.token, Err(error.clone()))));
     }
 
-    /// Fails the requests of the open turn. Call this when the machine is broken and nothing is in flight; then create
-    /// a new one.
+    /// Fails the requests in the open batch. Call this once the machine is broken and nothing is in flight, then create
+    /// a new machine.
     pub fn fail_open_batch(&mut self, error: CommandError) {
         let Some(open) = self.open.take() else { return };
         let tokens = open.waiters.into_iter().map(|w| w.token);
         let tokens = tokens.chain(open.delivering.into_iter().map(|d| d.token));
         let delivered = open.delivered.into_iter().flat_map(|d| d.requests).map(|(token, _)| token);
-        self.answers.extend(tokens.chain(delivered).map(|token| (token, Err(error.clone()))));
+        self.responses.extend(tokens.chain(delivered).map(|token| (token, Err(error.clone()))));
     }
 }
 
-/// A failure report first records the agent's error text, as a fact of its own.
+/// Returns the separate fact that records the error output of a failure report.
 fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
     let Command::ReportFailed { agent, epoch, lease, log, .. } = command else { return None };
     let (LeaseId { job, shard, attempt }, text) = (*lease, log.clone());
     (!log.is_empty()).then_some(AttemptLogged { job, agent: *agent, epoch: *epoch, attempt, shard, text })
 }
 
-/// The fact that a command leads to.
+/// Converts a command to a fact.
 fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Rejection> {
     match command {
         Command::Fact(fact) => Ok(fact),
@@ -440,8 +430,8 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
         Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {
             Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code }.into())
         }
-        Command::Deliver { agent, .. } => {
-            Err(Rejection::Internal { detail: format!("deliveries of {agent} are gathered, not resolved") })
-        }
+        Command::Deliver { agent, .. } => Err(Rejection::Internal {
+            detail: format!("deliveries from {agent} must be batched, not converted to a fact"),
+        }),
     }
 }

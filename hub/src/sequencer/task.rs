@@ -1,10 +1,11 @@
 //! The sequencer's task: connects the state machine to the command queue and the log.
 
 use super::log_clock::{LogClock, SKEW_MAX};
-use super::machine::{Answer, Machine};
+use super::machine::Machine;
 use crate::clock::Clock;
 use crate::cluster::peers::request_node_info;
-use crate::storage::committed::CommittedWorld;
+use crate::handle::committed::CommittedWorld;
+use crate::handle::{ReplyTo, Request};
 use crate::telemetry::metrics::Metrics;
 use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{AppendRejection, Appended, Log};
@@ -21,68 +22,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-/// Commands that may wait; further ones are answered with `Overloaded`.
+/// Capacity of the command queue. Further commands fail with `Overloaded`.
 pub const COMMANDS_WAITING_MAX: usize = 4096;
-/// Commands taken at once.
+/// Maximum number of commands dequeued at once.
 const COMMANDS_BATCH_MAX: usize = 1024;
-/// Time for a new leader to apply all entries of earlier terms, before it tries again.
-const CATCH_UP: Duration = Duration::from_secs(5);
+/// How long a new leader waits to apply entries from earlier terms before rechecking its role.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pauses of a leader whose turns are refused.
+/// Back-off bounds for a leader whose appends are being rejected.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(160);
-/// Time for a new leader to ask other nodes for their clocks.
-const CLOCKS_WAIT: Duration = Duration::from_secs(1);
+/// Timeout for a new leader to read the other nodes' clocks.
+const CLOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A command and the receiver of its answer.
-#[derive(Debug)]
-pub struct Request {
-    pub command: Command,
-    pub reply: ReplyTo,
-}
-
-/// Where an answer goes. If this is dropped without an answer, the receiver gets `Unknown`.
-#[derive(Debug)]
-pub enum ReplyTo {
-    Channel(oneshot::Sender<Answer>),
-    Link(LinkReply),
-}
-
-/// The answer to a numbered command of a link. The link's channel always has room for it.
-#[derive(Debug)]
-pub struct LinkReply {
-    number: u64,
-    answers: Option<mpsc::Sender<(u64, Answer)>>,
-}
-
-impl LinkReply {
-    pub fn new(number: u64, answers: mpsc::Sender<(u64, Answer)>) -> LinkReply {
-        LinkReply { number, answers: Some(answers) }
-    }
-}
-
-impl Drop for LinkReply {
-    fn drop(&mut self) {
-        if let Some(answers) = self.answers.take() {
-            let _ = answers.try_send((self.number, Err(CommandError::Unknown)));
-        }
-    }
-}
-
-impl ReplyTo {
-    /// Receivers that stopped waiting find the outcome in the log.
-    pub(crate) fn send(self, answer: Answer) {
-        match self {
-            ReplyTo::Channel(waiting) => drop(waiting.send(answer)),
-            ReplyTo::Link(mut numbered) => {
-                if let Some(answers) = numbered.answers.take() {
-                    let _ = answers.try_send((numbered.number, answer));
-                }
-            }
-        }
-    }
-}
-
+/// The inputs of [`run`].
 pub struct Sequencer {
     pub node: NodeId,
     pub log: Arc<dyn Log>,
@@ -91,15 +44,15 @@ pub struct Sequencer {
     pub adapters: &'static dyn Adapters,
     pub metrics: Arc<Metrics>,
     pub requests: mpsc::Receiver<Request>,
-    /// To ask other nodes for their clocks.
+    /// Used to read the other nodes' clocks.
     pub transport: Arc<dyn Transport>,
     pub stop: CancellationToken,
 }
 
-/// Appends in flight, oldest first, with the time each took.
+/// In-flight appends, oldest first. Each resolves to its outcome and latency.
 type Appends = FuturesOrdered<BoxFuture<'static, (Appended, Duration)>>;
 
-/// A period in which no turn is committed. Its begin and end are logged once.
+/// A period during which no batch commits. Its start and end are each logged once.
 #[derive(Default)]
 struct Stall {
     since: Option<Instant>,
@@ -111,19 +64,19 @@ impl Stall {
         self.batches += 1;
         if self.since.is_none() {
             self.since = Some(Instant::now());
-            warn!(?why, "this leader's turns are not committed");
+            warn!(?why, "leader cannot commit batches");
         }
     }
 
     fn committed(&mut self) {
         if let Some(since) = self.since.take() {
             let (seconds, batches) = (since.elapsed().as_secs_f32(), std::mem::take(&mut self.batches));
-            info!(seconds, batches, "turns are committed again");
+            info!(seconds, batches, "leader is committing batches again");
         }
     }
 }
 
-/// Runs until `stop`. Refuses all commands while this node does not lead.
+/// Runs until `stop` is cancelled. Rejects all commands while this node is not the leader.
 pub async fn run(mut sequencer: Sequencer) {
     let mut role = sequencer.log.role();
     let mut degraded = sequencer.log.storage_degraded();
@@ -131,7 +84,7 @@ pub async fn run(mut sequencer: Sequencer) {
     loop {
         let now = *role.borrow_and_update();
         match now.leads() {
-            // Without disk space no turn can be appended, so commands are refused at once.
+            // Nothing can be appended while the disk is full, so fail fast.
             Some(_) if *degraded.borrow_and_update() => tokio::select! { biased;
                 () = sequencer.stop.cancelled() => return,
                 changed = role.changed() => if changed.is_err() { return },
@@ -144,7 +97,7 @@ pub async fn run(mut sequencer: Sequencer) {
             Some(last_index) => {
                 tokio::select! { biased;
                     () = sequencer.stop.cancelled() => return,
-                    caught_up = tokio::time::timeout(CATCH_UP, sequencer.log.wait_applied(last_index)) => {
+                    caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, sequencer.log.wait_applied(last_index)) => {
                         if matches!(caught_up, Ok(true)) {
                             lead(&mut sequencer, now.term, &mut stall).await;
                         }
@@ -153,8 +106,8 @@ pub async fn run(mut sequencer: Sequencer) {
                 if sequencer.stop.is_cancelled() {
                     return;
                 }
-                // An append was refused although this node still leads: try again soon, and less often if that
-                // continues.
+                // An append may have been rejected while this node is still the leader. Retry with exponential
+                // back-off.
                 tokio::time::sleep(pause).await;
                 pause = if stall.since.is_some() { (pause * 2).min(RETRY_MAX) } else { RETRY_MIN };
             }
@@ -175,13 +128,13 @@ pub async fn run(mut sequencer: Sequencer) {
     }
 }
 
-/// Orders commands until an append is not committed or the role changes.
+/// Sequences commands until an append fails or the role changes.
 async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     let mut role = sequencer.log.role();
     let mut degraded = sequencer.log.storage_degraded();
     let world = sequencer.committed.read(World::clone);
     if world.head.batches == 0 {
-        // The first turn is written by [`crate::cluster::genesis`].
+        // The first batch is written by `cluster::genesis`.
         tokio::time::sleep(Duration::from_millis(5)).await;
         return;
     }
@@ -191,7 +144,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     start_term(sequencer, &mut machine, &time, term);
     while !(machine.is_broken() && machine.in_flight() == 0) {
         seal(sequencer, &mut machine, &time, &mut appends, term);
-        send_answers(sequencer, &mut machine);
+        send_responses(sequencer, &mut machine);
         let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(time.at(sequencer.clock.now())).0));
         tokio::select! { biased;
             () = sequencer.stop.cancelled() => break,
@@ -216,23 +169,23 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         handle_outcome(sequencer, &mut machine, outcome, stall);
     }
     machine.fail_open_batch(CommandError::NoLeader);
-    send_answers(sequencer, &mut machine);
-    debug!(node = %sequencer.node, term, "no longer sequencing");
+    send_responses(sequencer, &mut machine);
+    debug!(node = %sequencer.node, term, "stopped sequencing");
 }
 
-/// Log time for this term. If the clock is far ahead of the log, a majority of the nodes must agree with it.
+/// Starts the log clock for this term. If the local clock is far ahead of the log, a quorum must confirm it.
 async fn start_log_clock(sequencer: &Sequencer, last: Timestamp) -> LogClock {
     let asks = LogClock::needs_agreement(last, sequencer.clock.now());
     let agreed = if asks { clocks_agree(sequencer).await } else { Some(false) };
     let time = LogClock::start(last, sequencer.clock.now(), agreed == Some(true));
     if time.is_slewing() && agreed == Some(false) {
         let (node, wall) = (sequencer.node, sequencer.clock.now());
-        warn!(%node, %wall, log = %last, "most nodes' clocks differ from this leader's: log time approaches it slowly");
+        warn!(%node, %wall, log = %last, "leader's clock disagrees with the majority; slewing log time");
     }
     time
 }
 
-/// Whether most voters' clocks agree with this node's; `None` if too few answered.
+/// Returns whether a majority of the voters' clocks agree with this node's, or `None` if too few responded.
 async fn clocks_agree(sequencer: &Sequencer) -> Option<bool> {
     let voters = sequencer.log.status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
     let voters: Vec<NodeId> = voters.collect();
@@ -240,25 +193,33 @@ async fn clocks_agree(sequencer: &Sequencer) -> Option<bool> {
         if *voter == sequencer.node {
             return Some(true);
         }
-        let status =
-            tokio::time::timeout(CLOCKS_WAIT, request_node_info(&sequencer.transport, &sequencer.clock, *voter)).await;
+        let status = tokio::time::timeout(
+            CLOCK_CHECK_TIMEOUT,
+            request_node_info(&sequencer.transport, &sequencer.clock, *voter),
+        )
+        .await;
         status.ok()?.ok().map(|seen| seen.clock_ahead_ms.unsigned_abs() <= SKEW_MAX.0)
     });
-    let answers: Vec<bool> = join_all(requests).await.into_iter().flatten().collect();
+    let responses: Vec<bool> = join_all(requests).await.into_iter().flatten().collect();
     let majority = voters.len() / 2 + 1;
-    // The in-memory log of tests has no members.
-    let agree = voters.is_empty() || answers.iter().filter(|agrees| **agrees).count() >= majority;
-    (agree || answers.len() >= majority).then_some(agree)
+    // The in-memory log used in tests has no members.
+    let agree = voters.is_empty() || responses.iter().filter(|agrees| **agrees).count() >= majority;
+    (agree || responses.len() >= majority).then_some(agree)
 }
 
-/// Adds the first fact of a term: the new leader, and by how much deadlines are extended.
+/// Submits the term's first fact, which names the new leader and extends all deadlines.
 fn start_term(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, term: Term) {
     let wall = sequencer.clock.now();
     let gap = time.at(wall).since(machine.head().at);
     let extend_ms = gap.0 + GRACE.0;
-    let (answer, _) = oneshot::channel();
+    let (response, _) = oneshot::channel();
     let fact = LeaderStarted { node: sequencer.node, term, wall, extend_ms };
-    submit(sequencer, machine, time, Request { command: Command::Fact(fact.into()), reply: ReplyTo::Channel(answer) });
+    submit(
+        sequencer,
+        machine,
+        time,
+        Request { command: Command::Fact(fact.into()), reply: ReplyTo::Channel(response) },
+    );
 }
 
 fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, request: Request) {
@@ -269,8 +230,8 @@ fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock
 
 fn seal(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, appends: &mut Appends, term: Term) {
     let now = || time.at(sequencer.clock.now());
-    while let Some(sealed) = machine.seal(now(), || sequencer.clock.random(), sequencer.adapters) {
-        let (append, since) = (sequencer.log.append(term, sealed.frame), Instant::now());
+    while let Some(frame) = machine.seal(now(), || sequencer.clock.random(), sequencer.adapters) {
+        let (append, since) = (sequencer.log.append(term, frame), Instant::now());
         appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
     }
 }
@@ -296,16 +257,16 @@ fn handle_outcome(
             });
         }
         Appended::Unknown => {
-            stall.lost(&"the outcome of an append is unknown");
+            stall.lost(&"append outcome unknown");
             machine.not_committed(CommandError::Unknown);
         }
     }
 }
 
-fn send_answers(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>) {
-    for (reply, answer) in machine.take_answers() {
+fn send_responses(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>) {
+    for (reply, response) in machine.take_responses() {
         let metrics = &sequencer.metrics;
-        if answer.is_ok() { &metrics.commands } else { &metrics.commands_refused }.inc();
-        reply.send(answer);
+        if response.is_ok() { &metrics.commands } else { &metrics.commands_rejected }.inc();
+        reply.send(response);
     }
 }

@@ -1,10 +1,11 @@
-//! Searches the log's history, and skips segments that cannot hold the result.
+//! Searches the log, skipping segments that cannot contain a match.
 //!
-//! Sealed segments never change. Each is read once in the background, and the keys that its events mention are stored
-//! in the local database ([`Kv`]). Segments that are not indexed are always read.
+//! Sealed segments are immutable, so each is scanned once in the background and the keys it mentions are stored in the
+//! local database ([`Kv`]). Segments that have not been indexed yet are always read.
 
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
+use crate::telemetry::metrics::Metrics;
 use forge_event::*;
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
 use forge_projections::export::{job_of, project_of, subject_of};
@@ -19,22 +20,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// Indexing uses at most one part in this many of a core's time, because the log matters more.
+/// Indexing uses at most 1/N of one core, so that it does not compete with the log.
 const CORE_SHARE: u32 = 32;
-/// Time between two pauses.
+/// How long the indexer works between sleeps.
 const WORK: Duration = Duration::from_millis(2);
 
-/// Something that events mention and that can be searched for.
+/// A searchable attribute of an event.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum IndexKey {
     Job(JobId),
     Project(ProjectId),
-    /// The event's subject, if that is not a job.
+    /// The event's subject, unless it is a job.
     Subject(String),
     Type(&'static str),
 }
 
-/// The form that is stored in the database.
+/// The encoding used in the database.
 impl fmt::Display for IndexKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -46,49 +47,62 @@ impl fmt::Display for IndexKey {
     }
 }
 
-/// A search: a matching segment mentions at least one key of each group.
+/// A query. A segment matches if it mentions at least one key from each group.
 #[derive(Clone, Debug, Default)]
 pub struct Search(Vec<Vec<String>>);
 
 impl Search {
-    /// Also requires one of these keys.
+    /// Adds a group of keys, at least one of which must match.
     pub fn and(mut self, keys: impl IntoIterator<Item = IndexKey>) -> Search {
         self.0.push(keys.into_iter().map(|key| key.to_string()).collect());
         self
     }
 }
 
-impl Hub {
-    /// Turns from the one with the event after `after` on, up to the end of the log. Segments without a match are
-    /// skipped.
-    pub fn history(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
-        let reader = HistoryReader { log: self.log().clone(), ranges: self.event_ranges(after, search), reading: None };
+/// Indexed access to the log. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct History {
+    hub: Hub,
+    /// Without a database, every search scans the whole log.
+    kv: Option<Arc<Kv>>,
+}
+
+impl History {
+    pub fn new(hub: Hub, kv: Option<Arc<Kv>>) -> History {
+        History { hub, kv }
+    }
+
+    /// Streams batches from the one containing the event after `after` to the end of the log, skipping segments that do
+    /// not match.
+    pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+        let reader =
+            HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             let read = reader.next().await?;
-            let goes_on = read.is_ok();
-            Some((read, goes_on.then_some(reader)))
+            let proceed = read.is_ok();
+            Some((read, proceed.then_some(reader)))
         })
         .boxed()
     }
 
-    /// The ranges of events after `after` that may match `search`.
+    /// Returns the ranges of events after `after` that may match `search`.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
-        let segments: VecDeque<SealedSegment> = self.log().segments(after).into();
+        let segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
         let tail = segments.back().map_or(after, |segment| segment.last().max(after));
-        EventRanges { kv: self.kv().cloned(), search, after, segments, tail: Some(tail) }
+        EventRanges { kv: self.kv.clone(), search, after, segments, tail: Some(tail) }
     }
 }
 
-/// Ranges of events, in order; the last one is open.
+/// An iterator over ascending event ranges. The last range is open-ended.
 #[derive(Debug)]
 pub struct EventRanges {
     kv: Option<Arc<Kv>>,
     search: Search,
     after: EventIndex,
-    /// Segments that were not checked yet.
+    /// Segments that have not been checked yet.
     segments: VecDeque<SealedSegment>,
-    /// The first event that is not in a sealed segment comes after this one.
+    /// The unsealed tail of the log starts after this event.
     tail: Option<EventIndex>,
 }
 
@@ -96,7 +110,7 @@ impl EventRanges {
     fn range_in(&self, segment: &SealedSegment) -> Option<RangeInclusive<u64>> {
         let mentions = self.kv.as_ref().map_or(Ok(true), |kv| kv.may_contain(segment, &self.search.0));
         let mentions = mentions.unwrap_or_else(|error| {
-            warn!(%error, "the index of history cannot be read");
+            warn!(%error, "failed to read the history index");
             true
         });
         mentions.then_some(segment.first().0.max(self.after.0.saturating_add(1))..=segment.last().0)
@@ -134,11 +148,11 @@ impl DoubleEndedIterator for EventRanges {
     }
 }
 
-/// Reads the events of these ranges.
+/// Reads the batches in a sequence of ranges.
 struct HistoryReader {
     log: Arc<dyn Log>,
     ranges: EventRanges,
-    /// The turns being read, and the last event of their range.
+    /// The current stream of batches and the last event of its range.
     reading: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, u64)>,
 }
 
@@ -160,18 +174,18 @@ impl HistoryReader {
     }
 }
 
-/// Indexes sealed segments.
-pub async fn index(hub: Hub) {
-    let Some(kv) = hub.kv() else { return };
+/// Indexes segments as they are sealed, until the log shuts down.
+pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
+    let Some(kv) = &kv else { return };
     let mut count = hub.log().segment_count();
     loop {
         count.mark_unchanged();
         for segment in hub.log().segments(EventIndex(0)) {
             if let Err(error) = index_segment(&hub, kv, segment).await {
-                warn!(%error, first = %segment.first(), "a segment could not be indexed, so every search reads it");
+                warn!(%error, first = %segment.first(), "failed to index segment; searches will scan it in full");
             }
         }
-        hub.metrics().kv_segments.set(kv.segment_count().unwrap_or(0).cast_signed());
+        metrics.kv_segments.set(kv.segment_count().unwrap_or(0).cast_signed());
         if count.changed().await.is_err() {
             return;
         }
@@ -184,22 +198,22 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
     }
     let mut keys = BTreeSet::new();
     let mut batches = hub.log().read(segment.first());
-    let mut began = Instant::now();
+    let mut started = Instant::now();
     while let Some(read) = batches.next().await {
         let read = read.map_err(io::Error::other)?;
         hub.read(|world| read.batch.events().for_each(|(index, event)| collect_keys(index, event, world, &mut keys)));
         if read.head.events >= segment.last().0 {
             break;
         }
-        let worked = began.elapsed();
+        let worked = started.elapsed();
         if worked >= WORK {
             tokio::time::sleep(worked * (CORE_SHARE - 1)).await;
-            began = Instant::now();
+            started = Instant::now();
         }
     }
     let kv = kv.clone();
-    let noted = tokio::task::spawn_blocking(move || kv.index(&segment, keys.iter().map(IndexKey::to_string)));
-    noted.await.map_err(io::Error::other)?
+    let entries = tokio::task::spawn_blocking(move || kv.index(&segment, keys.iter().map(IndexKey::to_string)));
+    entries.await.map_err(io::Error::other)?
 }
 
 fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::World, keys: &mut BTreeSet<IndexKey>) {

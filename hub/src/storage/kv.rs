@@ -1,7 +1,6 @@
-//! `Kv`: a node's local database (redb), with two indexes: of verified blob files, and of the log's segments.
+//! The node-local key-value store (redb), which indexes verified blob files and log segments.
 //!
-//! It is a cache. If it is lost, damaged or has another version, an empty one replaces it, and the work is repeated.
-//! All calls block.
+//! It is only a cache: if it is missing or unreadable, it is replaced with an empty one and rebuilt. All methods block.
 
 use forge_event::{Digest, Timestamp};
 use forge_log::SealedSegment;
@@ -11,24 +10,24 @@ use std::io;
 use std::path::Path;
 use tracing::warn;
 
-/// The file in a node's data folder.
+/// Name of the database file within the data directory.
 pub const FILE: &str = "kv.redb";
-/// redb's page cache. Units: bytes.
+/// Size of redb's page cache.
 const PAGE_CACHE_BYTES: usize = 1 << 20;
-/// Length of the file, time of change, time of verification; times in ms.
-const BLOBS: TableDefinition<&[u8; 32], (u64, u64, u64)> = TableDefinition::new("blobs 1");
-const STATE: TableDefinition<&str, u64> = TableDefinition::new("marks 1");
-/// Which segment mentions which key; a segment is identified by its first event.
-const KEYS: TableDefinition<(&str, u64), ()> = TableDefinition::new("terms 1");
-/// First event and digest of segments that are completely indexed.
-const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments 1");
-const SCRUB_STARTED: &str = "scrub pass began";
+/// Maps a digest to the file's size, modification time and verification time (Unix milliseconds).
+const BLOBS: TableDefinition<&[u8; 32], (u64, u64, u64)> = TableDefinition::new("blobs");
+const STATE: TableDefinition<&str, u64> = TableDefinition::new("state");
+/// Pairs of a key and a segment that mentions it. A segment is identified by its first event.
+const KEYS: TableDefinition<(&str, u64), ()> = TableDefinition::new("keys");
+/// Maps the first event of each fully indexed segment to its digest.
+const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments");
+const SCRUB_STARTED: &str = "scrub_started";
 
-/// A blob file as it was when its digest was last verified.
+/// The state of a blob file when its digest was last verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Verified {
     pub bytes: u64,
-    /// When the file was last modified.
+    /// The file's modification time.
     pub changed: Timestamp,
     pub at: Timestamp,
 }
@@ -38,15 +37,15 @@ pub struct Verified {
 pub struct Kv(Database);
 
 impl Kv {
-    /// Opens the database, or replaces it by an empty one if it cannot be read.
+    /// Opens the database, replacing it with an empty one if it is unreadable.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Kv> {
         if path.exists() {
             match Kv::at(path) {
                 Ok(kv) => return Ok(kv),
-                Err(error) => warn!(%error, "the local database cannot be read; an empty one replaces it"),
+                Err(error) => warn!(%error, "local database is unreadable; recreating it"),
             }
             fs::remove_file(path)?;
         }
@@ -70,10 +69,10 @@ impl Kv {
         change.commit().map_err(io::Error::other)
     }
 
-    /// When a blob's file was verified; `None` if that is not known.
+    /// Returns a blob's last verification, if there is one.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn verified(&self, digest: &Digest) -> io::Result<Option<Verified>> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         let blobs = view.open_table(BLOBS).map_err(io::Error::other)?;
@@ -82,48 +81,48 @@ impl Kv {
         Ok(known.map(times))
     }
 
-    /// Stores or removes (`None`) verifications. One fsync.
+    /// Inserts verifications, or removes those that are `None`, with a single fsync.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn record_verified(&self, seen: &[(Digest, Option<Verified>)]) -> io::Result<()> {
         self.change(|change| {
             let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
             for (digest, verified) in seen {
-                let noted = match verified {
+                let entries = match verified {
                     Some(v) => blobs.insert(&digest.0, (v.bytes, v.changed.0, v.at.0)),
                     None => blobs.remove(&digest.0),
                 };
-                noted.map_err(io::Error::other)?;
+                entries.map_err(io::Error::other)?;
             }
             Ok(())
         })
     }
 
-    /// Number of verified blobs.
+    /// Returns the number of verified blobs.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn blob_count(&self) -> io::Result<u64> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         view.open_table(BLOBS).map_err(io::Error::other)?.len().map_err(io::Error::other)
     }
 
-    /// When the current scrub of all blob files started; `None` between scrubs.
+    /// Returns when the current full scrub started, or `None` if none is in progress.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn scrub_started(&self) -> io::Result<Option<Timestamp>> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         let state = view.open_table(STATE).map_err(io::Error::other)?;
-        let began = state.get(SCRUB_STARTED).map_err(io::Error::other)?;
-        Ok(began.map(|at| Timestamp(at.value())))
+        let started = state.get(SCRUB_STARTED).map_err(io::Error::other)?;
+        Ok(started.map(|at| Timestamp(at.value())))
     }
 
-    /// Notes that a scrub starts now.
+    /// Records the start of a scrub.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn start_scrub(&self, now: Timestamp) -> io::Result<()> {
         self.change(|change| {
             let mut state = change.open_table(STATE).map_err(io::Error::other)?;
@@ -131,47 +130,47 @@ impl Kv {
         })
     }
 
-    /// Notes that the scrub is complete, and forgets files that it did not find.
+    /// Records the end of a scrub and forgets the files it did not find.
     ///
     /// # Errors
-    /// If the disk fails.
-    pub fn finish_scrub(&self, began: Timestamp) -> io::Result<()> {
+    /// Fails on I/O errors.
+    pub fn finish_scrub(&self, started: Timestamp) -> io::Result<()> {
         self.change(|change| {
             let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
-            blobs.retain(|_, (_, _, at)| at >= began.0).map_err(io::Error::other)?;
+            blobs.retain(|_, (_, _, at)| at >= started.0).map_err(io::Error::other)?;
             let mut state = change.open_table(STATE).map_err(io::Error::other)?;
             state.remove(SCRUB_STARTED).map_err(io::Error::other).map(drop)
         })
     }
 
-    /// Stores all keys that a segment mentions. One fsync.
+    /// Stores the keys that a segment mentions, with a single fsync.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn index(&self, segment: &SealedSegment, keys: impl Iterator<Item = String>) -> io::Result<()> {
         self.change(|change| {
-            let mut noted = change.open_table(KEYS).map_err(io::Error::other)?;
+            let mut entries = change.open_table(KEYS).map_err(io::Error::other)?;
             for key in keys {
-                noted.insert((key.as_str(), segment.first().0), ()).map_err(io::Error::other)?;
+                entries.insert((key.as_str(), segment.first().0), ()).map_err(io::Error::other)?;
             }
             let mut segments = change.open_table(SEGMENTS).map_err(io::Error::other)?;
             segments.insert(segment.first().0, &segment.digest.0).map_err(io::Error::other).map(drop)
         })
     }
 
-    /// Whether all keys of a segment are stored.
+    /// Returns whether a segment has been indexed.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn is_indexed(&self, segment: &SealedSegment) -> io::Result<bool> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         is_indexed(&view, segment)
     }
 
-    /// Whether a segment may mention at least one key of each group. True for segments that are not indexed.
+    /// Returns whether a segment may mention at least one key from each group. Always `true` for unindexed segments.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn may_contain(&self, segment: &SealedSegment, groups: &[Vec<String>]) -> io::Result<bool> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         if !is_indexed(&view, segment)? {
@@ -190,17 +189,17 @@ impl Kv {
         Ok(true)
     }
 
-    /// Number of indexed segments.
+    /// Returns the number of indexed segments.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on I/O errors.
     pub fn segment_count(&self) -> io::Result<u64> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         view.open_table(SEGMENTS).map_err(io::Error::other)?.len().map_err(io::Error::other)
     }
 }
 
-/// Compares the digest, because the folder may have held another log before.
+/// Compares digests too, because the directory may previously have held a different log.
 fn is_indexed(view: &redb::ReadTransaction, segment: &SealedSegment) -> io::Result<bool> {
     let segments = view.open_table(SEGMENTS).map_err(io::Error::other)?;
     let known = segments.get(segment.first().0).map_err(io::Error::other)?;
@@ -220,21 +219,21 @@ mod tests {
 
     #[test]
     fn an_unindexed_segment_may_contain_anything() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let kv = Kv::open(&folder.path().join(FILE)).expect("a disk");
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let kv = Kv::open(&dir.path().join(FILE)).expect("disk I/O");
         let (one, two) = (segment(1, b"one"), segment(11, b"two"));
         let holds = |segment: &SealedSegment, groups: &[&[&str]]| {
             let groups: Vec<Vec<String>> = groups.iter().map(|g| g.iter().map(|t| t.to_string()).collect()).collect();
-            kv.may_contain(segment, &groups).expect("a disk")
+            kv.may_contain(segment, &groups).expect("disk I/O")
         };
         assert!(holds(&one, &[&["job j1"]]));
-        kv.index(&one, ["job j1", "type job.submitted"].map(String::from).into_iter()).expect("a disk");
+        kv.index(&one, ["job j1", "type job.submitted"].map(String::from).into_iter()).expect("disk I/O");
         assert!(holds(&one, &[]) && holds(&one, &[&["job j1"], &["type agent.lost", "type job.submitted"]]));
         assert!(
             !holds(&one, &[&["job j1"], &["type agent.lost"]]) && !holds(&one, &[&["job j2"]]) && !holds(&one, &[&[]])
         );
         assert!(holds(&two, &[&["job j2"]]), "not indexed");
         assert!(holds(&segment(1, b"of another log"), &[&["job j2"]]));
-        assert_eq!((kv.is_indexed(&one).expect("a disk"), kv.segment_count().expect("a disk")), (true, 1));
+        assert_eq!((kv.is_indexed(&one).expect("disk I/O"), kv.segment_count().expect("disk I/O")), (true, 1));
     }
 }

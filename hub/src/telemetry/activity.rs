@@ -1,18 +1,19 @@
-//! Reports what happens in the cluster: in counts of each minute for the charts, in metrics and in log lines.
+//! Turns committed events into per-minute counts for charts, into metrics and into log lines.
 //!
-//! Each node reports for itself, from the events that it applies.
+//! Each node does this independently, from the events it applies.
 
 use crate::handle::Hub;
 use crate::telemetry::log_lines;
+use crate::telemetry::metrics::Metrics;
 use forge_event::*;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::broadcast::error::RecvError;
 
 const MINUTES: usize = 60;
 const MINUTE_MS: u64 = 60_000;
 
-/// What happened in a minute.
+/// Activity within one minute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
     pub shards: u64,
@@ -25,12 +26,12 @@ struct Minute {
     projects: BTreeMap<ProjectId, Counts>,
 }
 
-/// The last hour, oldest minute first.
+/// Per-minute activity for the last hour, oldest first.
 #[derive(Default)]
 pub struct Activity(Mutex<VecDeque<Minute>>);
 
 impl Activity {
-    /// Each minute since this node started, up to an hour. `project`: only what belongs to it.
+    /// Returns the counts for each minute since this node started, up to an hour, optionally for a single project.
     pub fn of(&self, project: Option<ProjectId>, now: Timestamp) -> Vec<(Timestamp, Counts)> {
         self.advance(now);
         let minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,7 +46,7 @@ impl Activity {
         minutes.iter().map(|minute| (minute.start, sum(minute))).collect()
     }
 
-    /// Adds the minutes until `now`, and drops those before the last hour.
+    /// Slides the one-hour window forward to `now`.
     fn advance(&self, now: Timestamp) {
         let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let current = now.0 / MINUTE_MS * MINUTE_MS;
@@ -72,11 +73,11 @@ impl Activity {
     }
 }
 
-/// What an event adds to the counts of its job's project.
+/// Returns an event's contribution to the counts of its job's project.
 fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
     let none = Counts::default();
     match event {
-        // A shard that is computed again, to check it, counts once.
+        // A spot check does not count as an additional shard.
         Event::ResultAccepted(e) if e.class != Class::Recomputed => {
             Some((e.job, Counts { shards: e.shards.count(), ..none }))
         }
@@ -86,36 +87,36 @@ fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
     }
 }
 
-/// Reports the events that this node applies from now on.
-pub async fn report(hub: Hub) {
-    let (mut batches, mut led) = (hub.subscribe(), 0);
-    // Those of events that were applied before.
+/// Reports every event that this node applies from now on.
+pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
+    let (mut batches, mut logged_term) = (hub.subscribe(), 0);
+    // Discard amounts from events applied before the subscription.
     hub.take_voided();
     loop {
         let batch = match batches.recv().await {
             Ok(batch) => batch,
             Err(RecvError::Lagged(batches)) => {
-                tracing::warn!(batches, "too much happened at once: log lines, metrics and charts lack some of it");
+                tracing::warn!(batches, "telemetry fell behind; some events are missing from logs, metrics and charts");
                 continue;
             }
             Err(RecvError::Closed) => return,
         };
         let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
-        // Turns of earlier terms had their lines from the leader of that time.
+        // Batches from earlier terms were logged by the leader at the time.
         let leads = hub.is_leader() && batch.term == hub.term();
         let (counted, ended): (Vec<(ProjectId, Counts)>, _) = hub.read(|world| {
-            hub.metrics().of_log.count(&batch, world);
+            metrics.events_applied.count(&batch, world);
             let project = |job: &JobId| world.jobs.jobs.get(job).map(|job| job.project());
             let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
-            (counted.collect(), log_lines::ended_jobs(&batch, world))
+            (counted.collect(), log_lines::finished_jobs(&batch, world))
         });
-        hub.metrics().of_log.count_voided(hub.take_voided());
-        // Not while the state is read: nothing could be applied until somebody reads the node's output.
+        metrics.events_applied.count_voided(hub.take_voided());
+        // Log outside the state lock, or a blocked log sink would stop events from being applied.
         if leads {
-            log_lines::write(&batch, &ended, &mut led);
+            log_lines::write(&batch, &ended, &mut logged_term);
         }
         if !counted.is_empty() {
-            hub.activity().add(hub.clock().now(), &counted);
+            activity.add(hub.clock().now(), &counted);
         }
     }
 }

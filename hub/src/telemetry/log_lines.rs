@@ -1,10 +1,10 @@
-//! Log lines for operators: one for each thing that happened in the cluster, written by the leader.
+//! Operator-facing log lines for notable cluster events, written by the leader.
 //!
-//! What is the same has the same name in all lines: `node`, `agent`, `provider`, `job`, `project`, and `key`, the API key that asked.
-//! `index` is the event, for `forge log show`. Work on shards has no lines, because there is too much of it.
+//! Field names are consistent across lines: `node`, `agent`, `provider`, `job`, `project`, and `key` for the API key
+//! that made the request. `index` identifies the event for `forge log show`. Shard-level events are too frequent to
+//! log.
 
-use crate::ingress::trace_context::trace_id;
-use forge_api::change::TRACEPARENT;
+use forge_api::change::{TRACEPARENT, trace_and_span};
 use forge_event::*;
 use forge_log::CommittedBatch;
 use forge_projections::World;
@@ -17,17 +17,17 @@ macro_rules! line {
     };
 }
 
-type AskedBy = Option<DisplayValue<KeyId>>;
+type RequestingKey = Option<DisplayValue<KeyId>>;
 
-/// What the state says about a job that ended.
-pub struct EndedJob {
+/// Summary of a finished job.
+pub struct FinishedJob {
     seconds: f64,
     shards: u64,
     credits: Credits,
 }
 
-/// The jobs that ended in a turn. `world`: the state after it, or a later one.
-pub fn ended_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, EndedJob> {
+/// Returns the jobs that finished in a batch. `world` must include that batch.
+pub fn finished_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, FinishedJob> {
     let ended = batch.batch.events().filter_map(|(_, event)| match event {
         Event::JobSucceeded(e) => Some(e.job),
         Event::JobFailed(e) => Some(e.job),
@@ -36,30 +36,30 @@ pub fn ended_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, Ende
     let read = |id: JobId| {
         let job = world.jobs.jobs.get(&id)?;
         let seconds = batch.batch.at.since(job.created_at).0 as f64 / 1000.0;
-        Some((id, EndedJob { seconds, shards: job.shard_count, credits: Credits(job.charged) }))
+        Some((id, FinishedJob { seconds, shards: job.shard_count, credits: Credits(job.charged) }))
     };
     ended.filter_map(read).collect()
 }
 
-/// `ended`: from [`ended_jobs`]. `led`: the last term that had a line.
-pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, EndedJob>, led: &mut Term) {
+/// Logs a batch. `ended` comes from [`finished_jobs`], and `logged_term` is the last term whose leader was logged.
+pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logged_term: &mut Term) {
     for (at, (index, event)) in batch.batch.events().enumerate() {
-        let key = asked_by(&batch.batch, at, event).map(display);
+        let key = requesting_key(&batch.batch, at, event).map(display);
         match event {
-            // A leader starts again after each time in which it reached no majority.
-            Event::LeaderStarted(e) if std::mem::replace(led, e.term) == e.term => {}
-            _ => of_nodes(index, event, &key),
+            // A leader emits this event again each time it regains its quorum.
+            Event::LeaderStarted(e) if std::mem::replace(logged_term, e.term) == e.term => {}
+            _ => log_node_event(index, event, &key),
         }
-        of_agents(index, event, &key);
-        of_jobs(index, event, &key, ended);
-        of_credits(index, event, &key);
+        log_agent_event(index, event, &key);
+        log_job_event(index, event, &key, ended);
+        log_credit_event(index, event, &key);
     }
 }
 
-/// The API key of the request that caused an event.
-fn asked_by(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
+/// Returns the API key of the request that caused an event.
+fn requesting_key(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
     let fact = match event {
-        // A decision. Its request is in the same turn.
+        // This is a decision. The request that triggered it is in the same batch.
         Event::JobCancelled(e) => batch.facts.iter().find(|fact| match &fact.event {
             Event::JobCancelRequested(request) => request.job == e.job,
             _ => false,
@@ -69,104 +69,104 @@ fn asked_by(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
     fact?.origin.as_ref()?.key
 }
 
-fn of_nodes(index: EventIndex, event: &Event, key: &AskedBy) {
+fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
-        Event::LeaderStarted(e) => line!(info, index, "a node leads", node = %e.node, term = e.term),
-        Event::NodeAdmitted(e) => line!(info, index, "a node joined", node = %e.node, address = e.addresses.peers),
-        Event::NodeLost(e) => line!(warn, index, "a node is lost, and its agents connect to others", node = %e.node),
-        Event::NodeRemoved(e) => line!(info, index, "a node was removed", node = %e.node, key),
+        Event::LeaderStarted(e) => line!(info, index, "leader elected", node = %e.node, term = e.term),
+        Event::NodeAdmitted(e) => line!(info, index, "node joined", node = %e.node, address = e.addresses.peers),
+        Event::NodeLost(e) => line!(warn, index, "node lost; its agents will reconnect to other nodes", node = %e.node),
+        Event::NodeRemoved(e) => line!(info, index, "node removed", node = %e.node, key),
         Event::KeyCreated(e) => {
             let created = KeyId::from_event(index);
-            line!(info, index, "an API key was created", %created, label = e.label, key);
+            line!(info, index, "API key created", %created, label = e.label, key);
         }
-        Event::KeyRevoked(e) => line!(info, index, "an API key was revoked", revoked = %e.key, key),
+        Event::KeyRevoked(e) => line!(info, index, "API key revoked", revoked = %e.key, key),
         _ => {}
     }
 }
 
-fn of_agents(index: EventIndex, event: &Event, key: &AskedBy) {
+fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
         Event::AgentEnrolled(e) => {
             let agent = AgentId::from_event(index);
-            line!(info, index, "an agent was enrolled", %agent, provider = %e.provider, anchor = e.anchor);
+            line!(info, index, "agent enrolled", %agent, provider = %e.provider, anchor = e.anchor);
         }
         Event::VerificationChanged(e) => {
             for (setting, value) in &e.settings {
-                line!(info, index, "a setting for checks changed", setting = setting.name(), value, key);
+                line!(info, index, "verification setting changed", setting = setting.name(), value, key);
             }
         }
-        Event::AgentKeyReplaced(e) => line!(warn, index, "an agent has another key", agent = %e.agent),
+        Event::AgentKeyReplaced(e) => line!(warn, index, "agent key replaced", agent = %e.agent),
         Event::AgentProvenWrong(e) => {
             let shard = ShardId { job: e.job, shard: e.shard };
-            line!(warn, index, "an agent gave a wrong result", agent = %e.agent, %shard);
+            line!(warn, index, "agent proven wrong", agent = %e.agent, %shard);
         }
         Event::AgentQuarantined(e) => {
-            line!(warn, index, "an agent was quarantined", agent = %e.agent, reason = e.reason.name());
+            line!(warn, index, "agent quarantined", agent = %e.agent, reason = e.reason.name());
         }
         Event::AgentRemoved(e) => {
-            line!(warn, index, "an agent was removed", agent = %e.agent, reason = e.reason.name())
+            line!(warn, index, "agent removed", agent = %e.agent, reason = e.reason.name())
         }
         Event::TrustLevelRequested(e) => {
             let to = e.to.name();
-            line!(info, index, "an agent's standing is to change", agent = %e.agent, to, reason = e.reason, key);
+            line!(info, index, "trust level change requested", agent = %e.agent, to, reason = e.reason, key);
         }
-        // There are too many for the usual level.
-        Event::AgentJoined(e) => line!(debug, index, "an agent connected", agent = %e.agent, node = %e.node),
+        // These are too frequent for the info level.
+        Event::AgentJoined(e) => line!(debug, index, "agent connected", agent = %e.agent, node = %e.node),
         Event::AgentLost(e) => {
-            line!(debug, index, "an agent's connection ended", agent = %e.agent, reason = e.reason.name());
+            line!(debug, index, "agent disconnected", agent = %e.agent, reason = e.reason.name());
         }
-        Event::AgentReleased(e) => line!(debug, index, "an agent is trusted more", agent = %e.agent, to = e.to.name()),
+        Event::AgentReleased(e) => line!(debug, index, "agent trust level raised", agent = %e.agent, to = e.to.name()),
         _ => {}
     }
 }
 
-fn of_jobs(index: EventIndex, event: &Event, key: &AskedBy, ended: &BTreeMap<JobId, EndedJob>) {
+fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &BTreeMap<JobId, FinishedJob>) {
     match event {
         Event::JobSubmitted(e) => {
             let (job, name) = (JobId::from_event(index), e.name.as_deref());
             let label = e.labels.iter().find(|(name, _)| name == TRACEPARENT);
-            let trace = label.and_then(|(_, value)| trace_id(value));
-            line!(info, index, "a job was submitted", %job, kind = e.kind, name, project = %e.project, key, trace);
+            let trace = label.and_then(|(_, value)| trace_and_span(value)).map(|(trace, _)| trace);
+            line!(info, index, "job submitted", %job, kind = e.kind, name, project = %e.project, key, trace);
         }
         Event::JobSucceeded(e) => {
             let job = ended.get(&e.job);
             let (seconds, shards) = (job.map(|job| job.seconds), job.map(|job| job.shards));
             let credits = job.map(|job| display(job.credits));
-            line!(info, index, "a job succeeded", job = %e.job, seconds, shards, credits);
+            line!(info, index, "job succeeded", job = %e.job, seconds, shards, credits);
         }
         Event::JobFailed(e) => {
             let seconds = ended.get(&e.job).map(|job| job.seconds);
-            line!(info, index, "a job failed", job = %e.job, seconds, code = e.code, detail = e.detail);
+            line!(info, index, "job failed", job = %e.job, seconds, code = e.code, detail = e.detail);
         }
-        Event::JobCancelled(e) => line!(info, index, "a job was cancelled", job = %e.job, reason = e.reason, key),
+        Event::JobCancelled(e) => line!(info, index, "job cancelled", job = %e.job, reason = e.reason, key),
         Event::StagesCompared(StagesCompared { job, changed: Some(stage) }) => {
-            line!(warn, index, "a stage had wrong results, so the later ones run again", %job, stage);
+            line!(warn, index, "stage had incorrect results; rerunning later stages", %job, stage);
         }
         Event::JobRecalled(e) => {
-            line!(warn, index, "a job's result has parts from an agent that gives wrong ones", job = %e.job, agent = %e.agent);
+            line!(warn, index, "job recalled: its result includes work from a dishonest agent", job = %e.job, agent = %e.agent);
         }
         _ => {}
     }
 }
 
-fn of_credits(index: EventIndex, event: &Event, key: &AskedBy) {
+fn log_credit_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
         Event::CreditsIssued(e) => {
             let (project, credits) = (e.project, e.amount);
-            line!(info, index, "a project got credits", %project, %credits, reference = e.reference, key);
+            line!(info, index, "credits issued", %project, %credits, reference = e.reference, key);
         }
         Event::PayoutRequested(e) => {
             let payout = TransferId::from_event(index);
-            line!(info, index, "a provider asks for a payout", %payout, provider = %e.provider, credits = %e.amount, key);
+            line!(info, index, "payout requested", %payout, provider = %e.provider, credits = %e.amount, key);
         }
         Event::PayoutConfirmed(e) => {
             let (payout, provider) = (e.payout, e.provider);
-            line!(info, index, "a provider was paid", %payout, %provider, credits = %e.amount, reference = e.reference, key);
+            line!(info, index, "payout confirmed", %payout, %provider, credits = %e.amount, reference = e.reference, key);
         }
         Event::PayoutReturned(e) => {
-            line!(info, index, "a payout was refused", payout = %e.payout, provider = %e.provider, reason = e.reason, key);
+            line!(info, index, "payout rejected", payout = %e.payout, provider = %e.provider, reason = e.reason, key);
         }
-        Event::PricesChanged(e) => line!(info, index, "the prices changed", version = e.version, key),
+        Event::PricesChanged(e) => line!(info, index, "prices changed", version = e.version, key),
         _ => {}
     }
 }

@@ -5,8 +5,9 @@
 use crate::cluster::BenchCluster;
 use anyhow::{Context, Result, anyhow};
 use forge_event::{Credits, CreditsIssued, Digest, Fact, KeyId, NodeId, ProjectId, RequestOrigin, codec};
-use forge_hub::cluster::peers::{Forwarder, forwarder};
-use forge_hub::node::IDENTITY_FILE;
+use forge_hub::cluster::peers::forwarder;
+use forge_hub::handle::Forwarder;
+use forge_hub::node::data_dir::IDENTITY_FILE;
 use forge_log::{Role, RoleState};
 use forge_network::Transport;
 use forge_network::{Directory, QuicTransport};

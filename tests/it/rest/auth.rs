@@ -129,7 +129,7 @@ async fn metrics_of_the_cluster_need_a_key_that_may_see_it() {
     let about_the_node = ["process", "http", "forge_raft", "forge_log", "forge_disk", "forge_kv", "forge_blobs"];
     assert!(about_the_node.iter().all(|start| open.iter().any(|name| name.starts_with(start))), "{open:?}");
     let guarded =
-        ["forge_credits", "forge_checks", "forge_job", "forge_shard", "forge_queue", "forge_agent", "forge_vmem"];
+        ["forge_credits", "forge_spot_checks", "forge_job", "forge_shard", "forge_queue", "forge_agent", "forge_vmem"];
     for start in guarded {
         assert!(all.iter().any(|name| name.starts_with(start)), "{start} is missing in {all:?}");
         assert!(!open.iter().any(|name| name.starts_with(start)), "everybody sees {start}: {open:?}");

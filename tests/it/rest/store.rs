@@ -237,9 +237,9 @@ async fn a_node_that_cannot_use_its_store_says_why(cluster: &mut LocalCluster, s
     let mut liar = store.environment();
     liar[1].1 = "another".into();
     for (from, to, environment, why) in [
-        ("bucket = \"forge\"", "bucket = \"nobodys\"", store.environment(), "no bucket of the name"),
+        ("bucket = \"forge\"", "bucket = \"nobodys\"", store.environment(), "does not exist"),
         ("bucket", "bucket", liar, "refuses this node's credentials"),
-        ("http://127.0.0.1", "http://10.0.0.1", store.environment(), "has no TLS"),
+        ("http://127.0.0.1", "http://10.0.0.1", store.environment(), "must use HTTPS"),
         ("prefix", "secret_access_key", store.environment(), "unknown field `secret_access_key`"),
     ] {
         std::fs::write(&settings, good.replace(from, to)).expect("they can be written");

@@ -28,11 +28,11 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
     runtime.block_on(async {
-        let (hub, key) = exported::open(bytes.into(), report.world).context("reading the export")?;
+        let (services, key) = exported::open(bytes.into(), report.world).context("reading the export")?;
         let listener = TcpListener::bind(listen).with_context(|| format!("listening on {listen}"))?;
         listener.set_nonblocking(true).context("configuring the listener")?;
         let url = format!("http://{}", listener.local_addr().context("reading the listen address")?);
-        let dashboard = format!("{url}{}", hub.login_link(&key));
+        let dashboard = format!("{url}{}", services.login_link(&key));
         let shutdown = signal::shutdown().context("installing signal handlers")?;
         if format.is_json() {
             let line = json!({"ready": true, "url": url, "dashboard": dashboard, "key": key});
@@ -41,7 +41,7 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
             output::out(&format!("dashboard  {dashboard}\nREST       {url}\nkey        {key}\n"));
             output::hint(format, "the dashboard link can be used once; press Ctrl-C to stop");
         }
-        exported::serve(hub, listener, shutdown).await.context("serving")?;
+        exported::serve(services, listener, shutdown).await.context("serving")?;
         Ok(0)
     })
 }

@@ -14,9 +14,9 @@ use forge_api::requests::{
 use forge_event::Scope;
 use forge_hub::Hub;
 use forge_hub::node::Node;
-use forge_hub::node::config::{Listen, NodeFile, write_private};
-use forge_hub::node::data_folder::holds_a_node;
-use forge_hub::node::init::{self, ADMIN_KEY_FILE, Settings};
+use forge_hub::node::config::{Listen, NodeFile};
+use forge_hub::node::data_dir::{ADMIN_KEY_FILE, holds_a_node, write_private};
+use forge_hub::node::init::{self, Settings};
 use forge_local_cluster::Client;
 use forge_log::files::private_folder;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,7 @@ impl Dev {
             urls: nodes.iter().map(Node::url).collect(),
             agents: nodes.iter().map(|n| n.listen.agents.to_string()).collect(),
             project: Some(state.project),
-            dashboard: Some(format!("{}{}", nodes[0].url(), nodes[0].hub.login_link(&state.key))),
+            dashboard: Some(format!("{}{}", nodes[0].url(), nodes[0].login_link(&state.key))),
             key: Some(state.key),
             data: options.data.display().to_string(),
             ..Ready::new()

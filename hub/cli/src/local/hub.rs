@@ -7,7 +7,7 @@ use crate::fail::{Failure, OTHER, STORAGE_FAILED};
 use crate::output::{self, Format};
 use anyhow::{Context, Result};
 use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT};
-use forge_hub::node::data_folder::RecoveryAdvice;
+use forge_hub::node::data_dir::{self, RecoveryAdvice};
 use forge_hub::node::init::{self, Settings};
 use forge_hub::node::{Node, NodeError, STORAGE_EXIT};
 use forge_protocol::token::Token;
@@ -76,12 +76,18 @@ pub async fn init(
 ) -> Result<Initialized> {
     let settings =
         Settings { listen: flags.apply_to(Listen::default()), advertise: flags.advertise.clone(), plain_rest };
-    let ca = data.join(forge_hub::ingress::CA_FILE);
+    let ca = data.join(data_dir::CA_FILE);
     match join {
         None => {
             let founded = init::found(data, cluster_name, settings).await?;
             let (node, cluster) = (founded.node.to_string(), Some(founded.cluster.to_string()));
-            Ok(Initialized { node, cluster, data: data.into(), admin_key: Some(data.join(init::ADMIN_KEY_FILE)), ca })
+            Ok(Initialized {
+                node,
+                cluster,
+                data: data.into(),
+                admin_key: Some(data.join(data_dir::ADMIN_KEY_FILE)),
+                ca,
+            })
         }
         Some(token) => {
             let token: Token = token.parse().context("invalid join token")?;
@@ -140,7 +146,7 @@ pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandRes
         url: node.url(),
         urls: vec![node.url()],
         agents: vec![node.listen.agents.to_string()],
-        ca: node.ca_pem.as_ref().map(|_| data.join(forge_hub::ingress::CA_FILE).display().to_string()),
+        ca: node.ca_pem.as_ref().map(|_| data.join(data_dir::CA_FILE).display().to_string()),
         data: data.display().to_string(),
         node: Some(node.hub.node().to_string()),
         ..Ready::new()

@@ -1,45 +1,26 @@
-//! Forwards commands from this node to the leader, many at once over one link.
+//! Forwards commands to the leader, pipelined over a single link.
 
-use super::{COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedAnswer, NumberedCommand, items, send};
-use crate::sequencer::Answer;
+use super::{COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedCommand, NumberedResponse, items, send};
+use crate::handle::{CommandResult, Forward, Forwarder};
 use bytes::Bytes;
 use forge_event::NodeId;
 use forge_log::Role;
 use forge_network::{FrameReceiver, FrameSender, Link, LinkKind, Transport};
-use forge_projections::{Command, CommandError};
+use forge_projections::CommandError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Time to open a link to the leader.
-const OPEN_WAIT: Duration = Duration::from_secs(2);
-/// After a change of leader, the old one may still answer commands that it committed. Wait this long for them.
-const LAST_ANSWERS: Duration = Duration::from_millis(500);
+/// Timeout for opening a link to the leader.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to keep listening to a deposed leader, which may still acknowledge commands it committed.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Commands without an answer, by number.
-type Waiting = BTreeMap<u64, oneshot::Sender<Answer>>;
+/// Commands awaiting a response, by sequence number.
+type Waiting = BTreeMap<u64, oneshot::Sender<CommandResult>>;
 
-struct Forward {
-    to: NodeId,
-    command: Command,
-    answer: oneshot::Sender<Answer>,
-}
-
-/// Sends commands to the leader.
-#[derive(Clone, Debug)]
-pub struct Forwarder(mpsc::Sender<Forward>);
-
-impl Forwarder {
-    /// Sends a command to node `to` and waits for the answer.
-    pub async fn forward(&self, to: NodeId, command: Command) -> Answer {
-        let (answer, answered) = oneshot::channel();
-        self.0.try_send(Forward { to, command, answer }).map_err(|_| CommandError::Overloaded)?;
-        answered.await.unwrap_or(Err(CommandError::Unknown))
-    }
-}
-
-/// A forwarder, and the task that serves it until all forwarders are dropped.
+/// Returns a forwarder and the task that drives it. The task exits when the last forwarder is dropped.
 pub fn forwarder(
     transport: Arc<dyn Transport>,
     role: watch::Receiver<Role>,
@@ -63,54 +44,54 @@ async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut
             link.send(Bytes::from_static(COMMANDS)).await.map(|()| link)
         };
         let opened = tokio::select! { biased;
-            // If another node becomes leader, stop waiting: that is known long before a dead link times out.
+            // Give up as soon as the leader changes, which happens long before a dead link times out.
             _ = role.wait_for(|role| role.leader != Some(to)) => None,
-            opened = tokio::time::timeout(OPEN_WAIT, open) => opened.ok().and_then(Result::ok),
+            opened = tokio::time::timeout(OPEN_TIMEOUT, open) => opened.ok().and_then(Result::ok),
         };
         match opened {
-            Some(link) => next = talk(link, to, role.clone(), forward, &mut forwards).await,
-            None => drop(forward.answer.send(Err(CommandError::NoLeader))),
+            Some(link) => next = exchange(link, to, role.clone(), forward, &mut forwards).await,
+            None => drop(forward.response.send(Err(CommandError::NoLeader))),
         }
     }
 }
 
-/// Gives the answers in a frame to those who wait for them. `None` if the frame is invalid.
+/// Routes the responses in a frame to their callers. Returns `None` if the frame is malformed.
 fn deliver(frame: Bytes, waiting: &mut Waiting) -> Option<()> {
-    for NumberedAnswer { number, answer } in items::<NumberedAnswer>(&frame).ok()? {
+    for NumberedResponse { number, response } in items::<NumberedResponse>(&frame).ok()? {
         if let Some(waiting) = waiting.remove(&number) {
-            let _ = waiting.send(answer);
+            let _ = waiting.send(response);
         }
     }
     Some(())
 }
 
-/// Waits for the answers of a leader that was replaced.
-async fn last_answers(sender: Box<dyn FrameSender>, mut receiver: Box<dyn FrameReceiver>, mut waiting: Waiting) {
-    let answers = async {
+/// Collects outstanding responses from a deposed leader.
+async fn drain_responses(sender: Box<dyn FrameSender>, mut receiver: Box<dyn FrameReceiver>, mut waiting: Waiting) {
+    let responses = async {
         while !waiting.is_empty() {
             deliver(receiver.recv().await.ok()??, &mut waiting)?;
         }
         Some(())
     };
-    let _ = tokio::time::timeout(LAST_ANSWERS, answers).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, responses).await;
     drop(sender);
 }
 
-/// Exchanges commands with one leader until the link breaks or the leader changes. Gives the first command that must go
-/// to another node.
-async fn talk(
+/// Forwards commands to one leader until the link fails or the leader changes. Returns the first command addressed to a
+/// different node, if any.
+async fn exchange(
     link: Link,
     to: NodeId,
     mut role: watch::Receiver<Role>,
     first: Forward,
     forwards: &mut mpsc::Receiver<Forward>,
 ) -> Option<Forward> {
-    let followed = async move {
-        // An error means that this node's log was stopped.
+    let deposed = async move {
+        // An error means the local log has shut down.
         let _ = role.wait_for(|role| role.leader.is_some_and(|leader| leader != to)).await;
-        tokio::time::sleep(LAST_ANSWERS).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
     };
-    tokio::pin!(followed);
+    tokio::pin!(deposed);
     let (mut sender, mut receiver) = link.split();
     let mut waiting = Waiting::new();
     let mut number = 0;
@@ -120,9 +101,9 @@ async fn talk(
         let mut count = 0;
         while let Some(forward) = pending.take() {
             if forward.to != to {
-                // Send the commands that are already in the frame first.
+                // Flush the commands already in the frame first.
                 if frame.is_empty() || send(&mut *sender, frame).await.is_ok() {
-                    tokio::spawn(last_answers(sender, receiver, waiting));
+                    tokio::spawn(drain_responses(sender, receiver, waiting));
                 }
                 return Some(forward);
             }
@@ -131,16 +112,16 @@ async fn talk(
             match postcard::to_stdvec(&numbered) {
                 Ok(bytes) => {
                     frame.extend_from_slice(&bytes);
-                    waiting.insert(number, forward.answer);
+                    waiting.insert(number, forward.response);
                 }
-                Err(_) => drop(forward.answer.send(Err(CommandError::Internal))),
+                Err(_) => drop(forward.response.send(Err(CommandError::Internal))),
             }
             count += 1;
             let room = count < FRAME_COMMANDS_MAX && frame.len() < FRAME_BYTES && waiting.len() < FORWARDED_MAX;
             pending = room.then(|| forwards.try_recv().ok()).flatten();
         }
         if !frame.is_empty() && send(&mut *sender, frame).await.is_err() {
-            // Dropping the senders answers all waiting commands with `Unknown`.
+            // Dropping the senders fails all pending commands with `Unknown`.
             return None;
         }
         tokio::select! { biased;
@@ -150,8 +131,8 @@ async fn talk(
                 None if waiting.is_empty() => return None,
                 None => {}
             },
-            // Dropping the senders answers all waiting commands with `Unknown`.
-            () = &mut followed => return None,
+            // Dropping the senders fails all pending commands with `Unknown`.
+            () = &mut deposed => return None,
         }
     }
 }

@@ -1,61 +1,98 @@
-//! Links between nodes for commands that go to the leader, and for short requests such as a node's status.
+//! Node-to-node RPC: command forwarding, status polling and leadership transfer.
 
 mod forward;
+mod leadership;
 mod request;
 mod serve;
 mod statuses;
 
-pub use forward::{Forwarder, forwarder};
+pub use forward::forwarder;
 pub use request::{
-    MemberStatus, NoAnswer, NodeInfo, NodeStatus, PeerRequest, PeerResponse, TransferError, request, request_node_info,
+    MemberStatus, NoResponse, NodeInfo, NodeStatus, PeerRequest, PeerResponse, TransferError, request,
+    request_node_info,
 };
 pub use serve::serve;
-pub use statuses::{PeerStatuses, run as poll};
+pub use statuses::PeerStatuses;
 
-use crate::handle::COMMAND_WAIT;
-use crate::sequencer::Answer;
+use crate::handle::{COMMAND_TIMEOUT, CommandResult, Hub};
 use bytes::Bytes;
-use forge_network::FrameSender;
+use forge_log::files::{Files, RealFiles};
+use forge_network::{FrameSender, Transport};
 use forge_projections::Command;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// Commands that one node may have waiting at another.
+/// This node's view of its peers, and its connections to them. Cheap to clone.
+#[derive(Clone)]
+pub struct Peers {
+    pub(super) hub: Hub,
+    transport: Arc<dyn Transport>,
+    statuses: Arc<PeerStatuses>,
+    /// `None` for simulated nodes and exported logs.
+    log_dir: Option<PathBuf>,
+}
+
+impl Peers {
+    pub fn new(hub: Hub, transport: Arc<dyn Transport>, log_dir: Option<PathBuf>) -> Peers {
+        Peers { hub, transport, statuses: Arc::default(), log_dir }
+    }
+
+    pub fn transport(&self) -> &Arc<dyn Transport> {
+        &self.transport
+    }
+
+    /// Returns the statuses collected by [`Peers::poll`].
+    pub fn statuses(&self) -> &PeerStatuses {
+        &self.statuses
+    }
+
+    /// Returns this node's version, free disk space and wall-clock time.
+    pub fn node_info(&self) -> NodeInfo {
+        NodeInfo {
+            version: env!("CARGO_PKG_VERSION").into(),
+            disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
+            wall: self.hub.clock().now(),
+        }
+    }
+}
+
+/// Maximum number of forwarded commands in flight between two nodes.
 pub const FORWARDED_MAX: usize = 4096;
 
 const FRAME_COMMANDS_MAX: usize = 256;
-/// A frame that is longer than this takes no more commands. Units: bytes.
+/// A frame is flushed once it reaches this size.
 const FRAME_BYTES: usize = 128 * 1024;
 
-/// Time for the other node to take a frame. Afterwards the link is closed, and its commands have an unknown outcome.
-const SEND_WAIT: Duration = COMMAND_WAIT;
+/// Timeout for sending a frame. When it expires, the link is closed and the outcome of its commands is unknown.
+const SEND_TIMEOUT: Duration = COMMAND_TIMEOUT;
 
-/// Sends a frame of commands or answers.
 async fn send(sender: &mut dyn FrameSender, frame: Vec<u8>) -> io::Result<()> {
-    tokio::time::timeout(SEND_WAIT, sender.send(Bytes::from(frame))).await?
+    tokio::time::timeout(SEND_TIMEOUT, sender.send(Bytes::from(frame))).await?
 }
 
-/// The first frame of a link that carries commands, for as long as it lives.
+/// Opening frame of a long-lived link that carries commands.
 const COMMANDS: &[u8] = &[1];
-/// The first frame of a link for one request and its response.
+/// Opening frame of a link that carries a single request and its response.
 const REQUEST: &[u8] = &[2];
 
-/// Follower to leader; a frame holds several.
+/// Sent from a follower to the leader, several per frame.
 #[derive(Serialize, Deserialize, Debug)]
 struct NumberedCommand {
     number: u64,
     command: Command,
 }
 
-/// Leader to follower; a frame holds several, in the order of commits.
+/// Sent from the leader to a follower, several per frame, in commit order.
 #[derive(Serialize, Deserialize, Debug)]
-struct NumberedAnswer {
+struct NumberedResponse {
     number: u64,
-    answer: Answer,
+    response: CommandResult,
 }
 
-/// Decodes a frame that holds several postcard values.
+/// Decodes a frame of concatenated postcard values.
 fn items<T: serde::de::DeserializeOwned>(mut frame: &[u8]) -> Result<Vec<T>, postcard::Error> {
     let mut items = Vec::new();
     while !frame.is_empty() {

@@ -1,8 +1,7 @@
-//! Short requests between nodes: one request and one response per link.
+//! Unary RPCs between nodes: one request and one response per link.
 
-use super::REQUEST;
+use super::{Peers, REQUEST};
 use crate::clock::Clock;
-use crate::handle::Hub;
 use bytes::Bytes;
 use forge_event::{NodeId, Timestamp};
 use forge_log::MembershipError;
@@ -13,20 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for a request and its response.
-pub const RESPONSE_WAIT: Duration = Duration::from_secs(2);
+/// Timeout for a round trip.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum PeerRequest {
-    /// The node's version, disk space and clock.
+    /// Asks for the node's version, free disk space and wall-clock time.
     NodeInfo,
-    /// Hand leadership to this node.
+    /// Asks the leader to transfer leadership to `to`.
     Transfer { to: NodeId },
-    /// The members of the cluster as the leader sees them.
+    /// Asks the leader for its view of the members.
     Members,
 }
 
-/// The response to each [`PeerRequest`], in the same order.
+/// The response to the [`PeerRequest`] variant of the same name.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum PeerResponse {
     NodeInfo(NodeInfo),
@@ -35,54 +34,54 @@ pub enum PeerResponse {
     Members(Option<Vec<MemberStatus>>),
 }
 
-/// A member as the leader sees it. Only the leader hears from all members.
+/// The leader's view of a member. Only the leader exchanges heartbeats with every member.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct MemberStatus {
     pub node: NodeId,
-    /// It is able to vote, but is kept in reserve ([`crate::cluster::voters`]).
+    /// Whether the node is eligible to vote but held in reserve to keep the number of voters odd.
     pub in_reserve: bool,
-    /// Milliseconds since its last answer to a heartbeat; `None` if it never answered this leader.
+    /// Time since its last heartbeat response, or `None` if it has never responded to this leader.
     pub heard_ms: Option<u64>,
-    /// Milliseconds since it last answered, or since the term began if it never did.
+    /// Time since its last response, or since the start of the term if it has never responded.
     pub silent_ms: u64,
-    /// The last log entry known to be on its disk.
+    /// Index of the last log entry known to be on its disk.
     pub matched: Option<u64>,
-    /// Entries that it is behind.
+    /// Replication lag, in log entries.
     pub lag: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeInfo {
-    /// Version of the program.
+    /// Version of the binary.
     pub version: String,
-    /// Free space on the disk of its log; `None` without a disk. Units: bytes.
+    /// Free space on the log's disk, or `None` if the node has no disk.
     pub disk_free_bytes: Option<u64>,
-    /// Its clock when it answered.
+    /// Its wall-clock time when it responded.
     pub wall: Timestamp,
 }
 
-/// A node's response and when it came.
+/// A peer's [`NodeInfo`], with timing measured by this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeStatus {
     pub info: NodeInfo,
     pub rtt: Duration,
-    /// How far its clock is ahead of this node's, corrected by half the round trip. Units: ms.
+    /// How far the peer's clock is ahead of this node's, compensated for half the round-trip time.
     pub clock_ahead_ms: i64,
     pub received_at: Instant,
 }
 
-/// Leadership was not handed over, or the outcome is unknown.
+/// A leadership transfer failed or its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum TransferError {
     /// No leader was found.
     NoLeader,
-    /// The node does not vote.
+    /// The target is not a voter.
     NotAVoter,
-    /// The leader's log refused.
-    Refused { why: String },
+    /// Raft rejected the transfer.
+    Refused { reason: String },
     /// The leader received the request, but the outcome is unknown.
     Unknown,
-    /// The members of the cluster are being changed.
+    /// A membership change is in progress.
     Busy,
 }
 
@@ -93,33 +92,33 @@ impl From<MembershipError> for TransferError {
             MembershipError::UnknownNode { .. } => TransferError::NotAVoter,
             MembershipError::Busy => TransferError::Busy,
             MembershipError::Deadline | MembershipError::Stopped => TransferError::Unknown,
-            other => TransferError::Refused { why: other.to_string() },
+            other => TransferError::Refused { reason: other.to_string() },
         }
     }
 }
 
-/// Sends a request to another node; gives the response and the round-trip time.
+/// Sends a request to another node and returns the response and the round-trip time.
 ///
 /// # Errors
-/// [`NoAnswer`] if no response came in time.
+/// [`NoResponse`] if the node is unreachable or the request times out.
 pub async fn request(
     transport: &Arc<dyn Transport>,
     to: NodeId,
     request: PeerRequest,
-) -> Result<(PeerResponse, Duration), NoAnswer> {
-    let opened = tokio::time::timeout(RESPONSE_WAIT, transport.open(to, LinkKind::Forward)).await;
-    let Ok(Ok(link)) = opened else { return Err(NoAnswer { may_have_arrived: false }) };
+) -> Result<(PeerResponse, Duration), NoResponse> {
+    let opened = tokio::time::timeout(RESPONSE_TIMEOUT, transport.open(to, LinkKind::Forward)).await;
+    let Ok(Ok(link)) = opened else { return Err(NoResponse { may_have_arrived: false }) };
     let since = Instant::now();
-    match tokio::time::timeout(RESPONSE_WAIT, exchange(link, request)).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, exchange(link, request)).await {
         Ok(Ok(reply)) => Ok((reply, since.elapsed())),
-        _ => Err(NoAnswer { may_have_arrived: true }),
+        _ => Err(NoResponse { may_have_arrived: true }),
     }
 }
 
-/// A node did not answer.
+/// A node did not respond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoAnswer {
-    /// The node may have received the request.
+pub struct NoResponse {
+    /// Whether the node may have received the request.
     pub may_have_arrived: bool,
 }
 
@@ -131,39 +130,39 @@ async fn exchange(mut link: Link, request: PeerRequest) -> io::Result<PeerRespon
     postcard::from_bytes(&frame).map_err(bad)
 }
 
-/// Asks a node for its [`NodeInfo`].
+/// Fetches a node's [`NodeInfo`].
 ///
 /// # Errors
-/// [`NoAnswer`] if no response came in time.
+/// [`NoResponse`] if the node is unreachable or the request times out.
 pub async fn request_node_info(
     transport: &Arc<dyn Transport>,
     clock: &Clock,
     node: NodeId,
-) -> Result<NodeStatus, NoAnswer> {
+) -> Result<NodeStatus, NoResponse> {
     let sent = clock.now();
     let (reply, rtt) = request(transport, node, PeerRequest::NodeInfo).await?;
-    let PeerResponse::NodeInfo(info) = reply else { return Err(NoAnswer { may_have_arrived: true }) };
+    let PeerResponse::NodeInfo(info) = reply else { return Err(NoResponse { may_have_arrived: true }) };
     let here = sent.0.saturating_add(rtt.as_millis() as u64 / 2);
     let clock_ahead_ms = i64::try_from(info.wall.0).unwrap_or(i64::MAX).saturating_sub_unsigned(here);
     Ok(NodeStatus { info, rtt, clock_ahead_ms, received_at: Instant::now() })
 }
 
-/// Answers the request on a link.
-pub(super) async fn serve(hub: &Hub, mut link: Link) {
-    let Ok(Ok(Some(frame))) = tokio::time::timeout(RESPONSE_WAIT, link.recv()).await else { return };
+/// Handles the request on a link.
+pub(super) async fn serve(peers: &Peers, mut link: Link) {
+    let Ok(Ok(Some(frame))) = tokio::time::timeout(RESPONSE_TIMEOUT, link.recv()).await else { return };
     let reply = match postcard::from_bytes(&frame) {
-        Ok(PeerRequest::NodeInfo) => PeerResponse::NodeInfo(hub.node_info()),
-        Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(hub.transfer_as_leader(to).await),
-        Ok(PeerRequest::Members) => PeerResponse::Members(hub.member_statuses_as_leader()),
+        Ok(PeerRequest::NodeInfo) => PeerResponse::NodeInfo(peers.node_info()),
+        Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(peers.transfer_as_leader(to).await),
+        Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {
         let sending = async {
             link.send(Bytes::from(frame)).await?;
-            // The other node closes the link once it has the response.
+            // The peer closes the link once it has read the response.
             link.recv().await.map(drop)
         };
-        let _ = tokio::time::timeout(RESPONSE_WAIT, sending).await;
+        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, sending).await;
     }
 }
 
@@ -172,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_outcome_differs_from_a_refusal() {
+    fn unknown_outcome_is_distinct_from_rejection() {
         let node = NodeId(2);
         assert_eq!(TransferError::from(MembershipError::NotLeader { leader: None }), TransferError::NoLeader);
         assert_eq!(TransferError::from(MembershipError::UnknownNode { node }), TransferError::NotAVoter);

@@ -1,23 +1,23 @@
-//! Receives commands from other nodes and passes them to this node's sequencer.
+//! Handles inbound links from peers, passing forwarded commands to the local sequencer.
 
 use super::{
-    COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedAnswer, NumberedCommand, REQUEST, items, request,
-    send,
+    COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedCommand, NumberedResponse, Peers, REQUEST, items,
+    request, send,
 };
 use crate::handle::Hub;
 use forge_network::Link;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The first frame of a link must arrive within this time.
-const FIRST_FRAME_WAIT: Duration = Duration::from_secs(5);
+/// Timeout for a link's opening frame.
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one link until it closes.
-pub async fn serve(hub: Hub, mut link: Link) {
-    let Ok(Ok(Some(first))) = tokio::time::timeout(FIRST_FRAME_WAIT, link.recv()).await else { return };
+pub async fn serve(peers: Peers, mut link: Link) {
+    let Ok(Ok(Some(first))) = tokio::time::timeout(FIRST_FRAME_TIMEOUT, link.recv()).await else { return };
     match &*first {
-        COMMANDS => commands(hub, link).await,
-        REQUEST => request::serve(&hub, link).await,
+        COMMANDS => commands(peers.hub, link).await,
+        REQUEST => request::serve(&peers, link).await,
         _ => {}
     }
 }
@@ -25,19 +25,19 @@ pub async fn serve(hub: Hub, mut link: Link) {
 async fn commands(hub: Hub, link: Link) {
     let (mut sender, mut receiver) = link.split();
     let mut running = 0;
-    // Large enough for all answers that can be outstanding, so that no sender waits.
-    let (answers, mut answered) = mpsc::channel(FORWARDED_MAX + FRAME_COMMANDS_MAX);
+    // Sized for every response that can be outstanding, so senders never block.
+    let (responses, mut completed) = mpsc::channel(FORWARDED_MAX + FRAME_COMMANDS_MAX);
     loop {
         tokio::select! { biased;
-            Some(first) = answered.recv() => {
+            Some(first) = completed.recv() => {
                 let mut frame = Vec::new();
                 let mut next = Some(first);
-                while let Some((number, answer)) = next {
+                while let Some((number, response)) = next {
                     running -= 1;
-                    let Ok(bytes) = postcard::to_stdvec(&NumberedAnswer { number, answer }) else { return };
+                    let Ok(bytes) = postcard::to_stdvec(&NumberedResponse { number, response }) else { return };
                     frame.extend_from_slice(&bytes);
-                    // One commit finishes many commands: send their answers together.
-                    next = if frame.len() < FRAME_BYTES { answered.try_recv().ok() } else { None };
+                    // One commit completes many commands, so batch their responses.
+                    next = if frame.len() < FRAME_BYTES { completed.try_recv().ok() } else { None };
                 }
                 if send(&mut *sender, frame).await.is_err() {
                     return;
@@ -51,7 +51,7 @@ async fn commands(hub: Hub, link: Link) {
                 }
                 running += commands.len();
                 for NumberedCommand { number, command } in commands {
-                    hub.command_for_link(command, number, &answers);
+                    hub.command_for_link(command, number, &responses);
                 }
             }
         }

@@ -1,7 +1,7 @@
-//! The streams of a session's attempts: each carries an assignment to the agent and its answer back.
+//! Attempt streams. Each carries one assignment to the agent and its result back.
 
 use super::Session;
-use crate::dispatcher::streams::{self, StreamResult, read_answer};
+use crate::dispatcher::streams::{self, StreamResult, decode_response};
 use forge_event::{Digest, LeaseId};
 use forge_network::{Connection, StreamSender};
 use forge_protocol::limits::ATTEMPT_STREAMS_MAX;
@@ -9,10 +9,11 @@ use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, 
 use futures::future::FutureExt;
 use tokio::time::Instant;
 
-/// Unfinished streams, including those that the agent does not allow yet. An agent that follows the protocol stays far below.
+/// Maximum number of unfinished streams, including those blocked by flow control. A well-behaved agent stays far below
+/// it.
 const TASKS_MAX: usize = 2 * ATTEMPT_STREAMS_MAX as usize;
 
-/// The sending side of the stream of a running attempt.
+/// The send half of a running attempt's stream.
 pub(super) struct Stream<C: Connection> {
     pub send: C::Sender,
     pub since: Instant,
@@ -20,8 +21,8 @@ pub(super) struct Stream<C: Connection> {
 
 impl<C: Connection> Session<'_, C> {
     pub(super) fn open(&mut self, lease: LeaseId) {
-        let Some(assign) = self.dispatcher.assign(self.hub, lease) else {
-            tracing::error!(%lease, "the assignment of a lease cannot be created");
+        let Some(assign) = self.jobs.assign(self.dispatcher, lease) else {
+            tracing::error!(%lease, "failed to build assignment");
             self.fail(lease, "not-dispatchable");
             return;
         };
@@ -29,7 +30,7 @@ impl<C: Connection> Session<'_, C> {
         frame::append(&HubToAgent::Assign(assign), &mut self.frame_buffer);
         match self.connection.open_stream().now_or_never() {
             Some(Ok((send, recv))) => self.assign(lease, send, recv),
-            // The connection is lost; reading the control stream reports it.
+            // The connection is lost, which the control stream will report.
             Some(Err(_)) => {}
             None => {
                 self.push(streams::open(self.connection.clone(), lease, self.frame_buffer.clone()));
@@ -53,7 +54,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Sends the last frame of an attempt's stream.
+    /// Sends the final frame on an attempt's stream.
     pub(super) fn finish(&mut self, lease: LeaseId, mut send: C::Sender, message: &HubToAgent) {
         self.frame_buffer.clear();
         frame::append(message, &mut self.frame_buffer);
@@ -73,10 +74,10 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Runs work on a stream beside the session's other events.
+    /// Runs a stream operation concurrently with the session's other inputs.
     pub(super) fn push(&mut self, task: impl Future<Output = StreamResult<C>> + Send + 'static) {
         if self.tasks.len() >= TASKS_MAX {
-            return self.protocol_error("too many streams that the agent does not accept or end");
+            return self.protocol_error("too many streams left unaccepted or unfinished");
         }
         self.tasks.push(task.boxed());
     }
@@ -99,7 +100,7 @@ impl<C: Connection> Session<'_, C> {
                     self.finish(lease, send, &HubToAgent::Cancel { reason: CancelReason::Ended });
                 }
             }
-            StreamResult::Answered { lease, bytes } => self.handle_answer(lease, &bytes),
+            StreamResult::Received { lease, bytes } => self.handle_response(lease, &bytes),
             StreamResult::Checked { lease, outcome: Ok((bytes, checks)) } => {
                 let digest = Digest::of(&bytes);
                 self.machine.handle_result(Delivery { lease, digest, bytes, checks });
@@ -111,38 +112,38 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    fn handle_answer(&mut self, lease: LeaseId, bytes: &[u8]) {
-        match read_answer(bytes) {
+    fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
+        match decode_response(bytes) {
             Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes),
             Ok(Some(AgentToHub::Failed { code, detail })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
-                tracing::debug!(agent = %self.agent, %lease, code, log, "an agent reports a failed shard");
+                tracing::debug!(agent = %self.agent, %lease, code, log, "agent reported a failed shard");
                 self.machine.handle_failed(lease, code, log);
             }
-            // The agent gave up, or was told to cancel: the shard can be leased to another agent.
+            // The agent gave up or was told to cancel, so the shard can be reassigned.
             Ok(None) => self.fail(lease, "no-answer"),
-            Ok(Some(_)) => self.protocol_error("a message on an attempt's stream that belongs on another"),
+            Ok(Some(_)) => self.protocol_error("unexpected message on an attempt stream"),
             Err(error) => self.protocol_error(&error.to_string()),
         }
     }
 
     fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>) {
-        let fitting = streams::check_size_and_digest(&digest, &bytes);
-        let checks = fitting.and_then(|()| self.dispatcher.check(self.hub, lease, &bytes).ok_or("not-dispatchable"));
+        let intact = streams::check_size_and_digest(&digest, &bytes);
+        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes).ok_or("not-dispatchable"));
         let checks = match checks {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
         };
-        match (checks.bits == 0).then(|| self.dispatcher.blob_checks(self.hub, lease)).flatten() {
+        match (checks.bits == 0).then(|| self.jobs.blob_checks(self.hub, lease)).flatten() {
             Some(blob_checks) => {
-                let checked = blob_checks.run(self.hub.clone(), bytes, checks);
+                let checked = blob_checks.run(self.dispatcher.clone(), bytes, checks);
                 self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
             }
             None => drop(self.machine.handle_result(Delivery { lease, digest, bytes, checks })),
         }
     }
 
-    /// Ends an attempt because of an error that this node found.
+    /// Fails an attempt because of an error detected by this node.
     fn fail(&mut self, lease: LeaseId, code: &'static str) {
         self.machine.handle_failed(lease, code.into(), streams::explain_code(code).into());
     }

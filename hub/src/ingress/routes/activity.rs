@@ -15,7 +15,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     }
     let project = if all { None } else { Some(request.project()?) };
     let hub = request.hub();
-    let minutes = hub.activity().of(project, hub.clock().now());
+    let minutes = request.rest.activity.of(project, hub.clock().now());
     let data = minutes.into_iter().map(|(at, counts)| Minute {
         at: at.to_string(),
         shards: counts.shards,

@@ -51,7 +51,7 @@ impl Attempts {
             complete: from == job.0,
         };
         let _permit = rest.permit_long_read().await;
-        let mut batches = rest.hub.history(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
+        let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
         while let Some(read) = batches.next().await {
             let batch = read.map_err(|e| history_problem(&e))?.batch;
             if batch.first().0 > end {
@@ -193,7 +193,7 @@ fn seconds(from: Timestamp, to: Timestamp) -> f64 {
 /// Returns the index to start from so that at most [`EVENTS_MAX`] events up to `end` are scanned.
 fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
     let mut left = EVENTS_MAX;
-    for range in rest.hub.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
+    for range in rest.history.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
         let (first, last) = (*range.start(), end.min(*range.end()));
         match left.checked_sub((last + 1).saturating_sub(first)) {
             Some(rest) => left = rest,

@@ -6,7 +6,9 @@ use crate::ingress::middleware::Caller;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
-use crate::storage::blobs::{self, BLOB_BYTES_MAX, BlobError, Folder, Grant, Operation, StoreError, UploadError};
+use crate::storage::blobs::{
+    self, BLOB_BYTES_MAX, BlobDir, BlobError, BlobStore, Grant, Operation, StoreError, UploadError,
+};
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
@@ -39,6 +41,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A blob request, authorised by an API key or a signed URL.
 pub struct BlobRequest {
     hub: Hub,
+    blobs: BlobStore,
     method: Method,
     headers: HeaderMap,
     project: ProjectId,
@@ -51,24 +54,24 @@ impl FromRequestParts<RestState> for BlobRequest {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<BlobRequest, ApiError> {
-        let hub = rest.hub.clone();
+        let (hub, blobs) = (rest.hub.clone(), rest.blobs.clone());
         let query = parts.uri.query().unwrap_or_default().to_string();
         let (method, headers) = (parts.method.clone(), parts.headers.clone());
         if query.contains("sig=") {
             let name = parts.uri.path().rsplit('/').next().unwrap_or_default();
             let digest = digest_in(name)?;
-            let granted = hub.verify_signed_query(&query, method.as_str(), &digest);
+            let granted = blobs.verify_signed_query(&query, method.as_str(), &digest);
             let grant = granted.map_err(|bad| Problem::new(Code::BadSignature, bad))?;
             if let Some(caller) = parts.extensions.get::<Caller>() {
                 caller.set_signed_url();
             }
             let origin = grant.key.map(|key| RequestOrigin { key: Some(key), idempotency: None, request: None });
-            return Ok(BlobRequest { hub, method, headers, project: grant.project, origin, grant: Some(grant) });
+            return Ok(BlobRequest { hub, blobs, method, headers, project: grant.project, origin, grant: Some(grant) });
         }
         let request = ApiRequest::from_request_parts(parts, rest).await?;
         let project = request.project()?;
         let origin = Some(RequestOrigin { key: Some(request.key), idempotency: None, request: None });
-        Ok(BlobRequest { hub, method, headers, project, origin, grant: None })
+        Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None })
     }
 }
 
@@ -118,13 +121,13 @@ impl BlobRequest {
 
 fn blob_error(error: BlobError) -> ApiError {
     match error {
-        BlobError::Missing { digest, silent: 0 } => {
+        BlobError::Missing { digest, unreachable: 0 } => {
             Problem::new(Code::NotFound, format!("no node has a copy of blob {digest}")).into()
         }
         BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
         BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
         BlobError::Record(error) => ApiError::from(error),
-        BlobError::NoFolder => Problem::new(Code::NotSupported, "this node has no blob storage").into(),
+        BlobError::NoStorage => Problem::new(Code::NotSupported, "this node has no blob storage").into(),
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if is_shortage(&error) => {
             tracing::warn!(%error, "out of file descriptors or memory during blob I/O");
             Problem::new(Code::Overloaded, "the node is out of file descriptors or memory; try again").into()
@@ -155,24 +158,24 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     let digest = digest_in(&digest)?;
     let from = request.byte_count(UPLOAD_OFFSET)?.unwrap_or(0);
     let length = request.byte_count(header::CONTENT_LENGTH)?;
-    let folder = request.hub.blobs().map_err(blob_error)?.clone();
+    let dir = request.blobs.dir().map_err(blob_error)?.clone();
     let recorded = request.length(&digest).await?;
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
-    if let Some(bytes) = recorded.filter(|_| !request.is_from_agent() && !folder.is_lost(&digest)) {
-        match request.hub.check_blob_readable(digest).await {
+    if let Some(bytes) = recorded.filter(|_| !request.is_from_agent() && !dir.is_lost(&digest)) {
+        match request.blobs.check_readable(digest).await {
             // The blob is recorded but its data is lost, so accept the upload again.
             Err(BlobError::Missing { .. }) => {}
             other => return other.map(|()| stored(&request, StatusCode::OK, digest, bytes)).map_err(blob_error),
         }
     }
-    check_offset(&request, &folder, &digest, from)?;
+    check_offset(&request, &dir, &digest, from)?;
     check_length(&request, from, length, recorded.is_some())?;
-    check_upload_count(&request, &folder)?;
-    let bytes = receive(&request, &folder, (digest, recorded), from, body).await?;
+    check_upload_count(&request, &dir)?;
+    let bytes = receive(&request, &dir, (digest, recorded), from, body).await?;
     let job = request.grant.as_ref().and_then(|grant| grant.job);
     let blob = BlobRecorded { project: request.project, digest, bytes, job };
     let origin = request.origin.filter(|_| job.is_none());
-    request.hub.record_blob(origin, blob).await.map_err(blob_error)?;
+    request.blobs.record(origin, blob).await.map_err(blob_error)?;
     Ok(stored(&request, StatusCode::CREATED, digest, bytes))
 }
 
@@ -184,14 +187,14 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["blobs"])))]
 pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
-    let folder = request.hub.blobs().map_err(blob_error)?.clone();
+    let dir = request.blobs.dir().map_err(blob_error)?.clone();
     check_length(&request, 0, request.byte_count(header::CONTENT_LENGTH)?, false)?;
-    check_upload_count(&request, &folder)?;
+    check_upload_count(&request, &dir)?;
     let name = Digest(request.hub.clock().random());
     let mut length = 0;
     let bytes_max = upload_bytes_max(&request);
     let parts = limited_parts(body, &mut length, bytes_max);
-    let received = blobs::receive_unnamed(&folder, &request.owner(), name, parts).await;
+    let received = blobs::receive_unnamed(&dir, &request.owner(), name, parts).await;
     let (digest, bytes) = received.map_err(|error| match error {
         UploadError::Io(error) => blob_error(error.into()),
         _ if length > bytes_max => too_large(bytes_max),
@@ -199,15 +202,15 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     })?;
     let is_known = request.length(&digest).await?.is_some();
     let blob = BlobRecorded { project: request.project, digest, bytes, job: None };
-    request.hub.record_blob(request.origin, blob).await.map_err(blob_error)?;
+    request.blobs.record(request.origin, blob).await.map_err(blob_error)?;
     Ok(stored(&request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
 }
 
 /// # Errors
 /// 429 if the project has reached its limit of concurrent uploads on this node.
-fn check_upload_count(request: &BlobRequest, folder: &Folder) -> Result<(), ApiError> {
+fn check_upload_count(request: &BlobRequest, dir: &BlobDir) -> Result<(), ApiError> {
     let bytes_max = request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, Project::uploads_max));
-    if folder.uploads(&request.owner()) < bytes_max as usize {
+    if dir.uploads(&request.owner()) < bytes_max as usize {
         return Ok(());
     }
     let detail = format!("the project has reached its limit of {bytes_max} concurrent uploads per node; try again");
@@ -220,12 +223,12 @@ fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64)
 }
 
 /// An upload must start at 0 or where the previous one was interrupted.
-fn check_offset(request: &BlobRequest, folder: &Folder, digest: &Digest, from: u64) -> Result<(), ApiError> {
+fn check_offset(request: &BlobRequest, dir: &BlobDir, digest: &Digest, from: u64) -> Result<(), ApiError> {
     // The offset is still moving during a concurrent upload of the same blob, which `receive` reports instead.
-    if from == 0 || folder.is_busy(&request.owner(), digest) {
+    if from == 0 || dir.is_busy(&request.owner(), digest) {
         return Ok(());
     }
-    let at = folder.uploaded(&request.owner(), digest);
+    let at = dir.uploaded(&request.owner(), digest);
     if from == at { Ok(()) } else { Err(offset_mismatch(at)) }
 }
 
@@ -298,7 +301,7 @@ fn limited_parts(body: Body, length: &mut u64, bytes_max: u64) -> impl Stream<It
 /// Stores the body and returns the blob's size. `recorded` is the size if the project already has the blob.
 async fn receive(
     request: &BlobRequest,
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     (digest, recorded): (Digest, Option<u64>),
     from: u64,
     body: Body,
@@ -308,10 +311,10 @@ async fn receive(
     let bytes_max = recorded.unwrap_or_else(|| granted.unwrap_or(BLOB_BYTES_MAX).min(upload_bytes_max(request)));
     let mut length = from;
     let parts = limited_parts(body, &mut length, bytes_max);
-    match blobs::receive(folder, &request.owner(), digest, from, parts).await {
+    match blobs::receive(dir, &request.owner(), digest, from, parts).await {
         Ok(bytes) => Ok(bytes),
         Err(UploadError::Cut) if length > bytes_max => {
-            folder.discard_upload(&request.owner(), &digest).map_err(|error| blob_error(error.into()))?;
+            dir.discard_upload(&request.owner(), &digest).map_err(|error| blob_error(error.into()))?;
             Err(if request.is_signed_put() && granted == Some(bytes_max) {
                 length_mismatch(bytes_max)
             } else {
@@ -319,7 +322,7 @@ async fn receive(
             })
         }
         Err(UploadError::Cut) => {
-            let at = folder.uploaded(&request.owner(), &digest);
+            let at = dir.uploaded(&request.owner(), &digest);
             let detail = format!("the upload was interrupted; resume with Upload-Offset: {at}");
             Err(Problem::new(Code::InvalidRequest, detail).into())
         }
@@ -351,7 +354,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         if request.method != Method::HEAD {
             return Err(Problem::not_found(format!("blob {digest}")).into());
         }
-        let uploaded = request.hub.blobs().map_or(0, |folder| folder.uploaded(&request.owner(), &digest));
+        let uploaded = request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.owner(), &digest));
         let mut missing = response::with_type(StatusCode::NOT_FOUND, "application/octet-stream", Body::empty());
         missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
         return Ok(missing);
@@ -360,7 +363,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
     }
     let bound = request.grant.as_ref().and_then(|grant| grant.range);
-    let asked = response::asked_range(&request.headers);
+    let asked = response::requested_range(&request.headers);
     let range = match asked.map(|text| response::parse_range(text, bytes)) {
         None => bound,
         Some(Some(range)) => Some(range),
@@ -376,15 +379,15 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     }
     if range.is_none()
         && request.accepts_redirect()
-        && let Some(redirect) = redirect_to_store(&request.hub, &digest).await
+        && let Some(redirect) = redirect_to_store(&request.blobs, &digest).await
     {
         return Ok(redirect);
     }
     let body = if request.method == Method::HEAD {
-        request.hub.check_blob_readable(digest).await.map_err(blob_error)?;
+        request.blobs.check_readable(digest).await.map_err(blob_error)?;
         Body::empty()
     } else {
-        Body::from_stream(request.hub.read_blob(digest, range, bytes).await.map_err(blob_error)?)
+        Body::from_stream(request.blobs.read(digest, range, bytes).await.map_err(blob_error)?)
     };
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let mut response = response::with_type(status, "application/octet-stream", body);
@@ -419,8 +422,8 @@ fn digest_field(digest: &Digest) -> String {
 }
 
 /// Returns a redirect to the blob in the object store, or `None` if the node has to serve the blob itself.
-async fn redirect_to_store(hub: &Hub, digest: &Digest) -> Option<Response> {
-    let bucket = hub.bucket()?;
+async fn redirect_to_store(blobs: &BlobStore, digest: &Digest) -> Option<Response> {
+    let bucket = blobs.bucket()?;
     let url = match bucket.signed_url(digest, DIRECT_TTL).await {
         Ok(url) => url,
         Err(error) => {
@@ -440,7 +443,7 @@ mod tests {
 
     #[test]
     fn blob_is_not_reported_missing_while_a_node_is_unreachable() {
-        let code = |silent| blob_error(BlobError::Missing { digest: Digest([1; 32]), silent }).0.code;
+        let code = |unreachable| blob_error(BlobError::Missing { digest: Digest([1; 32]), unreachable }).0.code;
         assert_eq!((code(0), code(1)), (Code::NotFound, Code::BlobStoreUnavailable));
     }
 

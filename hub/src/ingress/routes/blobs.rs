@@ -1,6 +1,5 @@
 //! Blob lookups and signed URLs.
 
-use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::storage::blobs::{Grant, Operation};
@@ -16,11 +15,10 @@ use forge_event::{Digest, EventIndex};
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let digests = blob::exists(&request.json_body(body).await?)?;
-    let hub = request.hub();
     request
         .respond(|world| {
             let lacks = |digest: &&Digest| {
-                world.projects.blobs.get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(hub, digest)
+                world.projects.blobs.get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(&request, digest)
             };
             Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
@@ -57,25 +55,25 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let expires = hub.clock().now().after(ttl);
     let (key, node) = (Some(request.key), hub.node());
     let grant = Grant { operation, project, bytes, range, key, job: None, expires, node };
-    let query = hub.sign_blob(&grant, &digest);
+    let query = request.rest.blobs.sign(&grant, &digest);
     let signed = SignedUrl {
         url: format!("{}/v1/blobs/{digest}?{query}", base(&request)),
         method: grant.method().into(),
         headers: Default::default(),
         expires_at: expires.to_string(),
-        exists: known.is_some() && !is_lost(hub, &digest),
+        exists: known.is_some() && !is_lost(&request, &digest),
     };
     Ok(fresh.mark(response::with_log_index(response::json(StatusCode::OK, &signed), EventIndex(index))))
 }
 
 /// Whether every copy of the blob is lost, in which case it can be uploaded again.
-fn is_lost(hub: &Hub, digest: &Digest) -> bool {
-    hub.blobs().is_ok_and(|folder| folder.is_lost(digest))
+fn is_lost(request: &ApiRequest, digest: &Digest) -> bool {
+    request.rest.blobs.dir().is_ok_and(|dir| dir.is_lost(digest))
 }
 
 /// Returns the base URL that the caller used to reach this node.
 fn base(request: &ApiRequest) -> String {
-    let scheme = if request.hub().serves_tls() { "https" } else { "http" };
+    let scheme = if request.rest.serves_tls { "https" } else { "http" };
     let named = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let advertised = || {
         let hub = request.hub();

@@ -1,9 +1,9 @@
 //! Cluster status, membership and leadership.
 
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
-use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::state::RestState;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -30,7 +30,10 @@ pub const LAG_MAX: u64 = 1000;
     responses((status = 200, body = Cluster)), security(("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let hub = request.hub();
-    let (own, seen) = (hub.node_info(), hub.member_statuses().filter(|_| hub.working_leader().is_some()));
+    let (own, seen) = (
+        request.rest.peers.node_info(),
+        request.rest.peers.member_statuses().filter(|_| hub.working_leader().is_some()),
+    );
     request.respond(|world| Ok(cluster(&request, world, &own, seen.as_deref()))).await
 }
 
@@ -38,7 +41,7 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
     let hub = request.hub();
     let status = hub.log().status();
     let leader = hub.working_leader();
-    let view = View { hub, own, seen, status: &status, leader };
+    let view = View { rest: &request.rest, own, seen, status: &status, leader };
     // A removed node stays listed while the cluster needs its vote, because it is not yet safe to stop.
     let votes = |id| status.members.iter().any(|m| m.node == id && m.voter);
     let listed = world.cluster.nodes.iter().filter(|(id, node)| !node.removed || votes(**id));
@@ -59,19 +62,19 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
         changing: status.changing,
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
-        damage: damage(hub, &status),
+        damage: damage(&request.rest, &status),
     }
 }
 
-fn damage(hub: &Hub, status: &Status) -> Option<Damage> {
+fn damage(rest: &RestState, status: &Status) -> Option<Damage> {
     let events: Vec<[u64; 2]> = status.damaged.iter().map(|(first, last)| [first.0, last.0]).collect();
-    let blobs = hub.blobs().map_or(0, |folder| folder.lost_count() as u64);
+    let blobs = rest.blobs.dir().map_or(0, |dir| dir.lost_count() as u64);
     (!events.is_empty() || blobs > 0).then_some(Damage { events, blobs })
 }
 
 /// What this node knows about the members.
 struct View<'v> {
-    hub: &'v Hub,
+    rest: &'v RestState,
     own: &'v NodeInfo,
     /// The leader's view of the members.
     seen: Option<&'v [MemberStatus]>,
@@ -91,7 +94,7 @@ impl View<'_> {
             Some(seen) if seen.in_reserve => MemberRole::Follower,
             _ => MemberRole::Learner,
         };
-        let peer = self.hub.peer_statuses().of(id).filter(|_| !here);
+        let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
         let state = match seen {
             _ if here => MemberState::Healthy,
             Some(seen) if seen.silent_ms > HEARD_MS_MAX => MemberState::Lost,
@@ -100,7 +103,7 @@ impl View<'_> {
             Some(_) => MemberState::Healthy,
             // Without a leader, fall back to whether this node can reach the member.
             None if peer.is_some() => MemberState::Healthy,
-            None if self.hub.peer_statuses().had_time_to_poll() => MemberState::Lost,
+            None if self.rest.peers.statuses().had_time_to_poll() => MemberState::Lost,
             None => MemberState::Unknown,
         };
         let info = if here { Some(self.own) } else { peer.as_ref().map(|seen| &seen.info) };
@@ -174,13 +177,13 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), ApiError
     }
     let others: Vec<NodeId> = voters.into_iter().filter(|voter| *voter != node).collect();
     if others.is_empty() {
-        let in_reserve = hub.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
+        let in_reserve = request.rest.peers.member_statuses().is_some_and(|seen| seen.iter().any(|m| m.in_reserve));
         let detail = format!("{node} is the only voter, and no other node is running and caught up");
         let rejected = Problem::new(Code::QuorumAtRisk, detail).with_fix("add another node first: `forge cluster add`");
         return if in_reserve { Ok(()) } else { Err(rejected.into()) };
     }
     let asked = others.iter().map(async |other| {
-        *other == hub.node() || request_node_info(hub.transport(), hub.clock(), *other).await.is_ok()
+        *other == hub.node() || request_node_info(request.rest.peers.transport(), hub.clock(), *other).await.is_ok()
     });
     let healthy = join_all(asked).await.into_iter().filter(|answers| *answers).count();
     let needed = others.len() / 2 + 1;
@@ -204,7 +207,7 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
         return Err(ApiError::from(Problem::not_found(format!("node {node}"))).at_field("node"));
     }
     if hub.leader() != Some(node) {
-        hub.transfer_leadership(node).await.map_err(|e| transfer_problem(node, e))?;
+        request.rest.peers.transfer_leadership(node).await.map_err(|e| transfer_problem(node, e))?;
         let mut role = hub.log().role();
         let leads = tokio::time::timeout_at(request.deadline, role.wait_for(|r| r.leader == Some(node))).await;
         if !matches!(leads, Ok(Ok(_))) {
@@ -223,7 +226,7 @@ fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
         TransferError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
         TransferError::NotAVoter => Problem::new(Code::InvalidTransition, format!("transfer: {node} is not a voter")),
         TransferError::Busy => Problem::new(Code::InvalidTransition, "a membership change is in progress; try again"),
-        TransferError::Refused { why } => Problem::new(Code::InvalidTransition, why),
+        TransferError::Refused { reason } => Problem::new(Code::InvalidTransition, reason),
         TransferError::Unknown => Problem::new(
             Code::OutcomeUnknown,
             "the leader did not respond to the transfer request; check the cluster status",

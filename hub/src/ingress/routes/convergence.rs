@@ -72,7 +72,7 @@ async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) 
 impl Folded {
     /// Reads the job's events up to `end`.
     async fn read(mut self, rest: &RestState, job: JobId, end: u64) -> Result<Folded, ApiError> {
-        let mut batches = rest.hub.history(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
+        let mut batches = rest.history.read(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
         while let Some(read) = batches.next().await {
             let batch = read.map_err(|e| history_problem(&e))?.batch;
             if batch.first().0 > end {

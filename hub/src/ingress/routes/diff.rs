@@ -37,9 +37,9 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         false => Some(request.project()?),
     };
     let view = request.view().await?.fixed();
-    let before = state_at(request.hub(), from).await?;
+    let before = state_at(&request.rest.past, from).await?;
     let after = match to {
-        Some(to) => state_at(request.hub(), to).await?,
+        Some(to) => state_at(&request.rest.past, to).await?,
         None => view.read(|world| std::sync::Arc::new(world.clone())),
     };
     if before.head.events > after.head.events {
@@ -63,7 +63,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let page = tokio::task::spawn_blocking(compare).await;
     let page = page.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     if page.next_page_token.is_some() {
-        request.hub().keep_state(after.clone());
+        request.rest.past.keep_state(after.clone());
     }
     let diff = Diff {
         from: LogPosition::of(&before),

@@ -60,7 +60,7 @@ pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResu
         // Reject a key with insufficient scope rather than silently omitting metrics.
         ApiRequest::from_request_parts(&mut parts, &rest).await?;
     }
-    let text = if has_key { rest.hub.metrics_text().await } else { rest.hub.open_metrics_text().await };
+    let text = if has_key { rest.metrics.render(&rest.hub).await } else { rest.metrics.render_public(&rest.hub).await };
     Ok(response::with_type(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text))
 }
 

@@ -61,7 +61,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
     if from > to {
         return Ok(data);
     }
-    let replay = Replay::new(request.hub(), EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
+    let replay = Replay::new(&request.rest, EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
             let entry: LogEntry = serde_json::from_str(&event.line()).expect("an exported line is a log entry");

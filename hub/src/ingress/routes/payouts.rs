@@ -86,5 +86,5 @@ async fn settle(
     // If the payout is already settled, the leader either rejects the event or recognises this request as a retry.
     let open = request.hub().read(|world| world.added.warranties.payouts.get(&payout).cloned()).unwrap_or_default();
     let committed = request.commit(body, event(payout, &open)).await?;
-    Ok(request.answered(StatusCode::OK, &committed, &SettledPayout { id: payout.to_string(), state }))
+    Ok(request.respond_committed(StatusCode::OK, &committed, &SettledPayout { id: payout.to_string(), state }))
 }

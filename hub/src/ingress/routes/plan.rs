@@ -77,17 +77,17 @@ async fn with_adapter<T: Send + 'static>(
     submission: &Submission,
     work: impl FnOnce(&dyn Adapter, &JobSubmitted, &View<'_>) -> Result<T, Vec<SpecFault>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (hub, fact) = (request.hub().clone(), submission.fact.clone());
+    let (rest, fact) = (request.rest.clone(), submission.fact.clone());
     let runtime = tokio::runtime::Handle::current();
     // The task outlives a client that disconnects, so it owns the permit.
     let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     let work = move || {
         let _permit = permit;
-        let adapter = hub.adapters().adapter(&fact.kind, fact.adapter_version);
+        let adapter = rest.hub.adapters().adapter(&fact.kind, fact.adapter_version);
         let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
-        work(adapter, &fact, &View { hub: &hub, runtime, job: None }).map_err(|faults| {
+        work(adapter, &fact, &View { store: &rest.blobs, runtime, job: None }).map_err(|faults| {
             // An unreachable object store is not the client's fault.
-            match faults.iter().find(|fault| fault.code == UNREADABLE && hub.bucket().is_some()) {
+            match faults.iter().find(|fault| fault.code == UNREADABLE && rest.blobs.bucket().is_some()) {
                 Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
                 None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
             }

@@ -59,7 +59,8 @@ impl Replay {
     ///
     /// # Errors
     /// If this node cannot read the events or cannot currently rebuild the state that precedes them.
-    pub async fn new(hub: &Hub, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
+    pub async fn new(rest: &RestState, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
+        let hub = &rest.hub;
         let mut batches = hub.log().read(from).peekable();
         let before = match Pin::new(&mut batches).peek().await {
             Some(Ok(first)) => first.batch.expected.events,
@@ -68,7 +69,7 @@ impl Replay {
         };
         let world = match before {
             0 => World::default(),
-            last => Arc::unwrap_or_clone(state_at(hub, Moment::Event(EventIndex(last))).await?),
+            last => Arc::unwrap_or_clone(state_at(&rest.past, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
@@ -110,7 +111,7 @@ impl Replay {
 pub async fn ndjson(rest: &RestState, from: EventIndex, to: EventIndex) -> Result<Body, ApiError> {
     let full = |_| Problem::new(Code::Overloaded, "the node has reached its limit of concurrent exports; try again");
     let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
-    let replay = Replay::new(&rest.hub, from, ReplayEnd::NotPast(to)).await?;
+    let replay = Replay::new(&rest, from, ReplayEnd::NotPast(to)).await?;
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
 }
 

@@ -174,7 +174,7 @@ impl EventFilter {
         // The ledger entries of these events require a replay.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
-            let replay = Replay::new(&rest.hub, first, ReplayEnd::Including(batch.last())).await?;
+            let replay = Replay::new(&rest, first, ReplayEnd::Including(batch.last())).await?;
             let each = |events: Vec<Exported>, _: &Head, _: &Head| {
                 for event in events {
                     if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
@@ -232,7 +232,7 @@ pub async fn page(
     if after >= end {
         return Ok((events, None));
     }
-    let mut batches = rest.hub.history(after, filter.search());
+    let mut batches = rest.history.read(after, filter.search());
     while let Some(batch) = batches.next().await {
         let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
         if batch.first() > end {
@@ -268,7 +268,7 @@ pub async fn page_back(
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
     let mut events = Vec::new();
     let mut length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
-    for range in rest.hub.event_ranges(after, filter.search()).rev() {
+    for range in rest.history.event_ranges(after, filter.search()).rev() {
         let (before, mut upto) = (EventIndex(range.start() - 1), upto.min(EventIndex(*range.end())));
         while upto > before && events.len() <= limit {
             let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
@@ -332,7 +332,7 @@ impl EventStream {
         let rest = &request.rest;
         let project = request.key_project;
         let permits = [rest.concurrency.acquire_in_project(project)?, rest.concurrency.acquire_at_node()?];
-        rest.hub.metrics().sse_clients.inc();
+        rest.metrics.sse_clients.inc();
         let mut stream = EventStream {
             // Subscribe before reading history. Batches committed in between arrive twice, and the cursor drops the duplicate.
             live: rest.hub.subscribe(),
@@ -362,7 +362,7 @@ impl EventStream {
         if revoked {
             self.bye();
         } else if self.cursor < end {
-            let batches = self.rest.hub.history(self.cursor, self.filter.search());
+            let batches = self.rest.history.read(self.cursor, self.filter.search());
             self.history = Some((batches, end));
         } else if self.until_terminal && self.job_has_ended() {
             self.end();
@@ -462,7 +462,7 @@ impl EventStream {
 
 impl Drop for EventStream {
     fn drop(&mut self) {
-        self.rest.hub.metrics().sse_clients.dec();
+        self.rest.metrics.sse_clients.dec();
     }
 }
 

@@ -1,4 +1,4 @@
-//! The log of an exported file. Nothing can be appended.
+//! A read-only [`Log`] backed by an export file.
 
 use bytes::Bytes;
 use forge_event::archive::{ArchiveError, Reader};
@@ -15,10 +15,10 @@ use tokio::sync::watch;
 
 pub struct ExportedLog {
     file: Bytes,
-    /// The last event of each turn, and where its frame starts in the file.
+    /// For each batch, the index of its last event and the offset of its frame in the file.
     batches: Arc<[(u64, usize)]>,
     role: watch::Sender<Role>,
-    /// Number of turns.
+    /// The number of batches.
     applied: watch::Sender<u64>,
     segments: watch::Sender<u64>,
     degraded: watch::Sender<bool>,
@@ -26,7 +26,7 @@ pub struct ExportedLog {
 
 impl ExportedLog {
     /// # Errors
-    /// If the file is damaged.
+    /// Fails if the file is corrupt.
     pub fn open(file: Bytes) -> Result<ExportedLog, ArchiveError> {
         let mut reader = Reader::new(&file)?;
         let mut batches = Vec::new();
@@ -46,7 +46,7 @@ impl ExportedLog {
     }
 }
 
-fn refused() -> BoxFuture<'static, Result<(), MembershipError>> {
+fn rejected() -> BoxFuture<'static, Result<(), MembershipError>> {
     ready(Err(MembershipError::Stopped)).boxed()
 }
 
@@ -68,23 +68,23 @@ impl Log for ExportedLog {
     }
 
     fn bootstrap(&self, _address: String) -> BoxFuture<'static, Result<(), MembershipError>> {
-        refused()
+        rejected()
     }
 
     fn add_learner(&self, _node: NodeId, _address: String) -> BoxFuture<'static, Result<(), MembershipError>> {
-        refused()
+        rejected()
     }
 
     fn set_voters(&self, _voters: BTreeSet<NodeId>) -> BoxFuture<'static, Result<(), MembershipError>> {
-        refused()
+        rejected()
     }
 
     fn remove(&self, _node: NodeId) -> BoxFuture<'static, Result<(), MembershipError>> {
-        refused()
+        rejected()
     }
 
     fn transfer(&self, _node: NodeId) -> BoxFuture<'static, Result<(), MembershipError>> {
-        refused()
+        rejected()
     }
 
     fn status(&self) -> Status {
@@ -132,7 +132,7 @@ impl Log for ExportedLog {
             let start = batches[at].1;
             let decoded = decode_with_spans(&file[start..]);
             let (batch, spans, length) =
-                decoded.map_err(|_| ReadError::Corrupt { what: format!("turn {}", at + 1) })?;
+                decoded.map_err(|_| ReadError::Corrupt { what: format!("batch {}", at + 1) })?;
             let frame = file.slice(start..start + length);
             let head = batch.expected.after(&frame, batch.len());
             Ok(ReadBatch { batch, frame, spans, head })

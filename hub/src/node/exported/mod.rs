@@ -1,100 +1,82 @@
-//! An exported log as a hub that never changes: the same REST API and the same pages, without a cluster.
+//! Serves an exported log through the regular REST API and dashboard, read-only and without a cluster.
 
 mod log;
 
+use super::init::NoPeers;
 use crate::clock::Clock;
-use crate::cluster::peers::{self, PeerStatuses};
-use crate::handle::{Hub, Inner, NodeResources, UNKNOWN_KEYS_PER_SECOND};
-use crate::ingress::{self, RestLimits, ServeError};
-use crate::node::config::Limits;
-use crate::node::core::Offload;
-use crate::storage::committed::CommittedWorld;
+use crate::cluster::peers::{self, Peers};
+use crate::handle::Hub;
+use crate::handle::committed::CommittedWorld;
+use crate::ingress::{self, LimitsConfig, RestLimits, ServeError, Services};
+use crate::storage::blobs::BlobStore;
+use crate::storage::history::History;
 use crate::storage::past::PastStates;
-use crate::telemetry::activity::Activity;
-use crate::telemetry::metrics::Metrics;
 use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_dashboard::LoginLinks;
 use forge_event::*;
 use forge_log::Log;
-use forge_network::{Identity, Link, LinkKind, Transport};
+use forge_network::{Identity, Transport};
 use forge_projections::World;
 use forge_projections::projects::Key;
-use futures::FutureExt;
-use futures::future::{BoxFuture, ready};
-use governor::{Quota, RateLimiter};
 use log::ExportedLog;
-use std::io;
 use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// What whoever serves the file may see: everything.
+/// Whoever has the file may see everything in it.
 const SCOPES: [Scope; 6] =
     [Scope::JobsRead, Scope::Blobs, Scope::LedgerRead, Scope::AuditRead, Scope::AgentsAdmin, Scope::ClusterAdmin];
 
-/// Files and connections that the process may open.
+/// Assumed file descriptor limit.
 const DESCRIPTORS: u64 = 1024;
 
-/// There are no other nodes.
-struct Alone;
-
-impl Transport for Alone {
-    fn open(&self, _to: NodeId, _kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
-        ready(Err(io::ErrorKind::NotConnected.into())).boxed()
-    }
-}
-
-/// A hub that shows an exported log, and an API key for it. `world` is the state after the last turn of `file`, which was verified.
+/// Opens an export and returns the services that expose it, along with an API key. `world` must be the state obtained
+/// by verifying `file`.
 ///
 /// # Errors
-/// If the file cannot be read.
-pub fn open(file: Bytes, mut world: World) -> Result<(Hub, String), forge_event::archive::ArchiveError> {
+/// Fails if the file is corrupt.
+pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_event::archive::ArchiveError> {
     let log: Arc<dyn Log> = Arc::new(ExportedLog::open(file)?);
-    // Now is the end of the log.
+    // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let (label, secret) = ("export", clock.random());
-    // No event has this index, so the key replaces none.
+    // No event has this index, so the id cannot collide with a real key.
     let id = KeyId(u64::MAX >> 8);
     let scopes = SCOPES.to_vec();
     let digest = key::digest(&secret);
     let own = Key { label: label.into(), scopes, project: None, expires_at: None, digest, revoked: None };
     world.projects.keys.insert(id, own);
-    let transport: Arc<dyn Transport> = Arc::new(Alone);
+    let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
-    let hub = Hub::new(Inner {
-        node: log.status().node,
-        identity: Arc::new(Identity::generate()),
-        log,
-        committed: Arc::new(CommittedWorld::of(world)),
-        clock,
-        metrics: Arc::new(Metrics::default()),
-        adapters: &Registry,
-        requests: mpsc::channel(1).0,
-        forwarder,
-        transport,
-        peer_statuses: PeerStatuses::default(),
-        resources: NodeResources { is_export: true, ..NodeResources::default() },
-        offload: Offload::Threads,
-        unknown_keys: RateLimiter::direct(Quota::per_second(UNKNOWN_KEYS_PER_SECOND)),
+    let committed = Arc::new(CommittedWorld::of(world));
+    let hub = Hub::new(log.status().node, log, committed, clock, &Registry, mpsc::channel(1).0, forwarder);
+    let services = Services {
+        peers: Peers::new(hub.clone(), transport.clone(), None),
+        blobs: BlobStore::new(hub.clone(), Arc::new(Identity::generate()), transport, None, None),
+        history: History::new(hub.clone(), None),
+        past: PastStates::new(hub.clone()),
+        hub,
+        metrics: Arc::default(),
+        activity: Arc::default(),
         login_links: LoginLinks::default(),
-        activity: Activity::default(),
-        past: PastStates::default(),
-    });
-    Ok((hub, key::compose(label, id, &secret)))
+        serves_tls: false,
+        is_export: true,
+    };
+    Ok((services, key::compose(label, id, &secret)))
 }
 
 /// Serves REST and the dashboard until `end` resolves.
 ///
 /// # Errors
-/// As [`ingress::serve`].
-pub async fn serve(hub: Hub, listener: TcpListener, end: impl Future<Output = ()>) -> Result<(), ServeError> {
+/// See [`ingress::serve`].
+pub async fn serve(services: Services, listener: TcpListener, end: impl Future<Output = ()>) -> Result<(), ServeError> {
     let stop = CancellationToken::new();
-    let limits = RestLimits::of(&Limits::default(), DESCRIPTORS);
-    let mut serving = pin!(ingress::serve(hub, listener, None, limits, stop.clone()));
+    let limits = RestLimits::of(&LimitsConfig::default(), DESCRIPTORS);
+    let mut serving = pin!(ingress::serve(services, listener, None, limits, stop.clone()));
     tokio::select! { biased;
         served = &mut serving => return served,
         () = end => stop.cancel(),

@@ -1,7 +1,7 @@
-//! Regular work for blobs in an object store: keeps the local cache small, and uploads blobs that only this node has. The
-//! store is responsible for copies and repairs.
+//! Periodic maintenance when blobs live in an object store: evicts from the local cache, uploads local-only blobs and
+//! collects garbage. The store itself handles replication and repair.
 
-use super::Folder;
+use super::BlobDir;
 use super::bucket::{Bucket, StoreError};
 use super::scrub::{Round, UNRECORDED_AGE_MIN};
 use crate::handle::Hub;
@@ -12,26 +12,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::info;
 
-/// Cache files younger than this may be in use.
+/// Cached files younger than this may be in use and are never evicted.
 const IN_USE: Duration = Duration::from_secs(60);
 
-/// One round. With `whole`, the object store is checked too.
+/// Runs one maintenance pass. The object store itself is only scanned if `full` is set.
 ///
 /// # Errors
 /// [`StoreError`].
 pub(super) async fn round(
     hub: &Hub,
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     bucket: &Bucket,
-    whole: bool,
+    full: bool,
     done: &mut Round,
 ) -> Result<(), StoreError> {
-    trim_cache(folder, bucket, hub.clock().now()).await?;
-    if !whole {
+    trim_cache(dir, bucket, hub.clock().now()).await?;
+    if !full {
         return Ok(());
     }
-    upload_local_blobs(hub, folder, bucket).await?;
-    // One node is enough for the garbage collection.
+    upload_local_blobs(hub, dir, bucket).await?;
+    // Garbage collection only needs to run on one node.
     if hub.is_leader() {
         let hub = hub.clone();
         done.removed +=
@@ -40,15 +40,15 @@ pub(super) async fn round(
     Ok(())
 }
 
-/// Whether an event names a blob. Also true if that is unknown.
+/// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
     let known = move |hub: &Hub| hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
     async move { known(&hub) || hub.barrier().await.is_err() || known(&hub) }.boxed()
 }
 
-/// Deletes the oldest files until the cache is small enough. Files that the store does not have are kept.
-async fn trim_cache(folder: &Arc<Folder>, bucket: &Bucket, now: Timestamp) -> Result<(), StoreError> {
-    let listing = folder.clone();
+/// Evicts the oldest files until the cache is within its limit. Files missing from the store are kept.
+async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Result<(), StoreError> {
+    let listing = dir.clone();
     let list = move || -> std::io::Result<_> {
         let mut files = Vec::new();
         for (digest, age) in listing.list(now)? {
@@ -64,22 +64,22 @@ async fn trim_cache(folder: &Arc<Folder>, bucket: &Bucket, now: Timestamp) -> Re
             break;
         }
         if bucket.has(&digest).await? {
-            folder.remove(&digest)?;
+            dir.remove(&digest)?;
             total -= bytes;
         }
     }
     Ok(())
 }
 
-/// Uploads blobs from before the object store was configured.
-async fn upload_local_blobs(hub: &Hub, folder: &Arc<Folder>, bucket: &Bucket) -> Result<(), StoreError> {
-    let (listing, now) = (folder.clone(), hub.clock().now());
+/// Uploads blobs that were stored before the object store was configured.
+async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> Result<(), StoreError> {
+    let (listing, now) = (dir.clone(), hub.clock().now());
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
         let named = hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
         if named && !bucket.has(&digest).await? {
-            bucket.put(folder, digest).await?;
-            info!(%digest, "a blob moved from this node to the object store");
+            bucket.put(dir, digest).await?;
+            info!(%digest, "migrated local blob to the object store");
         }
     }
     Ok(())

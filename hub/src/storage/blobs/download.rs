@@ -1,69 +1,68 @@
-//! Reads blobs for a client, from the local file or the object store.
+//! Streams blobs to clients from the local disk or the object store.
 
 use super::bucket::{Parts, StoreError};
-use super::{BlobError, Folder, transfer};
-use crate::handle::Hub;
+use super::{BlobDir, BlobError, BlobStore, transfer};
 use forge_event::Digest;
 use futures::StreamExt;
 use std::io;
 use std::sync::Arc;
 
-/// Bytes read from disk at once.
+/// Size of each disk read.
 const CHUNK_BYTES: u64 = 256 * 1024;
 
-impl Hub {
-    /// Reads a blob of this length, or a range of it. A whole blob is hashed; if the digest is wrong, the stream fails
-    /// before its end.
+impl BlobStore {
+    /// Streams a blob of size `bytes`, or a range of it. A full read is verified: on a checksum mismatch, the stream
+    /// fails before its last chunk.
     ///
     /// # Errors
-    /// [`BlobError`], before anything is read.
-    pub async fn read_blob(&self, digest: Digest, range: Option<(u64, u64)>, bytes: u64) -> Result<Parts, BlobError> {
-        let folder = self.blobs()?.clone();
-        if folder.bytes(&digest)?.is_none()
+    /// [`BlobError`] if the blob cannot be opened.
+    pub async fn read(&self, digest: Digest, range: Option<(u64, u64)>, bytes: u64) -> Result<Parts, BlobError> {
+        let dir = self.dir()?.clone();
+        if dir.bytes(&digest)?.is_none()
             && let Some(bucket) = self.bucket()
         {
             match bucket.read(digest, range, bytes).await {
-                // The blob may be older than the use of the object store.
+                // The blob may predate the switch to an object store.
                 Err(StoreError::Missing) => {}
                 read => return Ok(read?),
             }
         }
-        self.fetch_blob(digest).await?;
-        Ok(of_file(folder, digest, range, bytes))
+        self.fetch(digest).await?;
+        Ok(stream_file(dir, digest, range, bytes))
     }
 
-    /// Checks that a blob can be read from here.
+    /// Checks that this node can serve a blob, fetching it from a peer if necessary.
     ///
     /// # Errors
     /// [`BlobError`].
-    pub async fn check_blob_readable(&self, digest: Digest) -> Result<(), BlobError> {
-        if self.blobs()?.bytes(&digest)?.is_some() {
+    pub async fn check_readable(&self, digest: Digest) -> Result<(), BlobError> {
+        if self.dir()?.bytes(&digest)?.is_some() {
             return Ok(());
         }
         match self.bucket() {
             Some(bucket) if bucket.has(&digest).await? => Ok(()),
-            _ => self.fetch_blob(digest).await.map(drop),
+            _ => self.fetch(digest).await.map(drop),
         }
     }
 }
 
-fn of_file(folder: Arc<Folder>, digest: Digest, range: Option<(u64, u64)>, bytes: u64) -> Parts {
+fn stream_file(dir: Arc<BlobDir>, digest: Digest, range: Option<(u64, u64)>, bytes: u64) -> Parts {
     let (at, end) = range.map_or((0, bytes), |(first, last)| (first, last + 1));
     let hasher = range.is_none().then(blake3::Hasher::new);
     let steps = futures::stream::try_unfold((at, hasher), move |(at, hasher)| {
-        let folder = folder.clone();
+        let dir = dir.clone();
         async move {
             if at >= end {
                 return Ok(None);
             }
             let count = (end - at).min(CHUNK_BYTES);
-            let (chunk, hasher) = transfer::read(&folder, digest, at, count as usize, hasher).await?;
+            let (chunk, hasher) = transfer::read(&dir, digest, at, count as usize, hasher).await?;
             let is_last = at + count == end;
             if is_last && hasher.as_ref().is_some_and(|hasher| hasher.finalize().as_bytes() != &digest.0) {
-                tracing::error!(%digest, "a blob is damaged; it was quarantined and will be fetched from another node");
-                let moved = tokio::task::spawn_blocking(move || folder.quarantine(&digest));
+                tracing::error!(%digest, "blob is corrupt; quarantining it and refetching from another node");
+                let moved = tokio::task::spawn_blocking(move || dir.quarantine(&digest));
                 moved.await.map_err(io::Error::other)??;
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "damaged on disk"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "blob is corrupt on disk"));
             }
             Ok(Some((chunk, (at + count, hasher))))
         }

@@ -1,18 +1,18 @@
-//! Garbage collection in the shared object store: deletes blobs that no event names.
+//! Garbage collection in the shared object store: deletes blobs that the log does not reference.
 //!
-//! Uploads and deletions happen on different nodes, and S3 has no locks. These rules keep a blob that is uploaded at
-//! the moment of its deletion:
+//! Uploads and deletions run on different nodes, and S3 has no locks. The following protocol protects a blob that is
+//! uploaded while it is being collected:
 //!
-//! * A blob is always uploaded before it is recorded, even if it exists. So its date is recent.
-//! * Only old, unrecorded blobs are deleted. The collector first writes a *mark*, then checks the blob's date and the
-//!   state again.
-//! * After an upload, the uploader looks for a mark. Without one, the collector has not checked yet and will see the
-//!   recent date. With one, the deletion may be in progress; it is limited in time, so the uploader waits and uploads
-//!   again. Marks are kept longer than any upload takes.
+//! * A blob is always uploaded before it is recorded, even if it already exists, which refreshes its timestamp.
+//! * Only old, unrecorded blobs are deleted. The collector first writes a *mark*, then rechecks the blob's timestamp
+//!   and the state.
+//! * After uploading, the uploader looks for a mark. If there is none, the collector has yet to recheck and will see
+//!   the fresh timestamp. If there is one, a deletion may be in progress. Deletions are time-limited, so the uploader
+//!   waits that long and uploads again. Marks outlive any upload.
 //!
-//! Ages are differences between the store's own times, so wrong clocks of the nodes do not matter.
+//! Ages are computed from the store's own timestamps, so clock skew between nodes does not matter.
 
-use super::bucket::{Bucket, REQUEST_WAIT, StoreError, within};
+use super::bucket::{Bucket, REQUEST_TIMEOUT, StoreError, within};
 use forge_event::Digest;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -21,17 +21,17 @@ use object_store::{ObjectMeta, ObjectStoreExt};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Time from a mark to the end of the deletion, and the time that uploaders allow for it.
-const REMOVING: Duration = Duration::from_secs(5);
-const REMOVING_MAX: Duration = Duration::from_secs(15);
-/// Resolution of the store's times: S3 gives whole seconds.
-const GRAIN: Duration = Duration::from_secs(1);
-/// Marks are kept for this long, which is more than an upload takes from its last byte to its look for a mark.
+/// Time limit from writing a mark to finishing the deletion, and the longer time that uploaders allow for it.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
+const DELETE_GRACE: Duration = Duration::from_secs(15);
+/// Resolution of the store's timestamps. S3 reports whole seconds.
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(1);
+/// How long marks are kept. Longer than the gap between an upload's last byte and its check for a mark.
 const MARK_AGE_MIN: Duration = Duration::from_secs(900);
-/// Blobs deleted in one round.
+/// Maximum number of blobs deleted per pass.
 const REMOVED_MAX: u64 = 10_000;
 
-/// Whether an event names a blob; also `true` if this cannot be found out now.
+/// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 pub(super) type IsRecorded<'a> = dyn Fn(Digest) -> BoxFuture<'a, bool> + Send + Sync + 'a;
 
 impl Bucket {
@@ -39,18 +39,18 @@ impl Bucket {
         self.root.clone().join("doomed").join(digest.hex())
     }
 
-    /// After an upload: how long to wait before uploading again, because the blob may be being deleted. `None` if it is
-    /// safe.
-    pub(super) async fn put_again_after(&self, digest: &Digest) -> Result<Option<Duration>, StoreError> {
+    /// Checks a finished upload for a race with the collector. Returns how long to wait before uploading again, or
+    /// `None` if the blob is safe.
+    pub(super) async fn reupload_delay(&self, digest: &Digest) -> Result<Option<Duration>, StoreError> {
         let Some(mark) = self.meta(&self.mark(digest)).await? else { return Ok(None) };
         let Some(blob) = self.meta(&self.key(digest)).await? else { return Ok(Some(Duration::ZERO)) };
         let later = (blob.last_modified - mark.last_modified).to_std().unwrap_or_default();
-        let early = REMOVING_MAX.saturating_sub(later);
-        // The margin covers the rounding of the store's times.
-        Ok((!early.is_zero()).then_some(early + GRAIN))
+        let early = DELETE_GRACE.saturating_sub(later);
+        // The margin covers timestamp rounding.
+        Ok((!early.is_zero()).then_some(early + TIMESTAMP_RESOLUTION))
     }
 
-    /// Deletes unrecorded blobs older than `age_min`; gives their number.
+    /// Deletes unrecorded blobs older than `age_min` and returns how many were deleted.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -60,12 +60,12 @@ impl Bucket {
         is_recorded: &IsRecorded<'_>,
     ) -> Result<u64, StoreError> {
         let clock = self.root.clone().join("clock");
-        within(REQUEST_WAIT, self.store.put(&clock, "forge".into())).await?;
+        within(REQUEST_TIMEOUT, self.store.put(&clock, "forge".into())).await?;
         let now = self.meta(&clock).await?.ok_or(StoreError::Missing)?;
         self.remove_old_marks(&now).await?;
         let mut listing = self.store.list(Some(&self.root.clone().join("blob")));
         let mut removed = 0;
-        while let Some(meta) = within(REQUEST_WAIT, async { listing.next().await.transpose() }).await? {
+        while let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await? {
             let digest = meta.location.filename().and_then(forge_event::digest::unhex::<32>).map(Digest);
             let Some(digest) = digest.filter(|_| is_older(&meta, &now, age_min)) else { continue };
             if !is_recorded(digest).await && self.remove(&digest, &now, age_min, is_recorded).await? {
@@ -85,28 +85,28 @@ impl Bucket {
         age_min: Duration,
         is_recorded: &IsRecorded<'_>,
     ) -> Result<bool, StoreError> {
-        let (began, key) = (Instant::now(), self.key(digest));
+        let (started, key) = (Instant::now(), self.key(digest));
         let work = async {
             self.store.put(&self.mark(digest), "forge".into()).await?;
             let Some(meta) = self.meta(&key).await? else { return Ok(false) };
             if !is_older(&meta, now, age_min) || is_recorded(*digest).await {
                 return Ok(false);
             }
-            // A process that was suspended in between must not delete any more.
-            if began.elapsed() >= REMOVING {
+            // If the process was suspended past the time limit, it is no longer safe to delete.
+            if started.elapsed() >= DELETE_TIMEOUT {
                 return Ok(false);
             }
             self.store.delete(&key).await?;
             Ok(true)
         };
-        timeout(REMOVING, work).await.unwrap_or(Err(StoreError::Late))
+        timeout(DELETE_TIMEOUT, work).await.unwrap_or(Err(StoreError::Timeout))
     }
 
     async fn remove_old_marks(&self, now: &ObjectMeta) -> Result<(), StoreError> {
         let mut listing = self.store.list(Some(&self.root.clone().join("doomed")));
-        while let Some(meta) = within(REQUEST_WAIT, async { listing.next().await.transpose() }).await? {
+        while let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await? {
             if is_older(&meta, now, MARK_AGE_MIN) {
-                within(REQUEST_WAIT, self.store.delete(&meta.location)).await?;
+                within(REQUEST_TIMEOUT, self.store.delete(&meta.location)).await?;
             }
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Bucket {
 }
 
 fn is_older(meta: &ObjectMeta, now: &ObjectMeta, age: Duration) -> bool {
-    (now.last_modified - meta.last_modified).to_std().is_ok_and(|passed| passed >= age)
+    (now.last_modified - meta.last_modified).to_std().is_ok_and(|elapsed| elapsed >= age)
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
     use std::sync::Mutex;
 
     async fn put(bucket: &Bucket, digest: &Digest) {
-        bucket.store.put(&bucket.key(digest), "x".into()).await.expect("it is put");
+        bucket.store.put(&bucket.key(digest), "x".into()).await.expect("upload");
     }
 
     #[tokio::test]
@@ -134,41 +134,41 @@ mod tests {
         put(&bucket, &lost).await;
         let is_recorded = |digest| -> BoxFuture<'_, bool> { Box::pin(async move { digest == kept }) };
         let hour = Duration::from_secs(3600);
-        assert_eq!(bucket.remove_unrecorded(hour, &is_recorded).await.expect("it answers"), 0);
-        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("it answers"), 1);
-        assert!(bucket.has(&kept).await.expect("it answers"));
-        assert!(!bucket.has(&lost).await.expect("it answers"));
-        assert_eq!(bucket.put_again_after(&kept).await.expect("it answers"), None);
+        assert_eq!(bucket.remove_unrecorded(hour, &is_recorded).await.expect("store request"), 0);
+        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("store request"), 1);
+        assert!(bucket.has(&kept).await.expect("store request"));
+        assert!(!bucket.has(&lost).await.expect("store request"));
+        assert_eq!(bucket.reupload_delay(&kept).await.expect("store request"), None);
     }
 
     #[tokio::test]
-    async fn a_blob_that_is_recorded_during_the_check_stays() {
+    async fn blob_recorded_during_collection_is_kept() {
         let bucket = Bucket::in_memory();
         let digest = Digest([1; 32]);
         put(&bucket, &digest).await;
-        let asked = Mutex::new(0);
-        // The second check, after the mark was written, finds the event.
+        let calls = Mutex::new(0);
+        // The recheck after writing the mark finds the event.
         let is_recorded = |_| -> BoxFuture<'_, bool> {
-            let mut asked = asked.lock().expect("nobody panics");
-            *asked += 1;
-            let second = *asked == 2;
+            let mut calls = calls.lock().expect("lock");
+            *calls += 1;
+            let second = *calls == 2;
             Box::pin(async move { second })
         };
-        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("it answers"), 0);
-        assert!(bucket.has(&digest).await.expect("it answers"));
+        assert_eq!(bucket.remove_unrecorded(Duration::ZERO, &is_recorded).await.expect("store request"), 0);
+        assert!(bucket.has(&digest).await.expect("store request"));
     }
 
     #[tokio::test]
-    async fn a_blob_that_may_be_deleted_is_uploaded_again() {
+    async fn marked_blob_is_uploaded_again() {
         let bucket = Bucket::in_memory();
         let digest = Digest([1; 32]);
         put(&bucket, &digest).await;
         let removed = bucket.remove_unrecorded(Duration::ZERO, &|_| Box::pin(async { false })).await;
-        assert_eq!(removed.expect("it answers"), 1);
-        // If the blob is gone, upload it again at once. If it exists, it may be deleted soon: wait first.
-        assert_eq!(bucket.put_again_after(&digest).await.expect("it answers"), Some(Duration::ZERO));
+        assert_eq!(removed.expect("store request"), 1);
+        // A deleted blob is re-uploaded immediately. One that still exists may be about to be deleted, so wait first.
+        assert_eq!(bucket.reupload_delay(&digest).await.expect("store request"), Some(Duration::ZERO));
         put(&bucket, &digest).await;
-        let wait = bucket.put_again_after(&digest).await.expect("it answers").expect("it may be removed just now");
-        assert!(wait > REMOVING && wait <= REMOVING_MAX + GRAIN, "{wait:?}");
+        let wait = bucket.reupload_delay(&digest).await.expect("store request").expect("a deletion may be in progress");
+        assert!(wait > DELETE_TIMEOUT && wait <= DELETE_GRACE + TIMESTAMP_RESOLUTION, "{wait:?}");
     }
 }

@@ -1,15 +1,15 @@
-//! Blobs: large inputs and outputs, named by their BLAKE3 digest and stored beside the log.
+//! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
 //!
-//! Bytes are hashed on arrival (`folder.rs`) and copied to a majority of the voters (`peers.rs`); only then does the
-//! event `blob.recorded` name them. A node without a file fetches it from others. `scrub.rs` repairs damaged files and
-//! deletes unrecorded ones.
+//! A blob is hashed on arrival (`dir.rs`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
+//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files and deletes
+//! unrecorded ones.
 //!
-//! With an object store (`bucket.rs`), the store replaces the majority, and the local files are a cache.
+//! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
 mod bucket;
 mod bucket_upkeep;
+mod dir;
 mod download;
-mod folder;
 mod garbage;
 mod peers;
 mod scrub;
@@ -18,8 +18,8 @@ mod url;
 mod verify_files;
 mod view;
 
-pub use bucket::{Bucket, StoreError};
-pub use folder::{Folder, UploadError};
+pub use bucket::{Bucket, BucketConfig, StoreError};
+pub use dir::{BlobDir, UploadError};
 pub use peers::serve;
 pub use scrub::run as scrub;
 pub use transfer::{receive, receive_unnamed};
@@ -28,145 +28,166 @@ pub use view::{UNREADABLE, View};
 
 use crate::handle::Hub;
 use forge_event::*;
-use forge_network::verify;
+use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The folder in a node's data folder.
-pub const FOLDER: &str = "blobs";
+/// Name of the blob directory within the data directory.
+pub const DIR: &str = "blobs";
 pub const BLOB_BYTES_MAX: u64 = 64 << 30;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
-    #[error("this node keeps no blobs")]
-    NoFolder,
-    #[error("no node that answers has blob {digest}, and {silent} nodes do not answer")]
-    Missing { digest: Digest, silent: usize },
-    #[error("the blob could not be copied to a majority of the nodes in time")]
+    #[error("this node has no blob storage")]
+    NoStorage,
+    #[error("blob {digest} was not found on any reachable node ({unreachable} unreachable)")]
+    Missing { digest: Digest, unreachable: usize },
+    #[error("failed to replicate the blob to a quorum of nodes")]
     NoMajority,
-    #[error("the disk of this node")]
+    #[error("local disk I/O failed")]
     Io(#[from] io::Error),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("recording the blob: {0:?}")]
+    #[error("failed to record the blob: {0:?}")]
     Record(CommandError),
 }
 
 impl BlobError {
-    /// Whether the error may go away by itself, for example when a node has restarted or a new leader is elected.
-    pub fn may_pass(&self) -> bool {
+    /// Returns whether retrying may succeed, for example after a node restarts or a new leader is elected.
+    pub fn is_transient(&self) -> bool {
         match self {
-            BlobError::Missing { silent, .. } => *silent > 0,
+            BlobError::Missing { unreachable, .. } => *unreachable > 0,
             BlobError::NoMajority => true,
-            BlobError::Store(error) => error.may_pass(),
+            BlobError::Store(error) => error.is_transient(),
             BlobError::Record(error) => !matches!(error, CommandError::Rejected(_) | CommandError::Internal),
-            BlobError::NoFolder | BlobError::Io(_) => false,
+            BlobError::NoStorage | BlobError::Io(_) => false,
         }
     }
 }
 
-impl Hub {
-    /// The local blobs.
-    ///
-    /// # Errors
-    /// [`BlobError::NoFolder`] on a node without a disk.
-    pub fn blobs(&self) -> Result<&Arc<Folder>, BlobError> {
-        self.blob_folder().ok_or(BlobError::NoFolder)
+/// A node's access to the cluster's blobs, wherever they are stored. Cheap to clone.
+#[derive(Clone)]
+pub struct BlobStore {
+    hub: Hub,
+    /// Signs URLs.
+    identity: Arc<Identity>,
+    transport: Arc<dyn Transport>,
+    dir: Option<Arc<BlobDir>>,
+    bucket: Option<Bucket>,
+}
+
+impl BlobStore {
+    /// `dir` is `None` for simulated nodes and exported logs. `bucket` is `None` if blobs are replicated across the nodes.
+    pub fn new(
+        hub: Hub,
+        identity: Arc<Identity>,
+        transport: Arc<dyn Transport>,
+        dir: Option<BlobDir>,
+        bucket: Option<Bucket>,
+    ) -> BlobStore {
+        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket }
     }
 
-    /// The cluster's object store; `None` if the nodes keep the blobs.
+    /// Returns the local blob directory.
+    ///
+    /// # Errors
+    /// [`BlobError::NoStorage`] on a node without a disk.
+    pub fn dir(&self) -> Result<&Arc<BlobDir>, BlobError> {
+        self.dir.as_ref().ok_or(BlobError::NoStorage)
+    }
+
+    /// Returns the cluster's object store, if one is configured.
     pub fn bucket(&self) -> Option<Bucket> {
-        Some(self.blob_bucket()?.within(&self.cluster()))
+        Some(self.bucket.as_ref()?.within(&self.hub.cluster()))
     }
 
-    /// Fetches a blob to this node if it is not here; gives its length in bytes.
+    /// Ensures that a blob is stored locally and returns its size.
     ///
     /// # Errors
-    /// [`BlobError::Missing`] if nobody has it.
-    pub async fn fetch_blob(&self, digest: Digest) -> Result<u64, BlobError> {
-        let folder = self.blobs()?.clone();
-        if let Some(bytes) = folder.bytes(&digest)? {
+    /// [`BlobError::Missing`] if no reachable node has it.
+    pub async fn fetch(&self, digest: Digest) -> Result<u64, BlobError> {
+        let dir = self.dir()?.clone();
+        if let Some(bytes) = dir.bytes(&digest)? {
             return Ok(bytes);
         }
         if let Some(bucket) = self.bucket() {
-            match bucket.fetch(&folder, digest).await {
-                // The blob may be older than the use of the object store.
+            match bucket.fetch(&dir, digest).await {
+                // The blob may predate the switch to an object store.
                 Err(StoreError::Missing) => {}
                 fetched => return Ok(fetched?),
             }
         }
         let fetched = peers::fetch(self, digest).await;
         if matches!(fetched, Err(BlobError::Missing { .. })) {
-            self.note_lost_blob(&folder, digest);
+            self.mark_lost(&dir, digest);
         }
         fetched
     }
 
-    /// Marks a recorded blob that must be uploaded again. With an object store this is not needed: the store is asked
-    /// each time.
-    fn note_lost_blob(&self, folder: &Folder, digest: Digest) {
-        let is_named = self.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
-        if is_named && self.bucket().is_none() && folder.mark_lost(digest) {
-            tracing::error!(%digest, "no node that answers has a whole copy of this blob: `forge blob put` takes it again");
+    /// Marks a recorded blob as lost. Unnecessary with an object store, which is queried every time.
+    fn mark_lost(&self, dir: &BlobDir, digest: Digest) {
+        let is_recorded = self.hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
+        if is_recorded && self.bucket().is_none() && dir.mark_lost(digest) {
+            tracing::error!(%digest, "no reachable node has an intact copy of this blob; upload it again with `forge blob put`");
         }
     }
 
-    /// Copies a local blob to the object store or to a majority of the voters, then records it.
+    /// Replicates a local blob to the object store or a quorum of voters, then records it in the log.
     ///
     /// # Errors
-    /// [`BlobError`]; the local file stays, so repeating is cheap.
-    pub async fn record_blob(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
+    /// [`BlobError`]. The local file is kept, so retrying is cheap.
+    pub async fn record(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
         match self.bucket() {
             Some(bucket) => {
-                let (folder, digest) = (self.blobs()?.clone(), blob.digest);
-                // A task of its own, so that the upload is completed even if the caller stops waiting.
-                let putting = tokio::spawn(async move { bucket.put(&folder, digest).await });
+                let (dir, digest) = (self.dir()?.clone(), blob.digest);
+                // Spawned so that the upload completes even if the caller is cancelled.
+                let putting = tokio::spawn(async move { bucket.put(&dir, digest).await });
                 putting.await.map_err(io::Error::other)??;
             }
             None => peers::replicate(self, blob.digest, blob.bytes).await?,
         }
         let fact = Fact { origin: by, event: blob.into() };
-        let committed = self.command(Command::Fact(fact)).await.map_err(BlobError::Record)?;
-        self.wait_applied(committed.index, Duration::from_secs(5)).await;
+        let committed = self.hub.command(Command::Fact(fact)).await.map_err(BlobError::Record)?;
+        self.hub.wait_applied(committed.index, Duration::from_secs(5)).await;
         Ok(committed)
     }
 
-    /// A URL query that grants access, signed by this node.
-    pub fn sign_blob(&self, grant: &Grant, digest: &Digest) -> String {
-        grant.query(&self.identity().sign(&grant.message(digest)))
+    /// Returns a query string that grants access to a blob, signed by this node.
+    pub fn sign(&self, grant: &Grant, digest: &Digest) -> String {
+        grant.query(&self.identity.sign(&grant.message(digest)))
     }
 
-    /// Verifies a signed query and gives the access that it grants for this blob.
+    /// Verifies a signed query string and returns the access it grants to this blob.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason for denying access.
     pub fn verify_signed_query(&self, query: &str, method: &str, digest: &Digest) -> Result<Grant, &'static str> {
-        let (grant, signature) = Grant::read(query).ok_or("the query is not a signed one")?;
-        let key = self.read(|w| w.cluster.nodes.get(&grant.node).filter(|n| !n.removed).map(|n| n.public_key));
-        let key = key.ok_or("the node that signed it is not in this cluster")?;
+        let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
+        let key = self.hub.read(|w| w.cluster.nodes.get(&grant.node).filter(|n| !n.removed).map(|n| n.public_key));
+        let key = key.ok_or("the URL was signed by a node that is not in this cluster")?;
         if !verify(&key, &grant.message(digest), &signature) {
-            return Err("the signature is invalid: the URL was altered");
+            return Err("invalid URL signature");
         }
-        // HEAD tells the length of a blob, or how much of an upload has arrived. Agents must not ask whether another one has uploaded
-        // the same: then their result is a check.
-        let may_ask = method == "HEAD" && grant.operation != Operation::Keep;
-        if grant.method() != method && !may_ask {
-            return Err("the URL is for another method");
+        // HEAD reveals a blob's size or an upload's progress. Agents must not learn that another agent has uploaded the
+        // same blob, because that would reveal a spot check.
+        let allows_head = method == "HEAD" && grant.operation != Operation::Keep;
+        if grant.method() != method && !allows_head {
+            return Err("the URL was signed for a different HTTP method");
         }
-        let now = self.clock().now();
+        let now = self.hub.clock().now();
         if now > grant.expires {
             return Err("the URL has expired");
         }
-        // If this node does not know the key or job yet, it is new and has not ended.
-        let is_live = self.read(|w| {
+        // A key or job that this node has not seen yet must be new, and therefore still live.
+        let is_live = self.hub.read(|w| {
             let key = grant.key.and_then(|key| w.projects.keys.get(&key)).is_none_or(|key| key.is_live(now.max(w.at)));
             let job = grant.job.and_then(|job| w.jobs.jobs.get(&job)).is_none_or(|job| job.ended.is_none());
             key && job
         });
         if !is_live {
-            return Err("the key or the job that it was signed for has ended");
+            return Err("the URL's API key is no longer valid, or its job has finished");
         }
         Ok(grant)
     }

@@ -1,7 +1,6 @@
-//! Copies blobs between nodes, one per link.
+//! Transfers blobs between nodes, one blob per link.
 
-use super::{BlobError, Folder, UploadError, transfer};
-use crate::handle::Hub;
+use super::{BlobDir, BlobError, BlobStore, UploadError, transfer};
 use bytes::Bytes;
 use forge_event::{Digest, NodeId};
 use forge_network::{Link, LinkKind};
@@ -13,15 +12,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 const FRAME_BYTES: usize = 256 * 1024;
-/// Time for the other node to send or accept a frame.
-const FRAME_WAIT: Duration = Duration::from_secs(10);
-/// How long to wait for another transfer of the same blob, and how often to check.
-const BUSY_WAIT: Duration = Duration::from_secs(60);
-const BUSY_LOOK: Duration = Duration::from_millis(100);
-/// Owner of these uploads in the blob folder.
+/// Timeout for sending or receiving a frame.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a concurrent transfer of the same blob, and how often to poll it.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Owner name for these uploads in the blob directory.
 pub(super) const OWNER: &str = "peers";
 
-/// First frame of a link, from the node that opened it.
+/// The opening frame of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 enum BlobRequest {
     /// Asks for a blob.
@@ -32,15 +31,15 @@ enum BlobRequest {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 enum BlobResponse {
-    /// To `Get`: this many bytes follow.
+    /// Response to `Get`: this many bytes follow.
     Has { bytes: u64 },
-    /// To `Get`: this node does not have it.
-    Lacks,
-    /// To `Put`: the blob is here and synced.
-    Kept,
-    /// To `Put`: send the bytes from this offset on.
+    /// Response to `Get`: this node does not have the blob.
+    NotFound,
+    /// Response to `Put`: the blob is durably stored.
+    Stored,
+    /// Response to `Put`: send the data starting at this offset.
     Send { from: u64 },
-    /// To `Put`: try again later.
+    /// Response to `Put`: try again later.
     Busy,
 }
 
@@ -50,11 +49,11 @@ fn bad(what: &'static str) -> io::Error {
 
 async fn send_message<T: Serialize>(link: &mut Link, message: &T) -> io::Result<()> {
     let frame = postcard::to_stdvec(message).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-    timeout(FRAME_WAIT, link.send(Bytes::from(frame))).await?
+    timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await?
 }
 
 async fn recv_frame(link: &mut Link) -> io::Result<Bytes> {
-    timeout(FRAME_WAIT, link.recv()).await??.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    timeout(FRAME_TIMEOUT, link.recv()).await??.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobResponse> {
@@ -62,67 +61,67 @@ async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobRespon
     postcard::from_bytes(&frame).map_err(|_| bad("invalid response"))
 }
 
-/// Serves a link that another node opened.
-pub async fn serve(hub: Hub, mut link: Link) {
-    let Ok(folder) = hub.blobs().cloned() else { return };
+/// Handles an inbound blob link.
+pub async fn serve(store: BlobStore, mut link: Link) {
+    let Ok(dir) = store.dir().cloned() else { return };
     let served = async {
         match postcard::from_bytes(&recv_frame(&mut link).await?).map_err(|_| bad("invalid request"))? {
-            BlobRequest::Get { digest } => serve_get(&folder, &mut link, digest).await,
-            BlobRequest::Put { digest, bytes } => serve_put(&folder, &mut link, digest, bytes).await,
+            BlobRequest::Get { digest } => serve_get(&dir, &mut link, digest).await,
+            BlobRequest::Put { digest, bytes } => serve_put(&dir, &mut link, digest, bytes).await,
         }
     };
     if let Err(error) = served.await {
-        tracing::debug!(%error, "a blob transfer with another node failed");
+        tracing::debug!(%error, "blob transfer with peer failed");
     }
 }
 
-async fn serve_get(folder: &Arc<Folder>, link: &mut Link, digest: Digest) -> io::Result<()> {
-    let Some(bytes) = folder.bytes(&digest)? else { return send_message(link, &BlobResponse::Lacks).await };
+async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::Result<()> {
+    let Some(bytes) = dir.bytes(&digest)? else { return send_message(link, &BlobResponse::NotFound).await };
     send_message(link, &BlobResponse::Has { bytes }).await?;
-    send(folder, link, digest, 0, bytes).await?;
-    // The other node closes the link once it has everything.
-    timeout(FRAME_WAIT, link.recv()).await?.map(drop)
+    send(dir, link, digest, 0, bytes).await?;
+    // The peer closes the link once it has received everything.
+    timeout(FRAME_TIMEOUT, link.recv()).await?.map(drop)
 }
 
-async fn send(folder: &Arc<Folder>, link: &mut Link, digest: Digest, from: u64, bytes: u64) -> io::Result<()> {
+async fn send(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, from: u64, bytes: u64) -> io::Result<()> {
     let mut at = from;
     while at < bytes {
         let count = (bytes - at).min(FRAME_BYTES as u64) as usize;
-        let (frame, _) = transfer::read(folder, digest, at, count, None).await?;
-        timeout(FRAME_WAIT, link.send(frame)).await??;
+        let (frame, _) = transfer::read(dir, digest, at, count, None).await?;
+        timeout(FRAME_TIMEOUT, link.send(frame)).await??;
         at += count as u64;
     }
     Ok(())
 }
 
-/// Waits while another transfer of this blob is in progress.
-pub(super) async fn wait_for_transfer(folder: &Arc<Folder>, digest: &Digest) {
+/// Waits for any concurrent transfer of this blob to finish.
+pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
     let over = async {
-        while folder.is_busy(OWNER, digest) {
-            tokio::time::sleep(BUSY_LOOK).await;
+        while dir.is_busy(OWNER, digest) {
+            tokio::time::sleep(BUSY_POLL_INTERVAL).await;
         }
     };
-    // After the time limit, the caller finds that the blob is still busy.
-    let _ = timeout(BUSY_WAIT, over).await;
+    // On timeout, the caller will find the blob still busy.
+    let _ = timeout(BUSY_TIMEOUT, over).await;
 }
 
-async fn serve_put(folder: &Arc<Folder>, link: &mut Link, digest: Digest, bytes: u64) -> io::Result<()> {
-    wait_for_transfer(folder, &digest).await;
-    if folder.bytes(&digest)?.is_some() {
-        return send_message(link, &BlobResponse::Kept).await;
+async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64) -> io::Result<()> {
+    wait_for_transfer(dir, &digest).await;
+    if dir.bytes(&digest)?.is_some() {
+        return send_message(link, &BlobResponse::Stored).await;
     }
-    let from = folder.uploaded(OWNER, &digest);
+    let from = dir.uploaded(OWNER, &digest);
     send_message(link, &BlobResponse::Send { from }).await?;
-    match receive(folder, link, digest, from, bytes).await {
-        Ok(()) => send_message(link, &BlobResponse::Kept).await,
+    match receive(dir, link, digest, from, bytes).await {
+        Ok(()) => send_message(link, &BlobResponse::Stored).await,
         Err(UploadError::Io(error)) => Err(error),
         Err(_) => send_message(link, &BlobResponse::Busy).await,
     }
 }
 
-/// Receives the rest of a blob.
+/// Receives a blob, starting at offset `from`.
 async fn receive(
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     link: &mut Link,
     digest: Digest,
     from: u64,
@@ -136,28 +135,30 @@ async fn receive(
         let at = at + frame.len() as u64;
         if frame.is_empty() || at > bytes { Err(UploadError::Cut) } else { Ok(Some((frame, (link, at)))) }
     });
-    transfer::receive(folder, OWNER, digest, from, frames).await.map(drop)
+    transfer::receive(dir, OWNER, digest, from, frames).await.map(drop)
 }
 
-async fn push(hub: Hub, to: NodeId, digest: Digest, bytes: u64) -> io::Result<()> {
-    let folder = hub.blobs().map_err(io::Error::other)?.clone();
-    let mut link = timeout(FRAME_WAIT, hub.transport().open(to, LinkKind::Blob)).await??;
+async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64) -> io::Result<()> {
+    let dir = store.dir().map_err(io::Error::other)?.clone();
+    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
     send_message(&mut link, &BlobRequest::Put { digest, bytes }).await?;
-    // The response may be delayed by another transfer of the same blob.
-    let first = recv_response(&mut link, BUSY_WAIT + FRAME_WAIT).await?;
+    // A concurrent transfer of the same blob may delay the response.
+    let first = recv_response(&mut link, BUSY_TIMEOUT + FRAME_TIMEOUT).await?;
     match first {
-        BlobResponse::Kept => return Ok(()),
-        BlobResponse::Send { from } if from <= bytes => send(&folder, &mut link, digest, from, bytes).await?,
-        _ => return Err(bad("the node cannot take the blob now")),
+        BlobResponse::Stored => return Ok(()),
+        BlobResponse::Send { from } if from <= bytes => send(&dir, &mut link, digest, from, bytes).await?,
+        _ => return Err(bad("peer cannot accept the blob right now")),
     }
-    match recv_response(&mut link, FRAME_WAIT).await? {
-        BlobResponse::Kept => Ok(()),
-        _ => Err(bad("the node did not store the blob")),
+    match recv_response(&mut link, FRAME_TIMEOUT).await? {
+        BlobResponse::Stored => Ok(()),
+        _ => Err(bad("peer did not store the blob")),
     }
 }
 
-/// Copies a local blob to the other voters until a majority has it. The remaining copies continue in the background.
-pub(super) async fn replicate(hub: &Hub, digest: Digest, bytes: u64) -> Result<(), BlobError> {
+/// Pushes a local blob to the other voters and returns once a quorum has it. The remaining transfers continue in the
+/// background.
+pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> Result<(), BlobError> {
+    let hub = &store.hub;
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
     let needed = voters.len() / 2 + 1;
@@ -165,12 +166,12 @@ pub(super) async fn replicate(hub: &Hub, digest: Digest, bytes: u64) -> Result<(
     let mut pushes: FuturesUnordered<_> = voters
         .into_iter()
         .filter(|voter| *voter != node)
-        .map(|voter| tokio::spawn(push(hub.clone(), voter, digest, bytes)))
+        .map(|voter| tokio::spawn(push(store.clone(), voter, digest, bytes)))
         .collect();
     while have < needed {
         match pushes.next().await {
             Some(Ok(Ok(()))) => have += 1,
-            Some(Ok(Err(error))) => tracing::debug!(%digest, %error, "a blob was not copied to another node"),
+            Some(Ok(Err(error))) => tracing::debug!(%digest, %error, "failed to replicate blob to peer"),
             Some(Err(_)) => {}
             None => return Err(BlobError::NoMajority),
         }
@@ -179,35 +180,35 @@ pub(super) async fn replicate(hub: &Hub, digest: Digest, bytes: u64) -> Result<(
 }
 
 /// Fetches a blob from the first node that has it.
-pub(super) async fn fetch(hub: &Hub, digest: Digest) -> Result<u64, BlobError> {
-    let folder = hub.blobs()?.clone();
+pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, BlobError> {
+    let (hub, dir) = (&store.hub, store.dir()?.clone());
     let others: Vec<NodeId> =
         hub.read(|w| w.cluster.members().map(|(id, _)| id).filter(|id| *id != hub.node()).collect());
-    let mut silent = 0;
+    let mut unreachable = 0;
     for other in others {
-        wait_for_transfer(&folder, &digest).await;
-        if let Some(bytes) = folder.bytes(&digest)? {
+        wait_for_transfer(&dir, &digest).await;
+        if let Some(bytes) = dir.bytes(&digest)? {
             return Ok(bytes);
         }
-        match fetch_from(hub, &folder, other, digest).await {
+        match fetch_from(store, &dir, other, digest).await {
             Ok(Some(bytes)) => return Ok(bytes),
             Ok(None) => {}
             Err(error) => {
-                silent += 1;
-                tracing::debug!(%digest, from = %other, %error, "a blob was not fetched");
+                unreachable += 1;
+                tracing::debug!(%digest, from = %other, %error, "failed to fetch blob from peer");
             }
         }
     }
-    // Another transfer may have brought it.
-    wait_for_transfer(&folder, &digest).await;
-    folder.bytes(&digest)?.ok_or(BlobError::Missing { digest, silent })
+    // A concurrent transfer may have delivered it.
+    wait_for_transfer(&dir, &digest).await;
+    dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable })
 }
 
-async fn fetch_from(hub: &Hub, folder: &Arc<Folder>, from: NodeId, digest: Digest) -> io::Result<Option<u64>> {
-    let mut link = timeout(FRAME_WAIT, hub.transport().open(from, LinkKind::Blob)).await??;
+async fn fetch_from(store: &BlobStore, dir: &Arc<BlobDir>, from: NodeId, digest: Digest) -> io::Result<Option<u64>> {
+    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(from, LinkKind::Blob)).await??;
     send_message(&mut link, &BlobRequest::Get { digest }).await?;
-    let BlobResponse::Has { bytes } = recv_response(&mut link, FRAME_WAIT).await? else { return Ok(None) };
-    match receive(folder, &mut link, digest, 0, bytes).await {
+    let BlobResponse::Has { bytes } = recv_response(&mut link, FRAME_TIMEOUT).await? else { return Ok(None) };
+    match receive(dir, &mut link, digest, 0, bytes).await {
         Ok(()) => Ok(Some(bytes)),
         Err(UploadError::Io(error)) => Err(error),
         Err(other) => Err(io::Error::other(other)),

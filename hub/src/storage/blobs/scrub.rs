@@ -1,8 +1,10 @@
-//! Keeps the local blobs complete: fetches missing ones, repairs damaged ones, and deletes those that no event names.
+//! The blob scrubber: fetches missing blobs, repairs corrupt ones and deletes those that the log does not reference.
 
 use super::verify_files::verify_files;
-use super::{BlobError, Folder, bucket_upkeep};
+use super::{BlobDir, BlobError, BlobStore, bucket_upkeep};
 use crate::handle::Hub;
+use crate::storage::kv::Kv;
+use crate::telemetry::metrics::Metrics;
 use forge_event::Digest;
 use std::collections::BTreeSet;
 use std::io;
@@ -12,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
-/// All files are verified every this many rounds: about once an hour.
-const ROUNDS_A_SCRUB: u64 = 360;
-/// Younger unrecorded files are kept, because an event may be about to name them.
+/// Number of passes between full verifications, which makes them roughly hourly.
+const ROUNDS_PER_FULL_SCRUB: u64 = 360;
+/// Unrecorded files younger than this are kept, because they may be about to be recorded.
 pub(super) const UNRECORDED_AGE_MIN: Duration = Duration::from_secs(3600);
-/// Recorded blobs that are checked per read of the state.
-const LOOKED_AT: usize = 1000;
+/// Number of recorded blobs examined per read of the state.
+const PAGE_SIZE: usize = 1000;
 
-/// Counts of one round.
+/// Statistics for one pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Round {
     pub fetched: u64,
@@ -27,95 +29,102 @@ pub struct Round {
     pub removed: u64,
 }
 
-pub async fn run(hub: Hub, stop: CancellationToken) {
-    let Ok(folder) = hub.blobs().cloned() else { return };
+/// Scrubs the local blobs periodically until `stop` is cancelled.
+pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
+    let Ok(dir) = store.dir().cloned() else { return };
     for number in 0u64.. {
         tokio::select! { biased;
             () = stop.cancelled() => return,
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
         }
-        // The first round verifies all files, because the disk may have caused the restart. An interrupted verification
-        // continues.
-        let whole = number % ROUNDS_A_SCRUB == 0;
-        match round(&hub, &folder, whole, &stop).await {
+        // The first pass verifies every file, because a disk fault may have caused the restart. An interrupted
+        // verification resumes where it left off.
+        let full = number % ROUNDS_PER_FULL_SCRUB == 0;
+        let pass = async {
+            let damaged = if full { remove_damaged(&store.hub, &dir, kv.clone(), &metrics, &stop).await? } else { 0 };
+            round(&store, &dir, full).await.map(|done| Round { damaged, ..done })
+        };
+        match pass.await {
             Ok(done) if done != Round::default() => {
-                info!(fetched = done.fetched, damaged = done.damaged, removed = done.removed, "blobs were checked");
+                info!(fetched = done.fetched, damaged = done.damaged, removed = done.removed, "blob scrub finished");
             }
             Ok(_) => {}
-            Err(error) => warn!(%error, "the blobs could not be checked"),
+            Err(error) => warn!(%error, "blob scrub failed"),
         }
     }
 }
 
-/// One round. With `whole`, all files are verified too.
-async fn round(hub: &Hub, folder: &Arc<Folder>, whole: bool, stop: &CancellationToken) -> Result<Round, BlobError> {
-    let mut done = Round::default();
-    if whole {
-        done.damaged = remove_damaged(hub, folder, stop).await?;
-    }
-    done.removed = remove_unrecorded(hub, folder).await?;
-    match hub.bucket() {
-        Some(bucket) => bucket_upkeep::round(hub, folder, &bucket, whole, &mut done).await?,
-        None => done.fetched = fetch_missing(hub, folder).await?,
+/// Deletes unrecorded blobs and restores missing ones. The object store is only scanned if `full` is set.
+async fn round(store: &BlobStore, dir: &Arc<BlobDir>, full: bool) -> Result<Round, BlobError> {
+    let hub = &store.hub;
+    let mut done = Round { removed: remove_unrecorded(hub, dir).await?, ..Round::default() };
+    match store.bucket() {
+        Some(bucket) => bucket_upkeep::round(hub, dir, &bucket, full, &mut done).await?,
+        None => done.fetched = fetch_missing(store, dir).await?,
     }
     Ok(done)
 }
 
-/// Fetches recorded blobs that are not here; gives their number.
-async fn fetch_missing(hub: &Hub, folder: &Arc<Folder>) -> io::Result<u64> {
+/// Fetches recorded blobs that are missing locally and returns how many were fetched.
+async fn fetch_missing(store: &BlobStore, dir: &Arc<BlobDir>) -> io::Result<u64> {
     let mut fetched = 0;
     let mut last = None;
     loop {
-        let page: Vec<Digest> = hub.read(|w| {
+        let page: Vec<Digest> = store.hub.read(|w| {
             let blobs = w.projects.blobs.from(last.unwrap_or_default()).map(|(digest, _)| digest);
-            blobs.filter(|digest| Some(*digest) != last).take(LOOKED_AT).collect()
+            blobs.filter(|digest| Some(*digest) != last).take(PAGE_SIZE).collect()
         });
         if page.is_empty() {
             return Ok(fetched);
         }
         last = page.last().copied();
-        let folder = folder.clone();
+        let dir = dir.clone();
         let missing = move || -> io::Result<Vec<Digest>> {
             let mut missing = Vec::new();
             for digest in page {
-                if folder.bytes(&digest)?.is_none() {
+                if dir.bytes(&digest)?.is_none() {
                     missing.push(digest);
                 }
             }
             Ok(missing)
         };
         for digest in tokio::task::spawn_blocking(missing).await.map_err(io::Error::other)?? {
-            match hub.fetch_blob(digest).await {
+            match store.fetch(digest).await {
                 Ok(_) => fetched += 1,
-                Err(error) => debug!(%digest, %error, "a blob was not fetched"),
+                Err(error) => debug!(%digest, %error, "failed to fetch missing blob"),
             }
         }
     }
 }
 
-/// Starts or continues the verification of all files.
-async fn remove_damaged(hub: &Hub, folder: &Arc<Folder>, stop: &CancellationToken) -> io::Result<u64> {
-    let (folder, kv, clock, stop) = (folder.clone(), hub.kv().cloned(), hub.clock().clone(), stop.clone());
+/// Starts or resumes a full verification and returns the number of corrupt files found.
+async fn remove_damaged(
+    hub: &Hub,
+    dir: &Arc<BlobDir>,
+    kv: Option<Arc<Kv>>,
+    metrics: &Metrics,
+    stop: &CancellationToken,
+) -> io::Result<u64> {
+    let (dir, clock, stop) = (dir.clone(), hub.clock().clone(), stop.clone());
     let work = move || {
-        let passed = verify_files(&folder, kv.as_deref(), &clock, || stop.is_cancelled())?;
+        let stats = verify_files(&dir, kv.as_deref(), &clock, || stop.is_cancelled())?;
         let indexed = kv.and_then(|kv| kv.blob_count().ok()).unwrap_or(0);
-        Ok::<_, io::Error>((passed, indexed))
+        Ok::<_, io::Error>((stats, indexed))
     };
-    let (passed, indexed) = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
-    let metrics = hub.metrics();
-    metrics.blobs_verified.inc_by(passed.verified);
-    metrics.blobs_damaged.inc_by(passed.damaged);
+    let (stats, indexed) = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
+    metrics.blobs_verified.inc_by(stats.verified);
+    metrics.blobs_damaged.inc_by(stats.damaged);
     metrics.kv_blobs.set(i64::try_from(indexed).unwrap_or(i64::MAX));
-    Ok(passed.damaged)
+    Ok(stats.damaged)
 }
 
-async fn remove_unrecorded(hub: &Hub, folder: &Arc<Folder>) -> io::Result<u64> {
-    let (listing, now) = (folder.clone(), hub.clock().now());
-    // Damaged copies are deleted whatever their age, once no event names them.
+async fn remove_unrecorded(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<u64> {
+    let (listing, now) = (dir.clone(), hub.clock().now());
+    // Unreferenced quarantined files are deleted regardless of age.
     let list = move || -> io::Result<Vec<(Digest, Duration)>> {
         listing.remove_old_uploads(now)?;
         let damaged = listing.damaged()?.into_iter().map(|digest| (digest, Duration::MAX));
-        listing.list(now).map(|whole| whole.into_iter().chain(damaged).collect())
+        listing.list(now).map(|intact| intact.into_iter().chain(damaged).collect())
     };
     let old: BTreeSet<Digest> = tokio::task::spawn_blocking(list)
         .await
@@ -124,14 +133,14 @@ async fn remove_unrecorded(hub: &Hub, folder: &Arc<Folder>) -> io::Result<u64> {
         .filter(|(_, age)| *age > UNRECORDED_AGE_MIN)
         .map(|(digest, _)| digest)
         .collect();
-    // This node's state may be old: wait until it is current before deleting anything.
+    // This node may be lagging, so catch up before deleting anything.
     if old.is_empty() || hub.barrier().await.is_err() {
         return Ok(0);
     }
     let mut removed = 0;
     for digest in old {
         if hub.read(|w| w.projects.blobs.bytes_of(&digest).is_none()) {
-            folder.remove(&digest)?;
+            dir.remove(&digest)?;
             removed += 1;
         }
     }

@@ -1,7 +1,7 @@
-//! Streams the bytes of local blobs. Files are read, written and hashed on threads for blocking work.
+//! Async streaming of local blobs. File I/O and hashing run on the blocking thread pool.
 
-use super::folder::Upload;
-use super::{Folder, UploadError};
+use super::dir::Upload;
+use super::{BlobDir, UploadError};
 use bytes::Bytes;
 use forge_event::Digest;
 use futures::{Stream, StreamExt};
@@ -13,24 +13,24 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Parts that may wait for the disk.
+/// Maximum number of chunks queued for the disk.
 const WAITING_PARTS_MAX: usize = 8;
-/// Uploads that a node takes at once. Others wait for a while, and can then be continued.
+/// Limits concurrent uploads per node. An upload that times out waiting for a permit can be resumed later.
 static UPLOADS: Semaphore = Semaphore::const_new(256);
-const UPLOAD_WAIT: Duration = Duration::from_secs(30);
+const UPLOAD_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads `count` bytes of a blob from byte `at` on, and hashes them if there is a `hasher`.
+/// Reads `count` bytes at offset `at`, feeding them to `hasher` if one is given.
 pub(super) async fn read(
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     digest: Digest,
     at: u64,
     count: usize,
     mut hasher: Option<blake3::Hasher>,
 ) -> io::Result<(Bytes, Option<blake3::Hasher>)> {
-    let folder = folder.clone();
+    let dir = dir.clone();
     let work = move || {
         let mut buffer = vec![0; count];
-        folder.read(&digest, at, &mut buffer)?;
+        dir.read(&digest, at, &mut buffer)?;
         if let Some(hasher) = &mut hasher {
             hasher.update(&buffer);
         }
@@ -39,54 +39,54 @@ pub(super) async fn read(
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Receives a blob, or the rest of one from byte `from` on; gives its length. If `parts` fails, the upload can be continued.
+/// Receives a blob starting at offset `from` and returns its size. If `parts` fails, the upload can be resumed.
 ///
 /// # Errors
-/// That of `parts`, or [`UploadError`] as in [`Folder::upload`] and `Upload::finish`.
+/// Any error from `parts`, [`BlobDir::upload`] or `Upload::finish`.
 pub async fn receive(
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     owner: &str,
     digest: Digest,
     from: u64,
     parts: impl Stream<Item = Result<Bytes, UploadError>>,
 ) -> Result<u64, UploadError> {
-    write(folder, owner, digest, from, parts, |upload| upload.finish()).await
+    write(dir, owner, digest, from, parts, |upload| upload.finish()).await
 }
 
-/// Receives a blob whose digest the sender does not know; gives it with the blob's length. `name` is any unused digest, for the
-/// file until then.
+/// Receives a blob of unknown digest and returns its digest and size. `name` is any unused digest, which names the
+/// temporary file.
 ///
 /// # Errors
-/// That of `parts`, or of the disk.
+/// Any error from `parts` or from the disk.
 pub async fn receive_unnamed(
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     owner: &str,
     name: Digest,
     parts: impl Stream<Item = Result<Bytes, UploadError>>,
 ) -> Result<(Digest, u64), UploadError> {
-    let received = write(folder, owner, name, 0, parts, |upload| upload.finish_unnamed()).await;
+    let received = write(dir, owner, name, 0, parts, |upload| upload.finish_unnamed()).await;
     if received.is_err() {
-        // Nobody could continue it.
-        folder.discard_upload(owner, &name)?;
+        // Without a digest, the upload cannot be resumed.
+        dir.discard_upload(owner, &name)?;
     }
     received
 }
 
 async fn write<T: Send + 'static>(
-    folder: &Arc<Folder>,
+    dir: &Arc<BlobDir>,
     owner: &str,
     digest: Digest,
     from: u64,
     parts: impl Stream<Item = Result<Bytes, UploadError>>,
     finish: fn(Upload<'_>) -> Result<T, UploadError>,
 ) -> Result<T, UploadError> {
-    // Each upload keeps a thread, and the node needs others.
-    let slot = timeout(UPLOAD_WAIT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
+    // Each upload occupies a blocking thread, and the rest of the node needs those too.
+    let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
     let (to_disk, mut queue) = mpsc::channel::<Option<Bytes>>(WAITING_PARTS_MAX);
-    let (folder, owner) = (folder.clone(), owner.to_owned());
+    let (dir, owner) = (dir.clone(), owner.to_owned());
     let writing = spawn_blocking(move || {
-        let mut upload = folder.upload(&owner, digest, from)?;
+        let mut upload = dir.upload(&owner, digest, from)?;
         while let Some(part) = queue.blocking_recv() {
             match part {
                 Some(bytes) => upload.append(&bytes)?,

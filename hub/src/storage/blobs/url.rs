@@ -1,4 +1,4 @@
-//! Signed URLs: a node grants access to one blob, and every node can verify it.
+//! Signed URLs. Any node can grant access to a blob, and every node can verify the grant.
 
 use forge_event::{Digest, JobId, KeyId, NodeId, ProjectId, Timestamp};
 use forge_network::Signature;
@@ -10,7 +10,7 @@ pub enum Operation {
     Get,
     /// Upload one blob.
     Put,
-    /// Upload any blobs of a job's shards, each at most `bytes` long.
+    /// Upload any output blobs of a job's shards, each up to `bytes` in size.
     Keep,
 }
 
@@ -22,31 +22,31 @@ impl Operation {
     }
 }
 
-/// The granted access: everything that is signed besides the digest in the path.
+/// The access that a URL grants. Together with the digest in the path, this is what gets signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
     pub operation: Operation,
     pub project: ProjectId,
-    /// Length of the blob; for [`Operation::Keep`] the maximum length. Units: bytes.
+    /// Size of the blob, or the maximum size for [`Operation::Keep`].
     pub bytes: u64,
-    /// First and last byte that may be read.
+    /// The inclusive byte range that may be read.
     pub range: Option<(u64, u64)>,
-    /// The API key that asked for the URL.
+    /// The API key that requested the URL.
     pub key: Option<KeyId>,
-    /// The job whose agent uses the URL.
+    /// The job on whose behalf an agent uses the URL.
     pub job: Option<JobId>,
-    /// Log time.
+    /// Expiry, in log time.
     pub expires: Timestamp,
     pub node: NodeId,
 }
 
 impl Grant {
-    /// The HTTP method that is allowed.
+    /// Returns the permitted HTTP method.
     pub fn method(&self) -> &'static str {
         if self.operation == Operation::Get { "GET" } else { "PUT" }
     }
 
-    /// The signed message. It contains the digest unless any blob may be uploaded.
+    /// Returns the message to sign. It includes the digest unless the grant covers any blob.
     pub fn message(&self, digest: &Digest) -> Vec<u8> {
         let path = match self.operation {
             Operation::Keep => "*".to_string(),
@@ -55,12 +55,12 @@ impl Grant {
         format!("forge blob url v1\n{} /v1/blobs/{path}\n{self}", self.method()).into_bytes()
     }
 
-    /// The URL query with its signature.
+    /// Returns the query string, including the signature.
     pub fn query(&self, signature: &Signature) -> String {
         format!("{self}&sig={}", forge_event::digest::hex(signature.as_flattened()))
     }
 
-    /// Parses a query; `None` if [`Grant::query`] did not write it.
+    /// Parses a query string produced by [`Grant::query`]. Returns `None` for anything else.
     pub fn read(query: &str) -> Option<(Grant, Signature)> {
         let (signed, signature) = query.rsplit_once("&sig=")?;
         let fields: Vec<(&str, &str)> = signed.split('&').map(|pair| pair.split_once('=')).collect::<Option<_>>()?;
@@ -83,7 +83,7 @@ impl Grant {
             expires: Timestamp(field("expires")?.parse().ok()?),
             node: field("node")?.parse().ok()?,
         };
-        // Each grant has exactly one text; any other was altered.
+        // Each grant has exactly one canonical encoding, so any other must have been tampered with.
         let (r, s) = signature.split_at_checked(64)?;
         let signature = [forge_event::digest::unhex(r)?, forge_event::digest::unhex(s)?];
         (grant.to_string() == signed).then_some((grant, signature))
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_reads_back() {
+    fn query_round_trips() {
         for job in [None, Some(JobId(7))] {
             for range in [None, Some((0, 99))] {
                 let grant = Grant { job, range, ..grant() };
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn altered_queries_are_refused() {
+    fn non_canonical_queries_are_rejected() {
         let query = grant().query(&[[7; 32]; 2]);
         for other in [
             query.replace("bytes=1024", "bytes=01024"),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_is_signed() {
+    fn every_field_is_signed() {
         let message = grant().message(&Digest([1; 32]));
         let others = [
             Grant { operation: Operation::Put, ..grant() },

@@ -1,10 +1,10 @@
-//! Verifies the digests of all local blobs, and quarantines damaged ones.
+//! Verifies the digest of every local blob and quarantines corrupt ones.
 //!
-//! The local database keeps which files were verified, so that a restart continues where it stopped: reading terabytes
-//! may take longer than the node's uptime. Files that changed since are read again.
+//! Reading terabytes can take longer than a node's uptime, so progress is saved in the local database and resumed after
+//! a restart. Files modified in the meantime are verified again.
 
-use super::Folder;
-use super::folder::if_exists;
+use super::BlobDir;
+use super::dir::if_exists;
 use crate::clock::{Clock, changed_at};
 use crate::storage::kv::{Kv, Verified};
 use forge_event::Digest;
@@ -14,99 +14,99 @@ use std::fs;
 use std::io;
 use tracing::warn;
 
-/// Verified files, and their bytes, before the database is updated. This is what a restart may read twice.
-const NOTED_COUNT_MAX: usize = 256;
-const NOTED_BYTES_MAX: u64 = 1 << 30;
+/// Progress is saved after this many files or bytes, which bounds the work repeated after a restart.
+const UNSAVED_FILES_MAX: usize = 256;
+const UNSAVED_BYTES_MAX: u64 = 1 << 30;
 
-/// Counts of one run.
+/// Statistics for one run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VerifiedFiles {
     pub verified: u64,
-    /// Verified before the last restart.
+    /// Files already verified before the last restart.
     pub skipped: u64,
     pub damaged: u64,
 }
 
-/// Verifies all files, or as many as possible before `stop`.
+/// Verifies files until all are done or `stop` returns `true`.
 ///
 /// # Errors
-/// If the disk fails. A failing database is only logged.
+/// Fails on I/O errors. Database errors are only logged.
 pub fn verify_files(
-    folder: &Folder,
+    dir: &BlobDir,
     mut kv: Option<&Kv>,
     clock: &Clock,
     stop: impl Fn() -> bool,
 ) -> io::Result<VerifiedFiles> {
     let now = clock.now();
-    let interrupted = ask(&mut kv, Kv::scrub_started).flatten().filter(|began| *began <= now);
-    let began = interrupted.unwrap_or(now);
+    let interrupted = with_kv(&mut kv, Kv::scrub_started).flatten().filter(|started| *started <= now);
+    let started = interrupted.unwrap_or(now);
     if interrupted.is_none() {
-        ask(&mut kv, |kv| kv.start_scrub(now));
+        with_kv(&mut kv, |kv| kv.start_scrub(now));
     }
-    let (mut passed, mut noted, mut noted_bytes) = (VerifiedFiles::default(), Vec::new(), 0);
-    for (digest, _) in folder.list(clock.now())? {
+    let (mut stats, mut entries, mut unsaved_bytes) = (VerifiedFiles::default(), Vec::new(), 0);
+    for (digest, _) in dir.list(clock.now())? {
         if stop() {
-            note(&mut kv, &mut noted);
-            return Ok(passed);
+            save_progress(&mut kv, &mut entries);
+            return Ok(stats);
         }
         // The file may have been deleted since it was listed.
-        let Some(meta) = if_exists(fs::metadata(folder.path(&digest)))? else { continue };
+        let Some(meta) = if_exists(fs::metadata(dir.path(&digest)))? else { continue };
         let (bytes, changed) = (meta.len(), changed_at(&meta));
-        let known = ask(&mut kv, |kv| kv.verified(&digest)).flatten();
-        let is_known = |v: Verified| (v.bytes, v.changed) == (bytes, changed) && v.at >= began && v.at <= clock.now();
+        let known = with_kv(&mut kv, |kv| kv.verified(&digest)).flatten();
+        let is_known = |v: Verified| (v.bytes, v.changed) == (bytes, changed) && v.at >= started && v.at <= clock.now();
         if known.is_some_and(is_known) {
-            passed.skipped += 1;
+            stats.skipped += 1;
             continue;
         }
-        let is_whole = match folder.is_whole(&digest).or_else(|_| folder.is_whole(&digest)) {
+        let is_intact = match dir.is_intact(&digest).or_else(|_| dir.is_intact(&digest)) {
             Err(error) if is_shortage(&error) => return Err(error),
-            // A bad sector is damage. No error may keep the later files from being verified.
+            // A bad sector counts as corruption. No read error may prevent the remaining files from being verified.
             Err(error) => {
-                warn!(%digest, %error, "a blob cannot be read");
+                warn!(%digest, %error, "failed to read blob");
                 (error.raw_os_error() == Some(Errno::IO.raw_os_error())).then_some(false)
             }
-            Ok(whole) => whole,
+            Ok(intact) => intact,
         };
-        match is_whole {
+        match is_intact {
             Some(true) => {
-                noted.push((digest, Some(Verified { bytes, changed, at: clock.now() })));
-                passed.verified += 1;
+                entries.push((digest, Some(Verified { bytes, changed, at: clock.now() })));
+                stats.verified += 1;
             }
             Some(false) => {
-                warn!(%digest, "a blob is damaged; it was quarantined and will be fetched from another node");
-                folder.quarantine(&digest)?;
-                noted.push((digest, None));
-                passed.damaged += 1;
+                warn!(%digest, "blob is corrupt; quarantining it and refetching from another node");
+                dir.quarantine(&digest)?;
+                entries.push((digest, None));
+                stats.damaged += 1;
             }
             None => {}
         }
-        noted_bytes += bytes;
-        if noted.len() >= NOTED_COUNT_MAX || noted_bytes >= NOTED_BYTES_MAX {
-            note(&mut kv, &mut noted);
-            noted_bytes = 0;
+        unsaved_bytes += bytes;
+        if entries.len() >= UNSAVED_FILES_MAX || unsaved_bytes >= UNSAVED_BYTES_MAX {
+            save_progress(&mut kv, &mut entries);
+            unsaved_bytes = 0;
         }
     }
-    note(&mut kv, &mut noted);
-    ask(&mut kv, |kv| kv.finish_scrub(began));
-    Ok(passed)
+    save_progress(&mut kv, &mut entries);
+    with_kv(&mut kv, |kv| kv.finish_scrub(started));
+    Ok(stats)
 }
 
-/// Updates the database.
-fn note(kv: &mut Option<&Kv>, noted: &mut Vec<(Digest, Option<Verified>)>) {
-    let noted = std::mem::take(noted);
-    if !noted.is_empty() {
-        ask(kv, |kv| kv.record_verified(&noted));
+/// Saves progress to the database.
+fn save_progress(kv: &mut Option<&Kv>, entries: &mut Vec<(Digest, Option<Verified>)>) {
+    let entries = std::mem::take(entries);
+    if !entries.is_empty() {
+        with_kv(kv, |kv| kv.record_verified(&entries));
     }
 }
 
-/// The database's answer. After an error, the verification continues without it.
-fn ask<T>(kv: &mut Option<&Kv>, query: impl FnOnce(&Kv) -> io::Result<T>) -> Option<T> {
-    let answer = query((*kv)?);
-    if let Err(error) = &answer {
-        warn!(%error, "the local database failed; the blobs are verified without it");
+/// Queries the database. After the first error, verification continues without it.
+fn with_kv<T>(kv: &mut Option<&Kv>, query: impl FnOnce(&Kv) -> io::Result<T>) -> Option<T> {
+    let result = query((*kv)?);
+    if let Err(error) = &result {
+        warn!(%error, "local database failed; verifying blobs without it");
         *kv = None;
     }
-    answer.ok()
+    result.ok()
 }
 
 #[cfg(test)]
@@ -119,76 +119,80 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::{Duration, SystemTime};
 
-    /// Each call is a millisecond later.
+    /// Returns a clock that advances by 1 ms on every read.
     fn clock() -> Clock {
         let now = AtomicU64::new(1_000_000);
         Clock::supplied(Arc::new(move || Timestamp(now.fetch_add(1, Ordering::Relaxed))), Arc::new(|_| {}))
     }
 
-    fn three_blobs(name: &str) -> (PathBuf, Folder, Vec<Digest>) {
+    fn three_blobs(name: &str) -> (PathBuf, BlobDir, Vec<Digest>) {
         let root = std::env::temp_dir().join(format!("forge-pass-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&root);
-        let folder = Folder::open(root.join("blobs")).expect("a temporary folder");
-        let keep = |n: u8| folder.store(&mut [Ok::<_, io::Error>(vec![n; 1000])].into_iter()).expect("it is kept").0;
+        let dir = BlobDir::open(root.join("blobs")).expect("create temp dir");
+        let keep = |n: u8| dir.store(&mut [Ok::<_, io::Error>(vec![n; 1000])].into_iter()).expect("store blob").0;
         let digests = (0..3).map(keep).collect();
-        (root, folder, digests)
+        (root, dir, digests)
     }
 
-    fn write(folder: &Folder, digest: &Digest, bytes: &[u8]) {
-        fs::write(folder.path(digest), bytes).expect("a disk");
-        let file = fs::File::options().write(true).open(folder.path(digest)).expect("a disk");
-        file.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("a disk");
+    fn write(dir: &BlobDir, digest: &Digest, bytes: &[u8]) {
+        fs::write(dir.path(digest), bytes).expect("disk I/O");
+        let file = fs::File::options().write(true).open(dir.path(digest)).expect("disk I/O");
+        file.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("disk I/O");
     }
 
     #[test]
-    fn an_interrupted_verification_continues() {
-        let (root, folder, digests) = three_blobs("cut");
+    fn interrupted_verification_resumes() {
+        let (root, dir, digests) = three_blobs("cut");
         let (path, clock) = (root.join("kv.redb"), clock());
-        let looks = Cell::new(0);
-        let stop = || looks.replace(looks.get() + 1) >= 2;
-        let kv = Kv::open(&path).expect("a disk");
-        let first = verify_files(&folder, Some(&kv), &clock, stop).expect("a disk");
+        let calls = Cell::new(0);
+        let stop = || calls.replace(calls.get() + 1) >= 2;
+        let kv = Kv::open(&path).expect("disk I/O");
+        let first = verify_files(&dir, Some(&kv), &clock, stop).expect("disk I/O");
         assert_eq!(first, VerifiedFiles { verified: 2, ..VerifiedFiles::default() });
         drop(kv);
-        let kv = Kv::open(&path).expect("a disk");
-        let second = verify_files(&folder, Some(&kv), &clock, || false).expect("a disk");
+        let kv = Kv::open(&path).expect("disk I/O");
+        let second = verify_files(&dir, Some(&kv), &clock, || false).expect("disk I/O");
         assert_eq!(second, VerifiedFiles { verified: 1, skipped: 2, damaged: 0 });
-        assert_eq!((kv.blob_count().expect("a disk"), kv.scrub_started().expect("a disk")), (3, None));
-        // The next run reads everything again, and forgets deleted files.
-        folder.remove(&digests[0]).expect("a disk");
-        let third = verify_files(&folder, Some(&kv), &clock, || false).expect("a disk");
+        assert_eq!((kv.blob_count().expect("disk I/O"), kv.scrub_started().expect("disk I/O")), (3, None));
+        // The next run verifies everything again and forgets deleted files.
+        dir.remove(&digests[0]).expect("disk I/O");
+        let third = verify_files(&dir, Some(&kv), &clock, || false).expect("disk I/O");
         assert_eq!(
-            (third, kv.blob_count().expect("a disk")),
+            (third, kv.blob_count().expect("disk I/O")),
             (VerifiedFiles { verified: 2, ..VerifiedFiles::default() }, 2)
         );
         let _ = fs::remove_dir_all(&root);
     }
 
     #[test]
-    fn a_changed_file_is_verified_again_and_quarantined_if_damaged() {
-        let (root, folder, digests) = three_blobs("flip");
-        let (kv, clock) = (Kv::open(&root.join("kv.redb")).expect("a disk"), clock());
-        let looks = Cell::new(0);
-        verify_files(&folder, Some(&kv), &clock, || looks.replace(looks.get() + 1) >= 2).expect("a disk");
-        let verified = |d: &&Digest| kv.verified(d).expect("a disk").is_some();
+    fn modified_file_is_reverified_and_quarantined_if_corrupt() {
+        let (root, dir, digests) = three_blobs("flip");
+        let (kv, clock) = (Kv::open(&root.join("kv.redb")).expect("disk I/O"), clock());
+        let calls = Cell::new(0);
+        verify_files(&dir, Some(&kv), &clock, || calls.replace(calls.get() + 1) >= 2).expect("disk I/O");
+        let verified = |d: &&Digest| kv.verified(d).expect("disk I/O").is_some();
         let seen: Vec<&Digest> = digests.iter().filter(verified).collect();
-        assert_eq!(seen.len(), 2, "the pass was cut behind two files");
-        write(&folder, seen[0], &[77; 1000]);
-        let rest = verify_files(&folder, Some(&kv), &clock, || false).expect("a disk");
+        assert_eq!(seen.len(), 2, "the first run stopped after two files");
+        write(&dir, seen[0], &[77; 1000]);
+        let rest = verify_files(&dir, Some(&kv), &clock, || false).expect("disk I/O");
         assert_eq!(rest, VerifiedFiles { verified: 1, skipped: 1, damaged: 1 });
-        assert_eq!((folder.bytes(seen[0]).expect("a disk"), kv.verified(seen[0]).expect("a disk")), (None, None));
+        assert_eq!((dir.bytes(seen[0]).expect("disk I/O"), kv.verified(seen[0]).expect("disk I/O")), (None, None));
         let _ = fs::remove_dir_all(&root);
     }
 
     #[test]
-    fn a_damaged_database_is_replaced() {
-        let (root, folder, _) = three_blobs("anew");
+    fn corrupt_database_is_replaced() {
+        let (root, dir, _) = three_blobs("anew");
         let (path, clock) = (root.join("kv.redb"), clock());
-        fs::write(&path, b"no database at all").expect("a disk");
-        let kv = Kv::open(&path).expect("it is replaced");
-        let passed = verify_files(&folder, Some(&kv), &clock, || false).expect("a disk");
-        assert_eq!(passed, VerifiedFiles { verified: 3, ..VerifiedFiles::default() });
-        assert_eq!(verify_files(&folder, None, &clock, || false).expect("a disk"), passed, "without an index as well");
+        fs::write(&path, b"no database at all").expect("disk I/O");
+        let kv = Kv::open(&path).expect("recreate database");
+        let stats = verify_files(&dir, Some(&kv), &clock, || false).expect("disk I/O");
+        assert_eq!(stats, VerifiedFiles { verified: 3, ..VerifiedFiles::default() });
+        assert_eq!(
+            verify_files(&dir, None, &clock, || false).expect("disk I/O"),
+            stats,
+            "verification also works without a database"
+        );
         let _ = fs::remove_dir_all(&root);
     }
 }

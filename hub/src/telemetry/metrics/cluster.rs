@@ -1,4 +1,4 @@
-//! What the state says: jobs, the queue, agents, the ledger. The same on every node.
+//! Gauges derived from the replicated state: jobs, queue, agents and ledger. Identical on every node.
 
 use super::readings::Readings;
 use crate::handle::Hub;
@@ -14,26 +14,26 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// The state is not counted again earlier than this.
+/// Minimum time between scans of the state.
 const AGE_MIN: Duration = Duration::from_secs(1);
-/// Counting takes at most one part in so many of a core, however often somebody asks.
+/// Scanning uses at most about 1/N of one core, however often metrics are scraped.
 const PAUSE_FACTOR: u32 = 50;
 
-/// The last count of the state, and when it is out of date.
+/// The most recent scan and its expiry time.
 #[derive(Debug, Default)]
 pub struct ClusterReadings(Arc<Mutex<Option<(Instant, Readings)>>>);
 
 impl ClusterReadings {
-    /// Counts the state, unless that was done just now. Whoever asks meanwhile waits for the same count.
+    /// Scans the state unless the cached result is still fresh. Concurrent callers share one scan.
     pub async fn read(&self, hub: &Hub) -> Readings {
         let mut last = self.0.clone().lock_owned().await;
         if let Some((_, readings)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return readings.clone();
         }
         let (kinds, now) = (hub.adapters().kinds(), hub.clock().now());
-        // A clone is cheap, and the log goes on while it is counted.
+        // Cloning is cheap and lets the log make progress during the scan.
         let world = hub.read(World::clone);
-        // It holds the lock until it is done, even if nobody waits for it any more: there is never a second count.
+        // The task holds the lock even if the caller is cancelled, so scans never overlap.
         let counting = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
             let readings = Counts::of(&world, &kinds, now).readings();
@@ -48,9 +48,9 @@ impl ClusterReadings {
 #[derive(Default)]
 pub(super) struct Counts {
     pub jobs: BTreeMap<(String, JobState), u64>,
-    /// Shards of open jobs, by what happens to them.
+    /// Shards of active jobs, by state.
     pub shards: BTreeMap<&'static str, u64>,
-    /// Jobs that wait, and those of their shards that are not started.
+    /// Number of waiting jobs and of their queued shards, by reason.
     pub queue: BTreeMap<Reason, (u64, u64)>,
     pub agents: BTreeMap<(TrustLevel, AgentState), u64>,
     slow_agents: u64,
@@ -64,7 +64,7 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Costs a pass over all jobs and agents.
+    /// Scans all jobs and agents.
     pub fn of(world: &World, kinds: &[&'static str], now: Timestamp) -> Counts {
         let mut counts = Counts {
             open_checks: world.added.verification.spot_checks.len(),
@@ -74,7 +74,7 @@ impl Counts {
             accumulators: world.accumulator_usage(),
             ..Counts::default()
         };
-        // A line that appears only with the first job would hide that job from `rate` and `increase`.
+        // Export zeros up front. A series that first appears with a job would hide that job from `rate` and `increase`.
         let states =
             JobState::ALL.into_iter().flat_map(|state| kinds.iter().map(move |kind| (kind.to_string(), state)));
         counts.jobs = states.map(|key| (key, 0)).collect();
@@ -90,7 +90,7 @@ impl Counts {
 
     fn add_jobs(&mut self, world: &World) {
         let mut reasons = world.waiting_reasons();
-        // Without a new string for each job.
+        // Borrow the kinds to avoid allocating a string per job.
         let mut jobs: BTreeMap<(&str, JobState), u64> = BTreeMap::new();
         for (id, job) in world.jobs.jobs.iter() {
             *jobs.entry((&job.submitted.kind, world.state_of(*id, job))).or_default() += 1;
@@ -125,55 +125,56 @@ impl Counts {
     pub fn readings(self) -> Readings {
         let mut all = Readings::default();
         let jobs = self.jobs.into_iter().map(|((kind, state), n)| ([kind, state.name().into()], n as f64));
-        all.add_by("forge_jobs", "Jobs, with those that are over", ["kind", "state"], jobs);
+        all.add_by("forge_jobs", "Number of jobs, including finished ones", ["kind", "state"], jobs);
         let shards = self.shards.into_iter().map(|(state, n)| ([state.to_string()], n as f64));
-        all.add_by("forge_shards", "Shards of jobs that are not over", ["state"], shards);
+        all.add_by("forge_shards", "Number of shards in active jobs", ["state"], shards);
         let queue = || self.queue.iter().map(|(reason, counts)| (reason.name().to_string(), counts));
         let jobs = queue().map(|(reason, (jobs, _))| ([reason], *jobs as f64));
-        all.add_by("forge_queue_jobs", "Jobs that wait, by the reason that `forge explain` gives", ["reason"], jobs);
+        all.add_by(
+            "forge_queue_jobs",
+            "Number of waiting jobs, by the reason reported by `forge explain`",
+            ["reason"],
+            jobs,
+        );
         let shards = queue().map(|(reason, (_, shards))| ([reason], *shards as f64));
-        let help = "Shards of these jobs that no agent has; for each job the reason of its next shard";
+        let help = "Number of unassigned shards in waiting jobs, by the reason each job's next shard is waiting";
         all.add_by("forge_queue_shards", help, ["reason"], shards);
         let agents = self.agents.into_iter();
         let agents =
             agents.map(|((trust_level, state), n)| ([trust_level.name().into(), state.name().into()], n as f64));
         all.add_by(
             "forge_agents",
-            "Enrolled agents; those that are not `offline` are connected",
+            "Number of enrolled agents. Every state except `offline` means connected",
             ["trust_level", "state"],
             agents,
         );
         let slots = [("busy", self.busy_slots), ("free", self.slots - self.busy_slots)];
         let slots = slots.map(|(state, n)| ([state.to_string()], n as f64));
-        all.add_by("forge_agent_slots", "Shards that connected agents can compute at once", ["state"], slots);
+        all.add_by("forge_agent_slots", "Number of shard slots on connected agents", ["state"], slots);
         let AccumulatorUsage { accumulator_count, used_bytes, charged_bytes, charged_bytes_max } = self.accumulators;
         let others = [
             (
                 "forge_agents_slow",
-                "Connected agents that take at least twice as long as others of their class",
+                "Number of connected agents at least twice as slow as others in their class",
                 self.slow_agents,
             ),
-            ("forge_checks_open", "Results that other agents have to compute again", self.open_checks),
+            ("forge_spot_checks_open", "Number of pending spot checks", self.open_checks),
             (
-                "forge_checks_percent",
-                "Percentage of a trusted agent's results that are computed again; higher after a wrong result",
+                "forge_spot_checks_percent",
+                "Percentage of a trusted agent's results that are spot-checked",
                 self.checks_percent,
             ),
-            ("forge_payouts_open", "Payouts that providers asked for and nobody decided on", self.open_payouts),
-            ("forge_vmem_accumulators", "Stages of open jobs that keep intermediate results", accumulator_count),
-            ("forge_vmem_bytes", "Memory that intermediate results take on this node", used_bytes),
-            ("forge_vmem_charged_bytes", "Memory that projects reserved for intermediate results", charged_bytes),
-            ("forge_vmem_project_charged_bytes_max", "The most that one project reserved", charged_bytes_max),
-            (
-                "forge_vmem_project_budget_bytes",
-                "What a project may reserve if its quota does not say",
-                ACCUMULATOR_BYTES_MAX,
-            ),
+            ("forge_payouts_open", "Number of payout requests awaiting a decision", self.open_payouts),
+            ("forge_vmem_accumulators", "Number of accumulators held for active jobs", accumulator_count),
+            ("forge_vmem_bytes", "Memory used by accumulators on this node", used_bytes),
+            ("forge_vmem_charged_bytes", "Memory reserved for accumulators by all projects", charged_bytes),
+            ("forge_vmem_project_charged_bytes_max", "Largest reservation by a single project", charged_bytes_max),
+            ("forge_vmem_project_budget_bytes", "Default per-project limit on reserved memory", ACCUMULATOR_BYTES_MAX),
         ];
         for (name, help, value) in others {
             all.add(name, help, value as f64);
         }
-        let help = "Sum of all accounts; anything but 0 is a bug";
+        let help = "Sum of all account balances. Any value other than 0 indicates a bug";
         all.add("forge_ledger_imbalance_credits", help, self.ledger_sum as f64 / 1e6);
         all
     }

@@ -1,7 +1,7 @@
-//! Counts what happens in the cluster, from the events that this node applies.
+//! Cluster-wide counters, derived from the events that this node applies.
 
 use super::{COARSE, buckets};
-use crate::storage::committed::Voided;
+use crate::handle::committed::Voided;
 use forge_event::*;
 use forge_log::CommittedBatch;
 use forge_projections::World;
@@ -30,7 +30,7 @@ pub struct EventCounters {
 }
 
 impl Default for EventCounters {
-    /// With a line for each label that is known now: Prometheus does not see an increase from nothing to 1.
+    /// Initialises every known label to zero, because Prometheus does not detect an increase from absent to 1.
     fn default() -> EventCounters {
         let counters = EventCounters {
             jobs: Family::default(),
@@ -58,25 +58,21 @@ impl Default for EventCounters {
 
 impl EventCounters {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("jobs_ended", "Jobs that ended", self.jobs.clone());
-        registry.register(
-            "job_duration_seconds",
-            "From the submission of a job to its end",
-            self.job_durations.clone(),
-        );
+        registry.register("jobs_finished", "Number of finished jobs", self.jobs.clone());
+        registry.register("job_duration_seconds", "Time from job submission to completion", self.job_durations.clone());
         registry.register(
             "shards_computed",
-            "Accepted results, without those that only check others",
+            "Number of accepted shard results, excluding spot checks",
             self.shards.clone(),
         );
-        let help = "Shards that wait again, because their attempt gave no result that counts";
+        let help = "Number of shards requeued because an attempt produced no usable result";
         registry.register("shards_requeued", help, self.requeued.clone());
-        let help = "Results that other agents computed again. `wrong`: the agent was convicted; \
-            `disputed`: it is not clear yet who is wrong; `abandoned`: no other agent could do it";
-        registry.register("checks", help, self.checks.clone());
-        let help = "Credits. `issued` to projects, `reserved` for their jobs and `released` after them, `charged` for results, \
-            `earned` by providers, `forfeited` by wrong agents, `paid` out. Results that their agent does not sign are done again: \
-            subtract `refunded` from `charged`, and `voided` from `earned`";
+        let help = "Number of spot checks, by outcome. `wrong`: the agent was proven wrong; \
+            `disputed`: awaiting a tie-breaker; `abandoned`: no eligible agent";
+        registry.register("spot_checks", help, self.checks.clone());
+        let help = "Credit flows: `issued` to projects, `reserved` for jobs and `released` afterwards, `charged` for results, \
+            `earned` by providers, `forfeited` by dishonest agents, and `paid` out. Unsigned results are recomputed, so \
+            subtract `refunded` from `charged` and `voided` from `earned`";
         registry.register("credits", help, self.credits.clone());
     }
 
@@ -92,7 +88,7 @@ impl EventCounters {
         self.credits.get_or_create(&[("flow", flow.into())]).inc_by(amount.0 as f64 / 1e6);
     }
 
-    /// `world`: the state after the turn, or a later one.
+    /// Counts the events in a batch. `world` must include that batch.
     pub fn count(&self, batch: &CommittedBatch, world: &World) {
         for (_, event) in batch.batch.events() {
             self.count_event(batch.batch.at, event, world);
@@ -114,9 +110,9 @@ impl EventCounters {
             Event::ShardRequeued(e) => {
                 self.requeued.get_or_create(&[("reason", e.reason.name().into())]).inc_by(e.shards.count());
             }
-            Event::JobSucceeded(e) => self.job_ended(e.job, JobState::Succeeded, now, world),
-            Event::JobFailed(e) => self.job_ended(e.job, JobState::Failed, now, world),
-            Event::JobCancelled(e) => self.job_ended(e.job, JobState::Cancelled, now, world),
+            Event::JobSucceeded(e) => self.job_finished(e.job, JobState::Succeeded, now, world),
+            Event::JobFailed(e) => self.job_finished(e.job, JobState::Failed, now, world),
+            Event::JobCancelled(e) => self.job_finished(e.job, JobState::Cancelled, now, world),
             Event::ShardVerified(e) => self.check("confirmed", e.shards.count()),
             Event::AgentProvenWrong(_) => self.check("wrong", 1),
             Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
@@ -139,7 +135,7 @@ impl EventCounters {
         }
     }
 
-    fn job_ended(&self, id: JobId, state: JobState, now: Timestamp, world: &World) {
+    fn job_finished(&self, id: JobId, state: JobState, now: Timestamp, world: &World) {
         if let Some(job) = world.jobs.jobs.get(&id) {
             let kind = &job.submitted.kind;
             self.job(kind, state).inc();

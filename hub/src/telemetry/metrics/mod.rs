@@ -1,6 +1,6 @@
-//! A node's metrics, as OpenMetrics text. `docs/reference/metrics.md` lists them.
+//! Prometheus metrics in the OpenMetrics text format. See `docs/reference/metrics.md` for the full list.
 //!
-//! Nodes count what they do themselves. What the log says is the same on every node.
+//! Metrics derived from the log are identical on every node. All others are local to the node.
 
 mod cluster;
 mod events;
@@ -22,23 +22,24 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use readings::Readings;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-const OPEN_TEXT_AGE_MAX: Duration = Duration::from_secs(1);
-/// Steps between two powers of ten in the histograms without labels.
+const PUBLIC_TEXT_AGE_MAX: Duration = Duration::from_secs(1);
+/// Bucket boundaries per decade for unlabelled histograms.
 const FINE: [&str; 6] = ["1", "1.5", "2", "3", "5", "7"];
-/// Fewer steps, for histograms with labels.
+/// Bucket boundaries per decade for labelled histograms.
 const COARSE: [&str; 2] = ["1", "3"];
 
-/// Upper bounds of buckets, from 10^`from` to 10^`to` seconds.
+/// Returns bucket upper bounds from 10^`from` to 10^`to` seconds.
 fn buckets(steps: &[&str], from: i32, to: i32) -> Vec<f64> {
     let bounds = (from..to).flat_map(|power| steps.iter().map(move |step| format!("{step}e{power}")));
-    bounds.chain([format!("1e{to}")]).map(|bound| bound.parse().expect("it is a number")).collect()
+    bounds.chain([format!("1e{to}")]).map(|bound| bound.parse().expect("bucket bounds are valid floats")).collect()
 }
 
-/// Durations.
+/// A histogram of durations, in seconds.
 #[derive(Clone, Debug)]
 pub struct Durations(Histogram);
 
@@ -58,7 +59,7 @@ struct RouteLabels {
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct AnswerLabels {
+struct ResponseLabels {
     http_request_method: String,
     http_response_status_code: u16,
 }
@@ -68,19 +69,20 @@ struct ProblemLabels {
     code: &'static str,
 }
 
+/// A node's metrics, shared by all of its subsystems.
 #[derive(Debug)]
 pub struct Metrics {
     pub commands: Counter,
-    pub commands_refused: Counter,
+    pub commands_rejected: Counter,
     pub batches: Counter,
     pub events: Counter,
     pub fsyncs: Counter,
     pub auth_failed: Counter,
     pub sessions: Gauge,
-    /// All connections of agents, including handshakes and closing ones.
+    /// All agent connections, including those still opening or closing.
     pub connections: Gauge,
     pub results: Counter,
-    pub results_refused: Counter,
+    pub results_rejected: Counter,
     pub blobs_verified: Counter,
     pub blobs_damaged: Counter,
     pub kv_blobs: Gauge,
@@ -89,22 +91,25 @@ pub struct Metrics {
     pub commit: Durations,
     pub fsync: Durations,
     pub shard: Durations,
-    /// By route only. Methods and statuses would multiply its lines, and anyone can cause most of them.
+    /// Labelled by route only. Method and status would multiply the cardinality, and anyone can trigger most
+    /// combinations.
     http: Family<RouteLabels, Histogram, fn() -> Histogram>,
-    answers: Family<AnswerLabels, Counter>,
+    responses: Family<ResponseLabels, Counter>,
     problems: Family<ProblemLabels, Counter>,
-    /// What happened in the cluster since this node started.
-    pub(crate) of_log: EventCounters,
+    /// Cluster events applied since this node started.
+    pub(crate) events_applied: EventCounters,
     cluster: ClusterReadings,
-    /// The last answer to a request without a key, and when it was made.
-    open_text: Mutex<Option<(Instant, Bytes)>>,
+    /// The cached response for unauthenticated scrapes, and when it was rendered.
+    public_text: Mutex<Option<(Instant, Bytes)>>,
+    /// The directory whose disk usage is reported.
+    data_dir: Option<PathBuf>,
 }
 
 impl Default for Metrics {
     fn default() -> Metrics {
         Metrics {
             commands: Counter::default(),
-            commands_refused: Counter::default(),
+            commands_rejected: Counter::default(),
             batches: Counter::default(),
             events: Counter::default(),
             fsyncs: Counter::default(),
@@ -112,7 +117,7 @@ impl Default for Metrics {
             sessions: Gauge::default(),
             connections: Gauge::default(),
             results: Counter::default(),
-            results_refused: Counter::default(),
+            results_rejected: Counter::default(),
             blobs_verified: Counter::default(),
             blobs_damaged: Counter::default(),
             kv_blobs: Gauge::default(),
@@ -122,81 +127,91 @@ impl Default for Metrics {
             fsync: Durations::new(buckets(&FINE, -4, 1)),
             shard: Durations::new(buckets(&FINE, -4, 4)),
             http: Family::new_with_constructor(|| Histogram::new(buckets(&COARSE, -4, 2))),
-            answers: Family::default(),
+            responses: Family::default(),
             problems: Family::default(),
-            of_log: EventCounters::default(),
+            events_applied: EventCounters::default(),
             cluster: ClusterReadings::default(),
-            open_text: Mutex::default(),
+            public_text: Mutex::default(),
+            data_dir: None,
         }
     }
 }
 
 impl Metrics {
-    /// Counts an answered request. `took` is `None` if it waited on purpose.
-    pub fn answered(&self, route: &str, method: &str, status: u16, took: Option<Duration>) {
+    /// Creates metrics that also report the usage of the disk holding `data_dir`.
+    pub fn with_disk(data_dir: PathBuf) -> Metrics {
+        Metrics { data_dir: Some(data_dir), ..Metrics::default() }
+    }
+
+    /// Counts an HTTP response. `took` is `None` for requests that wait by design, such as long polls.
+    pub fn record_response(&self, route: &str, method: &str, status: u16, took: Option<Duration>) {
         if let Some(took) = took {
             self.http.get_or_create(&RouteLabels { http_route: route.into() }).observe(took.as_secs_f64());
         }
-        let labels = AnswerLabels { http_request_method: method.into(), http_response_status_code: status };
-        self.answers.get_or_create(&labels).inc();
+        let labels = ResponseLabels { http_request_method: method.into(), http_response_status_code: status };
+        self.responses.get_or_create(&labels).inc();
     }
 
-    /// Counts a request that was answered with a problem.
-    pub fn refused(&self, code: &'static str) {
+    /// Counts an error response.
+    pub fn record_error(&self, code: &'static str) {
         self.problems.get_or_create(&ProblemLabels { code }).inc();
     }
 
     fn register(&self, registry: &mut Registry) {
-        let http = "From a request to the beginning of its answer. Without event streams, blobs, exports, and requests that \
-            wait for a change";
+        let http = "Time from receiving a request to sending the response headers, excluding event streams, blob \
+            transfers, exports and long polls";
         registry.register("http_server_request_duration_seconds", http, self.http.clone());
-        registry.register("http_server_requests", "Answered requests", self.answers.clone());
+        registry.register("http_server_requests", "Number of HTTP requests served", self.responses.clone());
         let own = registry.sub_registry_with_prefix("forge");
         let counters = [
-            ("commands", "Commands that this node committed as the leader", &self.commands),
+            ("commands", "Number of commands committed by this node as leader", &self.commands),
             (
-                "commands_refused",
-                "Commands that this node refused as the leader, or of unknown outcome",
-                &self.commands_refused,
+                "commands_rejected",
+                "Number of commands that this node rejected as leader or whose outcome is unknown",
+                &self.commands_rejected,
             ),
-            ("batches", "Turns that this node applied", &self.batches),
-            ("events", "Events that this node applied", &self.events),
-            ("log_fsyncs", "Fsyncs of the Raft log", &self.fsyncs),
-            ("auth_failures", "Requests without a valid API key", &self.auth_failed),
-            ("blobs_verified", "Blobs that were read and are intact", &self.blobs_verified),
-            ("blobs_damaged", "Blobs that were damaged, and removed", &self.blobs_damaged),
+            ("batches", "Number of event batches applied by this node", &self.batches),
+            ("events", "Number of events applied by this node", &self.events),
+            ("log_fsyncs", "Number of fsyncs of the Raft log", &self.fsyncs),
+            ("auth_failures", "Number of requests without a valid API key", &self.auth_failed),
+            ("blobs_verified", "Number of blobs scrubbed and found intact", &self.blobs_verified),
+            ("blobs_damaged", "Number of blobs found corrupt and quarantined", &self.blobs_damaged),
         ];
         for (name, help, counter) in counters {
             own.register(name, help, counter.clone());
         }
-        own.register("rest_refusals", "Requests answered with a problem, by its code", self.problems.clone());
+        own.register("rest_errors", "Number of error responses, by problem code", self.problems.clone());
         let gauges = [
-            ("kv_blobs", "Blobs in this node's local database", &self.kv_blobs),
-            ("kv_segments", "Segments of the archive that this node has indexed for searches", &self.kv_segments),
-            ("sse_clients", "Open event streams", &self.sse_clients),
+            ("kv_blobs", "Number of verified blobs in this node's local database", &self.kv_blobs),
+            ("kv_segments", "Number of archive segments in this node's search index", &self.kv_segments),
+            ("sse_clients", "Number of open event streams", &self.sse_clients),
         ];
         for (name, help, gauge) in gauges {
             own.register(name, help, gauge.clone());
         }
-        let commit = "From the append of a turn until a majority has it on disk; on the leader";
+        let commit = "Time from appending a batch until a quorum has it on disk. Leader only";
         own.register("raft_commit_seconds", commit, self.commit.0.clone());
-        own.register("log_fsync_seconds", "Fsyncs of the Raft log", self.fsync.0.clone());
+        own.register("log_fsync_seconds", "Duration of fsyncs of the Raft log", self.fsync.0.clone());
     }
 
-    /// What is not for everybody: the work of agents, projects and providers.
+    /// Registers the metrics that require an API key: those about agents, projects and providers.
     fn register_work(&self, registry: &mut Registry) {
         let own = registry.sub_registry_with_prefix("forge");
-        own.register("agent_sessions", "Agents connected to this node", self.sessions.clone());
-        let connections = "Connections of agents, with those that begin or end";
+        own.register("agent_sessions", "Number of agents connected to this node", self.sessions.clone());
+        let connections = "Number of agent connections, including those still opening or closing";
         own.register("agent_connections", connections, self.connections.clone());
-        own.register("results", "Results that agents delivered to this node", self.results.clone());
-        own.register("results_refused", "Delivered results that were refused", self.results_refused.clone());
-        let shard = "From the assignment of a shard to its accepted result; of agents at this node";
+        own.register("results", "Number of results delivered to this node", self.results.clone());
+        own.register(
+            "results_rejected",
+            "Number of delivered results that were rejected",
+            self.results_rejected.clone(),
+        );
+        let shard = "Time from assigning a shard to acknowledging its result, for agents connected to this node";
         own.register("shard_run_seconds", shard, self.shard.0.clone());
-        self.of_log.register(own);
+        self.events_applied.register(own);
     }
 
-    /// `cluster`: only for callers that may see the whole cluster.
+    /// Pass `cluster` only for callers that may see cluster-wide metrics.
     fn text(&self, node: Readings, cluster: Option<Readings>) -> String {
         let mut registry = Registry::default();
         self.register(&mut registry);
@@ -210,22 +225,20 @@ impl Metrics {
         let _ = encode(&mut text, &registry);
         text
     }
-}
 
-impl Hub {
-    /// All metrics in the OpenMetrics text format.
-    pub async fn metrics_text(&self) -> Bytes {
-        let cluster = self.metrics().cluster.read(self).await;
-        self.metrics().text(NodeState::of(self).readings(), Some(cluster)).into()
+    /// Renders all metrics.
+    pub async fn render(&self, hub: &Hub) -> Bytes {
+        let cluster = self.cluster.read(hub).await;
+        self.text(NodeState::of(hub, self.data_dir.as_deref()).readings(), Some(cluster)).into()
     }
 
-    /// The metrics that everybody may see. They are up to a second old, so that many requests cost no more than one.
-    pub async fn open_metrics_text(&self) -> Bytes {
-        let mut last = self.metrics().open_text.lock().await;
+    /// Renders the metrics that need no API key. The result is cached for a second, so a flood of requests is cheap.
+    pub async fn render_public(&self, hub: &Hub) -> Bytes {
+        let mut last = self.public_text.lock().await;
         match &*last {
-            Some((made, text)) if made.elapsed() < OPEN_TEXT_AGE_MAX => text.clone(),
+            Some((made, text)) if made.elapsed() < PUBLIC_TEXT_AGE_MAX => text.clone(),
             _ => {
-                let text = Bytes::from(self.metrics().text(NodeState::of(self).readings(), None));
+                let text = Bytes::from(self.text(NodeState::of(hub, self.data_dir.as_deref()).readings(), None));
                 *last = Some((Instant::now(), text.clone()));
                 text
             }
@@ -238,13 +251,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_without_a_key_cannot_make_the_page_long() {
+    fn unauthenticated_requests_cannot_inflate_cardinality() {
         let metrics = Metrics::default();
         for route in 0..150 {
             for method in ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "_OTHER"] {
                 for status in [200, 400, 401, 404, 405, 408, 413, 414, 429, 503] {
                     let route = format!("/v1/some/long/route/{{id}}/{route}");
-                    metrics.answered(&route, method, status, Some(Duration::from_millis(2)));
+                    metrics.record_response(&route, method, status, Some(Duration::from_millis(2)));
                 }
             }
         }

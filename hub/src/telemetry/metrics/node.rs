@@ -1,4 +1,4 @@
-//! How this node is: its part in the log, its disk, its memory.
+//! Gauges for this node's Raft state, disk and memory.
 
 use super::readings::Readings;
 use crate::handle::Hub;
@@ -7,40 +7,40 @@ use forge_log::Status;
 use forge_projections::decide::RULES_VERSION;
 use std::path::Path;
 
-/// What the gauges of a node are read from.
+/// The inputs of the node gauges.
 pub(super) struct NodeState<'a> {
     pub cluster: Digest,
     pub status: Status,
     pub has_leader: bool,
     /// Index of the last applied event.
     pub applied: u64,
-    pub folder: Option<&'a Path>,
+    pub dir: Option<&'a Path>,
 }
 
 impl<'a> NodeState<'a> {
-    pub fn of(hub: &'a Hub) -> NodeState<'a> {
+    pub fn of(hub: &Hub, dir: Option<&'a Path>) -> NodeState<'a> {
         NodeState {
             cluster: hub.cluster(),
             status: hub.log().status(),
             has_leader: hub.working_leader().is_some(),
             applied: hub.read(|world| world.head.events),
-            folder: hub.log_folder(),
+            dir,
         }
     }
 
     pub fn readings(&self) -> Readings {
         let mut all = Readings::default();
-        let labels = ["version", "policy", "node", "cluster"];
+        let labels = ["version", "rules_version", "node", "cluster"];
         let (node, cluster) = (self.status.node.to_string(), self.cluster.hex());
         let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
-        all.add_by("forge_build_info", "Always 1. `policy`: version of the decision rules", labels, [(build, 1.0)]);
+        all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
         self.add_log(&mut all);
-        if let Some((free, used)) = self.folder.and_then(disk) {
-            all.add("forge_disk_free_bytes", "Free space on the disk with the node's data", free);
-            all.add("forge_disk_used_bytes", "Used space on this disk, also by other programs", used);
+        if let Some((free, used)) = self.dir.and_then(disk) {
+            all.add("forge_disk_free_bytes", "Free space on the disk that holds the data directory", free);
+            all.add("forge_disk_used_bytes", "Used space on the disk that holds the data directory", used);
         }
         if let Some(bytes) = resident_bytes() {
-            all.add("process_resident_memory_bytes", "Memory of the process", bytes);
+            all.add("process_resident_memory_bytes", "Resident memory of the process", bytes);
         }
         all
     }
@@ -48,34 +48,34 @@ impl<'a> NodeState<'a> {
     fn add_log(&self, all: &mut Readings) {
         let status = &self.status;
         let flag = |is: bool| f64::from(u8::from(is));
-        all.add("forge_raft_is_leader", "1 if this node leads", flag(status.role.leads().is_some()));
-        let help = "1 if this node reaches a leader that has a majority";
+        all.add("1 if this node is the leader", "1 if this node leads", flag(status.role.leads().is_some()));
+        let help = "1 if this node can reach a leader with a quorum";
         all.add("forge_raft_has_leader", help, flag(self.has_leader));
-        all.add("forge_raft_term", "Number of elections so far", status.role.term as f64);
+        all.add("forge_raft_term", "Current Raft term", status.role.term as f64);
         let others = || status.members.iter().filter(|member| member.node != status.node);
         let lag = others().filter_map(|member| Some(([member.node.to_string()], member.lag? as f64)));
-        let help = "Entries of the log that another node does not have yet. Only on the leader";
+        let help = "Number of log entries not yet replicated to a peer. Leader only";
         all.add_by("forge_raft_replication_lag_entries", help, ["peer"], lag);
         let silent = others().filter_map(|m| Some(([m.node.to_string()], m.silent_ms(&status.role)? as f64 / 1000.0)));
-        let help = "Time since another node last answered. Only on the leader";
+        let help = "Time since a peer last responded. Leader only";
         all.add_by("forge_raft_peer_silent_seconds", help, ["peer"], silent);
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
-        let help = "Committed entries of the log that this node has not applied yet";
+        let help = "Number of committed log entries not yet applied by this node";
         all.add("forge_apply_lag_entries", help, behind as f64);
-        all.add("forge_applied_index", "Index of the last event that this node applied", self.applied as f64);
-        let help = "1 if disk space is so short that the node takes no more writes";
+        all.add("forge_applied_index", "Index of the last event applied by this node", self.applied as f64);
+        let help = "1 if the node is rejecting writes because it is low on disk space";
         all.add("forge_storage_degraded", help, flag(status.storage_degraded));
     }
 }
 
-/// Free and used space of a folder's disk. Units: bytes.
-fn disk(folder: &Path) -> Option<(f64, f64)> {
-    let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
+/// Returns the free and used bytes on the disk that holds a directory.
+fn disk(dir: &Path) -> Option<(f64, f64)> {
+    let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     let bytes = |blocks: u64| blocks as f64 * disk.f_frsize as f64;
     Some((bytes(disk.f_bavail), bytes(disk.f_blocks.saturating_sub(disk.f_bfree))))
 }
 
-/// `None` where there is no `/proc`.
+/// Returns `None` on systems without `/proc`.
 fn resident_bytes() -> Option<f64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

@@ -1,4 +1,4 @@
-//! Values that are read when somebody asks for the metrics.
+//! Gauges that are sampled at scrape time.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -12,7 +12,7 @@ enum Values {
     ByLabels(Vec<(Vec<(&'static str, String)>, f64)>),
 }
 
-/// Gauges: name, meaning, values.
+/// A list of gauges, each with a name, help text and values.
 #[derive(Clone, Debug, Default)]
 pub struct Readings(Vec<(&'static str, &'static str, Values)>);
 

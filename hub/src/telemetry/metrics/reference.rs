@@ -1,4 +1,5 @@
-//! Keeps `docs/reference/metrics.md` equal to the code. `UPDATE_REFERENCE=1 cargo test -p forge-hub metrics` rewrites it.
+//! Keeps `docs/reference/metrics.md` in sync with the code. Regenerate it with `UPDATE_REFERENCE=1 cargo test -p
+//! forge-hub metrics`.
 
 use super::Metrics;
 use super::cluster::Counts;
@@ -11,11 +12,11 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The metrics of a leader after one request, so that no metric lacks its labels.
+/// Renders a leader's metrics after one request, so that every labelled metric has a sample.
 fn sample(with_cluster: bool) -> String {
     let metrics = Metrics::default();
-    metrics.answered("/v1/jobs", "GET", 200, Some(Duration::from_millis(2)));
-    metrics.refused("not-found");
+    metrics.record_response("/v1/jobs", "GET", 200, Some(Duration::from_millis(2)));
+    metrics.record_error("not-found");
     let state = RoleState::Leader { last_index_at_election: 1, since: Instant::now() };
     let peer = PeerStatus {
         node: NodeId(2),
@@ -43,18 +44,18 @@ fn sample(with_cluster: bool) -> String {
         },
         has_leader: true,
         applied: 20,
-        folder: Some(Path::new(".")),
+        dir: Some(Path::new(".")),
     };
     let cluster = Counts::of(&World::default(), &forge_adapters::Registry.kinds(), forge_event::Timestamp(0));
     metrics.text(node.readings(), with_cluster.then(|| cluster.readings()))
 }
 
-/// A row for each metric, from its `# HELP` and `# TYPE` lines, and from the labels of its first line.
+/// Builds a table row for each metric from its `# HELP` and `# TYPE` lines and the labels of its first sample.
 fn rows(text: &str) -> BTreeMap<String, String> {
     let mut rows = BTreeMap::new();
     for part in text.split("# HELP ").skip(1) {
         let mut lines = part.lines();
-        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and a meaning");
+        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and help text");
         let kind = lines.next().and_then(|line| line.rsplit(' ').next()).expect("a type");
         let first = lines.find(|line| !line.starts_with('#') && !line.contains("le=")).expect("a value");
         let labels = first.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or("", |(labels, _)| labels);
@@ -72,20 +73,20 @@ fn tables() -> String {
     others.retain(|name, _| !open.contains_key(name));
     let table = |rows: BTreeMap<String, String>| {
         let rows: String = rows.into_values().collect();
-        format!("| metric | type | labels | meaning |\n|---|---|---|---|\n{rows}")
+        format!("| Metric | Type | Labels | Description |\n|---|---|---|---|\n{rows}")
     };
-    format!("## With an API key only\n\n{}\n## For everybody\n\n{}", table(others), table(open))
+    format!("## Authenticated metrics\n\n{}\n## Public metrics\n\n{}", table(others), table(open))
 }
 
 #[test]
-fn the_metrics_reference_is_up_to_date() {
+fn metrics_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/metrics.md");
-    let known = std::fs::read_to_string(&path).expect("the reference can be read");
-    let (start, rest) = known.split_once("<!-- generated -->\n").expect("it has a generated part");
-    let (_, end) = rest.split_once("<!-- end -->").expect("the generated part has an end");
+    let known = std::fs::read_to_string(&path).expect("read reference");
+    let (start, rest) = known.split_once("<!-- generated -->\n").expect("the reference has a generated section");
+    let (_, end) = rest.split_once("<!-- end -->").expect("the generated section is closed");
     let current = format!("{start}<!-- generated -->\n{}<!-- end -->{end}", tables());
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
-        std::fs::write(&path, &current).expect("the reference can be written");
+        std::fs::write(&path, &current).expect("write reference");
     } else {
         assert!(known == current, "run this test with UPDATE_REFERENCE=1\n{current}");
     }

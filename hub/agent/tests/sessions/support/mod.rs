@@ -9,9 +9,9 @@ pub mod memory;
 use forge_agent::Fleet;
 use forge_event::*;
 use forge_hub::cluster::genesis;
-use forge_hub::handle::NodeResources;
-use forge_hub::node::core::{self, CoreParts, Offload};
-use forge_hub::{Clock, Hub, Metrics, dispatcher, storage::committed::CommittedWorld};
+use forge_hub::node::core::{self, CoreParts, NodeResources};
+use forge_hub::planner::Offload;
+use forge_hub::{Clock, Hub, Metrics, dispatcher, handle::committed::CommittedWorld};
 use forge_log::Log;
 use forge_network::Identity;
 use forge_network::{Link, LinkKind, Transport};
@@ -85,9 +85,9 @@ impl TestHub {
             offload: Offload::Threads,
             stop: stop.clone(),
         };
-        let core::Core { hub, tasks, .. } = core::start(parts);
-        let sessions = listener.sessions();
-        let listener = tokio::spawn(listener.run(hub.clone(), stop.clone()));
+        let core::Core { hub, dispatcher, tasks, .. } = core::start(parts);
+        let sessions = dispatcher.sessions().clone();
+        let listener = tokio::spawn(listener.run(dispatcher, stop.clone()));
         let mut hub =
             TestHub { handle: hub, log, fleet: Fleet::default(), sessions, address, listener, stop, tasks, secrets: 0 };
         let credits = CreditsIssued { project: PROJECT, amount: Credits(1_000_000_000_000), reference: "test".into() };

@@ -1,4 +1,4 @@
-//! The committed state of a node: updated from the log, read by everything else.
+//! The committed state: written by the log, read by everything else.
 
 use forge_adapters::Registry;
 use forge_event::{Credits, Event, EventIndex, Head};
@@ -9,19 +9,19 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::{broadcast, watch};
 
-/// Turns that a slow subscriber may fall behind before it must read the state again.
+/// How many batches a subscriber may lag behind before it has to resynchronise from the state.
 pub const SUBSCRIBER_BATCHES_MAX: usize = 4096;
 
 thread_local! {
     static READING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks that this thread is reading the state.
+/// Detects re-entrant reads of the state on this thread.
 struct ReadGuard;
 
 impl ReadGuard {
     fn enter() -> ReadGuard {
-        assert!(!READING.replace(true), "a query of the committed state must not read it again");
+        assert!(!READING.replace(true), "re-entrant read of the committed state");
         ReadGuard
     }
 }
@@ -32,12 +32,12 @@ impl Drop for ReadGuard {
     }
 }
 
-/// What was taken back because agents did not sign for their results.
+/// Credits reversed because agents did not sign their results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Voided {
-    /// From charges, to projects.
+    /// Charges refunded to projects.
     pub refunded: Credits,
-    /// From the earnings of providers.
+    /// Earnings withdrawn from providers.
     pub unearned: Credits,
 }
 
@@ -53,13 +53,13 @@ impl Voided {
     }
 }
 
-/// The state after the last committed turn, and channels that announce the next ones.
+/// The state as of the last committed batch, with channels that announce subsequent batches.
 #[derive(Debug)]
 pub struct CommittedWorld {
     world: RwLock<World>,
     applied: watch::Sender<EventIndex>,
     batches: broadcast::Sender<Arc<CommittedBatch>>,
-    /// Since somebody last took it. Only applying the events shows the amounts.
+    /// Running total since the last `take_voided`. The amounts are only known while events are being applied.
     voided: Mutex<Voided>,
 }
 
@@ -75,45 +75,44 @@ impl Default for CommittedWorld {
 }
 
 impl CommittedWorld {
-    /// A state that no turn changes.
+    /// Wraps a fixed state.
     pub(crate) fn of(world: World) -> CommittedWorld {
         let applied = watch::Sender::new(EventIndex(world.head.events));
         CommittedWorld { world: RwLock::new(world), applied, ..CommittedWorld::default() }
     }
 
-    /// Runs a short query; holds a read lock meanwhile.
+    /// Runs a query under the read lock. Keep it short.
     ///
     /// # Panics
-    /// If `query` reads the state again. A writer that waits between two read locks of one thread would cause a
-    /// deadlock.
+    /// Panics if `query` reads the state again, which would deadlock if a writer were queued between the two reads.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         let _guard = ReadGuard::enter();
-        // A panic under the write lock stops the node, so a poisoned lock is only read during shutdown.
+        // A panic under the write lock stops the node, so a poisoned lock is only ever read during shutdown.
         query(&self.world.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What was taken back since the last call.
+    /// Returns the credits voided since the last call.
     pub(crate) fn take_voided(&self) -> Voided {
         std::mem::take(&mut *self.voided.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Index of the last applied event, as it grows.
+    /// Watches the index of the last applied event.
     pub fn applied(&self) -> watch::Receiver<EventIndex> {
         self.applied.subscribe()
     }
 
-    /// Committed turns from now on. A receiver that falls behind must read the state again.
+    /// Subscribes to committed batches. A receiver that lags must resynchronise from the state.
     pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedBatch>> {
         self.batches.subscribe()
     }
 }
 
-/// The state of a snapshot.
+/// Decodes the state from a snapshot.
 ///
 /// # Errors
-/// If this program cannot read it.
+/// Fails if the snapshot is malformed.
 pub fn decode(bytes: &[u8]) -> Result<World, String> {
-    let world: World = postcard::from_bytes(bytes).map_err(|e| format!("the snapshot cannot be decoded: {e}"))?;
+    let world: World = postcard::from_bytes(bytes).map_err(|e| format!("failed to decode snapshot: {e}"))?;
     Ok(world.with_derived_fields(&Registry))
 }
 
@@ -141,7 +140,7 @@ impl Machine for CommittedWorld {
             EventIndex(world.head.events)
         };
         for batch in batches {
-            // Without subscribers this fails, which is fine.
+            // Fails only if there are no subscribers.
             let _ = self.batches.send(batch.clone());
         }
         self.applied.send_replace(last);
@@ -167,7 +166,7 @@ mod tests {
     use forge_event::{JobId, ProviderId};
 
     #[test]
-    fn what_is_voided_is_a_refund_and_less_earnings() {
+    fn voiding_refunds_the_project_and_reduces_earnings() {
         let amounts = [(Account::JobEscrow(JobId(7)), 10), (Account::ProviderHeld(ProviderId(3)), -8)];
         let amounts = amounts.into_iter().chain([(Account::HubFee, -2)]);
         let entries: Vec<Entry> = amounts.map(|(account, amount)| Entry { account, amount }).collect();

@@ -1,0 +1,77 @@
+//! Leadership transfer, and the leader's view of the members.
+
+use super::{MemberStatus, PeerRequest, PeerResponse, Peers, TransferError, request};
+use crate::cluster::voters;
+use crate::handle::LEADER_RETRY_DELAY;
+use forge_event::NodeId;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long to retry a leadership transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Peers {
+    /// Asks the leader to transfer leadership to `to`. Returns once the leader has accepted the request.
+    ///
+    /// # Errors
+    /// [`TransferError`].
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), TransferError> {
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        loop {
+            let result = self.try_transfer(to).await;
+            // The target may be in the middle of being promoted or demoted.
+            let retry = matches!(result, Err(TransferError::NoLeader | TransferError::NotAVoter | TransferError::Busy));
+            if !retry || Instant::now() + LEADER_RETRY_DELAY >= deadline {
+                return result;
+            }
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
+        }
+    }
+
+    async fn try_transfer(&self, to: NodeId) -> Result<(), TransferError> {
+        match self.hub.leader() {
+            Some(leader) if leader == self.hub.node() => self.transfer_as_leader(to).await,
+            Some(leader) => match request(&self.transport, leader, PeerRequest::Transfer { to }).await {
+                Ok((PeerResponse::Transfer(result), _)) => result,
+                Ok(_) => Err(TransferError::Unknown),
+                Err(error) if error.may_have_arrived => Err(TransferError::Unknown),
+                Err(_) => Err(TransferError::NoLeader),
+            },
+            None => Err(TransferError::NoLeader),
+        }
+    }
+
+    /// Transfers leadership if this node holds it. A reserve node is promoted first, and the next leader restores an
+    /// odd number of voters.
+    pub(super) async fn transfer_as_leader(&self, to: NodeId) -> Result<(), TransferError> {
+        let log = self.hub.log();
+        let members = self.member_statuses_as_leader().unwrap_or_default();
+        if members.iter().any(|m| m.node == to && m.in_reserve) {
+            let voters = log.status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
+            log.set_voters(voters.chain([to]).collect()).await?;
+        }
+        log.transfer(to).await.map_err(TransferError::from)
+    }
+
+    /// Returns the leader's view of the members, or `None` if no leader has reported one recently.
+    pub fn member_statuses(&self) -> Option<Vec<MemberStatus>> {
+        self.member_statuses_as_leader().or_else(|| self.statuses.members())
+    }
+
+    /// Returns this node's view of the members if it is the leader.
+    pub(super) fn member_statuses_as_leader(&self) -> Option<Vec<MemberStatus>> {
+        let status = self.hub.log().status();
+        status.role.leads()?;
+        let members = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+        let reserve = voters::reserve(&status, &members);
+        let statuses = status.members.iter().map(|m| MemberStatus {
+            node: m.node,
+            in_reserve: reserve.contains(&m.node),
+            heard_ms: m.heard_ms,
+            silent_ms: if m.node == status.node { 0 } else { m.silent_ms(&status.role).unwrap_or(0) },
+            matched: m.matched,
+            lag: m.lag,
+        });
+        Some(statuses.collect())
+    }
+}

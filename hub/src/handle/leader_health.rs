@@ -1,0 +1,37 @@
+//! Tracks whether a leader with a quorum is reachable, so that requests can fail fast when there is none.
+
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The leader is considered unreachable after this long without a confirmation.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(3);
+/// How long a starting node looks for a leader before concluding that there is none.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(crate) struct LeaderHealth {
+    monitored_since: OnceLock<Instant>,
+    confirmed_at: Mutex<Option<Instant>>,
+}
+
+impl LeaderHealth {
+    /// Records that a task is now probing the leader regularly. Until then, the leader is never considered lost.
+    pub fn start_monitoring(&self) {
+        self.monitored_since.get_or_init(Instant::now);
+    }
+
+    /// Records that a leader with a quorum has just confirmed a read.
+    pub(super) fn confirm(&self) {
+        *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        let confirmed_at = *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        confirmed_at.is_some_and(|at| at.elapsed() <= CONFIRMATION_AGE_MAX)
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.monitored_since.get().is_some_and(|since| since.elapsed() > STARTUP_GRACE) && !self.is_healthy()
+    }
+}

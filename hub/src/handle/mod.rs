@@ -1,0 +1,224 @@
+//! [`Hub`], the handle through which subsystems submit commands, read the committed state and subscribe to events.
+
+pub mod committed;
+mod leader_health;
+mod queues;
+
+pub(crate) use queues::Forward;
+pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
+
+use crate::clock::Clock;
+use committed::{CommittedWorld, Voided};
+use forge_event::{Digest, EventIndex, NodeId, Term};
+use forge_log::{CommittedBatch, Log, NotReady};
+use forge_projections::{Adapters, Command, CommandError, Committed, World};
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use leader_health::LeaderHealth;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
+
+/// Timeout for a command, after which its outcome is reported as unknown.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the leader to confirm a linearizable read.
+pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces both timeouts while the leader is known to be unreachable.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay between attempts to reach a leader.
+pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Rate limit for [`Hub::barrier_for_unknown_key`].
+const UNKNOWN_KEYS_PER_SECOND: NonZeroU32 = NonZeroU32::new(100).expect("nonzero");
+
+/// A handle to the replicated state machine. Cheap to clone.
+///
+/// It holds the log, the committed state and the sending ends of the command queues, but none of the subsystems that
+/// use it. See [`Node`](crate::Node) for an example.
+#[derive(Clone)]
+pub struct Hub(Arc<Inner>);
+
+struct Inner {
+    node: NodeId,
+    log: Arc<dyn Log>,
+    committed: Arc<CommittedWorld>,
+    clock: Clock,
+    adapters: &'static dyn Adapters,
+    /// The local sequencer's queue.
+    requests: mpsc::Sender<Request>,
+    forwarder: Forwarder,
+    leader_health: LeaderHealth,
+    unknown_keys: DefaultDirectRateLimiter,
+}
+
+impl std::fmt::Debug for Hub {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Hub({})", self.0.node)
+    }
+}
+
+impl Hub {
+    pub(crate) fn new(
+        node: NodeId,
+        log: Arc<dyn Log>,
+        committed: Arc<CommittedWorld>,
+        clock: Clock,
+        adapters: &'static dyn Adapters,
+        requests: mpsc::Sender<Request>,
+        forwarder: Forwarder,
+    ) -> Hub {
+        let leader_health = LeaderHealth::default();
+        let unknown_keys = RateLimiter::direct(Quota::per_second(UNKNOWN_KEYS_PER_SECOND));
+        Hub(Arc::new(Inner { node, log, committed, clock, adapters, requests, forwarder, leader_health, unknown_keys }))
+    }
+
+    /// Sends a command to the current leader and waits for it to be committed.
+    ///
+    /// # Errors
+    /// [`CommandError`]. A timeout is reported as `Unknown`, because the command may still be committed.
+    pub async fn command(&self, command: Command) -> Result<Committed, CommandError> {
+        self.command_until(Instant::now() + COMMAND_TIMEOUT, command).await
+    }
+
+    /// Like [`Hub::command`], but gives up at `deadline` at the latest.
+    ///
+    /// # Errors
+    /// See [`Hub::command`].
+    pub async fn command_until(&self, deadline: Instant, command: Command) -> Result<Committed, CommandError> {
+        let deadline = deadline.min(Instant::now() + self.leader_wait(COMMAND_TIMEOUT));
+        loop {
+            let result = timeout_at(deadline, self.try_command(command.clone())).await;
+            let result = result.unwrap_or(Err(CommandError::Unknown));
+            // `NoLeader` guarantees that the command was not applied, so it is safe to retry.
+            if result != Err(CommandError::NoLeader) || Instant::now() + LEADER_RETRY_DELAY >= deadline {
+                return result;
+            }
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
+        }
+    }
+
+    fn leader_wait(&self, usual: Duration) -> Duration {
+        if self.0.leader_health.is_lost() { NO_LEADER_TIMEOUT } else { usual }
+    }
+
+    async fn try_command(&self, command: Command) -> Result<Committed, CommandError> {
+        match self.leader() {
+            Some(leader) if leader == self.0.node => self.command_as_leader(command).await,
+            Some(leader) => self.0.forwarder.forward(leader, command).await,
+            None => Err(CommandError::NoLeader),
+        }
+    }
+
+    /// Sends a command to the local sequencer. Fails with `NoLeader` unless this node is the leader.
+    pub(crate) async fn command_as_leader(&self, command: Command) -> Result<Committed, CommandError> {
+        let (sender, receiver) = oneshot::channel();
+        let request = Request { command, reply: ReplyTo::Channel(sender) };
+        self.0.requests.try_send(request).map_err(|_| CommandError::Overloaded)?;
+        receiver.await.unwrap_or(Err(CommandError::Unknown))
+    }
+
+    /// Queues a command forwarded by a peer. Its result is sent to `results`, tagged with `number`.
+    pub(crate) fn command_for_link(&self, command: Command, number: u64, results: &mpsc::Sender<(u64, CommandResult)>) {
+        let reply = ReplyTo::Link(LinkReply::new(number, results.clone()));
+        let queued = self.0.requests.try_send(Request { command, reply });
+        if let Err(TrySendError::Full(request) | TrySendError::Closed(request)) = queued {
+            request.reply.send(Err(CommandError::Overloaded));
+        }
+    }
+
+    /// Runs a query on this node's committed state. Keep it short: it blocks new events from being applied.
+    pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
+        self.0.committed.read(query)
+    }
+
+    pub(crate) fn take_voided(&self) -> Voided {
+        self.0.committed.take_voided()
+    }
+
+    /// Waits until this node has applied every write acknowledged before the call, making later reads linearizable.
+    ///
+    /// # Errors
+    /// `NoLeader` if no quorum responds in time.
+    pub async fn barrier(&self) -> Result<EventIndex, CommandError> {
+        self.barrier_within(self.leader_wait(BARRIER_TIMEOUT)).await
+    }
+
+    pub(crate) async fn barrier_within(&self, deadline: Duration) -> Result<EventIndex, CommandError> {
+        match self.0.log.read_barrier(deadline).await {
+            Ok(()) => {
+                self.0.leader_health.confirm();
+                Ok(self.read(|w| EventIndex(w.head.events)))
+            }
+            Err(NotReady::NoLeader | NotReady::Deadline | NotReady::Stopped) => Err(CommandError::NoLeader),
+        }
+    }
+
+    /// A barrier for keys and tokens that this node has not seen yet. Rate-limited, because anyone can trigger it.
+    ///
+    /// # Errors
+    /// `Overloaded` if the rate limit is exceeded, or any error from [`Hub::barrier`].
+    pub async fn barrier_for_unknown_key(&self) -> Result<EventIndex, CommandError> {
+        self.0.unknown_keys.check().map_err(|_| CommandError::Overloaded)?;
+        self.barrier().await
+    }
+
+    /// Waits until this node has applied event `index`. Returns `false` on timeout.
+    pub async fn wait_applied(&self, index: EventIndex, within: Duration) -> bool {
+        let mut applied = self.applied();
+        let reached = tokio::time::timeout(within, applied.wait_for(|at| *at >= index)).await;
+        matches!(reached, Ok(Ok(_)))
+    }
+
+    /// Watches the index of the last applied event.
+    pub fn applied(&self) -> watch::Receiver<EventIndex> {
+        self.0.committed.applied()
+    }
+
+    /// Subscribes to committed batches. A receiver that lags must resynchronise with [`Hub::read`].
+    pub fn subscribe(&self) -> broadcast::Receiver<Arc<CommittedBatch>> {
+        self.0.committed.subscribe()
+    }
+
+    pub fn adapters(&self) -> &'static dyn Adapters {
+        self.0.adapters
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.0.node
+    }
+
+    /// Returns the cluster id, which is the digest of the genesis batch.
+    pub fn cluster(&self) -> Digest {
+        self.read(|w| w.genesis)
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        self.0.log.role().borrow().leader
+    }
+
+    /// Returns the leader if it has recently confirmed its quorum. [`Hub::leader`] may name one that is down.
+    pub fn working_leader(&self) -> Option<NodeId> {
+        self.leader().filter(|_| self.0.leader_health.is_healthy())
+    }
+
+    pub(crate) fn leader_health(&self) -> &LeaderHealth {
+        &self.0.leader_health
+    }
+
+    pub fn term(&self) -> Term {
+        self.0.log.role().borrow().term
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.0.log.role().borrow().leads().is_some()
+    }
+
+    pub fn clock(&self) -> &Clock {
+        &self.0.clock
+    }
+
+    pub fn log(&self) -> &Arc<dyn Log> {
+        &self.0.log
+    }
+}

@@ -1,0 +1,240 @@
+//! The data directory: its format, its files, and the checks that run before a node opens it.
+
+use super::NodeError;
+use super::config::{ConfigError, NodeFile};
+use crate::ingress::RestCa;
+use forge_log::files::{private_folder, sync_folder};
+use forge_log::{OpenError, POISON_FILE};
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use tracing::warn;
+
+/// Version of the data directory's format, recorded in `node.toml`.
+///
+/// Increment it for any incompatible change to the layout, the events or the snapshots. Directories in any other format
+/// are rejected.
+pub const FORMAT: u32 = 1;
+
+/// The node's private key.
+pub const IDENTITY_FILE: &str = "node.key";
+/// The REST CA's certificate, which clients trust.
+pub const CA_FILE: &str = "ca.pem";
+/// The REST CA's private key.
+const CA_KEY_FILE: &str = "ca.key";
+/// The cluster's initial API key. Only present on the first node.
+pub const ADMIN_KEY_FILE: &str = "admin.key";
+/// The Raft log, its snapshots and its archive.
+pub const LOG_DIR: &str = "log";
+
+/// Files that cannot be recreated, with their descriptions.
+const REQUIRED_FILES: [(&str, &str); 5] = [
+    (IDENTITY_FILE, "it holds the private key that identifies this node"),
+    (CA_FILE, "it holds the REST CA certificate, which is identical on every node"),
+    (CA_KEY_FILE, "it holds the REST CA key, which is identical on every node"),
+    ("log/raft.redb", "it holds the Raft log, including every write this node has acknowledged"),
+    ("log/raft.journal", "it holds the most recent log entries"),
+];
+const SECRETS: [&str; 4] = [IDENTITY_FILE, CA_KEY_FILE, ADMIN_KEY_FILE, "node.toml"];
+
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    #[error("{path} is missing; {what}")]
+    Missing { path: PathBuf, what: &'static str },
+    #[error("cannot access {path}")]
+    File { path: PathBuf, source: io::Error },
+}
+
+/// Returns whether a directory contains a node, even a partial one.
+pub fn holds_a_node(dir: &Path) -> bool {
+    NodeFile::path(dir).exists() || dir.join(LOG_DIR).exists()
+}
+
+/// Atomically writes a file that only its owner can read.
+///
+/// # Errors
+/// Fails on I/O errors.
+pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    sync_folder(path.parent().unwrap_or(path))
+}
+
+pub(super) fn load_ca(dir: &Path) -> Result<RestCa, DataDirError> {
+    let read = |name: &str| {
+        let path = dir.join(name);
+        fs::read_to_string(&path).map_err(|source| DataDirError::File { path, source })
+    };
+    Ok(RestCa { certificate: read(CA_FILE)?, key: read(CA_KEY_FILE)? })
+}
+
+pub(super) fn save_ca(dir: &Path, ca: &RestCa) -> Result<(), DataDirError> {
+    for (name, pem) in [(CA_FILE, &ca.certificate), (CA_KEY_FILE, &ca.key)] {
+        let path = dir.join(name);
+        write_private(&path, pem.as_bytes()).map_err(|source| DataDirError::File { path, source })?;
+    }
+    Ok(())
+}
+
+/// Restricts the directory and its secrets to their owner, and checks that no essential file is missing.
+///
+/// # Errors
+/// [`DataDirError`]. Nothing but permissions has been modified.
+pub fn check(dir: &Path) -> Result<(), DataDirError> {
+    let bad = |path: &Path| {
+        let path = path.to_owned();
+        move |source| DataDirError::File { path, source }
+    };
+    private_folder(dir).map_err(bad(dir))?;
+    for secret in SECRETS.map(|name| dir.join(name)) {
+        match fs::metadata(&secret) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(source) => return Err(DataDirError::File { path: secret, source }),
+            Ok(known) if known.permissions().mode() & 0o077 != 0 => {
+                match fs::set_permissions(&secret, Permissions::from_mode(0o600)) {
+                    Ok(()) => {
+                        warn!(file = %secret.display(), "secret was readable by other users; changed its mode to 0600")
+                    }
+                    Err(error) => {
+                        warn!(file = %secret.display(), %error, "failed to restrict permissions; secret may be readable by other users")
+                    }
+                }
+            }
+            Ok(_) => {}
+        }
+    }
+    for (name, what) in REQUIRED_FILES {
+        let path = dir.join(name);
+        if !path.try_exists().map_err(bad(&path))? {
+            return Err(DataDirError::Missing { path, what });
+        }
+    }
+    Ok(())
+}
+
+/// Guidance for the operator when a node cannot start or has stopped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecoveryAdvice {
+    /// Whether the storage itself failed, as opposed to a permissions or disk space problem.
+    pub is_storage_failure: bool,
+    /// What is known not to have been lost.
+    pub safe: String,
+    pub fix: Vec<String>,
+}
+
+impl RecoveryAdvice {
+    /// Returns advice for a failed write, fsync or checksum. `alone` says whether this is the only voter, if known.
+    pub fn after_storage_failure(node: &str, dir: &Path, alone: Option<bool>) -> RecoveryAdvice {
+        // The node shut itself down after the failure and has written nothing since.
+        let is_stopped = dir.join(LOG_DIR).join(POISON_FILE).exists();
+        let dir = dir.display();
+        let replace = format!(
+            "run `forge cluster replace {node}` on another node, then `forge hub init --join TOKEN --data NEW_DIR` here"
+        );
+        let recover =
+            format!("once the disk is healthy, run `forge hub recover --data {dir}` to verify the data and resume");
+        let others = "every acknowledged event is stored on a majority of the nodes";
+        let own = "every acknowledged event was written to this disk first";
+        let (safe, fix) = match alone {
+            Some(true) => (own.to_string(), vec![recover]),
+            Some(false) => (others.to_string(), vec![replace]),
+            None if is_stopped => (
+                format!("{others} and was written to this disk first"),
+                vec![replace, format!("if this was the only node: {recover}")],
+            ),
+            None => {
+                let backup = format!("if this was the only node: restore the missing data from a backup of {dir}");
+                let fix = vec![replace, backup];
+                (format!("nothing in {dir} was modified, and {others}"), fix)
+            }
+        };
+        RecoveryAdvice { is_storage_failure: true, safe, fix }
+    }
+
+    /// Returns advice for a node that failed to start, or `None` if the failure is unrelated to its data.
+    pub fn for_start_error(error: &NodeError, node: &str, dir: &Path) -> Option<RecoveryAdvice> {
+        let source = match error {
+            NodeError::DataDir(DataDirError::Missing { .. }) | NodeError::Config(ConfigError::Missing { .. }) => {
+                return Some(RecoveryAdvice::after_storage_failure(node, dir, None));
+            }
+            NodeError::DataDir(DataDirError::File { source, .. }) | NodeError::Blobs(source) => source,
+            NodeError::Log { source: OpenError::Store(source) | OpenError::Archive(source), .. } => source,
+            _ => return None,
+        };
+        let shown = dir.display();
+        let fix = match source.kind() {
+            io::ErrorKind::ResourceBusy => "stop the other process first".to_string(),
+            io::ErrorKind::PermissionDenied => {
+                format!("make the node's user the owner of the directory: `chown -R USER {shown}`")
+            }
+            io::ErrorKind::ReadOnlyFilesystem => format!("remount the file system that holds {shown} read-write"),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                format!("free up space on the disk that holds {shown}")
+            }
+            _ => return Some(RecoveryAdvice::after_storage_failure(node, dir, None)),
+        };
+        Some(RecoveryAdvice {
+            is_storage_failure: false,
+            safe: format!("nothing in {shown} was modified"),
+            fix: vec![fix],
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a world-readable directory containing every required file.
+    fn world_readable_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        fs::create_dir(dir.path().join(LOG_DIR)).expect("create directory");
+        for name in REQUIRED_FILES.map(|(name, _)| name).into_iter().chain(SECRETS) {
+            fs::write(dir.path().join(name), "x").expect("write file");
+            fs::set_permissions(dir.path().join(name), Permissions::from_mode(0o644)).expect("set permissions");
+        }
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("set permissions");
+        dir
+    }
+
+    #[test]
+    fn error_names_the_missing_file() {
+        for (name, _) in REQUIRED_FILES {
+            let dir = world_readable_dir();
+            check(dir.path()).expect("no file is missing");
+            fs::remove_file(dir.path().join(name)).expect("remove file");
+            let rejected = check(dir.path()).expect_err("a file is missing").to_string();
+            assert!(rejected.contains(name), "{rejected}");
+        }
+    }
+
+    #[test]
+    fn permissions_are_restricted_to_the_owner() {
+        let dir = world_readable_dir();
+        check(dir.path()).expect("no file is missing");
+        let mode = |path: &Path| fs::metadata(path).expect("exists").permissions().mode() & 0o777;
+        assert_eq!(mode(dir.path()), 0o700);
+        for secret in SECRETS {
+            assert_eq!(mode(&dir.path().join(secret)), 0o600, "{secret}");
+        }
+    }
+
+    #[test]
+    fn only_storage_failures_call_for_replacing_the_node() {
+        let of = |kind: io::ErrorKind| {
+            let source = OpenError::Store(kind.into());
+            let error = NodeError::Log { dir: "d".into(), source };
+            RecoveryAdvice::for_start_error(&error, "n2", Path::new("d")).expect("a data error")
+        };
+        assert!(
+            !of(io::ErrorKind::ResourceBusy).is_storage_failure
+                && !of(io::ErrorKind::ReadOnlyFilesystem).is_storage_failure
+        );
+        let damaged = of(io::ErrorKind::InvalidData);
+        assert!(damaged.is_storage_failure && damaged.fix[0].contains("forge cluster replace n2"), "{damaged:?}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Tests that need a real data directory.
+
+use super::Node;
+use super::config::{Listen, NodeFile};
+use super::data_dir::FORMAT;
+use super::init::{self, Founded, Settings};
+use super::recover::recover;
+use crate::storage::past::Moment;
+use forge_event::{Fact, ProjectCreated, RequestOrigin};
+use forge_projections::Command;
+use std::net::{Ipv4Addr, SocketAddr};
+use tempfile::TempDir;
+
+async fn new_cluster() -> (TempDir, Founded) {
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let listen = Listen { rest: any_port, agents: any_port, peers: any_port };
+    let settings = Settings { listen, advertise: None, plain_rest: true };
+    let founded = init::found(dir.path(), "test", settings).await.expect("bootstrap cluster");
+    (dir, founded)
+}
+
+#[tokio::test]
+async fn data_directory_in_another_format_is_rejected() {
+    let (dir, _) = new_cluster().await;
+    let path = NodeFile::path(dir.path());
+    let config = std::fs::read_to_string(&path).expect("read node.toml");
+    for (line, found) in [("", "(no format number)"), ("format = 99\nunknown_field = 1\n", "(format 99)")] {
+        std::fs::write(&path, config.replace(&format!("format = {FORMAT}\n"), line)).expect("write node.toml");
+        let error = NodeFile::load(dir.path()).expect_err("the format differs").to_string();
+        assert!(error.contains("unsupported data format") && error.contains(found), "{error}");
+        assert_eq!(recover(dir.path(), true).await.expect_err("the format differs").to_string(), error);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn past_states_match_the_live_states() {
+    let (dir, founded) = new_cluster().await;
+    let key = forge_api::key::parse(&founded.admin_key).expect("parse admin key").id;
+    let origin = RequestOrigin { key: Some(key), idempotency: None, request: None };
+    let file = NodeFile::load(dir.path()).expect("load node.toml");
+    let node = Node::start(dir.path(), file).await.expect("start node");
+    let (hub, past) = (&node.hub, &node.services.past);
+    let mut states = Vec::new();
+    for n in 1..=60 {
+        let project = ProjectCreated { name: format!("p{n}"), quota: None, weight: 100 };
+        let fact = Fact { origin: Some(origin), event: project.into() };
+        hub.command(Command::Fact(fact)).await.expect("create project");
+        states.push(hub.read(|world| (world.at, world.state_digest())));
+        if n % 20 == 0 {
+            hub.log().snapshot().await.expect("take snapshot");
+        }
+    }
+    // The reverse pass loads snapshots from disk, and the forward pass uses checkpoints in memory.
+    for (at, digest) in states.iter().rev().chain(&states) {
+        let then = past.state_at(Moment::Event(digest.index)).await.expect("replay to event");
+        assert_eq!(then.state_digest(), *digest);
+        let then = past.state_at(Moment::Time(*at)).await.expect("replay to time");
+        assert!(then.at == *at && then.head.events >= digest.index.0);
+    }
+    node.drain().await;
+}
