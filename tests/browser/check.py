@@ -1,4 +1,4 @@
-"""Runs all parts against one hub: `check.py FORGE CHROMIUM FOLDER [PART…]`."""
+"""Runs the browser tests against one hub. Usage: `check.py FORGE CHROMIUM DIRECTORY [TEST…]`."""
 
 import os
 import pathlib
@@ -9,61 +9,61 @@ import time
 from playwright.sync_api import expect, sync_playwright
 
 import pages
-import people
+import workflows
+from fixtures import populate
 from hub import Hub
-from jobs import fill
 
-PICTURES = os.environ.get("SCREENSHOTS")
-# A busy machine is slow.
+SCREENSHOTS = os.environ.get("SCREENSHOTS")
+# Generous, because CI machines can be slow.
 TIMEOUT_MS = 30_000
 
 
-def main(forge, chromium, folder, *chosen):
-    pictures = pathlib.Path(PICTURES) if PICTURES else None
-    if pictures:
-        pictures.mkdir(parents=True, exist_ok=True)
-    faults, began = [], time.monotonic()
+def main(forge, chromium, directory, *selected):
+    screenshots = pathlib.Path(SCREENSHOTS) if SCREENSHOTS else None
+    if screenshots:
+        screenshots.mkdir(parents=True, exist_ok=True)
+    failures, started = [], time.monotonic()
     expect.set_options(timeout=TIMEOUT_MS)
 
-    def part(name, check, **options):
-        """Lets somebody with a new browser do something."""
-        if chosen and name not in chosen:
+    def run(name, test, **options):
+        """Runs one test in a fresh browser context."""
+        if selected and name not in selected:
             return
         at, context = time.monotonic(), browser.new_context(**options)
-        page, watch = context.new_page(), pages.Watch(context, hub)
+        page, monitor = context.new_page(), pages.Monitor(context, hub)
         try:
-            check(page, watch)
-        except Exception as error:  # The other parts may work.
-            watch.must(False, f"{page.url}: {type(error).__name__}: {error}")
-            if pictures:
-                page.screenshot(path=pictures / f"failed-{name}.png")
+            test(page, monitor)
+        except Exception as error:  # Continue with the other tests.
+            monitor.check(False, f"{page.url}: {type(error).__name__}: {error}")
+            if screenshots:
+                page.screenshot(path=screenshots / f"failed-{name}.png")
         context.close()
-        outcome = "FAIL" if watch.faults else "ok"
-        print(f"{outcome} {name}: {time.monotonic() - at:.0f} s", *watch.faults, sep="\n    ", flush=True)
-        faults.extend(watch.faults)
+        outcome = "FAIL" if monitor.failures else "ok"
+        print(f"{outcome} {name}: {time.monotonic() - at:.0f} s", *monitor.failures, sep="\n    ", flush=True)
+        failures.extend(monitor.failures)
 
-    hub = Hub(forge, pathlib.Path(folder))
+    hub = Hub(forge, pathlib.Path(directory))
     try:
-        fill(hub)
-        print(f"ok a busy hub: {time.monotonic() - began:.0f} s", flush=True)
+        populate(hub)
+        print(f"ok fixtures: {time.monotonic() - started:.0f} s", flush=True)
         with sync_playwright() as playwright:
             browser = playwright.chromium.launch(executable_path=chromium)
-            part("admin", lambda page, watch: pages.crawl(page, hub, watch, hub.admin_key, hub.project, "admin", pictures))
-            part("client", lambda page, watch: pages.crawl(page, hub, watch, hub.client_key, None, "client", pictures))
-            part("doors", lambda page, watch: pages.doors(page, hub, watch, pictures))
-            part("keyboard", lambda page, _: people.keyboard(page, hub))
-            part("scripts-off", lambda page, _: people.without_scripts(page, hub), java_script_enabled=False)
-            part("files", lambda page, _: people.uploads(page, hub))
-            part("payout", lambda page, _: people.payout(page, hub))
-            part("leader", lambda page, _: people.lost_leaders(page, hub))
+            run("crawl-admin", lambda page, monitor: pages.crawl(page, hub, monitor, hub.admin_key, hub.project, "admin", screenshots))
+            run("crawl-client", lambda page, monitor: pages.crawl(page, hub, monitor, hub.client_key, None, "client", screenshots))
+            run("auth", lambda page, monitor: pages.auth(page, hub, monitor, screenshots))
+            run("keyboard", lambda page, _: workflows.keyboard(page, hub))
+            run("no-js", lambda page, _: workflows.without_javascript(page, hub), java_script_enabled=False)
+            run("upload", lambda page, _: workflows.upload(page, hub))
+            run("payout", lambda page, _: workflows.payout(page, hub))
+            run("failover", lambda page, _: workflows.failover(page, hub))
             browser.close()
     finally:
         hub.stop()
-    if faults:
-        sys.exit(f"FAIL {len(faults)} faults in {time.monotonic() - began:.0f} s")
-    print(f"OK in {time.monotonic() - began:.0f} s")
+    if failures:
+        sys.exit(f"FAIL {len(failures)} failures in {time.monotonic() - started:.0f} s")
+    print(f"OK in {time.monotonic() - started:.0f} s")
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))  # Otherwise the hub would go on.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))  # Exit through `finally`, which stops the hub.
     main(*sys.argv[1:])

@@ -1,4 +1,4 @@
-"""A hub of three nodes on this machine, and requests to its REST API."""
+"""A local three-node hub and a client for its REST API."""
 
 import json
 import os
@@ -12,29 +12,29 @@ START_S, STOP_S = 60, 20
 
 
 class Hub:
-    """`forge dev`, and after `split` the same nodes as processes of their own, which can be killed."""
+    """Runs `forge dev`. After `split`, each node runs in its own process so that it can be killed."""
 
-    def __init__(self, forge, folder):
-        self.forge, self.folder = forge, folder
+    def __init__(self, forge, directory):
+        self.forge, self.directory = forge, directory
         self.processes = {}
         self.nodes = {}
-        options = ["--nodes", 3, "--agents", AGENTS, "--listen", "127.0.0.1:0", "--data", folder / "hub"]
+        options = ["--nodes", 3, "--agents", AGENTS, "--listen", "127.0.0.1:0", "--data", directory / "hub"]
         started = self.start("dev", "dev", *options)
         self.urls, self.key, self.project = started["urls"], started["key"], started["project"]
         self.login_link = started["dashboard"]
-        self.admin_key = (folder / "hub" / "n1" / "admin.key").read_text().strip()
+        self.admin_key = (directory / "hub" / "n1" / "admin.key").read_text().strip()
 
     def start(self, name, *arguments):
-        """Starts a process, and gives the line that it prints when it is ready."""
+        """Starts a process and returns the JSON line that it prints when it is ready."""
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FORGE_")}
-        environment["FORGE_CONFIG_DIR"] = str(self.folder / "config")
-        with open(self.folder / f"{name}.log", "ab") as log:
+        environment["FORGE_CONFIG_DIR"] = str(self.directory / "config")
+        with open(self.directory / f"{name}.log", "ab") as log:
             command = [self.forge, *map(str, arguments), "-o", "json"]
             process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=environment)
         self.processes[name] = process
         line = process.stdout.readline()
         if not line:
-            raise RuntimeError(f"{name} did not start: {(self.folder / f'{name}.log').read_text()[-2000:]}")
+            raise RuntimeError(f"{name} failed to start: {(self.directory / f'{name}.log').read_text()[-2000:]}")
         return json.loads(line)
 
     def stop(self):
@@ -49,7 +49,7 @@ class Hub:
         self.processes.clear()
 
     def call(self, method, path, body=None, key=None):
-        """A request to the first node that answers."""
+        """Sends a request to the first node that responds."""
         is_file = isinstance(body, bytes)
         content = body if is_file or body is None else json.dumps(body).encode()
         kind = "application/octet-stream" if is_file else "application/json"
@@ -67,7 +67,7 @@ class Hub:
                 except OSError:
                     pass
             if time.monotonic() > end:
-                raise RuntimeError(f"{method} {path}: no node answers")
+                raise RuntimeError(f"{method} {path}: no node responded")
             time.sleep(0.1)
 
     def upload(self, content):
@@ -77,25 +77,25 @@ class Hub:
         return self.call("POST", "/v1/jobs", {"name": name, "kind": kind, "spec": spec, **rest}, key)["id"]
 
     def wait(self, job):
-        """The job's last state."""
+        """Waits for a job to finish and returns its final state."""
         while True:
-            shown = self.call("GET", f"/v1/jobs/{job}?until=terminal&wait=20s")
-            if shown["state"] in ("succeeded", "failed", "cancelled"):
-                return shown["state"]
+            current = self.call("GET", f"/v1/jobs/{job}?until=terminal&wait=20s")
+            if current["state"] in ("succeeded", "failed", "cancelled"):
+                return current["state"]
 
-    # ---- one process for each node ----
+    # ---- one process per node ----
 
     def split(self):
-        """Ends `forge dev`, and goes on with processes that can be killed."""
+        """Stops `forge dev` and restarts the nodes and agents as separate processes."""
         self.stop()
         for number in (1, 2, 3):
             self.start_node(f"n{number}")
         self.urls = list(self.nodes.values())
         for number in (2, 3):
-            self.start(f"a{number}", "agent", "run", "--slots", 2, "--data", self.folder / "hub" / f"a{number}")
+            self.start(f"a{number}", "agent", "run", "--slots", 2, "--data", self.directory / "hub" / f"a{number}")
 
     def start_node(self, node):
-        self.nodes[node] = self.start(node, "hub", "run", "--data", self.folder / "hub" / node)["url"]
+        self.nodes[node] = self.start(node, "hub", "run", "--data", self.directory / "hub" / node)["url"]
 
     def kill(self, node):
         process = self.processes.pop(node)
@@ -103,7 +103,7 @@ class Hub:
         process.wait()
 
     def leader(self):
-        """The node that leads, once a running one does."""
+        """Waits until a running node is the leader and returns its ID."""
         end = time.monotonic() + START_S
         while time.monotonic() < end:
             leader = self.call("GET", "/v1/cluster?consistency=local")["leader"]

@@ -134,7 +134,8 @@ impl Problem {
         self
     }
 
-    fn title(&self) -> &'static str {
+    /// Returns a short summary that is the same for every problem with this code and status.
+    pub fn title(&self) -> &'static str {
         match (self.code, self.status) {
             (Code::InvalidRequest, 422) => "Invalid field value",
             (code, _) => code.title(),

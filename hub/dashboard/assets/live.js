@@ -1,51 +1,51 @@
-// Keeps a page as fresh as the hub. Without this script every page is complete, and reloading it is the update.
+// Live updates and file uploads. Pages work without this script, but must then be reloaded by hand.
 
 const RETRY_MS = 2000, TIMEOUT_MS = 15000;
 
 let stream, isBusy = false;
 
-// Turns `old` into `next` with as few changes as possible, so that focus, selection, open menus and typed text stay.
+// Patches `old` to match `next` with minimal changes, which preserves focus, selection, open menus and form input.
 function update(old, next) {
   if (old.nodeName !== next.nodeName) return old.replaceWith(next);
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
-  const isOwn = (name) => name === "open" && old.nodeName === "DETAILS"; // what a person opened or closed
-  for (const { name } of [...old.attributes]) if (!next.hasAttribute(name) && !isOwn(name)) old.removeAttribute(name);
-  for (const { name, value } of next.attributes) if (old.getAttribute(name) !== value && !isOwn(name)) old.setAttribute(name, value);
+  const isUserState = (name) => name === "open" && old.nodeName === "DETAILS";
+  for (const { name } of [...old.attributes]) if (!next.hasAttribute(name) && !isUserState(name)) old.removeAttribute(name);
+  for (const { name, value } of next.attributes) if (old.getAttribute(name) !== value && !isUserState(name)) old.setAttribute(name, value);
   if (old.matches("select, textarea, video")) return;
-  let at = old.firstChild;
+  let cursor = old.firstChild;
   for (const child of [...next.childNodes]) {
-    // Rows and sections are recognised by their id, other nodes by their place.
-    const known = child.id ? [...old.children].find((one) => one.id === child.id) : at && !at.id ? at : null;
-    if (known && known === at) at = at.nextSibling;
-    else old.insertBefore(known ?? child, at);
-    if (known) update(known, child);
+    // Rows and sections are matched by id, other nodes by position.
+    const match = child.id ? [...old.children].find((node) => node.id === child.id) : cursor && !cursor.id ? cursor : null;
+    if (match && match === cursor) cursor = cursor.nextSibling;
+    else old.insertBefore(match ?? child, cursor);
+    if (match) update(match, child);
   }
-  while (at) {
-    const gone = at;
-    at = at.nextSibling;
-    gone.remove();
+  while (cursor) {
+    const stale = cursor;
+    cursor = cursor.nextSibling;
+    stale.remove();
   }
 }
 
-// The hub says when: it knows how many pages are open, and how long they take.
+// Called when the hub sends an event. The hub throttles these by the number of open pages and their render time.
 async function refresh() {
   if (isBusy) return;
   isBusy = true;
   try {
-    const answer = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (answer.redirected) return location.reload(); // the key has ended
-    document.documentElement.classList.toggle("disconnected", !answer.ok);
-    if (answer.ok) {
-      const next = new DOMParser().parseFromString(await answer.text(), "text/html");
+    const response = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (response.redirected) return location.reload(); // The API key expired or was revoked.
+    document.documentElement.classList.toggle("disconnected", !response.ok);
+    if (response.ok) {
+      const next = new DOMParser().parseFromString(await response.text(), "text/html");
       document.title = next.title;
       update(document.body, next.body);
       if (!("live" in document.body.dataset)) stream?.close();
     }
   } catch {
-    // The stream notices that the hub is gone, and asks for an update when it is back.
+    // The event stream detects the outage and triggers a refresh when it reconnects.
   } finally {
     isBusy = false;
   }
@@ -53,14 +53,14 @@ async function refresh() {
 
 function listen() {
   stream?.close();
-  // Browsers allow few connections to a host, so pages in the background have none.
+  // Browsers limit connections per host, so background tabs do not hold one.
   if (document.hidden || !("live" in document.body.dataset)) return;
   stream = new EventSource("/ui/changes");
   stream.onmessage = refresh;
   stream.onopen = () => {
-    const wasLost = document.documentElement.classList.contains("disconnected");
+    const wasDisconnected = document.documentElement.classList.contains("disconnected");
     document.documentElement.classList.remove("disconnected");
-    if (wasLost) refresh();
+    if (wasDisconnected) refresh();
   };
   stream.onerror = () => {
     document.documentElement.classList.add("disconnected");
@@ -68,39 +68,39 @@ function listen() {
   };
 }
 
-// Times are shown in the reader's time zone from the next page on; on the first one after this update.
+// Tell the hub the viewer's time zone, and refresh this page if it shows timestamps.
 const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
 if (!document.cookie.includes("forge-zone=" + zone)) {
   document.cookie = `forge-zone=${zone}; path=/; max-age=31536000; samesite=strict`;
   if (document.querySelector("time")) refresh();
 }
 
-// Uploads the chosen files, and writes their digests into the field that they are for.
+// Upload the selected files and write their digests into the associated field.
 document.documentElement.classList.add("js");
 const uploads = new WeakMap();
 document.addEventListener("change", async ({ target }) => {
   const field = target.type === "file" && document.getElementsByName(target.dataset.for)[0];
   if (!field) return;
-  const status = target.parentElement.querySelector("[role=status]"), digests = [], choice = {};
-  // Until the upload is done, the form must not name an older file. Only the last choice counts.
+  const status = target.parentElement.querySelector("[role=status]"), digests = [], selection = {};
+  // Clear the old digest during the upload. If the selection changes meanwhile, the latest one wins.
   field.value = "";
-  uploads.set(target, choice);
+  uploads.set(target, selection);
   for (const file of target.files) {
-    status.textContent = `${file.name} is being uploaded …`;
-    const answer = await fetch("/files", { method: "POST", body: file }).catch(() => null);
-    if (uploads.get(target) !== choice) return;
-    if (!answer?.ok) {
-      const page = new DOMParser().parseFromString((await answer?.text()) ?? "", "text/html");
-      status.textContent = `${file.name} was not uploaded. ${page.querySelector("main p")?.textContent ?? ""}`;
+    status.textContent = `Uploading ${file.name}…`;
+    const response = await fetch("/files", { method: "POST", body: file }).catch(() => null);
+    if (uploads.get(target) !== selection) return;
+    if (!response?.ok) {
+      const page = new DOMParser().parseFromString((await response?.text()) ?? "", "text/html");
+      status.textContent = `Failed to upload ${file.name}. ${page.querySelector("main p")?.textContent ?? ""}`;
       return;
     }
-    digests.push((await answer.json()).digest);
+    digests.push((await response.json()).digest);
   }
   field.value = digests.join(", ");
   status.textContent = digests.length ? "Uploaded" : "";
 });
 
-// Escape closes an open menu, and returns to its button.
+// Escape closes an open menu and returns focus to its button.
 document.addEventListener("keydown", ({ key, target }) => {
   const menu = key === "Escape" && target.closest("details.menu[open]");
   if (menu) {

@@ -1,6 +1,6 @@
-//! Serves the pages of this crate with the data of a running hub. Much faster to build than the hub itself.
+//! Serves the dashboard against the REST API of a running hub, so that a change can be seen without rebuilding the hub.
 //!
-//! `preview [URL of the hub] [address to serve]`, without TLS.
+//! Usage: `preview [HUB_URL] [LISTEN_ADDRESS]`. TLS is not supported.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -46,7 +46,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Reads the hub's log index, as it grows.
+/// Polls the hub's log index and publishes every change.
 async fn follow(hub: Hub, sender: watch::Sender<EventIndex>) {
     loop {
         if let Ok(response) = hub.http.get(format!("{}/livez", hub.url)).send().await {
@@ -60,15 +60,15 @@ async fn follow(hub: Hub, sender: watch::Sender<EventIndex>) {
 async fn forward(State(hub): State<Hub>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let body = to_bytes(body, BODY_BYTES_MAX).await.unwrap_or_default();
-    let asked = hub.http.request(parts.method, format!("{}{}", hub.url, parts.uri)).headers(parts.headers).body(body);
-    let Ok(answer) = asked.send().await else { return StatusCode::BAD_GATEWAY.into_response() };
-    let (status, headers) = (answer.status(), answer.headers().clone());
-    let bytes = answer.bytes().await.unwrap_or_default();
+    let proxied = hub.http.request(parts.method, format!("{}{}", hub.url, parts.uri)).headers(parts.headers).body(body);
+    let Ok(upstream) = proxied.send().await else { return StatusCode::BAD_GATEWAY.into_response() };
+    let (status, headers) = (upstream.status(), upstream.headers().clone());
+    let bytes = upstream.bytes().await.unwrap_or_default();
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     if status.is_client_error() || status.is_server_error() {
         let problem = serde_json::from_slice(&bytes).ok().and_then(|body| Problem::from_value(&body));
-        response.extensions_mut().insert(problem.unwrap_or(Problem::new(Code::Internal, "the hub sent no problem")));
+        response.extensions_mut().insert(problem.unwrap_or(Problem::new(Code::Internal, "malformed error response")));
         return response;
     }
     *response.headers_mut() = headers;

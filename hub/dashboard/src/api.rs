@@ -1,14 +1,14 @@
-//! Requests to the REST API, in the node's own process.
+//! In-process client for the node's REST API.
 
 use crate::Site;
 use axum::body::{Body, Bytes, to_bytes};
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Request, header};
 use axum::response::Response;
 use forge_api::page::Page;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, Timestamp};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,78 +16,73 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt;
 
-/// Larger responses are not read into memory.
+/// Largest response body that is buffered in memory.
 const BODY_BYTES_MAX: usize = 64 << 20;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A new leader is elected within a second or two, and a page must answer within ten.
-const REPEAT_FOR: Duration = Duration::from_secs(6);
-const REPEAT_PAUSE: Duration = Duration::from_millis(100);
+/// How long a `POST` is retried. An election takes a second or two, and a page must respond within ten.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(6);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The REST API, as one API key may use it.
+/// A REST client that authenticates with one API key. Its methods return the API's error responses as a [`Problem`].
 pub struct Api {
     node: Arc<Site>,
     key: HeaderValue,
-    /// The chosen project. Without it, that of the key.
+    /// The selected project; defaults to the key's own.
     pub project: Option<String>,
-    /// The moment that the pages show; the present without it.
+    /// The point in time to read, as the `at` parameter; defaults to now.
     pub at: Option<String>,
     context: Extensions,
 }
 
 impl Api {
-    /// `context` comes from the request for the page.
-    pub fn new(node: Arc<Site>, key: &str, project: Option<String>, context: &Extensions) -> Result<Api, Problem> {
-        let refused = |_| Problem::new(Code::Unauthenticated, "this is not an API key");
-        let mut key = HeaderValue::try_from(format!("Bearer {key}")).map_err(refused)?;
+    /// Creates a client. `context` holds the extensions of the incoming page request.
+    pub fn new(node: Arc<Site>, key: &str, context: &Extensions) -> Result<Api, Problem> {
+        let malformed = |_| Problem::new(Code::Unauthenticated, "malformed API key");
+        let mut key = HeaderValue::try_from(format!("Bearer {key}")).map_err(malformed)?;
         key.set_sensitive(true);
         let mut copied = Extensions::new();
         (node.copy_context)(context, &mut copied);
-        Ok(Api { node, key, project, at: None, context: copied })
+        Ok(Api { node, key, project: None, at: None, context: copied })
     }
 
-    /// The present time.
+    /// Returns the node's current time, regardless of [`Api::at`].
     pub fn now(&self) -> Timestamp {
         (self.node.now)()
     }
 
-    /// Needed to hold a large array in memory. Wait for one only without another.
+    /// Acquires a permit to load a large array. To avoid deadlock, never call this while holding another permit.
     ///
     /// # Errors
-    /// `overloaded` if others take too long.
+    /// `overloaded` if no permit becomes available within [`PERMIT_TIMEOUT`].
     pub async fn array_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let permit = timeout(PERMIT_TIMEOUT, self.node.arrays.clone().acquire_owned()).await;
         let permit = permit.ok().and_then(Result::ok);
-        permit.ok_or_else(|| Problem::new(Code::Overloaded, "this node draws other pictures first; try again"))
+        permit.ok_or_else(|| Problem::new(Code::Overloaded, "this node is busy rendering other images; try again"))
     }
 
-    /// # Errors
-    /// The API's problem.
+    /// Sends a `GET` request and deserializes the response.
     pub async fn get<T: DeserializeOwned>(&self, path: impl Display) -> Result<T, Problem> {
-        json(self.send(Method::GET, &path.to_string(), HeaderMap::new(), Body::empty()).await?).await
+        json(self.get_raw(&path.to_string()).await?).await
     }
 
-    /// As [`Api::get`], for what takes long in a hub with many jobs: other pages of the API key `key` may have asked a moment ago.
-    ///
-    /// # Errors
-    /// The API's problem.
-    pub async fn get_cached<T: DeserializeOwned>(&self, path: &str, key: &str) -> Result<T, Problem> {
-        let question = format!("{key} {:?} {:?} {path}", self.project, self.at);
-        let value = match self.node.cache.get(&question) {
-            Some(value) => value,
-            None => {
-                let asked = Instant::now();
-                let value: Value = self.get(path).await?;
-                self.node.cache.add(question, value.clone(), asked);
-                value
-            }
-        };
-        serde_json::from_value(value).map_err(|_| unexplained(StatusCode::OK))
+    /// Sends a `GET` request and returns the response with its body unread.
+    pub async fn get_raw(&self, path: &str) -> Result<Response, Problem> {
+        self.send(Method::GET, path, HeaderMap::new(), Body::empty()).await
     }
 
-    /// All pages of a list.
-    ///
-    /// # Errors
-    /// The API's problem.
+    /// Like [`Api::get`], but shares the response with other pages of the API key `key_id`. For expensive queries.
+    pub async fn get_cached<T: DeserializeOwned>(&self, path: &str, key_id: &str) -> Result<T, Problem> {
+        let cache_key = format!("{key_id} {:?} {:?} {path}", self.project, self.at);
+        if let Some(body) = self.node.cache.get(&cache_key) {
+            return decode(&body);
+        }
+        let started = Instant::now();
+        let body = read_body(self.get_raw(path).await?).await?;
+        self.node.cache.insert(cache_key, body.clone(), started);
+        decode(&body)
+    }
+
+    /// Fetches every page of a list.
     pub async fn all<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, Problem> {
         let first = format!("{path}{}limit=500", if path.contains('?') { '&' } else { '?' });
         let (mut all, mut next_page) = (Vec::new(), first.clone());
@@ -101,10 +96,7 @@ impl Api {
         }
     }
 
-    /// As [`Api::get`]; `None` if the key may not read this, if there is no such thing, or if it has no past.
-    ///
-    /// # Errors
-    /// Any other problem.
+    /// Like [`Api::get`], but returns `None` if the resource is forbidden, missing or has no history.
     pub async fn get_if_allowed<T: DeserializeOwned>(&self, path: impl Display) -> Result<Option<T>, Problem> {
         match self.get(path).await {
             Ok(found) => Ok(Some(found)),
@@ -115,43 +107,44 @@ impl Api {
         }
     }
 
-    /// Sends a request that takes effect once for each `idempotency` key; without one, once for each call. It is repeated if the
-    /// leader is lost meanwhile.
+    /// Sends a `POST` request, retrying it if a leader change leaves its outcome unknown.
     ///
-    /// # Errors
-    /// The API's problem.
-    pub async fn post(&self, path: impl Display, body: &Value, idempotency: Option<&str>) -> Result<Value, Problem> {
-        let (path, body, started) = (path.to_string(), body.to_string(), Instant::now());
-        let own = || format!("page-{}-{}", self.now().0, Digest::of(format!("{path} {body}").as_bytes()).hex());
+    /// The request takes effect at most once per `idempotency_key`, or once per call if there is no key.
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: impl Display,
+        body: &impl Serialize,
+        idempotency_key: Option<&str>,
+    ) -> Result<T, Problem> {
+        let body = serde_json::to_string(body).expect("request bodies serialize to JSON");
+        let (path, started) = (path.to_string(), Instant::now());
+        let generated = || format!("page-{}-{}", self.now().0, Digest::of(format!("{path} {body}").as_bytes()).hex());
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        if let Ok(key) = HeaderValue::from_str(&idempotency.map_or_else(own, str::to_owned)) {
+        if let Ok(key) = HeaderValue::from_str(&idempotency_key.map_or_else(generated, str::to_owned)) {
             headers.insert("idempotency-key", key);
         }
         loop {
             match self.send(Method::POST, &path, headers.clone(), Body::from(body.clone())).await {
                 Err(problem)
                     if matches!(problem.code, Code::OutcomeUnknown | Code::IdempotencyInFlight)
-                        && started.elapsed() < REPEAT_FOR =>
+                        && started.elapsed() < RETRY_TIMEOUT =>
                 {
-                    sleep(REPEAT_PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 response => return json(response?).await,
             }
         }
     }
 
-    /// A response as it is, such as a file.
-    ///
-    /// # Errors
-    /// The API's problem.
+    /// Sends any request and returns the response with its body unread.
     pub async fn send(&self, method: Method, path: &str, headers: HeaderMap, body: Body) -> Result<Response, Problem> {
-        // The state of this node may be a moment old, but needs no leader: pages work during an election.
+        // Local reads may be slightly stale, but they need no leader, so pages keep working during an election.
         let mut uri = format!("{path}{}consistency=local", if path.contains('?') { '&' } else { '?' });
         if let Some(project) = &self.project {
             uri += &format!("&project={project}");
         }
-        // The bytes of a file never change.
+        // Blobs are immutable and have no history.
         if let Some(at) = self.at.as_ref().filter(|_| !path.starts_with("/v1/blobs/")) {
             uri += &format!("&at={}", form_urlencoded::byte_serialize(at.as_bytes()).collect::<String>());
         }
@@ -165,7 +158,7 @@ impl Api {
         match response.extensions_mut().remove::<Problem>() {
             Some(problem) => Err(problem),
             None if response.status().is_client_error() || response.status().is_server_error() => {
-                Err(unexplained(response.status()))
+                Err(Problem::new(Code::Internal, format!("unexpected API response: {}", response.status())))
             }
             None => Ok(response),
         }
@@ -173,16 +166,20 @@ impl Api {
 }
 
 pub async fn json<T: DeserializeOwned>(response: Response) -> Result<T, Problem> {
-    let status = response.status();
-    let bytes: Bytes = to_bytes(response.into_body(), BODY_BYTES_MAX).await.map_err(|_| unexplained(status))?;
-    serde_json::from_slice(&bytes).map_err(|_| unexplained(status))
+    decode(&read_body(response).await?)
 }
 
-fn unexplained(status: StatusCode) -> Problem {
-    Problem::new(Code::Internal, format!("the API answered with the status {status}"))
+async fn read_body(response: Response) -> Result<Bytes, Problem> {
+    let body = to_bytes(response.into_body(), BODY_BYTES_MAX).await;
+    body.map_err(|error| Problem::new(Code::Internal, format!("failed to read the API response: {error}")))
 }
 
-/// A path with query parameters. Empty values are left out.
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+    let decoded = serde_json::from_slice(body);
+    decoded.map_err(|error| Problem::new(Code::Internal, format!("failed to decode the API response: {error}")))
+}
+
+/// Appends query parameters to `path`, omitting those with an empty value.
 pub fn with_query<'p>(path: &str, parameters: impl IntoIterator<Item = (&'p str, &'p str)>) -> String {
     let given = parameters.into_iter().filter(|(_, value)| !value.is_empty());
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(given).finish();

@@ -1,4 +1,4 @@
-//! The style sheet, the script and the icon. They are part of the program.
+//! Static assets, embedded in the binary.
 
 use axum::extract::Path;
 use axum::http::{HeaderValue, header};
@@ -19,13 +19,13 @@ const FILES: [(&str, &str, &str); 4] = [
     ("icon.svg", "image/svg+xml", LOGO),
 ];
 
-/// Changes with the files, so that browsers can keep them for ever.
+/// A hash of all assets. It is part of their URLs, so browsers can cache them indefinitely.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let all: String = FILES.iter().map(|(_, _, content)| *content).collect();
     Digest::of(all.as_bytes()).hex().chars().take(12).collect()
 });
 
-/// The path of a file.
+/// Returns the versioned URL of an asset.
 pub fn path(name: &str) -> String {
     format!("/ui/{name}?v={}", *VERSION)
 }
@@ -35,7 +35,7 @@ pub async fn show(Path(name): Path<String>) -> PageResult {
     let (_, kind, content) = file.ok_or_else(|| Problem::not_found(format!("file {name}")))?;
     let mut response: Response = (*content).into_response();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    let forever = HeaderValue::from_static("public, max-age=31536000, immutable");
-    response.headers_mut().insert(header::CACHE_CONTROL, forever);
+    let immutable = HeaderValue::from_static("public, max-age=31536000, immutable");
+    response.headers_mut().insert(header::CACHE_CONTROL, immutable);
     Ok(response)
 }

@@ -1,40 +1,41 @@
-//! Answers that many open pages share for a moment, because the node looks through many jobs for them.
+//! A short-lived cache for expensive API responses that many open pages request at the same time.
 
-use serde_json::Value;
+use axum::body::Bytes;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// An answer is shared for so many times as long as it took. So each costs about a hundredth of a core.
-const SHARED_FOR: u32 = 100;
-/// Pages read themselves again at least a second after an event, and must not get an answer from before it.
-const SHARED_MAX: Duration = Duration::from_secs(1);
-const ANSWERS_MAX: usize = 1000;
+/// An entry lives this many times longer than its request took, which limits each query to about 1% of a core.
+const TTL_FACTOR: u32 = 100;
+/// Pages refresh at least one second after an event, and must not get a response that predates it.
+const TTL_MAX: Duration = Duration::from_secs(1);
+const ENTRIES_MAX: usize = 1000;
 
+/// Response bodies by cache key. A cache key must include the API key, because responses depend on it.
 #[derive(Default)]
-pub struct ResponseCache(Mutex<HashMap<String, Answer>>);
+pub struct ResponseCache(Mutex<HashMap<String, Entry>>);
 
-struct Answer {
-    until: Instant,
-    value: Value,
+struct Entry {
+    expires: Instant,
+    body: Bytes,
 }
 
 impl ResponseCache {
-    /// `question` must name the API key, because an answer depends on it.
-    pub fn get(&self, question: &str) -> Option<Value> {
-        let answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.get(question).filter(|answer| Instant::now() < answer.until).map(|answer| answer.value.clone())
+    pub fn get(&self, key: &str) -> Option<Bytes> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.get(key).filter(|entry| Instant::now() < entry.expires).map(|entry| entry.body.clone())
     }
 
-    pub fn add(&self, question: String, value: Value, asked: Instant) {
-        let (mut answers, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        if answers.len() >= ANSWERS_MAX {
-            answers.retain(|_, answer| now < answer.until);
+    /// Caches the response to a request that was sent at `started`, unless the cache is full.
+    pub fn insert(&self, key: String, body: Bytes, started: Instant) {
+        let (mut entries, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if entries.len() >= ENTRIES_MAX {
+            entries.retain(|_, entry| now < entry.expires);
         }
-        if answers.len() < ANSWERS_MAX {
-            let until = asked + ((now - asked) * SHARED_FOR).min(SHARED_MAX);
-            answers.insert(question, Answer { until, value });
+        if entries.len() < ENTRIES_MAX {
+            let expires = started + ((now - started) * TTL_FACTOR).min(TTL_MAX);
+            entries.insert(key, Entry { expires, body });
         }
     }
 }
@@ -44,15 +45,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_is_shared_for_as_long_as_it_is_worth() {
-        let recent = ResponseCache::default();
-        let asked = Instant::now();
+    async fn ttl_is_proportional_to_the_request_duration() {
+        let cache = ResponseCache::default();
+        let started = Instant::now();
         tokio::time::advance(Duration::from_millis(8)).await;
-        recent.add("k5 /v1/jobs/summary".into(), Value::from(7), asked);
+        cache.insert("k5 /v1/jobs/summary".into(), "7".into(), started);
         tokio::time::advance(Duration::from_millis(791)).await;
-        assert_eq!(recent.get("k5 /v1/jobs/summary"), Some(Value::from(7)));
-        assert_eq!(recent.get("k6 /v1/jobs/summary"), None);
+        assert_eq!(cache.get("k5 /v1/jobs/summary"), Some("7".into()));
+        assert_eq!(cache.get("k6 /v1/jobs/summary"), None);
         tokio::time::advance(Duration::from_millis(1)).await;
-        assert_eq!(recent.get("k5 /v1/jobs/summary"), None);
+        assert_eq!(cache.get("k5 /v1/jobs/summary"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Times in the zone of whoever reads a page. Durations and amounts are in `forge_api::readable`.
+//! Timestamps in the viewer's time zone.
 
 use forge_api::text;
 use forge_event::Timestamp;
@@ -7,14 +7,14 @@ use jiff::tz::TimeZone;
 use jiff::{ToSpan, Zoned};
 use maud::{Markup, html};
 
-/// The present, and the time zone of the person who reads the page.
+/// The viewer's time zone, and the time that the page treats as now.
 pub struct Clock {
     pub now: Timestamp,
     zone: TimeZone,
 }
 
 impl Clock {
-    /// `zone` is a name such as `Europe/Berlin`. Without it, times are in UTC.
+    /// Creates a clock for an IANA time zone such as `Europe/Berlin`. A missing or unknown zone means UTC.
     pub fn new(now: Timestamp, zone: Option<&str>) -> Clock {
         Clock { now, zone: zone.and_then(|name| TimeZone::get(name).ok()).unwrap_or(TimeZone::UTC) }
     }
@@ -24,29 +24,31 @@ impl Clock {
         Some(jiff::Timestamp::from_millisecond(milliseconds).ok()?.to_zoned(self.zone.clone()))
     }
 
-    /// The beginning of the reader's day, or of so many days before.
+    /// Returns the start of the viewer's day, `days_ago` days before today.
     pub fn midnight(&self, days_ago: i64) -> Timestamp {
         let day = self.local(self.now).and_then(|now| now.checked_sub(days_ago.days()).ok()?.start_of_day().ok());
         Timestamp(day.map_or(0, |day| day.timestamp().as_millisecond().max(0) as u64))
     }
 
-    /// Milliseconds from a time of the API until now.
+    /// Returns the milliseconds elapsed since an RFC 3339 timestamp.
     pub fn since(&self, time: &str) -> u64 {
         text::time(time).map_or(0, |time| self.now.since(time).0)
     }
 
-    /// A time of the API, with its day if that is not today.
-    pub fn at(&self, time: &str) -> Markup {
-        self.shown(time, "%H:%M")
+    /// Renders an RFC 3339 timestamp to the minute, with the date unless it is today.
+    pub fn minutes(&self, time: &str) -> Markup {
+        self.render(time, "%H:%M")
     }
 
-    /// As [`Clock::at`], with seconds.
-    pub fn exactly_at(&self, time: &str) -> Markup {
-        self.shown(time, "%H:%M:%S")
+    /// Like [`Clock::minutes`], but to the second.
+    pub fn seconds(&self, time: &str) -> Markup {
+        self.render(time, "%H:%M:%S")
     }
 
-    /// A moment as the API reads it. People may leave out the day and the zone: `14:30`, `2026-12-20 14:30`.
-    pub fn moment(&self, given: &str) -> String {
+    /// Converts user input to a value for the `at` parameter: an event index or an RFC 3339 timestamp.
+    ///
+    /// The date and time zone are optional (`14:30`, `2026-12-20 14:30`). Invalid input is left for the API to reject.
+    pub fn parse_at(&self, given: &str) -> String {
         let given = given.trim();
         let digits = given.replace(',', "");
         if digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -63,17 +65,15 @@ impl Clock {
         then.map_or_else(|| given.into(), |then| Timestamp(then).to_string())
     }
 
-    /// A time with its day and its seconds.
-    pub fn fully_at(&self, time: Timestamp) -> String {
-        self.local(time).map_or_else(|| time.to_string(), |time| time.strftime("%H:%M:%S on %-d %B %Y").to_string())
+    /// Formats a timestamp with its full date and seconds.
+    pub fn full(&self, time: Timestamp) -> String {
+        self.local(time).map_or_else(|| time.to_string(), |time| time.strftime("%-d %b %Y %H:%M:%S").to_string())
     }
 
-    fn shown(&self, time: &str, clock: &str) -> Markup {
+    fn render(&self, time: &str, time_format: &str) -> Markup {
         let parsed = text::time(time).ok().and_then(|time| self.local(time));
         let (Some(then), Some(now)) = (parsed, self.local(self.now)) else {
-            return html! {
-                (time)
-            };
+            return html! { (time) };
         };
         let day = match () {
             () if then.date() == now.date() => "",
@@ -82,7 +82,7 @@ impl Clock {
         };
         html! {
             time datetime=(time) title=(then.strftime("%A %-d %B %Y, %H:%M:%S %Z")) {
-                (then.strftime(&format!("{day}{clock}")))
+                (then.strftime(&format!("{day}{time_format}")))
             }
         }
     }
@@ -93,8 +93,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_needs_no_day_and_no_zone() {
-        let now = text::time("2026-12-20T12:00:00Z").expect("a time");
+    fn date_and_time_zone_are_optional() {
+        let now = text::time("2026-12-20T12:00:00Z").expect("valid timestamp");
         let berlin = Clock::new(now, Some("Europe/Berlin"));
         let cases = [
             ("14:30", "2026-12-20T13:30:00.000Z"),
@@ -102,15 +102,15 @@ mod tests {
             ("2026-12-19T14:30:05Z", "2026-12-19T14:30:05Z"),
             ("1,918,442", "1918442"),
         ];
-        for (given, meant) in cases {
-            assert_eq!(berlin.moment(given), meant);
+        for (given, expected) in cases {
+            assert_eq!(berlin.parse_at(given), expected);
         }
     }
 
     #[test]
-    fn a_day_begins_in_the_zone_of_the_reader() {
-        // In Berlin it is Monday already, and Sunday had 25 hours.
-        let berlin = Clock::new(text::time("2026-10-25T23:30:00Z").expect("a time"), Some("Europe/Berlin"));
+    fn midnight_is_in_the_viewers_time_zone() {
+        // It is already Monday in Berlin, and Sunday was 25 hours long.
+        let berlin = Clock::new(text::time("2026-10-25T23:30:00Z").expect("valid timestamp"), Some("Europe/Berlin"));
         assert_eq!(
             [1, 0].map(|days| berlin.midnight(days).to_string()),
             ["2026-10-24T22:00:00.000Z", "2026-10-25T23:00:00.000Z"]
@@ -118,9 +118,9 @@ mod tests {
     }
 
     #[test]
-    fn times_are_local_and_name_other_days() {
-        let noon = text::time("2026-12-20T12:00:00Z").expect("a time");
-        let at = |zone, time| Clock::new(noon, zone).at(time).into_string();
+    fn date_is_shown_unless_it_is_today() {
+        let noon = text::time("2026-12-20T12:00:00Z").expect("valid timestamp");
+        let at = |zone, time| Clock::new(noon, zone).minutes(time).into_string();
         assert!(at(None, "2026-12-20T09:30:00Z").ends_with(">09:30</time>"));
         assert!(at(None, "2026-12-19T09:30:00Z").ends_with(">19 Dec 09:30</time>"));
         assert!(at(Some("no such place"), "2025-12-19T09:30:00Z").ends_with(">19 Dec 2025 09:30</time>"));

@@ -1,74 +1,64 @@
-//! Small parts that several pages share.
+//! UI components shared by several pages.
 
-use crate::clock::Clock;
+use crate::session::Session;
 use forge_api::job::Job;
-use forge_api::readable::{about, counted};
+use forge_api::readable::counted;
 use forge_api::summary::grouped;
+use forge_event::Scope;
 use maud::{Markup, Render, html};
 
-/// The word, the shape and colour (a class of the style sheet), and the tab of each state of a job.
-const STATES: [(&str, &str, &str); 10] = [
-    ("planning", "Planning", "pending"),
-    ("queued", "Waiting", "pending"),
-    ("paused", "Paused", "pending"),
-    ("running", "Running", "active"),
-    ("verifying", "Checking", "active"),
-    ("reducing", "Adding up", "active"),
-    ("succeeded", "Done", "ok"),
-    ("failed", "Failed", "error"),
-    ("cancelled", "Cancelled", "inactive"),
-    ("", "Unknown", ""),
-];
+/// Placeholder for a missing value.
+pub const MISSING: &str = "–";
 
-fn state_of(name: &str) -> (&'static str, &'static str) {
-    let (_, word, class) = STATES.iter().find(|(known, ..)| *known == name).unwrap_or(&STATES[STATES.len() - 1]);
-    (word, class)
+/// Renders a state or trust level as a badge. `name` is its name in the REST API, which is also the label.
+pub fn status(name: &str) -> Markup {
+    let class = match name {
+        "succeeded" | "verified" | "accepted" | "trusted" | "healthy" => "ok",
+        "running" | "verifying" | "reducing" | "busy" => "active",
+        "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
+        "quarantined" | "lagging" => "warn",
+        "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" => "error",
+        "cancelled" | "closed" | "revoked" | "offline" => "inactive",
+        _ => "",
+    };
+    html! { span class={ "status " (class) } { (label(name)) } }
 }
 
-/// A word with its shape, from a table of names, words and classes.
-pub fn word(table: &[(&str, &str, &str)], name: &str) -> Markup {
-    let known = table.iter().find(|(known, ..)| *known == name);
-    let (word, class) = known.map_or((name, ""), |(_, word, class)| (*word, *class));
+/// Turns a name from the API into a label: `credits_spent` becomes `Credits spent`.
+pub fn label(name: &str) -> String {
+    capitalize(&name.replace(['_', '-'], " "))
+}
+
+pub fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect()
+}
+
+/// Renders a message from the API as a sentence: capitalized, with a final period.
+pub fn sentence(text: &str) -> Markup {
+    let end = if text.is_empty() || text.ends_with(['.', '!', '?', ':', '`']) { "" } else { "." };
+    inline_code(&(capitalize(text) + end))
+}
+
+/// Renders text in which backticks mark `code`.
+pub fn inline_code(text: &str) -> Markup {
     html! {
-        span class={ "status " (class) } { (word) }
+        @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
     }
 }
 
-/// A job's state as a word with a shape.
-pub fn state(name: &str) -> Markup {
-    let (word, class) = state_of(name);
-    html! {
-        span class={ "status " (class) } { (word) }
-    }
-}
-
-pub fn is_final(job: &Job) -> bool {
-    matches!(job.state.name(), "succeeded" | "failed" | "cancelled")
-}
-
-/// The job's name, or else its id.
+/// Returns the job's name, or its ID if it has none.
 pub fn name_of(job: &Job) -> &str {
     job.name.as_deref().unwrap_or(&job.id)
 }
 
-/// How far a job is, and how long it still takes.
-pub fn progress_text(job: &Job) -> String {
-    let percent = job.progress.percent;
-    match job.progress.remaining_ms {
-        _ if job.state.name() == "verifying" => format!("{percent} %, results are being checked"),
-        _ if job.state.name() == "reducing" => format!("{percent} %, adding up"),
-        Some(left) => format!("{percent} %, {} left", about(left)),
-        None => format!("{percent} %"),
-    }
-}
-
 pub fn progress_bar(job: &Job) -> Markup {
     html! {
-        progress max="100" value=(job.progress.percent) aria-label="Progress" { (job.progress.percent) " %" }
+        progress max="100" value=(job.progress.percent) aria-label="Progress" { (job.progress.percent) "%" }
     }
 }
 
-/// Names and values, in two columns.
+/// Labelled values, rendered as a two-column list.
 #[derive(Clone, Default)]
 pub struct Properties(Vec<(String, Markup)>);
 
@@ -82,11 +72,28 @@ impl Properties {
         self
     }
 
-    /// Adds nothing without a value.
     pub fn add_if_some(self, name: &str, value: Option<impl Render>) -> Properties {
         match value {
             Some(value) => self.add(name, value),
             None => self,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Renders the list as a section with a heading.
+    pub fn section(&self, id: &str, heading: &str) -> Markup {
+        html! { section id=(id) { h2 { (heading) } (self) } }
+    }
+
+    /// Renders the values as a row of stat tiles, each below its label.
+    pub fn stats(&self) -> Markup {
+        html! {
+            dl class="stats" {
+                @for (name, value) in &self.0 { div { dt { (name) } dd { (value) } } }
+            }
         }
     }
 }
@@ -95,49 +102,85 @@ impl Render for Properties {
     fn render(&self) -> Markup {
         html! {
             dl class="properties" {
-                @for (name, value) in &self.0 {
-                    dt { (name) }
-                    dd { (value) }
+                @for (name, value) in &self.0 { dt { (name) } dd { (value) } }
+            }
+        }
+    }
+}
+
+pub fn link(url: &str, text: impl Render) -> Markup {
+    html! { a href=(url) { (text) } }
+}
+
+/// Renders the ID of a job, agent or provider, linked to its page if the user may open it.
+pub fn id_link(session: &Session, id: &str) -> Markup {
+    let collection = match id.chars().next() {
+        Some('j') => "jobs",
+        Some('a') if session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]) => "agents",
+        Some('v') if session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]) => "providers",
+        _ => return html! { span class="id" { (id) } },
+    };
+    html! { a class="id" href={ "/" (collection) "/" (id) } { (id) } }
+}
+
+/// Renders the title of a page, with an optional line of details below it and actions beside it.
+pub fn page_header(title: &str, details: Option<Markup>, actions: Markup) -> Markup {
+    html! {
+        div class="page-header" {
+            div {
+                h1 { (title) }
+                @if let Some(details) = details { p class="row muted" { (details) } }
+            }
+            div class="row" { (actions) }
+        }
+    }
+}
+
+/// Renders a table. Each column is a label and a CSS class.
+pub fn table(columns: &[(&str, &str)], rows: impl IntoIterator<Item = Markup>) -> Markup {
+    html! {
+        div class="scroll" {
+            table {
+                thead { tr { @for (name, class) in columns { th scope="col" class=(class) { (name) } } } }
+                tbody { @for row in rows { (row) } }
+            }
+        }
+    }
+}
+
+/// Renders the row count of a list, out of `total` if that is known, and a link to its next page.
+pub fn pagination(count: usize, total: Option<u64>, noun: &str, next_url: Option<String>) -> Markup {
+    let count = count as u64;
+    html! {
+        div class="row between" {
+            p class="muted" {
+                @if let Some(total) = total.filter(|total| *total > count) {
+                    (grouped(count)) " of " (counted(total, noun))
+                } @else if count > 0 {
+                    (counted(count, noun))
                 }
             }
+            @if let Some(url) = next_url { a class="btn" href=(url) { "Next page" } }
         }
     }
 }
 
-pub fn link(address: &str, text: impl Render) -> Markup {
+pub fn empty_state(heading: &str, content: Markup) -> Markup {
+    html! { div class="empty" { h2 { (heading) } (content) } }
+}
+
+/// Renders a button that opens a confirmation form, which posts to `action`.
+pub fn confirmation(button: &str, class: &str, action: &str, content: Markup) -> Markup {
     html! {
-        a href=(address) { (text) }
+        details class="menu" {
+            summary class={ "btn " (class) } { (button) "…" }
+            form method="post" action=(action) { (content) }
+        }
     }
 }
 
-/// Options of a command, such as ` --kind 'blas'`, without those whose value is empty.
-pub fn options<'a>(options: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+/// Formats CLI options such as ` --kind 'blas'`, omitting those with an empty value.
+pub fn cli_options<'a>(options: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let given = options.into_iter().filter(|(_, value)| !value.is_empty());
     given.map(|(name, value)| format!(" --{name} '{}'", value.replace('\'', ""))).collect()
-}
-
-/// The head of a table: a name and a class for each column.
-pub fn table_head(columns: &[(&str, &str)]) -> Markup {
-    html! {
-        thead {
-            tr {
-                @for (name, class) in columns { th scope="col" class=(class) { (name) } }
-            }
-        }
-    }
-}
-
-/// Time from a job's submission until its end, or until now.
-pub fn elapsed_ms(clock: &Clock, job: &Job) -> u64 {
-    let end = job.ended_at.as_ref().map_or(0, |at| clock.since(at));
-    clock.since(&job.created_at).saturating_sub(end)
-}
-
-/// How much of a list a page shows.
-pub fn shown(rows: usize, all: u64, what: &str) -> String {
-    match rows as u64 {
-        0 => String::new(),
-        rows if rows >= all => counted(rows, what),
-        rows => format!("{} of {}", grouped(rows), counted(all, what)),
-    }
 }

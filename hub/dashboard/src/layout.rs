@@ -1,38 +1,39 @@
-//! What surrounds every page: navigation, the log's position, and the person's menu.
+//! The page layout (navigation bar, user menu and footer) and the pages that have none.
 
 use crate::assets;
+use crate::components::sentence;
 use crate::session::Session;
-use crate::spec_form::inline_code;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use forge_api::readable::credits;
 use forge_api::summary::grouped;
 use forge_api::{Code, Problem};
+use forge_event::Scope;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-/// The pages in the navigation: path, name, and the scopes of which a key needs one.
-const TABS: [(&str, &str, &[&str]); 6] = [
-    ("/", "Overview", &["jobs:read"]),
-    ("/jobs", "Jobs", &["jobs:read"]),
-    ("/agents", "Agents", &["agents:admin"]),
-    ("/log", "Log", &["jobs:read", "audit:read"]),
-    ("/ledger", "Ledger", &["ledger:read"]),
-    ("/cluster", "Cluster", &["cluster:admin", "audit:read"]),
+/// Navigation tabs: path, label, and the scopes that grant access (any one is enough).
+const TABS: [(&str, &str, &[Scope]); 6] = [
+    ("/", "Overview", &[Scope::JobsRead]),
+    ("/jobs", "Jobs", &[Scope::JobsRead]),
+    ("/agents", "Agents", &[Scope::AgentsAdmin]),
+    ("/log", "Log", &[Scope::JobsRead, Scope::AuditRead]),
+    ("/ledger", "Ledger", &[Scope::LedgerRead]),
+    ("/cluster", "Cluster", &[Scope::ClusterAdmin, Scope::AuditRead]),
 ];
 
-/// A page without its frame.
+/// The content of a page, without the layout.
 pub struct Page<'p> {
     pub title: &'p str,
-    /// The path in [`TABS`] that the page belongs to.
+    /// Path of the tab in [`TABS`] to highlight.
     pub tab: &'static str,
-    /// The command that answers the same question.
+    /// The equivalent CLI command, shown in the footer.
     pub command: &'p str,
-    /// Whether the page can change while somebody looks at it.
+    /// Whether the page subscribes to live updates.
     pub is_live: bool,
     pub main: Markup,
 }
 
-/// Puts a page into its frame.
+/// Renders a page inside the layout.
 pub fn page(session: &Session, page: Page<'_>) -> Response {
     let Page { title, tab, command, is_live, main } = page;
     let is_live = is_live && session.past.is_none();
@@ -46,12 +47,12 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
                     }
                 }
             }
-            span class="log-index" title={ "Log index, as node " (session.version.node) " has it" } {
+            span class="log-index" title={ "Log index on node " (session.version.node) } {
                 @if is_live {
                     span class="status live" { "Live" }
-                    span class="status warn" role="status" { "The hub does not answer" }
+                    span class="status warn" role="status" { "Disconnected" }
                 } @else {
-                    span class="muted" { "Log" }
+                    span class="muted" { "Log index" }
                 }
                 " "
                 span #index class="id" { (grouped(session.index)) }
@@ -62,14 +63,14 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
     let footer = html! {
         footer class="footer" {
             span {
-                "The same in a terminal: "
+                "CLI: "
                 code {
                     (command)
                     @if session.past.is_some() { " --at " (session.index) }
                 }
             }
-            span { "As of log " (grouped(session.index)) }
-            span { "Answered by " (session.version.node) }
+            span { "Log index " (grouped(session.index)) }
+            span { "Served by " (session.version.node) }
         }
     };
     let page = html! {
@@ -80,9 +81,9 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
     let body = html! {
         a class="skip-link" href="#main" { "Skip to content" }
         @match &session.past {
-            Some(moment) => {
-                (moment.line(&session.clock, session.index, &session.path, session.api.now()))
-                (moment.keep(page))
+            Some(past) => {
+                (past.banner(&session.clock, session.index, &session.path, session.api.now()))
+                (past.rewrite_links(page))
             }
             None => { (page) }
         }
@@ -114,15 +115,15 @@ fn brand() -> Markup {
     }
 }
 
-/// Who is logged in, and the settings of the browser.
+/// Renders the user menu: current API key, project switcher, theme and logout.
 fn menu(session: &Session) -> Markup {
     let Session { key, project, projects, path, .. } = session;
     html! {
         details class="menu" {
             summary { (project.name) }
             div {
-                p class="muted" { "Logged in with the key “" (key.label) "” (" (key.id) ")" }
-                p { (credits(&project.available)) " credits left" }
+                p class="muted" { "API key: " (key.label) " (" (key.id) ")" }
+                p { "Available credits: " (credits(&project.available)) }
                 form method="post" action="/settings" {
                     input type="hidden" name="back" value=(path);
                     @if !projects.is_empty() {
@@ -130,17 +131,20 @@ fn menu(session: &Session) -> Markup {
                             "Project"
                             select name="project" {
                                 @for one in projects {
-                                    option value=(one.id) selected[one.id == project.id] { (one.name) " (" (one.id) ")" }
+                                    option value=(one.id) selected[one.id == project.id] {
+                                        (one.name) " (" (one.id) ")"
+                                    }
                                 }
                             }
                         }
-                        button { "Show this project" }
+                        button { "Switch project" }
                     }
                 }
                 form method="post" action="/settings" class="row" {
                     input type="hidden" name="back" value=(path);
-                    @for (theme, name) in [("light", "Light"), ("dark", "Dark"), ("", "As the system")] {
-                        button class="link" name="theme" value=(theme) aria-pressed=(theme == session.theme.unwrap_or("")) {
+                    @for (theme, name) in [("light", "Light"), ("dark", "Dark"), ("", "System")] {
+                        button class="link" name="theme" value=(theme)
+                            aria-pressed=(theme == session.theme.unwrap_or("")) {
                             (name)
                         }
                     }
@@ -153,7 +157,7 @@ fn menu(session: &Session) -> Markup {
     }
 }
 
-/// A page for somebody who is not logged in.
+/// Renders a page that needs no session and has no navigation.
 pub fn standalone(title: &str, theme: Option<&str>, content: Markup) -> Response {
     let body = html! {
         main class="standalone" {
@@ -165,18 +169,22 @@ pub fn standalone(title: &str, theme: Option<&str>, content: Markup) -> Response
     document(title, theme, false, body).into_response()
 }
 
-/// What went wrong, and what helps.
+/// Renders an error page.
 pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
     let is_unknown = problem.code == Code::OutcomeUnknown;
     let content = html! {
         p {
-            @if is_unknown { "If you changed something, look whether it was done before you try again." } @else { (inline_code(&sentence(&problem.detail))) }
+            @if is_unknown {
+                "Your change may or may not have been applied. Check before you try again."
+            } @else {
+                (sentence(&problem.detail))
+            }
         }
         @if !problem.fix.is_empty() {
-            h2 { "What helps" }
+            h2 { "Suggestions" }
             ul {
                 @for fix in &problem.fix {
-                    li { (inline_code(&sentence(fix))) }
+                    li { (sentence(fix)) }
                 }
             }
         }
@@ -185,26 +193,14 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
             a class="btn" href="/jobs" { "Jobs" }
         }
     };
-    let body = problem.to_value();
-    let title = match body["title"].as_str() {
-        _ if is_unknown => "The hub did not answer in time",
-        title => title.unwrap_or("Something went wrong"),
-    };
+    let title = if is_unknown { "Request timed out" } else { problem.title() };
     let mut response = standalone(title, theme, content);
     *response.status_mut() = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
 }
 
-/// A text of the API as a sentence.
-pub fn sentence(text: &str) -> String {
-    let mut letters = text.chars();
-    let first = letters.next().map(|first| first.to_uppercase().collect::<String>()).unwrap_or_default();
-    let end = if text.is_empty() || text.ends_with(['.', '!', '?', ':', '`']) { "" } else { "." };
-    format!("{first}{}{end}", letters.as_str())
-}
-
-/// A page that leads to `path` at once.
-pub fn reload(path: &str) -> Response {
+/// Renders a page that immediately navigates to `path`, which makes that request same-site.
+pub fn client_redirect(path: &str) -> Response {
     let page = html! {
         (DOCTYPE)
         html lang="en" {

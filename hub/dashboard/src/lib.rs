@@ -1,7 +1,7 @@
-//! The dashboard: web pages that show what the REST API answers.
+//! The web dashboard: server-rendered pages on top of the REST API.
 //!
-//! Every page asks the REST API of its own node, with the API key of the person who is logged in. So a page can show and do
-//! exactly what that key can.
+//! Every page calls the REST API of its own node with the logged-in user's API key, so it can show and do exactly what
+//! that key allows.
 
 mod api;
 mod assets;
@@ -9,6 +9,7 @@ mod cache;
 mod charts;
 mod clock;
 mod components;
+mod form;
 mod layout;
 mod live;
 mod login;
@@ -32,32 +33,33 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Arrays that pages hold in memory at once.
+/// Maximum number of result arrays held in memory at once.
 const ARRAYS_MAX: usize = 2;
 
-/// What the pages need from the node that serves them.
+/// What the dashboard needs from the node that serves it.
 pub struct Node {
-    /// The REST API, without the limits and the audit trail that the node applies to the pages themselves.
+    /// The REST API, without the request limits and audit logging that the node already applies to page requests.
     pub api: Router,
-    /// Copies what the node keeps about the request for a page to a request that the page makes.
+    /// Copies the node's per-request context from a page request to the API requests made on its behalf.
     pub copy_context: fn(&Extensions, &mut Extensions),
     /// Index of the last event that the node has applied.
     pub applied: watch::Receiver<EventIndex>,
     pub now: Box<dyn Fn() -> Timestamp + Send + Sync>,
     pub login_links: LoginLinks,
+    /// Whether cookies get the `Secure` attribute.
     pub serves_tls: bool,
-    /// The pages show an exported log, which does not change.
+    /// Whether the node serves a read-only exported log.
     pub is_export: bool,
     /// Cancelled when the node shuts down.
     pub shutdown: CancellationToken,
 }
 
-/// What all requests share.
+/// State shared by all requests.
 struct Site {
     node: Node,
     throttle: Throttle,
     cache: ResponseCache,
-    /// Permits for arrays in memory, each of which may take 100 MB.
+    /// Limits the arrays in memory, each of which can take 100 MB.
     arrays: Arc<Semaphore>,
 }
 
@@ -69,7 +71,27 @@ impl Deref for Site {
     }
 }
 
-/// The pages and their files.
+/// Returns the router for all pages and static assets.
+///
+/// # Examples
+/// ```
+/// use forge_dashboard::{LoginLinks, Node};
+/// use forge_event::{EventIndex, Timestamp};
+///
+/// let api = axum::Router::new();
+/// let (_sender, applied) = tokio::sync::watch::channel(EventIndex(0));
+/// let dashboard = forge_dashboard::routes(Node {
+///     api: api.clone(),
+///     copy_context: |_, _| (),
+///     applied,
+///     now: Box::new(|| Timestamp(0)),
+///     login_links: LoginLinks::default(),
+///     serves_tls: false,
+///     is_export: false,
+///     shutdown: Default::default(),
+/// });
+/// assert!(api.merge(dashboard).has_routes());
+/// ```
 pub fn routes(node: Node) -> Router {
     let site = Arc::new(Site {
         node,
@@ -96,10 +118,10 @@ pub fn routes(node: Node) -> Router {
         .route("/agents", get(pages::agents::show))
         .route("/agents/{id}", get(pages::agent::show))
         .route("/agents/{id}/{verb}", post(pages::agent::change))
-        .route("/providers", get(pages::providers::show))
-        .route("/providers/{id}", get(pages::providers::one))
-        .route("/providers/{id}/payouts", post(pages::providers::request))
-        .route("/payouts/{id}/{verb}", post(pages::providers::end))
+        .route("/providers", get(pages::providers::list))
+        .route("/providers/{id}", get(pages::providers::show))
+        .route("/providers/{id}/payouts", post(pages::providers::request_payout))
+        .route("/payouts/{id}/{verb}", post(pages::providers::settle_payout))
         .route("/ledger", get(pages::ledger::show))
         .route("/log", get(pages::log::show))
         .route("/cluster", get(pages::cluster::show))

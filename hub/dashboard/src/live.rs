@@ -1,4 +1,4 @@
-//! Tells open pages that the log has grown. Each page then reads itself again.
+//! Live updates: a server-sent event stream that tells open pages to refresh when the log grows.
 
 use crate::Site;
 use crate::security::PageResult;
@@ -15,24 +15,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// A busy log grows thousands of times a second.
+/// Bounds of the refresh interval. A busy log grows thousands of times per second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// All open pages together may take one of so many parts of a core for their updates.
-const PARTS: u32 = 10;
-/// The browser then connects again, and its key is checked.
-const LENGTH: Duration = Duration::from_secs(300);
+/// CPU budget for live updates, as a fraction of one core.
+const CPU_BUDGET: f64 = 0.1;
+/// Lifetime of a stream. The browser then reconnects, which checks its API key again.
+const STREAM_LIFETIME: Duration = Duration::from_secs(300);
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// Open pages of one API key that are kept up to date.
-const PAGES_PER_KEY: u32 = 200;
+/// Maximum number of concurrent streams per API key.
+const STREAMS_PER_KEY_MAX: u32 = 200;
 
-/// How often open pages may read themselves again.
+/// Adapts the refresh interval to the number of open pages and their render time.
 #[derive(Default)]
 pub struct Throttle {
     open_count: AtomicU32,
-    /// Moving mean of the time that a page takes. Units: µs.
+    /// Exponential moving average of the render time, in microseconds.
     page_us: AtomicU32,
-    /// Open pages of each API key.
+    /// Number of open pages by API key.
     open: Mutex<HashMap<String, u32>>,
 }
 
@@ -41,32 +41,32 @@ impl Throttle {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a page that took this long.
+    /// Records the render time of a page.
     pub fn record(&self, took: Duration) {
         let (took, mean) = (took.as_micros().min(10_000_000) as u32, self.page_us.load(Ordering::Relaxed));
-        // Some pages that are counted at the same time may be lost, which does not matter for a mean.
+        // Concurrent updates can overwrite each other, which is harmless for an average.
         self.page_us.store(mean - mean / 16 + took / 16, Ordering::Relaxed);
     }
 
     fn interval(&self) -> Duration {
-        let all = Duration::from_micros(self.page_us.load(Ordering::Relaxed).into())
+        let total = Duration::from_micros(self.page_us.load(Ordering::Relaxed).into())
             * self.open_count.load(Ordering::Relaxed);
-        (all * PARTS).clamp(INTERVAL_MIN, INTERVAL_MAX)
+        total.div_f64(CPU_BUDGET).clamp(INTERVAL_MIN, INTERVAL_MAX)
     }
 }
 
-/// An open page. It counts until it is dropped.
+/// A guard that counts a page as open until it is dropped.
 struct OpenPage {
     site: Arc<Site>,
     key: String,
 }
 
 impl OpenPage {
-    /// `None` if this API key has as many as it may.
+    /// Returns `None` if the API key has reached [`STREAMS_PER_KEY_MAX`].
     fn new(site: Arc<Site>, key: String) -> Option<OpenPage> {
         let mut open = site.throttle.open();
         let count = open.entry(key.clone()).or_insert(0);
-        if *count >= PAGES_PER_KEY {
+        if *count >= STREAMS_PER_KEY_MAX {
             return None;
         }
         *count += 1;
@@ -89,20 +89,20 @@ impl Drop for OpenPage {
     }
 }
 
-/// A stream of log indices.
+/// Streams the node's log index as it advances.
 pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResult {
     let page = OpenPage::new(site.clone(), session.key.id).ok_or_else(|| {
-        let detail = format!("this API key has {PAGES_PER_KEY} open pages on this node; close some");
+        let detail = format!("this API key has reached the limit of {STREAMS_PER_KEY_MAX} live pages; close some tabs");
         Problem::new(Code::RateLimited, detail)
     })?;
-    let (applied, end) = (site.applied.clone(), Instant::now() + LENGTH);
+    let (applied, end) = (site.applied.clone(), Instant::now() + STREAM_LIFETIME);
     let indices = futures::stream::unfold((applied, page), move |(mut applied, page)| async move {
         let changed = timeout_at(end, applied.changed());
-        // Otherwise the node would wait for its readers when it stops.
+        // Open streams must not delay the node's shutdown.
         let changed = page.site.shutdown.run_until_cancelled(changed).await;
         changed?.ok()?.ok()?;
         sleep(page.site.throttle.interval()).await;
-        // Events since `changed` may be missing in an answer that pages share, so they count as a change of their own.
+        // A cached response can miss events applied during the sleep, so leave them unseen to trigger another refresh.
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, page)))
     });
@@ -122,6 +122,6 @@ mod tests {
         (0..200).for_each(|_| throttle.record(Duration::from_millis(5)));
         throttle.open_count.store(100, Ordering::Relaxed);
         let interval = throttle.interval().as_secs_f64();
-        assert!((4.9..=5.0).contains(&interval), "100 pages of 5 ms each take 0.5 s, a tenth of {interval} s");
+        assert!((4.9..=5.0).contains(&interval), "expected 5 s for 100 pages of 5 ms each, got {interval} s");
     }
 }

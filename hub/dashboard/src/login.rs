@@ -1,11 +1,12 @@
-//! Logging in and out, and the settings of a browser.
+//! Login, logout and per-browser settings.
 
 use crate::Site;
 use crate::api::{Api, with_query};
+use crate::components::inline_code;
+use crate::form::Form;
 use crate::layout;
 use crate::security::PageResult;
 use crate::session::{Cookies, Session, theme};
-use axum::body::{Body, to_bytes};
 use axum::extract::{Query, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -17,18 +18,23 @@ use maud::html;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-const FORM_BYTES_MAX: usize = 1 << 20;
-/// Links that were not used yet. The oldest gives way to a new one.
+/// Maximum number of unused login links. Adding another evicts the oldest.
 const LINKS_MAX: usize = 64;
-/// How long a browser keeps the settings. Units: seconds.
-const YEAR_S: u32 = 365 * 86_400;
+/// Lifetime of the settings cookies: one year.
+const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 
-/// Links that log in once, without showing the API key.
+/// Single-use login links, which keep the API key itself out of the URL.
+///
+/// # Examples
+/// ```
+/// let path = forge_dashboard::LoginLinks::default().add([7; 16], "fk_example");
+/// assert!(path.starts_with("/login?once=") && !path.contains("fk_example"));
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct LoginLinks(Arc<Mutex<Vec<(String, String)>>>);
 
 impl LoginLinks {
-    /// The path of a new link. `secret` must be random.
+    /// Creates a link that logs in with `key`, and returns its path. `secret` must be random.
     pub fn add(&self, secret: [u8; 16], key: &str) -> String {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if links.len() >= LINKS_MAX {
@@ -40,7 +46,7 @@ impl LoginLinks {
         path
     }
 
-    /// The API key of a link, which is void from now on.
+    /// Consumes a link and returns its API key.
     fn take(&self, secret: &str) -> Option<String> {
         let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let at = links.iter().position(|(known, _)| known == secret)?;
@@ -48,22 +54,7 @@ impl LoginLinks {
     }
 }
 
-/// Reads a form that a browser sent.
-///
-/// # Errors
-/// If it is too long, or breaks off.
-pub async fn form(body: Body) -> Result<Vec<(String, String)>, Problem> {
-    let bytes = to_bytes(body, FORM_BYTES_MAX).await;
-    let bytes = bytes.map_err(|_| Problem::new(Code::PayloadTooLarge, "the form is too long, or was cut off"))?;
-    Ok(form_urlencoded::parse(&bytes).into_owned().collect())
-}
-
-/// The value of a form's field; empty without it.
-pub fn field<'f>(form: &'f [(String, String)], name: &str) -> &'f str {
-    form.iter().find(|(given, _)| given == name).map_or("", |(_, value)| value.trim())
-}
-
-/// The login page, or a login by a link.
+/// Shows the login page, or logs in with a single-use link.
 pub async fn show(
     State(node): State<Arc<Site>>,
     Query(query): Query<HashMap<String, String>>,
@@ -76,20 +67,19 @@ pub async fn show(
         Some(None) => Ok(page(
             &headers,
             next,
-            Some("This link was used already. Log in with an API key instead: `forge context show` prints yours."),
+            Some("This login link has already been used. Log in with an API key; `forge context show` prints yours."),
         )),
-        Some(Some(key)) => Ok(enter(&node, &key, next, &context).await?),
+        Some(Some(key)) => Ok(start_session(&node, &key, next, &context).await?),
     }
 }
 
-/// Checks the API key in the login form, and keeps it in a cookie.
-pub async fn log_in(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions, body: Body) -> PageResult {
-    let form = form(body).await?;
-    let next = field(&form, "next");
-    match enter(&node, field(&form, "key"), next, &context).await {
-        Ok(entered) => Ok(entered),
-        Err(refused) if refused.code == Code::Unauthenticated => {
-            let mut page = page(&headers, next, Some(&format!("That did not work: {}.", refused.detail)));
+/// Handles the login form.
+pub async fn log_in(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions, form: Form) -> PageResult {
+    let next = form.get("next");
+    match start_session(&node, form.get("key"), next, &context).await {
+        Ok(response) => Ok(response),
+        Err(problem) if problem.code == Code::Unauthenticated => {
+            let mut page = page(&headers, next, Some(&format!("Login failed: {}.", problem.detail)));
             *page.status_mut() = StatusCode::UNAUTHORIZED;
             Ok(page)
         }
@@ -97,18 +87,21 @@ pub async fn log_in(State(node): State<Arc<Site>>, headers: HeaderMap, context: 
     }
 }
 
-async fn enter(node: &Arc<Site>, secret: &str, next: &str, context: &Extensions) -> Result<Response, Problem> {
-    let id = key::parse(secret).map_err(|why| Problem::new(Code::Unauthenticated, why))?.id;
-    let api = Api::new(node.clone(), secret, None, context)?;
+/// Validates the API key, stores it in a cookie and redirects to `next`.
+async fn start_session(node: &Arc<Site>, secret: &str, next: &str, context: &Extensions) -> Result<Response, Problem> {
+    let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
+    let api = Api::new(node.clone(), secret, context)?;
     let _: Key = api.get(format!("/v1/keys/{id}")).await?;
     let version: Version = api.get("/version").await?;
-    let mut response = Redirect::to(&own_path(next)).into_response();
+    let mut response = Redirect::to(&local_path(next)).into_response();
     set_cookie(node, &mut response, &Cookies::of(&version).key, secret, None);
     Ok(response)
 }
 
-/// A path of this site, whatever the text is. Browsers read `//host` and `/\host` as another site, and ignore tabs.
-fn own_path(text: &str) -> String {
+/// Turns untrusted input into a path on this site, to prevent open redirects.
+///
+/// Browsers treat `//host` and `/\host` as another site, and ignore tab characters.
+fn local_path(text: &str) -> String {
     let text = text.trim_start_matches(['/', '\\']);
     if text.is_ascii() && !text.contains(|c: char| c.is_control()) { format!("/{text}") } else { "/".into() }
 }
@@ -133,7 +126,7 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
                 }
                 @if let Some(error) = error {
                     p #error role="alert" {
-                        span class="status error" { (error) }
+                        span class="status error" { span { (inline_code(error)) } }
                     }
                 }
                 button class="primary" { "Log in" }
@@ -141,9 +134,9 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
             p class="muted small" {
                 "A new hub writes its first key to "
                 code { "admin.key" }
-                " in its data folder; "
+                " in its data directory, and "
                 code { "forge dev" }
-                " prints a link. More keys: "
+                " prints a login link. Create more keys with "
                 code { "forge key create" }
                 "."
             }
@@ -151,35 +144,26 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
     )
 }
 
-/// Forgets the API key.
+/// Clears the session cookie.
 pub async fn log_out(State(node): State<Arc<Site>>, session: Session) -> Response {
     let mut response = Redirect::to("/login").into_response();
     set_cookie(&node, &mut response, &Cookies::of(&session.version).key, "", Some(0));
     response
 }
 
-/// Sets the colours, or the project that the pages show.
-pub async fn change_settings(State(node): State<Arc<Site>>, session: Session, body: Body) -> PageResult {
-    let form = form(body).await?;
-    let mut response = Redirect::to(&own_path(field(&form, "back"))).into_response();
-    let is_word = |text: &&str| text.bytes().all(|b| b.is_ascii_alphanumeric());
-    if let Some((_, theme)) = form.iter().find(|(name, _)| name == "theme") {
-        set_cookie(
-            &node,
-            &mut response,
-            "forge-theme",
-            Some(theme.as_str()).filter(is_word).unwrap_or(""),
-            Some(YEAR_S),
-        );
+/// Stores the selected theme or project in a cookie.
+pub async fn change_settings(State(node): State<Arc<Site>>, session: Session, form: Form) -> Response {
+    let mut response = Redirect::to(&local_path(form.get("back"))).into_response();
+    for (field, cookie) in [("theme", "forge-theme"), ("project", &Cookies::of(&session.version).project)] {
+        if let Some(value) = form.find(field) {
+            let value = if value.bytes().all(|b| b.is_ascii_alphanumeric()) { value } else { "" };
+            set_cookie(&node, &mut response, cookie, value, Some(SETTINGS_MAX_AGE_S));
+        }
     }
-    if let Some((_, project)) = form.iter().find(|(name, _)| name == "project") {
-        let name = Cookies::of(&session.version).project;
-        set_cookie(&node, &mut response, &name, Some(project.as_str()).filter(is_word).unwrap_or(""), Some(YEAR_S));
-    }
-    Ok(response)
+    response
 }
 
-/// Sets a cookie that no script and no other site can use. Without `seconds`, it ends with the browser.
+/// Sets an `HttpOnly`, `SameSite=Strict` cookie. Without `seconds` it expires when the browser closes.
 fn set_cookie(node: &Site, response: &mut Response, name: &str, value: &str, seconds: Option<u32>) {
     let mut cookie = format!("{name}={value}; Path=/; HttpOnly; SameSite=Strict");
     if let Some(seconds) = seconds {
@@ -193,7 +177,7 @@ fn set_cookie(node: &Site, response: &mut Response, name: &str, value: &str, sec
     }
 }
 
-/// The login page that leads back to `path`.
+/// Returns the URL of a login page that redirects to `path` afterwards.
 pub fn path_to(path: &str) -> String {
     with_query("/login", [("next", path.trim_matches('/'))])
 }
@@ -203,20 +187,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_logs_in_once() {
+    fn login_link_works_only_once() {
         let links = LoginLinks::default();
         let path = links.add([7; 16], "fk_…");
-        let secret = path.strip_prefix("/login?once=").expect("a path");
+        let secret = path.strip_prefix("/login?once=").expect("login path");
         assert_eq!(links.take(secret).as_deref(), Some("fk_…"));
         assert_eq!(links.take(secret), None);
     }
 
     #[test]
-    fn a_login_leads_to_a_page_of_this_site() {
-        assert_eq!(own_path("jobs/j1?a=b"), "/jobs/j1?a=b");
+    fn login_never_redirects_to_another_site() {
+        assert_eq!(local_path("jobs/j1?a=b"), "/jobs/j1?a=b");
         for text in ["//evil.example", "/\\evil.example", "\\\\evil.example"] {
-            assert_eq!(own_path(text), "/evil.example");
+            assert_eq!(local_path(text), "/evil.example");
         }
-        assert_eq!(own_path("/\t/evil.example"), "/");
+        assert_eq!(local_path("/\t/evil.example"), "/");
     }
 }

@@ -1,106 +1,83 @@
-//! Forms for the specs of jobs: from the description of a spec to fields, and from their texts back to a spec.
+//! Converts between job specs and form fields, driven by each kind's spec description.
 //!
-//! A field is named by its JSON pointer in the spec, such as `/params/strike`.
+//! A form field is named after its JSON pointer in the spec, such as `/params/strike`.
 
+use crate::form::Form;
 use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
 use forge_api::arguments;
-use forge_api::change::TRACEPARENT;
-use maud::{Markup, html};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use std::sync::LazyLock;
 
-/// The kinds of jobs, and what people call them.
-pub const KINDS: [(&str, &str); 6] = [
-    ("monte_carlo", "Monte Carlo"),
-    ("blas", "Matrices"),
-    ("ffmpeg", "Video"),
-    ("climate_pca", "Climate patterns"),
-    ("cat_model", "Storm losses"),
-    ("null", "Test of the hub"),
-];
-/// Quantiles that a new Monte Carlo job asks for.
-const QUANTILES: [f64; 4] = [0.5, 0.9, 0.95, 0.99];
-const BINS: u32 = 20;
+/// The descriptions of all job kinds. The first is the default of the job form.
+pub static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(forge_adapters::descriptions);
 
-/// A field of a spec that holds a single value or a list.
-pub struct FormField<'k> {
+/// A leaf of a spec: a single value or a list.
+pub struct FormField {
     pub pointer: String,
-    pub field: &'k Field,
-    /// False if the field, or an object around it, may be left out.
-    is_required: bool,
-    /// The example of the kind has it. Some fields are required only beside others, such as the second matrix of a product.
-    is_in_example: bool,
+    pub field: &'static Field,
+    /// Whether the field and every object that contains it are required.
+    pub is_required: bool,
+    /// Whether the field is shown without expanding the form: it is required or appears in the example. The example
+    /// covers fields that are required only in some cases, such as the second matrix of a product.
+    pub is_prominent: bool,
 }
 
-impl FormField<'_> {
-    pub fn is_required(&self) -> bool {
-        self.is_required
-    }
-
-    /// Whether the form shows the field at once.
-    pub fn is_prominent(&self) -> bool {
-        self.is_required || self.is_in_example
-    }
-
-    pub fn default_text(&self) -> String {
-        match &self.field.presence {
-            Presence::Default(value) => text_of(value),
-            _ => String::new(),
-        }
-    }
+/// Returns the kind called `name`, or the default kind.
+pub fn kind(name: &str) -> &'static Kind {
+    KINDS.iter().find(|kind| kind.name == name).unwrap_or(&KINDS[0])
 }
 
-/// The fields of a kind's form. `spec` selects the variant.
-pub fn fields<'k>(kind: &'k Kind, spec: &Value) -> Vec<FormField<'k>> {
-    let mut found = Vec::new();
-    collect(kind, spec, "", &kind.fields, true, &mut found);
-    let is_selected = |variant: &&Variant| spec.pointer(variant.selector).is_some_and(|value| value == variant.value);
-    let example = kind.variants.iter().find(is_selected).map_or(&kind.example, |variant| &variant.example);
-    found.iter_mut().for_each(|one| one.is_in_example = example.pointer(&one.pointer).is_some());
-    // The variant is chosen by links above the form.
-    found.retain(|one| kind.variants.iter().all(|variant| variant.selector != one.pointer));
-    found
+/// Returns the variants that `spec` selects.
+pub fn selected_variants(kind: &'static Kind, spec: &Value) -> impl Iterator<Item = &'static Variant> {
+    kind.variants.iter().filter(|variant| spec.pointer(variant.selector).is_some_and(|value| value == variant.value))
 }
 
-fn collect<'k>(
-    kind: &'k Kind,
-    spec: &Value,
+/// Returns the form fields of a kind, for the variant that `spec` selects.
+pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
+    let variants: Vec<&Variant> = selected_variants(kind, spec).collect();
+    let example = variants.first().map_or(&kind.example, |variant| &variant.example);
+    let mut fields = Vec::new();
+    collect(&variants, "", &kind.fields, true, &mut fields);
+    fields.iter_mut().for_each(|field| field.is_prominent |= example.pointer(&field.pointer).is_some());
+    // Variants are selected with the tabs above the form.
+    fields.retain(|field| kind.variants.iter().all(|variant| variant.selector != field.pointer));
+    fields
+}
+
+fn collect(
+    variants: &[&'static Variant],
     parent: &str,
-    fields: &'k [Field],
-    is_required: bool,
-    found: &mut Vec<FormField<'k>>,
+    fields: &'static [Field],
+    is_parent_required: bool,
+    output: &mut Vec<FormField>,
 ) {
     for field in fields {
         let pointer = format!("{parent}/{}", field.name);
-        // Whether a variant's object may be left out depends on the variant's fields.
-        let is_required =
-            is_required && matches!((&field.presence, &field.value), (Presence::Required, _) | (_, Type::Variants));
+        let is_required = is_parent_required && matches!(field.presence, Presence::Required);
         match &field.value {
-            Type::Object(inner) => collect(kind, spec, &pointer, inner, is_required, found),
+            Type::Object(inner) => collect(variants, &pointer, inner, is_required, output),
+            // Whether this object may be omitted depends only on the variant's own fields.
             Type::Variants => {
-                let is_selected =
-                    |value: &&str, selector| spec.pointer(selector).is_some_and(|chosen| chosen == *value);
-                let mut variants = kind.variants.iter().filter(|variant| variant.object == pointer);
-                if let Some(variant) = variants.find(|variant| is_selected(&variant.value, variant.selector)) {
-                    collect(kind, spec, &pointer, &variant.fields, is_required, found);
+                if let Some(variant) = variants.iter().find(|variant| variant.object == pointer) {
+                    collect(variants, &pointer, &variant.fields, is_parent_required, output);
                 }
             }
-            _ => found.push(FormField { pointer, field, is_required, is_in_example: false }),
+            _ => output.push(FormField { pointer, field, is_required, is_prominent: is_required }),
         }
     }
 }
 
-/// The values that a new form starts with. Names of files are left out, because everybody has others.
-pub fn example(kind: &Kind, variant: &str) -> Value {
-    let chosen = kind.variants.iter().find(|one| one.value == variant).or(kind
-        .variants
-        .iter()
-        .find(|one| kind.example.pointer(one.selector).is_some_and(|value| value == one.value)));
-    let mut spec = chosen.map_or(&kind.example, |variant| &variant.example).clone();
+/// Returns the spec that prefills a new form: the example of the kind or variant, without its blob digests.
+pub fn example(kind: &'static Kind, variant: &str) -> Value {
+    let variant = kind.variants.iter().find(|known| known.value == variant);
+    let variant = variant.or_else(|| selected_variants(kind, &kind.example).next());
+    let mut spec = variant.map_or(&kind.example, |variant| &variant.example).clone();
     remove_blobs(&mut spec);
-    if spec["params"]["spot"].is_number() {
-        spec["quantiles"] = json!(QUANTILES);
-        let spot = spec["params"]["spot"].as_f64().unwrap_or(100.0);
-        spec["hist"] = json!({"edges": (0..=BINS).map(|bin| spot / 20.0 * f64::from(bin)).collect::<Vec<_>>()});
+    // Option pricing is the first job that most users run, so give its result a chart.
+    if let Some(spot) = spec.pointer("/params/spot").and_then(Value::as_f64) {
+        let edges = (0..=20).map(|bin| spot / 20.0 * f64::from(bin)).collect();
+        insert(&mut spec, "/hist/edges", edges);
+        insert(&mut spec, "/quantiles", json!([0.5, 0.9, 0.95, 0.99]));
     }
     spec
 }
@@ -108,11 +85,10 @@ pub fn example(kind: &Kind, variant: &str) -> Value {
 fn remove_blobs(value: &mut Value) {
     match value {
         Value::String(text) if text.starts_with("blake3:") => *value = Value::Null,
-        Value::Array(items) => {
-            let had_some = !items.is_empty();
+        Value::Array(items) if !items.is_empty() => {
             items.iter_mut().for_each(remove_blobs);
             items.retain(|item| !item.is_null());
-            if had_some && items.is_empty() {
+            if items.is_empty() {
                 *value = Value::Null;
             }
         }
@@ -121,8 +97,8 @@ fn remove_blobs(value: &mut Value) {
     }
 }
 
-/// A value as a person would type it.
-pub fn text_of(value: &Value) -> String {
+/// Formats a value the way a user would type it.
+pub fn input_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
@@ -130,156 +106,85 @@ pub fn text_of(value: &Value) -> String {
             Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 1e15 => format!("{float:.0}"),
             _ => number.to_string(),
         },
-        // An absent list may mean something else: `audio` is then every track, not none.
+        // An empty list differs from a missing one: a missing `audio` means all tracks.
         Value::Array(items) if items.is_empty() => "[]".into(),
         Value::Array(items) if items.iter().all(|item| !item.is_array() && !item.is_object()) => {
-            items.iter().map(text_of).collect::<Vec<_>>().join(", ")
+            items.iter().map(input_text).collect::<Vec<_>>().join(", ")
         }
         other => other.to_string(),
     }
 }
 
-/// The spec that the texts of a form describe. Empty fields are left out.
-pub fn spec(kind: &Kind, typed: &[(String, String)]) -> Value {
+/// Builds a spec from a submitted form, omitting blank fields.
+pub fn parse(kind: &'static Kind, form: &Form) -> Value {
     let mut spec = json!({});
-    let text = |pointer: &str| typed.iter().find(|(name, _)| name == pointer).map_or("", |(_, text)| text.trim());
-    let selectors: Vec<&str> = kind.variants.iter().map(|variant| variant.selector).collect();
-    for selector in selectors {
-        if !text(selector).is_empty() {
-            insert(&mut spec, selector, text(selector).into());
+    for variant in kind.variants.iter().filter(|variant| form.get(variant.selector) == variant.value) {
+        if spec.pointer(variant.object).is_none() {
+            insert(&mut spec, variant.object, json!({}));
         }
+        insert(&mut spec, variant.selector, variant.value.into());
     }
-    if kind.name == "monte_carlo" {
-        spec["params"] = json!({});
-    }
-    for one in fields(kind, &spec) {
-        let given = text(&one.pointer);
-        if given.is_empty() {
-            continue;
-        }
-        let value = match &one.field.value {
-            Type::String | Type::Enum(_) | Type::Blob => given.into(),
-            Type::List(..) => match arguments::value(given) {
-                Value::Array(items) => items.into(),
-                one => vec![one].into(),
-            },
-            _ => arguments::value(given),
+    for FormField { pointer, field, .. } in fields(kind, &spec) {
+        let Some(text) = form.non_empty(&pointer) else { continue };
+        let value = match (&field.value, arguments::value(&text)) {
+            (Type::String | Type::Enum(_) | Type::Blob, _) => text.into(),
+            (Type::List(..), item) if !item.is_array() => vec![item].into(),
+            (_, value) => value,
         };
-        insert(&mut spec, &one.pointer, value);
+        insert(&mut spec, &pointer, value);
     }
     spec
 }
 
-/// Sets the value at a JSON pointer, and makes the objects around it.
-pub fn insert(target: &mut Value, pointer: &str, value: Value) {
-    let mut at = target;
+/// Sets the value at a JSON pointer, creating parent objects as needed.
+fn insert(mut target: &mut Value, pointer: &str, value: Value) {
     for name in pointer.trim_start_matches('/').split('/') {
-        if !at.is_object() {
-            *at = Value::Object(Map::new());
+        if !target.is_object() {
+            *target = json!({});
         }
-        at = &mut at[name];
+        target = &mut target[name];
     }
-    *at = value;
-}
-
-/// Fields of a submission that the form shows.
-const SHOWN: [&str; 8] = ["kind", "spec", "name", "labels", "priority", "verify", "max_credits", "deadline"];
-
-/// The texts of the fields that every job has, from an earlier request. `kept` has those that the form does not show, as JSON.
-pub fn options_of(request: &Map<String, Value>) -> Vec<(String, String)> {
-    let of = |name: &str| request.get(name).unwrap_or(&Value::Null);
-    let labels = of("labels").as_object().into_iter().flatten();
-    // The new job is not part of the old one's trace.
-    let labels = labels.filter(|(name, _)| *name != TRACEPARENT);
-    let labels: Vec<String> = labels.map(|(name, value)| format!("{name}={}", text_of(value))).collect();
-    let limits = ["max_credits", "deadline"].map(|name| (name.to_string(), text_of(&of("limits")[name])));
-    let mut kept = request.clone();
-    kept.retain(|name, value| !SHOWN.contains(&name.as_str()) && !value.is_null());
-    if let Some(limits) = kept.get_mut("limits").and_then(Value::as_object_mut) {
-        limits.retain(|name, value| !SHOWN.contains(&name.as_str()) && !value.is_null());
-    }
-    let kept = ("kept".to_string(), Value::Object(kept).to_string());
-    let verify = request.get("verify").filter(|verify| !verify.is_null()).map(Value::to_string);
-    let verify = ("verify".to_string(), verify.unwrap_or_default());
-    [kept, verify, ("labels".to_string(), labels.join(", ")), ("priority".to_string(), text_of(of("priority")))]
-        .into_iter()
-        .chain(limits)
-        .collect()
-}
-
-/// Text with `code` in backticks.
-pub fn inline_code(text: &str) -> Markup {
-    html! {
-        @for (at, part) in text.split('`').enumerate() {
-            @if at % 2 == 1 {
-                code { (part) }
-            } @else { (part) }
-        }
-    }
+    *target = value;
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn typed(spec: &Value, kind: &Kind) -> Vec<(String, String)> {
+    fn round_trip(kind: &'static Kind, spec: &Value) -> Value {
         let selectors = kind.variants.iter().map(|variant| variant.selector.to_string());
-        let pointers = fields(kind, spec).into_iter().map(|one| one.pointer).chain(selectors);
-        pointers.map(|pointer| (pointer.clone(), text_of(spec.pointer(&pointer).unwrap_or(&Value::Null)))).collect()
+        let pointers = fields(kind, spec).into_iter().map(|field| field.pointer).chain(selectors);
+        let text = |pointer: &str| spec.pointer(pointer).map(input_text).unwrap_or_default();
+        parse(kind, &Form(pointers.map(|pointer| (pointer.clone(), text(&pointer))).collect()))
     }
 
     #[test]
-    fn every_kind_has_a_form() {
-        let described: Vec<&str> = forge_adapters::descriptions().iter().map(|kind| kind.name).collect();
-        let missing: Vec<&&str> =
-            described.iter().filter(|kind| KINDS.iter().all(|(known, _)| known != *kind)).collect();
-        assert_eq!((missing, KINDS.len()), (Vec::new(), described.len()), "add them to KINDS");
+    fn both_matrices_of_a_product_are_prominent() {
+        let prominent = fields(kind("blas"), &kind("blas").example).into_iter().filter(|field| field.is_prominent);
+        assert_eq!(prominent.map(|field| field.pointer).collect::<Vec<_>>(), ["/op", "/dtype", "/A", "/B"]);
     }
 
     #[test]
-    fn a_job_that_is_run_again_keeps_what_the_form_does_not_show() {
-        let request = json!({"kind": "null", "spec": {}, "priority": 3, "verify": {"mode": "quorum", "copies": 3},
-            "labels": {"team": "ocean", "traceparent": "00-1-2-01"},
-            "requirements": {"regions": ["eu"]}, "limits": {"max_credits": "5", "max_attempts": 2, "deadline": null}});
-        let options = options_of(request.as_object().expect("an object"));
-        let kept: Value = serde_json::from_str(&options[0].1).expect("JSON");
-        assert_eq!(kept, json!({"requirements": request["requirements"], "limits": {"max_attempts": 2}}));
-        assert_eq!(options[1], ("verify".into(), r#"{"mode":"quorum","copies":3}"#.into()));
-        assert_eq!(options[2], ("labels".into(), "team=ocean".into()));
+    fn model_parameters_are_required() {
+        let fields = fields(kind("monte_carlo"), &kind("monte_carlo").example);
+        assert!(fields.iter().any(|field| field.pointer == "/params/strike" && field.is_required));
     }
 
     #[test]
-    fn the_form_of_a_product_shows_both_matrices_at_once() {
-        let kind = forge_adapters::descriptions().into_iter().find(|kind| kind.name == "blas").expect("a kind");
-        let shown = fields(&kind, &kind.example).into_iter().filter(FormField::is_prominent);
-        assert_eq!(shown.map(|one| one.pointer).collect::<Vec<_>>(), ["/op", "/dtype", "/A", "/B"]);
-    }
-
-    #[test]
-    fn parameters_that_a_model_needs_are_required() {
-        let kind = forge_adapters::descriptions().into_iter().find(|kind| kind.name == "monte_carlo").expect("a kind");
-        let shown = fields(&kind, &kind.example);
-        assert!(shown.iter().any(|one| one.pointer == "/params/strike" && one.is_required()));
-    }
-
-    #[test]
-    fn every_example_survives_the_form() {
-        for kind in forge_adapters::descriptions() {
-            let variants = kind.variants.iter().map(|variant| &variant.example);
-            for example in variants.chain([&kind.example]) {
+    fn every_example_round_trips_through_the_form() {
+        for kind in KINDS.iter() {
+            for example in kind.variants.iter().map(|variant| &variant.example).chain([&kind.example]) {
                 let mut expected = example.clone();
                 if kind.name == "monte_carlo" && expected["params"].is_null() {
                     expected["params"] = json!({});
                 }
-                assert_eq!(spec(&kind, &typed(example, &kind)), expected, "{}", kind.name);
+                assert_eq!(round_trip(kind, example), expected, "{}", kind.name);
             }
         }
     }
 
     #[test]
-    fn a_video_without_sound_stays_without_sound() {
-        let kind = forge_adapters::descriptions().into_iter().find(|kind| kind.name == "ffmpeg").expect("a kind");
-        let silent = json!({"audio": []});
-        assert_eq!(spec(&kind, &typed(&silent, &kind))["audio"], silent["audio"]);
+    fn empty_audio_list_is_preserved() {
+        assert_eq!(round_trip(kind("ffmpeg"), &json!({"audio": []}))["audio"], json!([]));
     }
 }

@@ -1,4 +1,4 @@
-//! The dashboard: logging in, what its pages hold, and what they must not.
+//! The dashboard over HTTP: login, page contents, project isolation and CSRF protection.
 
 use forge_event::Digest;
 use forge_tests::*;
@@ -6,12 +6,12 @@ use reqwest::Method;
 use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Scopes of an ordinary client's key.
+/// Scopes of a typical client key.
 const CLIENT: [&str; 4] = ["jobs:read", "jobs:write", "blobs", "ledger:read"];
-/// A crawl ends after so many pages.
+/// Maximum number of pages to crawl.
 const PAGES_MAX: usize = 200;
 
-/// A person who is logged in.
+/// A logged-in browser session.
 struct Browser {
     client: Client,
     cookie: String,
@@ -26,20 +26,20 @@ struct Page {
 impl Browser {
     async fn log_in(client: &Client) -> Browser {
         let (url, form) = (format!("{}/login", client.url), format!("key={}&next=jobs", client.key));
-        let entered = client.send_as_browser(Method::POST, &url, &[("sec-fetch-site", "same-origin")], &form).await;
+        let response = client.send_as_browser(Method::POST, &url, &[("sec-fetch-site", "same-origin")], &form).await;
         assert_eq!(
-            (entered.status().as_u16(), &entered.headers()["location"]),
-            (303, &"/jobs".parse().expect("a path"))
+            (response.status().as_u16(), &response.headers()["location"]),
+            (303, &"/jobs".parse().expect("valid header value"))
         );
-        let cookie = entered.headers()["set-cookie"].to_str().expect("a cookie is ASCII").to_owned();
+        let cookie = response.headers()["set-cookie"].to_str().expect("cookie is ASCII").to_owned();
         for attribute in ["HttpOnly", "SameSite=Strict", "Secure", "Path=/"] {
             assert!(cookie.contains(attribute), "{attribute} is missing: {cookie}");
         }
-        let cookie = cookie.split(';').next().expect("a cookie has a value").to_owned();
+        let cookie = cookie.split(';').next().expect("cookie has a value").to_owned();
         Browser { client: client.clone(), cookie }
     }
 
-    /// The same person, who has chosen a project.
+    /// Selects a project in this session.
     fn with_project(self, project: &str) -> Browser {
         let name = self.cookie.split('=').next().unwrap_or_default().replace("key", "project");
         Browser { cookie: format!("{}; {name}={project}", self.cookie), ..self }
@@ -53,7 +53,7 @@ impl Browser {
         assert!(policy.is_some_and(|policy| policy.starts_with("default-src 'none'")), "{path}: {policy:?}");
         let location = response.headers().get("location").and_then(|value| value.to_str().ok()).unwrap_or_default();
         let (status, location) = (response.status().as_u16(), location.to_owned());
-        let bytes = response.bytes().await.expect("a body");
+        let bytes = response.bytes().await.expect("response body");
         Page { status, text: String::from_utf8_lossy(&bytes).into_owned(), location }
     }
 
@@ -62,7 +62,7 @@ impl Browser {
     }
 }
 
-/// The values of an attribute in a page.
+/// Returns every value of an HTML attribute in a page.
 fn values(page: &str, attribute: &str) -> Vec<String> {
     let start = format!(" {attribute}=\"");
     let starts = page.split(&start).skip(1);
@@ -70,7 +70,7 @@ fn values(page: &str, attribute: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_link_leads_to_a_page_of_this_hub() {
+async fn all_links_are_local_and_resolve() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
@@ -84,69 +84,72 @@ async fn every_link_leads_to_a_page_of_this_hub() {
         assert_eq!(page.status, 200, "{path}: {}", page.text);
         let links = values(&page.text, "href").into_iter().chain(values(&page.text, "src"));
         for link in links.filter(|link| !link.starts_with('#')) {
-            assert!(link.starts_with('/') && !link.starts_with("//"), "{path} leads elsewhere: {link}");
-            // Filters make any number of addresses. One of each page is enough.
+            assert!(link.starts_with('/') && !link.starts_with("//"), "{path} links to another site: {link}");
+            // Filters produce any number of URLs, so visit each path only once.
             let page = link.split('?').next().unwrap_or_default().to_owned();
             if known.insert(page) {
                 open.push_back(link);
             }
         }
-        assert!(!page.text.contains("<script>") && !page.text.contains(" style=\""), "{path} holds code or styles");
+        assert!(
+            !page.text.contains("<script>") && !page.text.contains(" style=\""),
+            "{path} has inline scripts or styles"
+        );
     }
     for page in ["/jobs/new", "/agents", "/providers", "/log", "/ledger", "/cluster"] {
-        assert!(known.contains(page), "nothing leads to {page}: {known:?}");
+        assert!(known.contains(page), "no page links to {page}: {known:?}");
     }
     let shown = browser.get(&format!("/jobs/{}", job.id)).await.text;
     let summary = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["result"]["summary"].clone();
-    let value = summary.as_str().and_then(|text| text.split(' ').next()).expect("a price has a summary");
+    let value = summary.as_str().and_then(|text| text.split(' ').next()).expect("result has a summary");
     assert!(shown.contains(value) && shown.contains("<svg class=\"plot\""), "{shown}");
 }
 
 #[tokio::test]
-async fn every_page_shows_an_earlier_moment_and_its_links_keep_it() {
+async fn pages_show_a_past_state_and_links_preserve_it() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(5, 0)).await;
-    let born = &job.id[1..];
+    let created = &job.id[1..];
     job.ended(&client).await;
     let browser = Browser::log_in(&client).await;
     let page = format!("/jobs/{}", job.id);
     for path in ["/", "/jobs", &page, &format!("{page}/shards"), "/agents", "/log", "/ledger", "/cluster"] {
-        let shown = browser.get(&format!("{path}?at={born}")).await;
+        let shown = browser.get(&format!("{path}?at={created}")).await;
         assert_eq!(shown.status, 200, "{path}: {}", shown.text);
-        assert!(shown.text.contains("You see the hub as it was at"), "{path} does not say which moment it shows");
-        let main = shown.text.split("<main").nth(1).expect("a page has content");
+        assert!(shown.text.contains("Historical view as of"), "{path} has no time travel banner");
+        let main = shown.text.split("<main").nth(1).expect("page has a main element");
         let offer = ["method=\"post\"", "/jobs/new"].into_iter().find(|offer| main.contains(offer));
-        assert_eq!(offer, None, "{path} offers to change the past");
+        assert_eq!(offer, None, "{path} offers an action in the historical view");
         for link in values(main, "href").iter().filter(|link| link.starts_with('/')) {
-            assert!(link.contains("at="), "{path} leads to the present: {link}");
+            assert!(link.contains("at="), "{path} links to the live view: {link}");
         }
     }
-    assert!(!browser.get(&format!("{page}?at={born}")).await.text.contains("Done"));
-    assert!(browser.get(&page).await.text.contains("Done"));
-    let unborn = browser.get(&format!("{page}?at=3")).await;
+    assert!(!browser.get(&format!("{page}?at={created}")).await.text.contains("Succeeded"));
+    assert!(browser.get(&page).await.text.contains("Succeeded"));
+    let too_early = browser.get(&format!("{page}?at=3")).await;
     assert_eq!(
-        (unborn.status, unborn.location),
-        (303, format!("{page}?at={born}")),
-        "a job is shown from its start on"
+        (too_early.status, too_early.location),
+        (303, format!("{page}?at={created}")),
+        "a time before the job's creation redirects to its creation"
     );
     let unknown = browser.get("/nothing").await;
-    assert!(unknown.status == 404 && unknown.text.contains("<h1>"), "people get a page, not JSON: {}", unknown.text);
+    assert!(unknown.status == 404 && unknown.text.contains("<h1>"), "expected an HTML error page: {}", unknown.text);
     let early = browser.get("/?at=2001-01-01T00:00:00Z").await;
-    assert_eq!(early.status, 200, "before the log, pages show its start: {}", early.text);
+    assert_eq!(early.status, 200, "a time before the first event is clamped: {}", early.text);
 }
 
 #[tokio::test]
-async fn nobody_sees_another_projects_jobs() {
+async fn jobs_of_other_projects_are_hidden() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();
     let mut hidden = null_job(3, 0);
     hidden["name"] = "hidden-name".into();
     let job = Job::submit(&admin, hidden).await;
     let other = cluster.project("other").await;
-    let stranger = Browser::log_in(&admin.with_key(&cluster.key(&other, &CLIENT).await)).await;
-    let chosen = stranger.with_project(PROJECT);
+    let outsider = Browser::log_in(&admin.with_key(&cluster.key(&other, &CLIENT).await)).await;
+    let chosen = outsider.with_project(PROJECT);
     for path in ["/", "/jobs", "/jobs?search=hidden", "/log", "/ledger"] {
         let page = chosen.get(path).await;
         assert_eq!(page.status, 200, "{path}");
@@ -166,7 +169,7 @@ async fn nobody_sees_another_projects_jobs() {
 }
 
 #[tokio::test]
-async fn the_chosen_project_is_shown_however_many_there_are() {
+async fn selected_project_may_be_beyond_the_first_page() {
     let cluster = LocalCluster::start().await;
     for n in 0..500 {
         cluster.project(&format!("x{n}")).await;
@@ -177,7 +180,7 @@ async fn the_chosen_project_is_shown_however_many_there_are() {
 }
 
 #[tokio::test]
-async fn only_forms_of_the_hub_itself_have_an_effect() {
+async fn cross_site_forms_are_rejected() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(3, 0)).await;
@@ -196,19 +199,19 @@ async fn only_forms_of_the_hub_itself_have_an_effect() {
     assert_eq!((done.status, done.location), (303, format!("/jobs/{}", job.id)));
     assert!(browser.get(&format!("/jobs/{}", job.id)).await.text.contains("enough"));
 
-    let nobody = Browser { cookie: "a=b".into(), ..browser };
-    let asked = nobody.get("/jobs?state=failed").await;
-    assert_eq!((asked.status, &*asked.location), (303, "/login?next=jobs%3Fstate%3Dfailed"));
-    // A link on another site: the browser sends the cookie only when our own page leads on.
-    let linked = nobody.send(Method::GET, "/jobs", &[("sec-fetch-site", "cross-site")], "").await;
+    let anonymous = Browser { cookie: "a=b".into(), ..browser };
+    let redirect = anonymous.get("/jobs?state=failed").await;
+    assert_eq!((redirect.status, &*redirect.location), (303, "/login?next=jobs%3Fstate%3Dfailed"));
+    // After a link from another site, the browser sends the cookie only once our own page redirects.
+    let linked = anonymous.send(Method::GET, "/jobs", &[("sec-fetch-site", "cross-site")], "").await;
     assert!(linked.status == 200 && linked.text.contains("http-equiv=\"refresh\""), "{}", linked.text);
-    let wrong = nobody.send(Method::POST, "/login", &[("sec-fetch-site", "same-origin")], "key=fk_wrong").await;
-    assert!(wrong.status == 401 && wrong.text.contains("malformed API key"), "{}", wrong.text);
+    let wrong = anonymous.send(Method::POST, "/login", &[("sec-fetch-site", "same-origin")], "key=fk_wrong").await;
+    assert!(wrong.status == 401 && wrong.text.contains("Login failed: malformed API key"), "{}", wrong.text);
 }
 
-/// The hub reads such a file only in a converted copy, which is gone when the job ends.
+/// The hub reads a NetCDF-4 file through a converted copy, which is deleted when the job finishes.
 #[tokio::test]
-async fn patterns_of_a_netcdf4_file_are_drawn_at_its_coordinates() {
+async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let (client, file) = (cluster.client(), include_bytes!("../../oracles/data/netcdf/packed.nc"));
@@ -220,7 +223,7 @@ async fn patterns_of_a_netcdf4_file_are_drawn_at_its_coordinates() {
     job.result(&client).await;
     let browser = Browser::log_in(&client).await;
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
-    // The file has the longitudes 0 to 6, and the latitudes 80 to -80 in steps of 40.
+    // The file covers longitudes 0 to 6 and latitudes 80 to -80 in steps of 40.
     assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);

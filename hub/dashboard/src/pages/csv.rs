@@ -1,4 +1,4 @@
-//! The results of many jobs as one table for other programs.
+//! CSV export of the job list.
 
 use super::jobs::Params;
 use crate::api::with_query;
@@ -11,10 +11,10 @@ use forge_api::csv::{JOB_HEADING, job_row};
 use forge_api::job::Job;
 use forge_api::page;
 
-/// Longer tables end here.
+/// The export is truncated after this many rows.
 const ROWS_MAX: usize = 20_000;
 
-/// All jobs that the search finds, as CSV.
+/// Exports the jobs that match the filters.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let (period, mut token) = (params.period(&session.clock), String::new());
     let mut text = String::from(JOB_HEADING);

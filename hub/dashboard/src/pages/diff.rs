@@ -1,24 +1,25 @@
-//! What changed between two moments, as a part of the log's page.
+//! The section of the log page that compares two points in time.
 
 use crate::api::with_query;
-use crate::components::table_head;
+use crate::components::{MISSING, id_link, label, table};
 use crate::session::Session;
 use forge_api::Problem;
 use forge_api::diff::{Change, Diff};
-use forge_api::readable::credits;
+use forge_api::readable::{counted, credits};
 use forge_api::summary::grouped;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-/// Changes of a page.
-const ROWS: &str = "100";
+const CHANGES_MAX: &str = "100";
+const COLUMNS: [(&str, &str); 5] =
+    [("Subject", ""), ("Field", ""), ("Before", "num"), ("After", "num"), ("Change", "num hide-sm")];
 
-/// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
     from: String,
     to: String,
+    /// The subject to compare. On this page, `subject` already filters the events.
     about: String,
 }
 
@@ -30,87 +31,60 @@ impl Params {
 
 pub fn form(params: &Params) -> Markup {
     html! {
-        h2 { "What changed between two moments" }
-        p class="muted" { "States, shards and credits, without the events in between." }
-        form class="form" action="/log#changes" {
-            label {
-                "From"
-                input name="from" required value=(params.from) placeholder="14:30, or 18311" spellcheck="false";
+        section #diff {
+            h2 { "Compare" }
+            p class="muted" { "List the changes in states, shards and credits between two points in time." }
+            form class="form" action="/log#changes" {
+                label {
+                    "From"
+                    input name="from" required value=(params.from) placeholder="14:30 or 18311" spellcheck="false";
+                }
+                label { "To" input name="to" value=(params.to) placeholder="now" spellcheck="false"; }
+                label { "Subject" input name="about" value=(params.about) placeholder="j1842" spellcheck="false"; }
+                button { "Compare" }
             }
-            label {
-                "To"
-                input name="to" value=(params.to) placeholder="now" spellcheck="false";
-            }
-            label {
-                "Only about"
-                input name="about" value=(params.about) placeholder="j1842" spellcheck="false";
-            }
-            button { "Compare" }
         }
     }
 }
 
-/// The changes that were asked for.
-pub async fn table(session: &Session, params: &Params) -> Result<Markup, Problem> {
+/// Renders the requested comparison, if there is one.
+pub async fn changes(session: &Session, params: &Params) -> Result<Markup, Problem> {
     if params.is_empty() {
         return Ok(html! {});
     }
-    let moment = |text: &str| if text.is_empty() { String::new() } else { session.clock.moment(text) };
-    let (from, to) = (moment(&params.from), moment(&params.to));
-    let query = [("from", &*from), ("to", &to), ("subject", params.about.trim()), ("limit", ROWS)];
+    let (from, to) = (session.clock.parse_at(&params.from), session.clock.parse_at(&params.to));
+    let query = [("from", &*from), ("to", &to), ("subject", params.about.trim()), ("limit", CHANGES_MAX)];
     let diff: Diff = session.api.get(with_query("/v1/diff", query)).await?;
-    let events = grouped(diff.to.index.saturating_sub(diff.from.index));
     Ok(html! {
         section #changes {
-            h2 {
-                @if diff.data.is_empty() { "Nothing changed" } @else { "What changed" }
-                " from "
-                (session.clock.exactly_at(&diff.from.at))
-                " to "
-                (session.clock.exactly_at(&diff.to.at))
+            h2 { "Changes" }
+            p class="muted" {
+                "From " (session.clock.seconds(&diff.from.at)) " to " (session.clock.seconds(&diff.to.at))
+                " (" (counted(diff.to.index.saturating_sub(diff.from.index), "event")) ")."
+                @if diff.data.is_empty() { " Nothing changed." }
+                @if diff.next_page_token.is_some() { " Showing the first " (CHANGES_MAX) " changes." }
             }
-            @if !diff.data.is_empty() {
-                div class="scroll" {
-                    table {
-                        (table_head(&[("Subject", ""), ("What", ""), ("Before", "num"), ("After", "num"), ("Change", "num hide-sm")]))
-                        tbody {
-                            @for change in &diff.data { (row(session, change)) }
-                        }
-                    }
-                }
-            }
-            p class="muted row" {
-                "In " (events) " events."
-                @if diff.next_page_token.is_some() { " Only the first " (ROWS) " changes are shown." }
-            }
+            @if !diff.data.is_empty() { (table(&COLUMNS, diff.data.iter().map(|change| row(session, change)))) }
         }
     })
 }
 
 fn row(session: &Session, change: &Change) -> Markup {
-    let is_credits = change.field.is_credits();
-    let shown = |value: &Option<String>| match value {
-        Some(amount) if is_credits => credits(amount),
-        Some(count) => count.parse().map_or_else(|_| count.clone(), grouped),
-        None => "–".into(),
+    let format = |value: &str| match change.field.is_credits() {
+        true => credits(value),
+        false => value.parse().map_or_else(|_| value.into(), grouped),
     };
-    let difference = change.difference.as_deref().map_or_else(String::new, |difference| {
-        let text = shown(&Some(difference.trim_start_matches('-').into()));
-        if difference.starts_with('-') { format!("−{text}") } else { format!("+{text}") }
-    });
+    let signed = |difference: &str| match difference.strip_prefix('-') {
+        Some(magnitude) => format!("−{}", format(magnitude)),
+        None => format!("+{}", format(difference)),
+    };
     html! {
         tr {
-            th scope="row" {
-                (super::log::about(session, &change.subject))
-                @if let Some(name) = &change.name {
-                    " "
-                    (name)
-                }
-            }
-            td { (change.field.name().replace('_', " ")) }
-            td class="num muted" { (shown(&change.before)) }
-            td class="num" { (shown(&change.after)) }
-            td class="num hide-sm" { (difference) }
+            th scope="row" { (id_link(session, &change.subject)) @if let Some(name) = &change.name { " " (name) } }
+            td { (label(change.field.name())) }
+            td class="num muted" { (change.before.as_deref().map_or(MISSING.into(), format)) }
+            td class="num" { (change.after.as_deref().map_or(MISSING.into(), format)) }
+            td class="num hide-sm" { (change.difference.as_deref().map(signed).unwrap_or_default()) }
         }
     }
 }

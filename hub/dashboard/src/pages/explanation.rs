@@ -1,92 +1,58 @@
-//! Why a job waits or failed, and what would help.
+//! The scheduler's explanation of a job, shard or agent.
 
 use crate::charts::bar;
-use crate::layout::sentence;
+use crate::components::sentence;
+use forge_api::explain::Explanation;
 use forge_api::readable::counted;
 use forge_api::summary::grouped;
 use maud::{Markup, html};
-use serde::Deserialize;
 
-/// What `GET /v1/…/explain` answers.
-#[derive(Deserialize)]
-pub struct Why {
-    pub headline: String,
-    funnel: Vec<Step>,
-    suggestions: Vec<Suggestion>,
-    last_failure: Option<Failure>,
-}
-
-#[derive(Deserialize)]
-struct Step {
-    filter: String,
-    remaining: u64,
-}
-
-#[derive(Deserialize)]
-struct Suggestion {
-    change: String,
-    command: Option<String>,
-    additional_agents: Option<u64>,
-}
-
-#[derive(Deserialize)]
-struct Failure {
-    attempt: String,
-    log: String,
-}
-
-impl Why {
-    /// The reason, how the hub looked for an agent, and what would help.
-    pub fn show(&self) -> Markup {
-        // The first step that leaves no agent is the reason. Those after it would only mislead.
-        let steps = self.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
-        html! {
-            h2 { (sentence(&self.headline)) }
-            @if let Some(all) = self.funnel.first().map(|first| first.remaining).filter(|n| *n > 0) {
-                p class="muted" { "This is how the hub looked for an agent:" }
+/// Renders the reason for the current state, the candidates left after each filter, and any suggestions.
+pub fn section(explanation: &Explanation) -> Markup {
+    // The first filter that leaves no candidate is the cause, so the later ones would only mislead.
+    let steps = explanation.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
+    html! {
+        section #scheduling {
+            h2 { "Scheduling" }
+            p { (sentence(&explanation.headline)) }
+            @if let Some(total) = steps.first().map(|step| step.remaining).filter(|total| *total > 0) {
+                h3 { "Candidates after each filter" }
                 ol class="funnel" {
                     @for step in steps {
                         li {
-                            (grouped(step.remaining))
                             small { (step.filter) }
-                            (bar("f-soft", step.remaining as f64 / all as f64))
+                            (grouped(step.remaining))
+                            (bar("f-soft", step.remaining as f64 / total as f64))
                         }
                     }
                 }
             }
-            @if !self.suggestions.is_empty() {
-                h3 { "What would help" }
+            @if !explanation.suggestions.is_empty() {
+                h3 { "Suggestions" }
                 dl class="properties left" {
-                    @for Suggestion { change, command, additional_agents } in &self.suggestions {
+                    @for suggestion in &explanation.suggestions {
                         dt {
-                            code { (change) }
-                            @if let Some(command) = command {
-                                br;
-                                code { (command) }
-                            }
+                            code { (suggestion.change) }
+                            @if let Some(command) = &suggestion.command { br; code { (command) } }
                         }
                         dd {
-                            @if let Some(count) = additional_agents { (counted(*count, "more agent")) " could do it" }
-
+                            @if let Some(count) = suggestion.additional_agents
+                                { "+" (counted(count, "eligible agent")) }
                         }
                     }
                 }
             }
-            (self.last_output())
+            (last_failure(explanation))
         }
     }
+}
 
-    /// What the last failed attempt printed.
-    pub fn last_output(&self) -> Markup {
-        html! {
-            @if let Some(Failure { attempt, log }) = &self.last_failure {
-                h3 {
-                    "The last failed attempt, "
-                    code { (attempt) }
-                    ", printed"
-                }
-                pre tabindex="0" { (log) }
-            }
+/// Renders the output of the last failed attempt, if there is one.
+pub fn last_failure(explanation: &Explanation) -> Markup {
+    html! {
+        @if let Some(failure) = &explanation.last_failure {
+            h3 { "Output of attempt " code { (failure.attempt) } }
+            pre tabindex="0" { (failure.log) }
         }
     }
 }

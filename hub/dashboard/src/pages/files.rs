@@ -1,4 +1,4 @@
-//! Downloads: result documents, and the files that they name.
+//! File uploads and downloads.
 
 use crate::security::PageResult;
 use crate::session::Session;
@@ -8,14 +8,13 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect};
 use serde::Deserialize;
 
-/// Content types that browsers may show by themselves. None of them can hold a script.
-const SHOWN: [(&str, &str); 4] =
+/// File extensions that are served inline, with their content types. None of these can contain a script.
+const INLINE_TYPES: [(&str, &str); 4] =
     [("mp4", "video/mp4"), ("mov", "video/mp4"), ("mkv", "video/x-matroska"), ("csv", "text/plain; charset=utf-8")];
 
-/// The result document of a job, byte for byte.
+/// Downloads a job's result document unchanged.
 pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
-    let path = format!("/v1/jobs/{id}/result");
-    let mut response = session.api.send(Method::GET, &path, HeaderMap::new(), Body::empty()).await?;
+    let mut response = session.api.get_raw(&format!("/v1/jobs/{id}/result")).await?;
     attach(response.headers_mut(), &format!("{id}.json"));
     Ok(response)
 }
@@ -23,11 +22,11 @@ pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
-    /// Under which name it is saved.
+    /// The file name to save the download as.
     name: String,
 }
 
-/// A file that belongs to the project.
+/// Downloads a blob of the current project.
 pub async fn blob(
     session: Session,
     Path(digest): Path<String>,
@@ -35,21 +34,21 @@ pub async fn blob(
     headers: HeaderMap,
 ) -> PageResult {
     let mut forwarded = HeaderMap::new();
-    // Players read videos in parts.
+    // Video players use range requests.
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
     let mut response = session.api.send(Method::GET, &format!("/v1/blobs/{digest}"), forwarded, Body::empty()).await?;
-    if let Some(elsewhere) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {
-        return Ok(Redirect::temporary(elsewhere).into_response());
+    if let Some(location) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {
+        return Ok(Redirect::temporary(location).into_response());
     }
-    let ending = params.name.rsplit('.').next().unwrap_or_default();
-    match SHOWN.iter().find(|(known, _)| *known == ending) {
+    let extension = params.name.rsplit('.').next().unwrap_or_default();
+    match INLINE_TYPES.iter().find(|(known, _)| *known == extension) {
         Some((_, kind)) => drop(response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind))),
         None => attach(response.headers_mut(), if params.name.is_empty() { "file" } else { &params.name }),
     }
     Ok(response)
 }
 
-/// Uploads a file into the project; answers with its digest.
+/// Uploads a blob to the current project and responds with its digest.
 pub async fn upload(session: Session, headers: HeaderMap, body: Body) -> PageResult {
     let mut forwarded = HeaderMap::new();
     forwarded.extend(headers.get(header::CONTENT_LENGTH).map(|length| (header::CONTENT_LENGTH, length.clone())));

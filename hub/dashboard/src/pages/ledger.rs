@@ -1,25 +1,22 @@
-//! The project's credits: what is left, what is reserved, and every change.
+//! The ledger page: the project's balance and transactions.
 
-use super::events;
 use crate::api::with_query;
-use crate::components::table_head;
+use crate::components::{Properties, id_link, link, page_header, pagination, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use forge_api::event::CloudEvent;
-use forge_api::ledger::{AccountBalance, TrialBalance};
-use forge_api::page;
+use forge_api::ledger::{AccountBalance, LedgerEntry, TrialBalance};
 use forge_api::readable::credits;
 use forge_api::summary::grouped;
+use forge_api::{Problem, page};
+use forge_event::Scope;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-/// Events that change what the project has left. Payments come from what is reserved for a job.
-const TYPES: &str = "credits.issued,credit.held,credit.released,credit.refunded";
-const ROWS: &str = "50";
+const PAGE_SIZE: &str = "50";
+const COLUMNS: [(&str, &str); 4] = [("Time", ""), ("Type", ""), ("Reference", ""), ("Amount", "num")];
 
-/// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
@@ -27,160 +24,73 @@ pub struct Params {
 }
 
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
-    let accounts = session.api.get::<page::Page<AccountBalance>>("/v1/ledger/accounts?limit=500").await?.data;
-    let books: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
-    let all: Option<Vec<AccountBalance>> = match session.may(&["cluster:admin", "audit:read"]) {
-        // Two pages hold all accounts but those of jobs, which may be many: projects come first, the hub and providers last.
-        true => {
-            let page = async |order| {
-                let path = format!("/v1/ledger/accounts?all=true&order={order}&limit=500");
-                session.api.get::<page::Page<AccountBalance>>(path).await
-            };
-            let is_of = |account: &AccountBalance, kind: &str| account.account.starts_with(kind);
-            let projects = page("asc").await?.data.into_iter().filter(|account| is_of(account, "project:"));
-            let others = page("desc").await?.data.into_iter();
-            let others = others.filter(|account| !is_of(account, "project:") && !is_of(account, "job:"));
-            Some(projects.chain(others).collect())
-        }
-        false => None,
-    };
     let project = &session.project;
-    let query =
-        [("type", TYPES), ("order", "desc"), ("limit", ROWS), ("page_token", &params.page), ("project", &project.id)];
-    // A key of the project must not name it twice.
-    let query = query.into_iter().filter(|(name, _)| *name != "project" || session.api.project.is_none());
-    let changes: Option<page::Page<CloudEvent>> = session.api.get_if_allowed(with_query("/v1/events", query)).await?;
-    let reserved: Vec<&AccountBalance> =
-        accounts.iter().filter(|account| account.account.starts_with("job:")).collect();
-    let main = html! {
-        div class="page-header" {
-            div {
-                h1 { (credits(&project.available)) " credits left" }
-                p class="muted" {
-                    (credits(&project.escrow))
-                    " more are reserved for jobs of "
-                    (project.name)
-                    ". What a job does not use comes back. "
-                    a href="/jobs" { "What the jobs cost" }
-                }
-            }
+    let path = format!("/v1/ledger/accounts/project:{}:available/entries", project.id);
+    let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let entries: page::Page<LedgerEntry> = session.api.get(with_query(&path, query)).await?;
+    let next_url = entries.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
+    let trial: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
+    let mut reserved = Properties::new();
+    for account in accounts(&session, "").await? {
+        if let ["job", id, ..] = account.account.split(':').collect::<Vec<_>>()[..] {
+            reserved = reserved.add(id, link(&format!("/jobs/{id}"), credits(&account.balance)));
         }
+    }
+    let stats = Properties::new()
+        .add("Available credits", credits(&project.available))
+        .add("Reserved credits", credits(&project.escrow));
+    let main = html! {
+        (page_header("Ledger", None, html! {}))
+        (stats.stats())
         div class="with-sidebar" {
-            div {
-                @if let Some(changes) = &changes {
-                    section #statement {
-                        h2 { "Every change" }
-                        (statement(&session, &changes.data))
-                        @if let Some(token) = &changes.next_page_token {
-                            div class="row between" {
-                                span {}
-                                a class="btn" href=(with_query("/ledger", [("page", &**token)])) { "Older changes" }
-                            }
-                        }
-                    }
-                }
+            section #transactions {
+                h2 { "Transactions" }
+                p class="muted" { "A job reserves credits when it starts, and releases what it did not spend." }
+                (table(&COLUMNS, entries.data.iter().map(|entry| row(&session, entry))))
+                (pagination(entries.data.len(), None, "transaction", next_url))
             }
             div {
-                @if !reserved.is_empty() {
-                    section #reserved {
-                        h2 { "Reserved" }
-                        (balances(&reserved))
-                    }
+                @if !reserved.is_empty() { (reserved.section("reserved", "Reserved by job")) }
+                section #trial-balance {
+                    h2 { "Trial balance" }
+                    (Properties::new().add("Accounts", grouped(trial.accounts)).add("Sum", credits(&trial.sum)))
+                    p class="muted small" { "The balances of all accounts in the cluster must sum to zero." }
                 }
-                section #books {
-                    h2 {
-                        @if books.sum == "0.000000" { "The books add up to zero" } @else {
-                            "The books are wrong by "
-                            (books.sum)
-                        }
-                    }
-                    p class="muted" {
-                        "Credits only move between accounts, so the sum of all "
-                        (grouped(books.accounts))
-                        " accounts of the cluster must be zero."
-                    }
-                }
-                @if let Some(all) = &all {
-                    section #accounts {
-                        h2 { "All accounts" }
-                        (balances(&all.iter().collect::<Vec<_>>()))
-                    }
-                }
+                @if session.may(&[Scope::ClusterAdmin, Scope::AuditRead]) { (all_accounts(&session).await?) }
             }
         }
     };
-    let live = params.page.is_empty();
-    Ok(layout::page(
-        &session,
-        Page { title: "Ledger", tab: "/ledger", command: "forge ledger balance", is_live: live, main },
-    ))
+    let (command, is_live) = ("forge ledger balance", params.page.is_empty());
+    Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command, is_live, main }))
 }
 
-fn balances(accounts: &[&AccountBalance]) -> Markup {
+/// Fetches one page of the project's accounts, or with an `order` of the whole cluster's.
+async fn accounts(session: &Session, order: &str) -> Result<Vec<AccountBalance>, Problem> {
+    let query = [("all", if order.is_empty() { "" } else { "true" }), ("order", order), ("limit", "500")];
+    Ok(session.api.get::<page::Page<AccountBalance>>(with_query("/v1/ledger/accounts", query)).await?.data)
+}
+
+/// Renders every account of the cluster except those of jobs, which can be very many.
+async fn all_accounts(session: &Session) -> Result<Markup, Problem> {
+    // Projects sort before jobs, and providers and the hub after them, so one page from each end is enough.
+    let is_project = |account: &AccountBalance| account.account.starts_with("project:");
+    let projects = accounts(session, "asc").await?.into_iter().filter(is_project);
+    let others = accounts(session, "desc").await?.into_iter();
+    let others = others.filter(|account| !is_project(account) && !account.account.starts_with("job:"));
+    let rows = projects.chain(others).fold(Properties::new(), |rows, row| rows.add(row.account, credits(&row.balance)));
+    Ok(rows.section("accounts", "All accounts"))
+}
+
+fn row(session: &Session, entry: &LedgerEntry) -> Markup {
     html! {
-        dl class="properties" {
-            @for account in accounts {
-                dt { (name(&account.account)) }
-                dd { (credits(&account.balance)) }
+        tr id={ "e" (entry.index) } {
+            td class="nowrap" { (session.clock.seconds(&entry.at)) }
+            td class="id" { (entry.r#type) }
+            td {
+                @if let Some(job) = &entry.job { (id_link(session, job)) }
+                @if let Some(reference) = &entry.reference { (reference) }
             }
+            td class="num" { (credits(&entry.amount)) }
         }
     }
-}
-
-/// An account's name in words: `project:p3:available` is `Project p3`.
-fn name(account: &str) -> Markup {
-    let parts: Vec<&str> = account.split(':').collect();
-    match parts[..] {
-        ["job", id, ..] => html! {
-            a href={ "/jobs/" (id) } { (id) }
-        },
-        ["project", id, ..] => html! {
-            "Project "
-            (id)
-        },
-        ["provider", id, "held"] => html! {
-            "Provider "
-            (id)
-            ", pending"
-        },
-        ["provider", id, ..] => html! {
-            "Provider "
-            (id)
-        },
-        _ => html! {
-            (account.replace(':', ", "))
-        },
-    }
-}
-
-/// Each event with what it changed for the project.
-fn statement(session: &Session, changes: &[CloudEvent]) -> Markup {
-    html! {
-        div class="scroll" {
-            table {
-                (table_head(&[("Time", ""), ("What happened", ""), ("Job", ""), ("Credits", "num")]))
-                tbody {
-                    @for event in changes.iter().filter(|event| !matches!(&*change(event), "" | "0")) {
-                        tr id={ "e" (event.id) } {
-                            td class="nowrap" { (session.clock.exactly_at(&event.time)) }
-                            td { (events::what(event)) }
-                            td {
-                                @if let Some(job) = event.subject.as_deref().filter(|id| id.starts_with('j')) {
-                                    a class="id" href={ "/jobs/" (job) } { (job) }
-                                }
-                            }
-                            td class="num" { (change(event)) }
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// What the project has more or less after an event.
-fn change(event: &CloudEvent) -> String {
-    let entries = event.data["entries"].as_array().into_iter().flatten();
-    let own = entries.filter(|entry| entry["account"].as_str().is_some_and(|account| account.starts_with("project:")));
-    own.filter_map(|entry| entry["amount"].as_str()).map(credits).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! One file per page.
+//! One module per page or page section.
 
 pub mod agent;
 pub mod agents;

@@ -1,184 +1,175 @@
-//! A form for each kind of job, made from the description of its fields. It also repeats a job with other values.
+//! The job form, generated from the spec description of each kind. It can be prefilled from an existing job.
 
+use super::job::request_of;
 use crate::api::with_query;
-use crate::components::Properties;
-use crate::layout::{self, Page, sentence};
-use crate::login::{field, form};
+use crate::components::{MISSING, Properties, inline_code, page_header, sentence};
+use crate::form::Form;
+use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::spec_form::{self, FormField};
-use axum::body::Body;
+use crate::spec_form::{self, FormField, KINDS, input_text, selected_variants};
 use axum::extract::Query;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Redirect};
-use forge_adapters::fields::{Kind, Type, Variant};
+use axum::response::{IntoResponse, Redirect, Response};
+use forge_adapters::fields::{Kind, Presence, Type, Variant};
+use forge_api::change::TRACEPARENT;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
-use forge_api::readable::{counted, credits, span};
-use forge_api::text::duration;
-use forge_api::{Code, Problem, arguments};
+use forge_api::readable::{credits, span};
+use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, VerifyRequest};
+use forge_api::summary::grouped;
+use forge_api::{Code, Problem, text};
 use forge_event::{Digest, JobId};
 use maud::{Markup, html};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-/// What the address asks for.
+/// Options of the verification menu: the JSON value of `verify`, and its label.
+const VERIFY_OPTIONS: [(&str, &str); 5] = [
+    ("null", "Standard spot checks"),
+    (r#"{"mode":"adaptive","assurance":"high"}"#, "High: recompute 20%"),
+    (r#"{"mode":"adaptive","assurance":"critical"}"#, "Critical: recompute all"),
+    (r#"{"mode":"quorum","copies":3,"agree":2}"#, "Quorum: 2 of 3 must agree"),
+    (r#"{"mode":"none"}"#, "None"),
+];
+
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
     kind: String,
-    /// Value of the field that decides about others, such as the model.
+    /// The variant of the kind, such as a Monte Carlo model.
     variant: String,
-    /// A job whose values the form starts with.
+    /// ID of a job to prefill the form from.
     from: String,
-    /// With `from`: start from the follow-up job that its result suggests.
+    /// With `from`: prefill the follow-up job that its result suggests.
     follow_up: String,
 }
 
-/// What the form shows.
-struct Draft<'k> {
-    kind: &'k Kind,
-    spec: Value,
-    /// What a person typed, by field.
-    typed: Vec<(String, String)>,
+/// The state of the form.
+#[derive(Default)]
+struct Draft {
+    request: JobRequest,
+    /// The submitted form, so that spec fields are shown again exactly as they were typed.
+    form: Form,
     plan: Option<Plan>,
     problem: Option<Problem>,
 }
 
+impl Draft {
+    /// Returns the validation error at or below a JSON pointer into the request.
+    fn error(&self, pointer: &str) -> Option<&str> {
+        let mut errors = self.problem.iter().flat_map(|problem| &problem.errors);
+        errors.find(|error| error.pointer.trim_start_matches('#').starts_with(pointer)).map(|error| &*error.detail)
+    }
+
+    fn spec_error(&self, field: &FormField) -> Option<&str> {
+        self.error(&format!("/spec{}", field.pointer))
+    }
+}
+
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
-    let kinds = forge_adapters::descriptions();
-    if !params.from.is_empty() {
-        let from: JobId = params.from.parse().map_err(|_| Problem::new(Code::NotFound, "there is no such job"))?;
-        let job: Job = session.api.get(format!("/v1/jobs/{from}")).await?;
-        let kind = kinds.iter().find(|kind| kind.name == job.kind).unwrap_or(&kinds[0]);
-        let request = job.request.clone().unwrap_or_default();
-        let mut spec = request.get("spec").cloned().unwrap_or_default();
+    let request = if params.from.is_empty() {
+        let kind = spec_form::kind(&params.kind);
+        JobRequest { kind: kind.name.into(), spec: spec_form::example(kind, &params.variant), ..JobRequest::default() }
+    } else {
+        let id: JobId = params.from.parse().map_err(|_| Problem::not_found(format!("job {}", params.from)))?;
+        let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
+        let mut request = request_of(&job);
         if !params.follow_up.is_empty()
             && let Some(follow_up) = super::result::report(&session, &job).await?.and_then(|report| report.follow_up)
         {
-            spec = follow_up.spec;
+            request.spec = follow_up.spec;
         }
-        let mut typed = spec_form::options_of(&request);
-        typed.push(("name".into(), job.name.clone().unwrap_or_default()));
-        return Ok(page(&session, &Draft { kind, spec, typed, plan: None, problem: None }));
-    }
-    let kind = kinds.iter().find(|kind| kind.name == params.kind).unwrap_or(&kinds[0]);
-    let spec = spec_form::example(kind, &params.variant);
-    Ok(page(&session, &Draft { kind, spec, typed: Vec::new(), plan: None, problem: None }))
+        // The new job is not part of the original's trace.
+        request.labels.get_or_insert_default().remove(TRACEPARENT);
+        request
+    };
+    Ok(page(&session, &Draft { request, ..Draft::default() }))
 }
 
-/// Estimates the job, or starts it.
-pub async fn submit(session: Session, body: Body) -> PageResult {
-    let typed = form(body).await?;
-    let kinds = forge_adapters::descriptions();
-    let kind = kinds.iter().find(|kind| kind.name == field(&typed, "kind")).unwrap_or(&kinds[0]);
-    let spec = spec_form::spec(kind, &typed);
-    let body = request(kind, &spec, &typed);
-    let (plan, problem) = if field(&typed, "do") == "estimate" {
-        match session.api.post("/v1/plans", &body, None).await {
-            Ok(plan) => (serde_json::from_value(plan).ok(), None),
-            Err(problem) => (None, Some(problem)),
-        }
+/// Submits or estimates the job, depending on which button was pressed.
+pub async fn submit(session: Session, form: Form) -> PageResult {
+    let request = parse(&form);
+    let outcome = if form.get("action") == "estimate" {
+        session.api.post::<Plan>("/v1/plans", &request, None).await
     } else {
-        // A form that is sent twice starts one job.
-        let once = format!("form-{}-{}", field(&typed, "index"), Digest::of(body.to_string().as_bytes()).hex());
-        match session.api.post("/v1/jobs", &body, Some(&once)).await {
-            Ok(job) => {
-                return Ok(Redirect::to(&format!("/jobs/{}", job["id"].as_str().unwrap_or_default())).into_response());
-            }
-            Err(problem) => (None, Some(problem)),
+        // Sending the same form twice creates only one job.
+        let key = format!("form-{}-{}", form.get("index"), Digest::of(json!(request).to_string().as_bytes()).hex());
+        match session.api.post::<Job>("/v1/jobs", &request, Some(&key)).await {
+            Ok(job) => return Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response()),
+            Err(problem) => Err(problem),
         }
     };
-    let status = problem.as_ref().and_then(|problem| StatusCode::from_u16(problem.status).ok());
-    let mut response = page(&session, &Draft { kind, spec, typed, plan, problem });
-    *response.status_mut() = status.unwrap_or(StatusCode::OK);
-    Ok(response)
+    let status = outcome.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
+    let draft = Draft { request, form, problem: outcome.as_ref().err().cloned(), plan: outcome.ok() };
+    Ok((status.unwrap_or(StatusCode::OK), page(&session, &draft)).into_response())
 }
 
-/// The body of `POST /v1/jobs`.
-fn request(kind: &Kind, spec: &Value, typed: &[(String, String)]) -> Value {
-    // What a job that is run again had and the form does not show, such as regions and checks.
-    let mut body =
-        serde_json::from_str(field(typed, "kept")).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
-    body["kind"] = kind.name.into();
-    body["spec"] = spec.clone();
-    body["labels"] = json!({});
-    let given = |name: &str| Some(field(typed, name)).filter(|text| !text.is_empty());
-    let strings = [("/name", "name"), ("/limits/max_credits", "max_credits"), ("/limits/deadline", "deadline")];
-    for (pointer, name) in strings {
-        if let Some(text) = given(name) {
-            spec_form::insert(&mut body, pointer, text.into());
-        }
-    }
-    if let Some(verify) = given("verify").and_then(|text| serde_json::from_str::<Value>(text).ok()) {
-        body["verify"] = verify;
-    }
-    if let Some(priority) = given("priority") {
-        body["priority"] = arguments::value(priority);
-    }
-    for label in given("labels").into_iter().flat_map(|labels| labels.split(',')) {
+/// Builds the request from a submitted form.
+fn parse(form: &Form) -> JobRequest {
+    // `base` carries the settings of a cloned job that the form has no fields for, such as its requirements.
+    let base: JobRequest = serde_json::from_str(form.get("base")).unwrap_or_default();
+    let labels = form.get("labels").split(',').filter(|label| !label.trim().is_empty()).map(|label| {
         let (name, value) = label.split_once('=').unwrap_or((label, ""));
-        body["labels"][name.trim()] = value.trim().into();
+        (name.trim().into(), value.trim().into())
+    });
+    let (max_credits, deadline) = (form.non_empty("max_credits"), form.non_empty("deadline"));
+    JobRequest {
+        spec: spec_form::parse(spec_form::kind(&base.kind), form),
+        name: form.non_empty("name"),
+        labels: Some(labels.collect()),
+        priority: form.get("priority").parse().ok(),
+        verify: parse_verify(form.get("verify")),
+        limits: Some(LimitsRequest { max_credits, deadline, ..base.limits.clone().unwrap_or_default() }),
+        ..base
     }
-    body
 }
 
-fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
-    let Draft { kind, spec, typed, plan, problem } = draft;
-    let fields = spec_form::fields(kind, spec);
-    let (needed, others): (Vec<_>, Vec<_>) = fields.into_iter().partition(|one| one.is_prominent());
-    let errors: Vec<(&str, &str)> =
-        problem.iter().flat_map(|p| &p.errors).map(|e| (e.pointer.trim_start_matches('#'), &*e.detail)).collect();
+fn parse_verify(json: &str) -> Option<VerifyRequest> {
+    serde_json::from_str(json).ok()
+}
+
+fn page(session: &Session, draft: &Draft) -> Response {
+    let Draft { request, form, plan, problem } = draft;
+    let kind = spec_form::kind(&request.kind);
+    let variant = selected_variants(kind, &request.spec).next();
+    let fields = spec_form::fields(kind, &request.spec);
+    let (prominent, advanced): (Vec<_>, Vec<_>) = fields.iter().partition(|field| field.is_prominent);
     let is_unknown = problem.as_ref().is_some_and(|problem| problem.code == Code::OutcomeUnknown);
-    // The same index makes the next try a repetition of this one.
-    let index = if is_unknown { field(typed, "index").into() } else { session.index.to_string() };
+    // The index is part of the idempotency key, so keeping it makes the next submission a safe retry.
+    let index = if is_unknown { form.get("index").into() } else { session.index.to_string() };
+    let base = json!(JobRequest { spec: json!({}), ..request.clone() });
     let main = html! {
-        div class="page-header" {
-            h1 { "New job" }
-        }
-        (choice(kind, spec))
+        (page_header("New job", None, html! {}))
+        (tabs(kind, variant))
         form method="post" action="/jobs/new" {
-            input type="hidden" name="kind" value=(kind.name);
             input type="hidden" name="index" value=(index);
-            input type="hidden" name="kept" value=(field(typed, "kept"));
-            @if let Some(variant) = variant_of(kind, spec) {
-                input type="hidden" name=(variant.selector) value=(variant.value);
-            }
+            input type="hidden" name="base" value=(base.to_string());
+            @if let Some(variant) = variant { input type="hidden" name=(variant.selector) value=(variant.value); }
             @if let Some(problem) = problem {
                 div class="failure" role="alert" {
-                    h2 {
-                        @if is_unknown { "The hub did not answer in time. Press “Run” again: the job starts only once." }
-                        @else { (spec_form::inline_code(&sentence(&problem.detail))) }
-                    }
-                    @for fix in &problem.fix {
-                        p { (spec_form::inline_code(&sentence(fix))) }
+                    @if is_unknown {
+                        h2 { "Request timed out" }
+                        p { "It is safe to submit again: the job is created only once." }
+                    } @else {
+                        h2 { (problem.title()) }
+                        @for line in [&problem.detail].into_iter().chain(&problem.fix) { p { (sentence(line)) } }
                     }
                 }
             }
-            div class="fields" {
-                @for one in &needed { (input(one, spec, typed, &errors)) }
-            }
-            details
-                class="advanced"
-                open[
-                    others
-                        .iter()
-                        .any(|one| {
-                            errors.iter().any(|(at, _)| at.starts_with(&one.pointer))
-                        })
-                ]
-            {
-                summary { "More about the result" }
-                div class="fields" {
-                    @for one in &others { (input(one, spec, typed, &errors)) }
+            div class="fields" { @for field in &prominent { (spec_input(field, draft)) } }
+            @if !advanced.is_empty() {
+                details class="advanced" open[advanced.iter().any(|field| draft.spec_error(field).is_some())] {
+                    summary { "Advanced parameters" }
+                    div class="fields" { @for field in &advanced { (spec_input(field, draft)) } }
                 }
             }
-            (options(typed, &errors))
+            (job_options(draft))
             @if let Some(plan) = plan { (estimate(plan)) }
             div class="row actions" {
-                button class="primary" name="do" value="run" { "Run" }
-                button name="do" value="estimate" { "Estimate" }
-                span class="muted small" { "An estimate starts nothing and costs nothing." }
+                button class="primary" name="action" value="submit" { "Submit" }
+                button name="action" value="estimate" { "Estimate" }
+                span class="muted small" { "Estimating is free and does not submit the job." }
             }
         }
     };
@@ -186,214 +177,168 @@ fn page(session: &Session, draft: &Draft<'_>) -> axum::response::Response {
     layout::page(session, Page { title: "New job", tab: "/jobs", command: &command, is_live: false, main })
 }
 
-/// The variant of the kind that a spec selects.
-fn variant_of<'k>(kind: &'k Kind, spec: &Value) -> Option<&'k Variant> {
-    kind.variants.iter().find(|variant| spec.pointer(variant.selector).is_some_and(|value| value == variant.value))
-}
-
-/// Links to the forms of all kinds, and of all variants of this one.
-fn choice(kind: &Kind, spec: &Value) -> Markup {
-    let selected = variant_of(kind, spec);
+/// Renders the tabs for all kinds and for the variants of `kind`, and describes the selection.
+fn tabs(kind: &Kind, selected: Option<&Variant>) -> Markup {
+    let tab = |label: &str, kind: &str, variant: &str, is_current: bool| {
+        let url = with_query("/jobs/new", [("kind", kind), ("variant", variant)]);
+        html! { a href=(url) aria-current=[is_current.then_some("true")] { (label) } }
+    };
     html! {
-        nav class="tabs" aria-label="Kinds of jobs" {
-            @for (name, title) in spec_form::KINDS {
-                a href=(with_query("/jobs/new", [("kind", name)])) aria-current=[(name == kind.name).then_some("true")] {
-                    (title)
-                }
-            }
+        nav class="tabs" aria-label="Job kinds" {
+            @for Kind { name, .. } in KINDS.iter() { (tab(name, name, "", *name == kind.name)) }
         }
         @if !kind.variants.is_empty() {
             nav class="tabs small" aria-label="Variants" {
-                @for variant in &kind.variants {
-                    @let address = with_query("/jobs/new", [("kind", kind.name), ("variant", variant.value)]);
-                    @let is_current = selected.is_some_and(|one| one.value == variant.value);
-                    a   href=(address)
-                        aria-current=[is_current.then_some("true")]
-                    { (variant.value.replace('_', " ")) }
+                @for Variant { value, .. } in &kind.variants {
+                    (tab(value, kind.name, value, selected.is_some_and(|variant| variant.value == *value)))
                 }
             }
         }
         p class="muted intro" {
-            (spec_form::inline_code(kind.summary.split("\n\n").next().unwrap_or_default()))
-            " "
-            @if let Some(variant) = selected { (spec_form::inline_code(variant.summary)) }
+            (inline_code(kind.summary.split("\n\n").next().unwrap_or_default()))
+            @if let Some(variant) = selected { " " (inline_code(variant.summary)) }
         }
     }
 }
 
-/// One field with its meaning, and what is wrong with it.
-fn input(one: &FormField<'_>, spec: &Value, typed: &[(String, String)], errors: &[(&str, &str)]) -> Markup {
-    let FormField { pointer, field, .. } = one;
-    let known = typed.iter().find(|(name, _)| name == pointer).map(|(_, text)| text.clone());
-    let value = known.unwrap_or_else(|| spec_form::text_of(spec.pointer(pointer).unwrap_or(&Value::Null)));
-    let error = errors
-        .iter()
-        .find(|(at, _)| at.trim_start_matches("/spec").starts_with(pointer.as_str()))
-        .map(|(_, text)| *text);
-    let hint = one.default_text();
-    let takes_files = match &field.value {
-        Type::List(items, _) => matches!(**items, Type::Blob),
-        value => matches!(value, Type::Blob),
+fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
+    let FormField { pointer, field, is_required, .. } = form_field;
+    let prefilled = draft.request.spec.pointer(pointer).map(input_text).unwrap_or_default();
+    let value = draft.form.find(pointer).unwrap_or(&prefilled);
+    let default = if let Presence::Default(value) = &field.presence { input_text(value) } else { String::new() };
+    let error = draft.spec_error(form_field);
+    let (is_list, is_blob) = match &field.value {
+        Type::List(items, _) => (true, matches!(**items, Type::Blob)),
+        other => (false, matches!(other, Type::Blob)),
     };
-    let input = html! {
-        label {
-            span {
-                (field.name.replace('_', " "))
-                @if !field.unit.is_empty() {
-                    span class="muted" { ", " (field.unit) }
-                }
-            }
-            @match &field.value {
-                Type::Enum(words) => {
-                    select name=(pointer) {
-                        @if !one.is_required() {
-                            option value="" { (if hint.is_empty() { "–" } else { &hint }) }
-                        }
-                        @for word in *words {
-                            option selected[*word == value] { (word) }
-                        }
-                    }
-                }
-                Type::Boolean => {
-                    select name=(pointer) {
-                        @let chosen = if value.is_empty() { &hint } else { &value };
-                        @for (word, name) in [("false", "no"), ("true", "yes")] {
-                            option value=(word) selected[word == chosen] { (name) }
-                        }
-                    }
-                }
-                _ => input
-                    name=(pointer)
-                    value=(value)
-                    placeholder=(if takes_files { "blake3:…" } else { &hint })
-                    required[one.is_required()]
-                    spellcheck="false"
-                    autocomplete="off"
-                    aria-invalid=[error.map(|_| "true")];,
-            }
-            small {
-                @if let Some(error) = error {
-                    span class="status error" { (sentence(error)) }
-                } @else {
-                    (spec_form::inline_code(field.description))
-                    @if takes_files {
-                        " "
-                        code { "forge blob put FILE" }
-                        " uploads a file and prints this."
-                    }
-                }
-            }
-        }
+    let choices: Option<&[&str]> = match field.value {
+        Type::Enum(choices) => Some(choices),
+        Type::Boolean => Some(&["false", "true"]),
+        _ => None,
     };
-    if !takes_files {
-        return input;
-    }
-    let (is_list, what) = (matches!(field.value, Type::List(..)), field.name.replace('_', " "));
     html! {
         div {
-            (input)
-            // The script uploads the file, and writes its digest into the field above.
-            div class="upload" {
-                input type="file" data-for=(pointer) aria-label={ "Upload a file for " (what) } multiple[is_list];
-                small role="status" {}
+            label {
+                span { (field.name) @if !field.unit.is_empty() { span class="muted" { " (" (field.unit) ")" } } }
+                @if let Some(choices) = choices {
+                    select name=(pointer) {
+                        @if !is_required {
+                            option value="" { @if default.is_empty() { (MISSING) } @else { (default) " (default)" } }
+                        }
+                        @for choice in choices { option selected[*choice == value] { (choice) } }
+                    }
+                } @else {
+                    input name=(pointer) value=(value) placeholder=(if is_blob { "blake3:…" } else { &default })
+                        required[*is_required] spellcheck="false" autocomplete="off"
+                        aria-invalid=[error.map(|_| "true")];
+                }
+                (help(error, html! {
+                    (inline_code(field.description))
+                    @if is_blob { " " code { "forge blob put FILE" } " uploads a file and prints its digest." }
+                }))
+            }
+            // `live.js` uploads the file and writes its digest into the field above.
+            @if is_blob {
+                div class="upload" {
+                    input type="file" data-for=(pointer) aria-label={ "Upload a file for " (field.name) }
+                        multiple[is_list];
+                    small role="status" {}
+                }
             }
         }
     }
 }
 
-/// How many results other agents compute again: values of `verify`, and what they mean.
-const CHECKS: [(&str, &str); 5] = [
-    ("", "The usual sample"),
-    (r#"{"mode":"adaptive","assurance":"high"}"#, "20 %"),
-    (r#"{"mode":"adaptive","assurance":"critical"}"#, "All"),
-    (r#"{"mode":"quorum","copies":3,"agree":2}"#, "All twice; two of three must agree"),
-    (r#"{"mode":"none"}"#, "None; the job does not wait for checks"),
-];
-
-/// What every job can have, whatever its kind.
-fn options(typed: &[(String, String)], errors: &[(&str, &str)]) -> Markup {
-    let rows = [
-        ("name", "Name", "my-first-price", "To find the job again.", "/name"),
-        ("labels", "Labels", "team=ocean, run=7", "Names and values, separated by commas.", "/labels"),
-        ("priority", "Priority", "5", "0 to 9; higher is more urgent.", "/priority"),
-        ("max_credits", "Limit of credits", "none", "The job fails rather than cost more.", "/limits/max_credits"),
-        ("deadline", "Time limit", "none", "Such as 300s or 2h.", "/limits/deadline"),
-    ];
+/// Renders the help text of a field, or its validation error if it has one.
+fn help(error: Option<&str>, text: Markup) -> Markup {
     html! {
-        details
-            class="advanced"
-            open[
-                !field(typed, "verify").is_empty()
-                || rows.iter()
-                    .any(|(name, _, _, _, at)| {
-                        !field(typed, name).is_empty()
-                            || errors.iter().any(|(e, _)| e == at)
-                    })
-            ]
-        {
-            summary { "Name, labels, limits and checks" }
+        small {
+            @if let Some(error) = error { span class="status error" { span { (sentence(error)) } } } @else { (text) }
+        }
+    }
+}
+
+/// Renders the fields that all kinds have in common.
+fn job_options(draft: &Draft) -> Markup {
+    let JobRequest { name, labels, priority, limits, verify, .. } = &draft.request;
+    let labels = labels.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ");
+    let LimitsRequest { max_credits, deadline, .. } = limits.clone().unwrap_or_default();
+    let inputs = [
+        ("/name", "Name", name.clone(), "Shown in the job list."),
+        (
+            "/labels",
+            "Labels",
+            Some(labels).filter(|text| !text.is_empty()),
+            "Comma-separated, such as team=ocean, run=7.",
+        ),
+        ("/limits/max_credits", "Credit limit", max_credits, "The job fails if it would cost more."),
+        ("/limits/deadline", "Deadline", deadline, "Time from submission, such as 300s or 2h."),
+    ];
+    let priority = priority.unwrap_or(PRIORITY_DEFAULT);
+    let is_open = verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|input| input.2.is_some());
+    html! {
+        details class="advanced" open[is_open] {
+            summary { "Job options" }
             div class="fields" {
-                @for (name, title, placeholder, meaning, pointer) in rows {
-                    @let error = errors.iter().find(|(at, _)| at.starts_with(pointer));
+                @for (pointer, label, value, description) in inputs {
                     label {
-                        (title)
-                        input
-                            name=(name)
-                            value=(field(typed, name))
-                            placeholder=(placeholder)
-                            autocomplete="off"
-                            spellcheck="false";
-                        small {
-                            @match error {
-                                Some((_, text)) => {
-                                    span class="status error" { (sentence(text)) }
-                                }
-                                None => { (meaning) }
-                            }
-                        }
+                        span { (label) }
+                        input name=[pointer.rsplit('/').next()] value=[value] autocomplete="off" spellcheck="false";
+                        (help(draft.error(pointer), html! { (description) }))
                     }
                 }
-                @let chosen = field(typed, "verify");
-                @let parsed = |text: &str| serde_json::from_str::<Value>(text).ok();
-                @let is_chosen = |value: &str| value == chosen || (parsed(value).is_some() && parsed(value) == parsed(chosen));
                 label {
-                    "Results computed again"
+                    span { "Priority" }
+                    select name="priority" { @for level in 0..=9 { option selected[level == priority] { (level) } } }
+                    small { "Each step doubles the job’s share of agents." }
+                }
+                label {
+                    span { "Verification" }
                     select name="verify" {
-                        @for (value, meaning) in CHECKS {
-                            option value=(value) selected[is_chosen(value)] { (meaning) }
+                        @for (json, label) in VERIFY_OPTIONS {
+                            option value=(json) selected[parse_verify(json) == *verify] { (label) }
                         }
-                        @if !CHECKS.iter().any(|(value, _)| is_chosen(value)) {
-                            option selected value=(chosen) { (chosen) }
+                        @if VERIFY_OPTIONS.iter().all(|(json, _)| parse_verify(json) != *verify) {
+                            option selected { (json!(verify).to_string()) }
                         }
                     }
-                    small { "Other agents compute them, to find wrong ones; more of new agents. The usual sample is free; you pay for other choices." }
+                    small { "How many results other agents recompute. Standard spot checks are free; more cost extra." }
                 }
             }
         }
     }
 }
 
-/// What the job would cost, and how long it would take.
 fn estimate(plan: &Plan) -> Markup {
-    let time = plan.eta.as_ref().map(|eta| [&eta.p50, &eta.p95].map(|text| duration(text).map_or(0, |span| span.0)));
-    let finish = match time {
-        Some([likely, late]) => format!("{} to {}", span(likely / 100 * 100), span(late / 100 * 100)),
-        None => "no agent is free to say".into(),
-    };
-    let shard_ms = (plan.shards.est_seconds.p50 * 1000.0) as u64;
-    let capacity = &plan.capacity;
-    let rows = Properties::new()
-        .add("Shards", format!("{}, {} each", counted(plan.shards.count, "shard"), span(shard_ms)))
-        .add("Agents that can compute them", format!("{}, {} idle", capacity.matching_agents, capacity.idle));
+    let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
+    let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
+    let stats = Properties::new()
+        .add("Cost", format!("up to {} credits", credits(&plan.credits.high)))
+        .add("ETA", eta.unwrap_or(MISSING.into()))
+        .add("Shards", grouped(plan.shards.count))
+        .add("Time per shard", span((plan.shards.est_seconds.p50 * 1000.0) as u64))
+        .add("Eligible agents", format!("{} ({} idle)", plan.capacity.matching_agents, plan.capacity.idle));
     html! {
         section #plan {
-            h2 { "About " (credits(&plan.credits.high)) " credits, done in " (finish) }
-            (rows)
-            @for warning in &plan.warnings {
-                p {
-                    span class="status warn" { (sentence(warning)) }
-                }
-            }
+            h2 { "Estimate" }
+            (stats.stats())
+            @for warning in &plan.warnings { p { span class="status warn" { span { (sentence(warning)) } } } }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cloned_job_keeps_settings_that_the_form_does_not_show() {
+        let base = json!({"kind": "null", "spec": {}, "name": "original", "requirements": {"regions": ["eu"]},
+            "limits": {"max_credits": "5", "max_attempts": 2}});
+        let fields = [("base", &*base.to_string()), ("/shards", "3"), ("labels", "team=ocean"), ("deadline", "2h")]
+            .map(|(name, value)| (name.into(), value.into()));
+        let expected = json!({"kind": "null", "spec": {"shards": 3}, "labels": {"team": "ocean"},
+            "requirements": {"regions": ["eu"]}, "limits": {"deadline": "2h", "max_attempts": 2}});
+        assert_eq!(parse(&Form(fields.into())), serde_json::from_value(expected).expect("valid request"));
     }
 }

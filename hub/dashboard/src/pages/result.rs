@@ -1,15 +1,13 @@
 //! Renders a job's result [`Report`] as HTML, and serves the images of its heatmaps.
 
 use crate::api::with_query;
-use crate::components::{Properties, link, name_of};
-use crate::layout::sentence;
+use crate::components::{Properties, link, name_of, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::spec_form::inline_code;
 use crate::{assets, charts};
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Bytes, to_bytes};
 use axum::extract::Path;
-use axum::http::{HeaderMap, Method, header};
+use axum::http::header;
 use axum::response::IntoResponse;
 use forge_adapters::results::report::{Content, Heatmaps, OutputFile, Report, Section, Summary};
 use forge_api::job::Job;
@@ -99,7 +97,7 @@ fn headline(report: &Report) -> Markup {
         @if !report.warnings.is_empty() {
             ul #warnings class="alerts" {
                 @for warning in &report.warnings {
-                    li { p { strong class="status warn" { "Warning" } " " (inline_code(&sentence(warning))) } }
+                    li { p { strong class="status warn" { "Warning" } " " (sentence(warning)) } }
                 }
             }
         }
@@ -137,7 +135,7 @@ fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &
 }
 
 async fn download(session: &Session, path: &str) -> Result<Bytes, Problem> {
-    let response = session.api.send(Method::GET, path, HeaderMap::new(), Body::empty()).await?;
+    let response = session.api.get_raw(path).await?;
     let body = to_bytes(response.into_body(), ARRAY_BYTES_MAX as usize).await;
     body.map_err(|error| Problem::new(Code::Internal, format!("failed to read {path}: {error}")))
 }

@@ -1,23 +1,28 @@
-//! All shards of a job, with a filter by state.
+//! The shard list of a job, filtered by state.
 
-use super::shard::STATES;
+use super::shard::format_seconds;
 use crate::api::with_query;
-use crate::components::{is_final, link, name_of, shown, table_head, word};
+use crate::components::{MISSING, empty_state, id_link, label, link, name_of, page_header, pagination, status, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
 use forge_api::job::Job;
 use forge_api::page;
-use forge_api::readable::span;
-use forge_api::shard::Shard;
-use forge_api::summary::grouped;
+use forge_api::shard::{Shard, ShardState};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-const ROWS: &str = "100";
+const PAGE_SIZE: &str = "100";
+const COLUMNS: [(&str, &str); 6] = [
+    ("Shard", ""),
+    ("State", ""),
+    ("Agent", ""),
+    ("Attempts", "num hide-sm"),
+    ("Failures", "num hide-sm"),
+    ("Run time", "num"),
+];
 
-/// What the address asks for.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
@@ -27,72 +32,45 @@ pub struct Params {
 
 pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
-    let here = format!("/jobs/{id}/shards");
-    let query = [("state", &*params.state), ("limit", ROWS), ("page_token", &params.page)];
-    let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{here}"), query)).await?;
-    let all = if params.state.is_empty() { job.progress.planned } else { 0 };
-    let title = format!("Shards of {}", name_of(&job));
+    let path = format!("/jobs/{id}/shards");
+    let query = [("state", &*params.state), ("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{path}"), query)).await?;
+    let total = params.state.is_empty().then_some(job.progress.planned);
+    let next_url = |token: &str| with_query(&path, [("state", &*params.state), ("page", token)]);
+    let details = html! { span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) } };
     let main = html! {
-        div class="page-header" {
-            div {
-                h1 { (title) }
-                p class="muted" {
-                    (link(&format!("/jobs/{id}"), "Back to the job"))
-                }
-            }
-        }
+        (page_header("Shards", Some(details), html! {}))
         nav class="tabs" aria-label="States" {
-            a href=(here) aria-current=[params.state.is_empty().then_some("true")] { "All" }
-            @for (state, name, _) in STATES {
-                a   href=(with_query(&here, [("state", state)]))
-                    aria-current=[(state == params.state).then_some("true")]
-                { (name) }
+            a href=(path) aria-current=[params.state.is_empty().then_some("true")] { "All" }
+            @for state in ShardState::ALL.map(ShardState::name) {
+                a href=(with_query(&path, [("state", state)]))
+                    aria-current=[(state == params.state).then_some("true")] {
+                    (label(state))
+                }
             }
         }
         @if shards.data.is_empty() {
-            div class="empty" {
-                h2 { "No such shard" }
-            }
-        } @else { (table(&session, &id, &shards.data)) }
-        div class="row between" {
-            p class="muted" { (shown(shards.data.len(), all, "shard")) }
-            @if let Some(token) = &shards.next_page_token {
-                a class="btn" href=(with_query(&here, [("state", &*params.state), ("page", token)])) { "More shards" }
-            }
+            (empty_state("No matching shards", html! {}))
+        } @else {
+            (table(&COLUMNS, shards.data.iter().map(|shard| row(&session, &path, shard))))
         }
+        (pagination(shards.data.len(), total, "shard", shards.next_page_token.as_deref().map(next_url)))
     };
-    let command = format!("forge job shards {id}");
-    let is_live = !is_final(&job) && params.page.is_empty();
+    let (title, command) = (format!("Shards of {}", name_of(&job)), format!("forge job shards {id}"));
+    let is_live = !job.state.is_final() && params.page.is_empty();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
-fn table(session: &Session, job: &str, shards: &[Shard]) -> Markup {
-    let links = session.may(&["agents:admin"]);
+fn row(session: &Session, list_path: &str, shard: &Shard) -> Markup {
+    let number = shard.id.rsplit('.').next().unwrap_or_default();
     html! {
-        div class="scroll" {
-            table {
-                (table_head(&[("Shard", ""), ("State", ""), ("Agent", ""), ("Attempts", "num hide-sm"), ("Failed", "num hide-sm"), ("Ran", "num")]))
-                tbody {
-                    @for shard in shards {
-                        @let number = shard.id.rsplit('.').next().unwrap_or_default();
-                        @let ran = shard.attempts.last().and_then(|attempt| attempt.seconds.run);
-                        tr #{ "s" (number) } {
-                            th scope="row" { (link(&format!("/jobs/{job}/shards/{number}"), number)) }
-                            td { (word(&STATES, shard.state.name())) }
-                            td {
-                                @match &shard.agent {
-                                    Some(agent) if links => (link(&format!("/agents/{agent}"), agent)),
-                                    Some(agent) => (agent),
-                                    None => "–",
-                                }
-                            }
-                            td class="num hide-sm" { (grouped(shard.attempts.len() as u64)) }
-                            td class="num hide-sm" { (shard.failed_attempts) }
-                            td class="num" { (ran.map_or_else(|| "–".into(), |seconds| span((seconds * 1000.0) as u64))) }
-                        }
-                    }
-                }
-            }
+        tr #{ "s" (number) } {
+            th scope="row" { (link(&format!("{list_path}/{number}"), number)) }
+            td { (status(shard.state.name())) }
+            td { @if let Some(agent) = &shard.agent { (id_link(session, agent)) } @else { (MISSING) } }
+            td class="num hide-sm" { (shard.attempts.len()) }
+            td class="num hide-sm" { (shard.failed_attempts) }
+            td class="num" { (format_seconds(shard.attempts.last().and_then(|attempt| attempt.seconds.run))) }
         }
     }
 }

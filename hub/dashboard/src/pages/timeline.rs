@@ -1,172 +1,132 @@
-//! Which agent computed which shards of a job, and when.
+//! The timeline of a job: which agent ran which attempts, and when.
 
+use super::shard::{format_seconds, outcome};
 use crate::charts::{Stretch, lane};
-use crate::components;
+use crate::components::{Properties, id_link};
 use crate::session::Session;
 use forge_api::job::Job;
-use forge_api::readable::{counted, span};
-use forge_api::shard::{Attempt, Shard};
+use forge_api::readable::counted;
+use forge_api::shard::{Attempt, AttemptOutcome, Shard};
 use forge_api::summary::grouped;
 use forge_api::{Problem, page, text};
+use forge_event::Timestamp;
 use maud::{Markup, html};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// Attempts are read from the log. Jobs with a longer history are shown without them. Units: events.
+/// Attempts are read from the log, so a job that spans more events than this has no timeline.
 const EVENTS_MAX: u64 = 20_000;
-/// Shards and agents that are drawn.
-const SHARDS: &str = "400";
+const SHARDS_MAX: usize = 400;
 const AGENTS_MAX: usize = 12;
 
-/// The latest shards of a job, by agent. `None` if the job has none, or too many.
-pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
+/// Renders the attempts of the job's latest shards by agent. Returns `None` if there are none, or too many events.
+pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
     if job.progress.planned == 0 || job.updated_index - job.created_index > EVENTS_MAX {
         return Ok(None);
     }
-    // Most shards of a running job have no attempt yet.
-    let begun = if components::is_final(job) { "" } else { "&begun=true" };
-    let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS}{begun}", job.id);
-    let Some(shards) = session.api.get_if_allowed::<page::Page<Shard>>(path).await? else { return Ok(None) };
-    let attempts: Vec<&Attempt> = shards.data.iter().flat_map(|shard| &shard.attempts).collect();
-    Ok(Timeline::of(session, &attempts).map(|timeline| timeline.show(session, job, shards.data.len() as u64)))
+    // Most shards of a running job have not started yet.
+    let started_only = if job.state.is_final() { "" } else { "&begun=true" };
+    let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS_MAX}{started_only}", job.id);
+    let shards = session.api.get_if_allowed::<page::Page<Shard>>(path).await?;
+    Ok(shards.and_then(|shards| render(session, job, &shards.data)))
 }
 
-/// Attempts by agent, between two times. Units: ms.
-struct Timeline<'a> {
-    first: u64,
-    last: u64,
-    agents: Vec<(&'a str, Vec<&'a Attempt>)>,
-    /// Time that an accepted attempt took, in the middle of all.
-    median_ms: Option<u64>,
-    lost_count: u64,
-}
-
-fn milliseconds(time: &str) -> u64 {
-    text::time(time).map_or(0, |time| time.0)
-}
-
-/// Whether the shard had to be computed again. Leases are also revoked because another agent was faster, for example.
-fn is_lost(attempt: &Attempt) -> bool {
-    match attempt.outcome.map(|outcome| outcome.name()) {
-        Some("revoked") => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "convicted")),
-        outcome => matches!(outcome, Some("failed" | "expired" | "rejected" | "voided" | "recalled")),
+fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
+    let attempts: Vec<&Attempt> = shards.iter().flat_map(|shard| &shard.attempts).collect();
+    let end_ms = |attempt: &&Attempt| attempt.finished.as_deref().map_or(session.clock.now.0, epoch_ms);
+    let start = attempts.iter().map(|attempt| epoch_ms(&attempt.started)).min()?;
+    let period = start..attempts.iter().map(end_ms).max()?.max(start + 1);
+    let mut by_agent: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
+    for attempt in &attempts {
+        by_agent.entry(&attempt.agent).or_default().push(attempt);
     }
-}
-
-/// How long the accepted ones among these attempts took, in the middle. Units: ms.
-fn median<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Option<u64> {
-    let accepted = attempts.filter(|attempt| attempt.outcome.map(|outcome| outcome.name()) == Some("accepted"));
-    let mut times: Vec<u64> = accepted.filter_map(|attempt| Some((attempt.seconds.run? * 1000.0) as u64)).collect();
-    times.sort_unstable();
-    times.get(times.len() / 2).copied()
-}
-
-impl<'a> Timeline<'a> {
-    fn of(session: &Session, attempts: &[&'a Attempt]) -> Option<Timeline<'a>> {
-        let first = attempts.iter().map(|attempt| milliseconds(&attempt.started)).min()?;
-        let end = |attempt: &&Attempt| attempt.finished.as_deref().map_or(session.clock.now.0, milliseconds);
-        let last = attempts.iter().map(end).max()?.max(first + 1);
-        let mut agents: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
-        for attempt in attempts {
-            agents.entry(&attempt.agent).or_default().push(attempt);
-        }
-        let mut agents: Vec<(&str, Vec<&Attempt>)> = agents.into_iter().collect();
-        // Agents that lost a shard first, then those with the most shards.
-        agents.sort_by_key(|(_, own)| (!own.iter().any(|attempt| is_lost(attempt)), usize::MAX - own.len()));
-        let lost_count = attempts.iter().filter(|attempt| is_lost(attempt)).count() as u64;
-        Some(Timeline { first, last, agents, median_ms: median(attempts.iter().copied()), lost_count })
-    }
-
-    fn stretch(&self, attempt: &Attempt) -> Stretch {
-        let share = |at: u64| at.saturating_sub(self.first) as f64 / (self.last - self.first) as f64;
-        let class = match attempt.outcome {
-            _ if is_lost(attempt) => "f-bad",
-            _ if attempt.is_spot_check() => "f-spot-check",
-            None => "f active",
-            Some(_) => "f",
-        };
-        let end = attempt.finished.as_deref().map_or(self.last, milliseconds);
-        let name = format!("{}, {}", attempt.id, attempt.outcome.map(|outcome| outcome.name()).unwrap_or("running"));
-        Stretch { name, class, start: share(milliseconds(&attempt.started)), end: share(end) }
-    }
-
-    fn headline(&self) -> String {
-        let pace = self
-            .median_ms
-            .map_or_else(|| "No shard is done".into(), |ms| format!("An agent returns a shard after {}", span(ms)));
-        match self.lost_count {
-            0 => pace,
-            1 => format!("{pace}; one attempt was lost"),
-            count => format!("{pace}; {count} attempts were lost"),
-        }
-    }
-
-    fn show(&self, session: &Session, job: &Job, shard_count: u64) -> Markup {
-        let shown = self.agents.len().min(AGENTS_MAX);
-        let links = session.may(&["agents:admin"]);
-        let time = |ms: u64| session.clock.exactly_at(&forge_event::Timestamp(ms).to_string());
-        html! {
-            section #shards {
-                div class="row between" {
-                    h2 { (self.headline()) }
-                    a href={ "/jobs/" (job.id) "/shards" } { "All shards" }
+    let mut agents: Vec<_> = by_agent.into_iter().collect();
+    agents.sort_by_key(|(_, attempts)| Reverse((lost_count(attempts) > 0, attempts.len())));
+    let stats = Properties::new()
+        .add("Shard latency (p50)", format_seconds(median_seconds(&attempts)))
+        .add("Agents", agents.len())
+        .add("Lost attempts", lost_count(&attempts));
+    let time = |ms: u64| session.clock.seconds(&Timestamp(ms).to_string());
+    Some(html! {
+        section #timeline {
+            div class="row between" { h2 { "Timeline" } a href={ "/jobs/" (job.id) "/shards" } { "All shards" } }
+            (stats.stats())
+            p class="muted legend" {
+                span class="key f" { "Work" } " "
+                span class="key f-spot-check" { "Spot check" } " "
+                span class="key f-bad" { "Lost" }
+                @if (shards.len() as u64) < job.progress.planned {
+                    " Showing the latest " (counted(shards.len() as u64, "shard")) "."
                 }
-                p class="muted" {
-                    @if shard_count < job.progress.planned {
-                        "The latest "
-                        (counted(shard_count, "shard"))
-                        ", by agent and time. "
-                    } @else if shown < self.agents.len() {
-                        (shown)
-                        " of "
-                        (counted(self.agents.len() as u64, "agent"))
-                        ", by time. "
-                    } @else { "By agent and time. " }
-                    span class="key f" { "computed" }
-                    " "
-                    span class="key f-spot-check" { "computed to check another" }
-                    " "
-                    span class="key f-bad" { "lost" }
-                }
-                div class="scroll" {
-                    table {
-                        thead {
-                            tr {
-                                th scope="col" { "Agent" }
-                                th scope="col" class="wide" {
-                                    span class="row between" { (time(self.first)) (time(self.last)) }
-                                }
-                                th scope="col" class="num" { "Shards" }
-                                th scope="col" class="num hide-sm" { "Median" }
-                                th scope="col" class="num hide-sm" { "Lost" }
+                @if agents.len() > AGENTS_MAX { " Showing " (AGENTS_MAX) " of " (agents.len()) " agents." }
+            }
+            div class="scroll" {
+                table {
+                    thead {
+                        tr {
+                            th scope="col" { "Agent" }
+                            th scope="col" class="wide" {
+                                span class="row between" { (time(period.start)) (time(period.end)) }
                             }
+                            th scope="col" class="num" { "Attempts" }
+                            th scope="col" class="num hide-sm" { "p50" }
+                            th scope="col" class="num hide-sm" { "Lost" }
                         }
-                        tbody {
-                            @for (agent, own) in self.agents.iter().take(AGENTS_MAX) {
-                                tr {
-                                    th scope="row" {
-                                        @if links {
-                                            a class="id" href={ "/agents/" (agent) } { (agent) }
-                                        } @else {
-                                            span class="id" { (agent) }
-                                        }
-                                    }
-                                    td class="wide" {
-                                        @let stretches: Vec<_> = own.iter().map(|one| self.stretch(one)).collect();
-                                        (lane(&stretches))
-                                    }
-                                    td class="num" { (grouped(own.len() as u64)) }
-                                    td class="num hide-sm" {
-                                        (median(own.iter().copied()).map_or_else(|| "–".into(), span))
-                                    }
-                                    td class="num hide-sm" { (own.iter().filter(|attempt| is_lost(attempt)).count()) }
-                                }
+                    }
+                    tbody {
+                        @for (agent, attempts) in agents.iter().take(AGENTS_MAX) {
+                            @let segments: Vec<_> = attempts.iter().map(|attempt| segment(attempt, &period)).collect();
+                            tr {
+                                th scope="row" { (id_link(session, agent)) }
+                                td class="wide" { (lane(&segments)) }
+                                td class="num" { (grouped(attempts.len() as u64)) }
+                                td class="num hide-sm" { (format_seconds(median_seconds(attempts))) }
+                                td class="num hide-sm" { (lost_count(attempts)) }
                             }
                         }
                     }
                 }
             }
         }
+    })
+}
+
+fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
+    let position = |ms: u64| ms.saturating_sub(period_ms.start) as f64 / (period_ms.end - period_ms.start) as f64;
+    let class = match attempt.outcome {
+        _ if is_lost(attempt) => "f-bad",
+        _ if attempt.is_spot_check() => "f-spot-check",
+        None => "f active",
+        Some(_) => "f",
+    };
+    let (start, end) = (epoch_ms(&attempt.started), attempt.finished.as_deref().map_or(period_ms.end, epoch_ms));
+    Stretch { name: format!("{}, {}", attempt.id, outcome(attempt)), class, start: position(start), end: position(end) }
+}
+
+fn epoch_ms(time: &str) -> u64 {
+    text::time(time).map_or(0, |time| time.0)
+}
+
+/// Returns whether the shard had to run again. A lease that was revoked because another attempt won does not count.
+fn is_lost(attempt: &Attempt) -> bool {
+    match attempt.outcome {
+        None | Some(AttemptOutcome::Accepted) => false,
+        Some(AttemptOutcome::Revoked) => matches!(attempt.reason.as_deref(), Some("lost" | "removed" | "proven_wrong")),
+        Some(_) => true,
     }
+}
+
+fn lost_count(attempts: &[&Attempt]) -> usize {
+    attempts.iter().filter(|attempt| is_lost(attempt)).count()
+}
+
+/// Returns the median run time of the accepted attempts.
+fn median_seconds(attempts: &[&Attempt]) -> Option<f64> {
+    let accepted = attempts.iter().filter(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
+    let mut times: Vec<f64> = accepted.filter_map(|attempt| attempt.seconds.run).collect();
+    times.sort_by(f64::total_cmp);
+    times.get(times.len() / 2).copied()
 }
 
 #[cfg(test)]
@@ -175,13 +135,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_attempt_is_lost_with_its_agent_but_not_to_a_faster_one() {
-        let ended = |outcome: &str, reason: Option<&str>| -> Attempt {
-            let attempt = json!({"id": "j1.0.1", "n": 1, "role": "work", "agent": "a7", "queued": null, "staged": null, "started": "",
-                "finished": null, "outcome": outcome, "reason": reason, "log": null, "seconds": {}, "assigned_index": 5});
-            serde_json::from_value(attempt).expect("an attempt")
+    fn attempt_that_loses_a_race_is_not_lost() {
+        let finished = |outcome: &str, reason: Option<&str>| -> Attempt {
+            let attempt = json!({"id": "j1.0.1", "n": 1, "role": "work", "agent": "a7", "started": "",
+                "outcome": outcome, "reason": reason, "seconds": {}, "assigned_index": 5});
+            serde_json::from_value(attempt).expect("valid attempt")
         };
-        assert!(is_lost(&ended("revoked", Some("lost"))) && is_lost(&ended("expired", None)));
-        assert!(!is_lost(&ended("revoked", Some("raced"))) && !is_lost(&ended("accepted", None)));
+        assert!(is_lost(&finished("revoked", Some("lost"))) && is_lost(&finished("expired", None)));
+        assert!(!is_lost(&finished("revoked", Some("raced"))) && !is_lost(&finished("accepted", None)));
     }
 }

@@ -1,10 +1,10 @@
-"""What people do: with the keyboard alone, without scripts, with files, and while leaders are lost."""
+"""End-to-end user workflows: keyboard only, without JavaScript, file upload, payouts and leader failover."""
 
 import re
 
 from playwright.sync_api import expect
 
-from jobs import npy
+from fixtures import npy
 from pages import log_in
 
 TABS_MAX = 120
@@ -15,16 +15,16 @@ SLOW = {"shards": 2000, "sleep_us": 100_000}
 
 
 def tab_to(page, name):
-    """Presses Tab until the control with this name has the focus, and shows it."""
+    """Presses Tab until the named control has focus, checking that the focus is always visible."""
     passed = []
     for _ in range(TABS_MAX):
         page.keyboard.press("Tab")
         found, outline = page.evaluate(FOCUS)
-        assert outline != "none", f"the focus on {found} cannot be seen"
+        assert outline != "none", f"{found} has no visible focus indicator"
         if found.startswith(name):
             return
         passed.append(found.split("\n")[0])
-    raise AssertionError(f"Tab does not lead to {name}, but to {passed}")
+    raise AssertionError(f"{name} is not reachable with Tab; visited {passed}")
 
 
 def press(page, name):
@@ -39,7 +39,7 @@ def type_into(page, name, text):
 
 
 def keyboard(page, hub):
-    """Logs in, finds a job, cancels it and submits another, without a mouse."""
+    """Logs in, finds a job, cancels it and submits another, using only the keyboard."""
     hub.submit("by-keyboard", "null", SLOW)
     page.goto(hub.urls[0])
     page.keyboard.type(hub.client_key)
@@ -53,108 +53,108 @@ def keyboard(page, hub):
     press(page, "by-keyboard")
     page.wait_for_url("**/jobs/j*")
     press(page, "Cancel…")
-    type_into(page, "Reason", "wrong keys")
-    press(page, "Cancel this job")
-    expect(page.get_by_text("wrong keys").first).to_be_visible()
+    type_into(page, "Reason", "submitted by mistake")
+    press(page, "Cancel job")
+    expect(page.get_by_text("submitted by mistake").first).to_be_visible()
     press(page, "Jobs")
     page.wait_for_url("**/jobs")
     press(page, "New job")
     page.wait_for_url("**/jobs/new")
-    press(page, "Run")
-    expect(page.locator(".page-header .status")).to_have_text("Done")
+    press(page, "Submit")
+    expect(page.locator(".page-header .status")).to_have_text("Succeeded")
 
 
-def without_scripts(page, hub):
-    """Chooses colours, cancels a job, and submits another, in a browser without scripts."""
-    hub.submit("no-scripts", "null", SLOW)
+def without_javascript(page, hub):
+    """Switches the theme, cancels a job and submits another, with JavaScript disabled."""
+    hub.submit("no-js", "null", SLOW)
     log_in(page, hub.urls[0], hub.client_key)
     page.locator(".menu summary").click()
     page.get_by_role("button", name="Dark").click()
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
     page.get_by_role("link", name="Jobs", exact=True).click()
-    page.get_by_label("Search").fill("no-scripts")
+    page.get_by_label("Search").fill("no-js")
     page.get_by_role("button", name="Search").click()
-    page.get_by_role("link", name="no-scripts").click()
-    cancel(page, "no reason")
+    page.get_by_role("link", name="no-js").click()
+    cancel(page, "no longer needed")
     page.get_by_role("link", name="Jobs", exact=True).click()
     page.get_by_role("link", name="New job").click()
     page.get_by_role("button", name="Estimate").click()
     expect(page.locator("#plan")).to_contain_text("credits")
-    page.get_by_role("button", name="Run").click()
+    page.get_by_role("button", name="Submit").click()
     page.wait_for_url(re.compile("/jobs/j"))
     hub.wait(page.url.split("/")[-1])
     page.reload()
-    expect(page.locator(".page-header .status")).to_have_text("Done")
+    expect(page.locator(".page-header .status")).to_have_text("Succeeded")
 
 
 def cancel(page, reason):
     page.get_by_text("Cancel…").click()
     page.get_by_label("Reason").fill(reason)
-    page.get_by_role("button", name="Cancel this job").click()
+    page.get_by_role("button", name="Cancel job").click()
     expect(page.locator("#failure")).to_contain_text(reason)
 
 
-def uploads(page, hub):
-    """Multiplies two matrices that are chosen in the form of a new job."""
+def upload(page, hub):
+    """Uploads two matrices in the job form and multiplies them."""
     log_in(page, hub.urls[0], hub.client_key)
     page.get_by_role("link", name="New job").click()
-    page.get_by_role("link", name="Matrices").click()
+    page.get_by_role("link", name="blas", exact=True).click()
     for name, content in [("A", npy(30, 20, lambda i, j: i + j)), ("B", npy(20, 10, lambda i, j: i - j))]:
         chosen = page.get_by_label(f"Upload a file for {name}", exact=True)
         chosen.set_input_files({"name": f"{name}.npy", "mimeType": "application/octet-stream", "buffer": content})
         expect(page.locator(".upload", has=chosen).get_by_role("status")).to_have_text("Uploaded")
-    page.get_by_role("button", name="Run").click()
-    expect(page.locator(".page-header .status")).to_have_text("Done")
+    page.get_by_role("button", name="Submit").click()
+    expect(page.locator(".page-header .status")).to_have_text("Succeeded")
     expect(page.locator("#result")).to_contain_text("30")
 
 
 def payout(page, hub):
-    """Asks for payouts of a provider; one is refused, the other is paid."""
+    """Requests two payouts for a provider, then returns one and confirms the other."""
     payable = [one for one in hub.call("GET", "/v1/providers")["data"] if float(one["payable"]) > 0]
-    assert payable, "no provider can be paid yet"
+    assert payable, "no provider has payable credits"
     log_in(page, hub.urls[0], hub.admin_key)
     page.get_by_role("link", name="Agents", exact=True).click()
-    page.get_by_role("link", name=re.compile("provider")).click()
+    page.get_by_role("link", name="Providers", exact=True).click()
     page.get_by_role("link", name=payable[0]["name"], exact=True).click()
-    for decision, label, text in [("Refuse", "Reason", "unknown account"), ("Paid", "Your name", "transfer 4711")]:
-        page.get_by_role("button", name="Ask for a payout").click()
+    for decision, label, text in [("Return", "Reason", "unknown account"), ("Confirm", "Payment reference", "transfer 4711")]:
+        page.get_by_role("button", name="Request payout").click()
         page.get_by_text(f"{decision}…").click()
         page.get_by_label(label).fill(text)
         page.get_by_role("button", name=decision).click()
         expect(page.locator("#history")).to_contain_text(text)
 
 
-def lost_leaders(page, hub):
-    """Submits, watches and cancels a job while one leader after the other is killed."""
+def failover(page, hub):
+    """Submits, watches and cancels a job while successive leaders are killed."""
     hub.split()
     leader = hub.leader()
     here = next(node for node in hub.nodes if node != leader)
     log_in(page, hub.nodes[here], hub.client_key)
     page.get_by_role("link", name="New job").click()
-    page.get_by_role("link", name="Test of the hub").click()
+    page.get_by_role("link", name="null", exact=True).click()
     page.get_by_label("shards").fill("5000")
-    page.get_by_text("More about the result").click()
-    page.get_by_label("sleep us").fill("50000")
+    page.get_by_text("Advanced parameters").click()
+    page.get_by_label("sleep_us").fill("50000")
     hub.kill(leader)
-    page.get_by_role("button", name="Run").click()
-    done = page.locator(".stages li").nth(1)
-    expect(done).to_have_text(re.compile(r"^[1-9][\d,]* of 5,000 shards done"))
+    page.get_by_role("button", name="Submit").click()
+    done = page.locator("#progress dt:text-is('Shards') + dd")
+    expect(done).to_have_text(re.compile(r"^[1-9][\d,]* of 5,000"))
     page.evaluate("document.isFirst = true")
     hub.start_node(leader)
 
-    # The node that serves the page is gone for a while.
+    # Restart the node that serves the page.
     before = done.inner_text()
     hub.kill(here)
-    lost = page.get_by_text("The hub does not answer")
-    expect(lost).to_be_visible()
+    disconnected = page.get_by_text("Disconnected")
+    expect(disconnected).to_be_visible()
     hub.start_node(here)
-    expect(lost).to_be_hidden()
+    expect(disconnected).to_be_hidden()
     expect(done).not_to_have_text(before)
-    assert page.evaluate("document.isFirst"), "the page was loaded again"
+    assert page.evaluate("document.isFirst"), "the page was reloaded"
 
     leader = hub.leader()
     if leader == here:
         leader = next(node for node in hub.nodes if node != here)
         hub.call("POST", "/v1/cluster/leader/transfer", {"node": leader}, hub.admin_key)
     hub.kill(leader)
-    cancel(page, "enough leaders")
+    cancel(page, "failover test finished")

@@ -1,4 +1,4 @@
-"""What a busy hub has: jobs of every kind and in every state, two projects, and agents that are not trusted."""
+"""Sample data: jobs of every kind and state, two projects, and agents at every trust level."""
 
 import math
 import pathlib
@@ -8,12 +8,12 @@ import subprocess
 
 DATA = pathlib.Path(__file__).parent.parent / "oracles" / "data"
 CLIENT = ["jobs:read", "jobs:write", "blobs", "ledger:read"]
-# All results are computed again.
+# Spot-checks every result.
 CHECKED = {"mode": "adaptive", "assurance": "critical"}
 
 
 def npy(rows, columns, value):
-    """A matrix as a `.npy` file."""
+    """Encodes a matrix as a `.npy` file."""
     head = f"{{'descr': '<f8', 'fortran_order': False, 'shape': ({rows}, {columns}), }}"
     head = head.ljust(117) + "\n"
     entries = [float(value(row, column)) for row in range(rows) for column in range(columns)]
@@ -21,7 +21,7 @@ def npy(rows, columns, value):
 
 
 def netcdf(latitudes, longitudes, times, value):
-    """A field `t` of times, latitudes and longitudes in the classic NetCDF format."""
+    """Encodes a variable `t` over time, latitude and longitude in the classic NetCDF format."""
 
     def text(word):
         return struct.pack(">i", len(word)) + word.encode() + bytes(-len(word) % 4)
@@ -45,8 +45,8 @@ def netcdf(latitudes, longitudes, times, value):
     return head(len(head(0))) + b"".join(contents)
 
 
-def fill(hub):
-    """Gives the hub something to show."""
+def populate(hub):
+    """Creates the sample data in the hub."""
     matrix = {"A": hub.upload(npy(60, 40, lambda i, j: (i * j) % 7 - 3)), "B": hub.upload(npy(40, 50, lambda i, j: i - j))}
     tracks, exposure = ((DATA / f"cat_model_{name}.csv").read_bytes() for name in ("tracks", "exposure"))
     waves = netcdf(range(30, 75, 5), range(-20, 45, 5), range(24), lambda t, y, x: math.sin(t + x / 20) + math.cos(t) * y / 50)
@@ -66,15 +66,15 @@ def fill(hub):
         hub.submit("many-shards", "null", {"shards": 200, "sleep_us": 1000}, verify=CHECKED),
     ]
     if shutil.which("ffmpeg"):
-        video = hub.folder / "video.mp4"
+        clip = hub.directory / "video.mp4"
         source = ["-f", "lavfi", "-i", "testsrc2=s=320x180:r=24:d=4"]
-        subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *source, video], check=True)
+        subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *source, clip], check=True)
         video = {"codec": "libx264", "args": {"preset": "ultrafast", "pix_fmt": "yuv420p"}}
-        done.append(hub.submit("video", "ffmpeg", {"input": hub.upload(video.read_bytes()), "video": video, "container": "mp4"}))
+        done.append(hub.submit("video", "ffmpeg", {"input": hub.upload(clip.read_bytes()), "video": video, "container": "mp4"}))
     broken = {"input": matrix["A"], "video": {"codec": "ffv1"}, "container": "mkv"}
     failed = hub.submit("not-a-video", "ffmpeg", broken)
     cancelled = hub.submit("wrong-strike", "null", {"shards": 1000, "sleep_us": 100_000})
-    hub.call("POST", f"/v1/jobs/{cancelled}/cancel", {"reason": "the strike was wrong"})
+    hub.call("POST", f"/v1/jobs/{cancelled}/cancel", {"reason": "wrong strike price"})
     states = {hub.wait(job) for job in done}
     assert states == {"succeeded"}, states
     assert hub.wait(failed) == "failed"
@@ -82,26 +82,26 @@ def fill(hub):
     other = hub.call("POST", "/v1/projects", {"name": "ocean"})["id"]
     hub.call("POST", f"/v1/projects/{other}/credits", {"amount": "50", "reference": "invoice 7"}, hub.admin_key)
     hub.client_key = hub.call("POST", "/v1/keys", {"label": "desk", "scopes": CLIENT, "project": hub.project})["key"]
-    distrust(hub)
+    add_untrusted_agents(hub)
 
     hub.submit("long-run", "null", {"shards": 3000, "sleep_us": 500_000}, priority=2)
     hub.submit("needs-a-gpu", "monte_carlo", option, requirements={"gpu": "a100"}, allow_wait=True)
     paused = hub.submit("paused", "null", {"shards": 100, "sleep_us": 100_000})
-    hub.call("POST", f"/v1/jobs/{paused}/pause", {"reason": "the agents are needed elsewhere"})
+    hub.call("POST", f"/v1/jobs/{paused}/pause", {"reason": "freeing up capacity"})
 
 
-def distrust(hub):
-    """Agents of every standing: one that lies, and two that an operator does not want."""
+def add_untrusted_agents(hub):
+    """Adds a dishonest agent and a removed one, and quarantines a third."""
     provider = hub.call("POST", "/v1/providers", {"name": "cheap machines"})["id"]
     agents = []
-    for name in ("liar", "removed"):
+    for name in ("dishonest", "removed"):
         token = hub.call("POST", "/v1/agents/enrolments", {"provider": provider})["token"]
-        folder = hub.folder / "hub" / name
-        agents.append(hub.start(name, "agent", "enrol", token, "--data", folder)["agent"])
+        directory = hub.directory / "hub" / name
+        agents.append(hub.start(name, "agent", "enrol", token, "--data", directory)["agent"])
         hub.processes.pop(name).wait()
-    hub.start("liar", "agent", "run", "--data", hub.folder / "hub" / "liar", "--slots", 1, "--lie")
-    hub.call("POST", f"/v1/agents/{agents[1]}/remove", {"reason": "was sold"})
+    hub.start("dishonest", "agent", "run", "--data", hub.directory / "hub" / "dishonest", "--slots", 1, "--lie")
+    hub.call("POST", f"/v1/agents/{agents[1]}/remove", {"reason": "decommissioned"})
     others = [one["id"] for one in hub.call("GET", "/v1/agents")["data"] if not one["anchor"] and one["id"] not in agents]
-    hub.call("POST", f"/v1/agents/{others[0]}/quarantine", {"reason": "its disk is failing"})
+    hub.call("POST", f"/v1/agents/{others[0]}/quarantine", {"reason": "failing disk"})
     pi = {"model": "pi", "samples": 4_000_000, "seed": 3}
-    hub.wait(hub.submit("with-a-liar", "monte_carlo", pi, shard_cells=100_000, verify=CHECKED))
+    hub.wait(hub.submit("with-dishonest-agent", "monte_carlo", pi, shard_cells=100_000, verify=CHECKED))

@@ -1,0 +1,39 @@
+//! Submitted HTML forms.
+
+use crate::security::PageError;
+use axum::body::to_bytes;
+use axum::extract::{FromRequest, Request};
+use forge_api::{Code, Problem};
+
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// The names and values of a URL-encoded form, in order.
+#[derive(Default)]
+pub struct Form(pub Vec<(String, String)>);
+
+impl Form {
+    /// Returns the trimmed value of a field, if the form has it.
+    pub fn find(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(field, _)| field == name).map(|(_, value)| value.trim())
+    }
+
+    /// Returns the trimmed value of a field, or an empty string.
+    pub fn get(&self, name: &str) -> &str {
+        self.find(name).unwrap_or_default()
+    }
+
+    /// Returns the value of a field, unless it is missing or blank.
+    pub fn non_empty(&self, name: &str) -> Option<String> {
+        self.find(name).filter(|value| !value.is_empty()).map(String::from)
+    }
+}
+
+impl<S: Sync> FromRequest<S> for Form {
+    type Rejection = PageError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Form, PageError> {
+        let body = to_bytes(request.into_body(), BODY_BYTES_MAX).await;
+        let body = body.map_err(|_| Problem::new(Code::PayloadTooLarge, "the form exceeds 1 MiB or is incomplete"))?;
+        Ok(Form(form_urlencoded::parse(&body).into_owned().collect()))
+    }
+}
