@@ -131,11 +131,11 @@ fn audio_gaps_become_silence() {
     record(&dir, "whole.ts", 3, 440, "-streamid 1:300");
     let whole = dir.read("whole.ts");
     let is_audio = |packet: &&[u8]| u16::from_be_bytes([packet[1], packet[2]]) & 0x1fff == 300;
-    let audio_items = whole.chunks(PACKET).filter(is_audio).count();
+    let audio = whole.chunks(PACKET).filter(is_audio).count();
     let mut position = 0;
     let kept = whole.chunks(PACKET).filter(|packet| {
         position += usize::from(is_audio(packet));
-        !is_audio(packet) || !(audio_items / 3..audio_items / 2).contains(&position)
+        !is_audio(packet) || !(audio / 3..audio_items / 2).contains(&position)
     });
     dir.write("quiet.ts", kept.collect::<Vec<_>>().concat());
     let document = transcode(&dir, "quiet.ts", spec(EXACT, "mov"), &[None]);
@@ -165,12 +165,12 @@ fn unsupported_channel_layouts_are_mixed_like_ffmpeg() {
         return;
     };
     let layouts = ["5.1(side)", "quad", "7.1", "2.1"];
-    let audio_items: String = layouts
+    let audio: String = layouts
         .iter()
         .map(|layout| format!(" -f lavfi -i anoisesrc=d=0.2:r=48000:a=0.1,aformat=channel_layouts={layout}"))
         .collect();
     dir.ffmpeg(&format!(
-        "-f lavfi -i testsrc2=s=64x48:r=25:d=0.2{audio_items} -map 0 -map 1 -map 2 -map 3 -map 4 -c:v ffv1 -c:a pcm_s16le source.mov"
+        "-f lavfi -i testsrc2=s=64x48:r=25:d=0.2{audio} -map 0 -map 1 -map 2 -map 3 -map 4 -c:v ffv1 -c:a pcm_s16le source.mov"
     ));
     let channels = |name: &str| probe(&dir, name, "stream=channels");
     for (codec, container, same) in [("libopus", "mkv", false), ("aac", "mp4", true)] {

@@ -74,7 +74,7 @@ impl Reader {
         let value = row.optional("value", value, 0.0, f64::MAX)?;
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
             let what = "exposure point(s) skipped because `lat`, `lon` or `value` is missing";
-            self.warnings.count("missing-value", what, format_args!("in line {}", row.line));
+            self.warnings.count("missing-value", what, format_args!("on line {}", row.line));
             return Ok(());
         };
         // `+ 0.0` turns -0 into 0.

@@ -40,7 +40,7 @@ pub fn default_penv(lat: f64, lon: f64) -> f64 {
 /// Fills the gaps in a track. A track with no pressure or wind data ends up empty.
 pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     let mut warn = |code, what: &str, lines: &[u64]| {
-        lines.iter().for_each(|line| warnings.count(code, what, format_args!("in line {line}")));
+        lines.iter().for_each(|line| warnings.count(code, what, format_args!("on line {line}")));
     };
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
         (node.lat, node.lon) = (f64::NAN, f64::NAN);

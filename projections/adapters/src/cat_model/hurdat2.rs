@@ -61,7 +61,7 @@ impl FormatReader for Reader {
     fn end(&mut self, builder: &mut Builder) {
         if self.found != self.declared {
             let what = "storm(s) whose row count does not match the header";
-            builder.warnings.count("row-count-mismatch", what, format_args!("in line {}", self.header));
+            builder.warnings.count("row-count-mismatch", what, format_args!("on line {}", self.header));
         }
     }
 }

@@ -183,7 +183,7 @@ pub fn read(
     };
     each_row(blobs, digest, &mut |row| match rows.row(row, &mut builder) {
         Err(fault) if format != Format::Csv && ROW_FAULTS.contains(&fault.code) => {
-            builder.warnings.count(fault.code, "malformed row(s) skipped", format_args!("in {}", fault.detail));
+            builder.warnings.count(fault.code, "malformed row(s) skipped", format_args!("on {}", fault.detail));
             Ok(())
         }
         read => read,
@@ -308,7 +308,7 @@ impl Builder {
             is_any_used |= !parsed.is_empty();
             if parsed.is_empty() {
                 let what = "storm(s) assigned zero loss because position or intensity data is missing";
-                self.warnings.count("missing-pressure", what, format_args!("in line {line}"));
+                self.warnings.count("missing-pressure", what, format_args!("on line {line}"));
             }
             tracks.add(&parsed);
         }
@@ -337,7 +337,7 @@ fn sorted_by_time(mut nodes: Vec<ParsedNode>, warnings: &mut Warnings) -> Result
         };
         if matches!(found.time, Time::At(at) if last == Some(at)) {
             let what = "track point(s) skipped because of a duplicate time";
-            warnings.count("not-ascending", what, format_args!("in line {}", found.line));
+            warnings.count("not-ascending", what, format_args!("on line {}", found.line));
             continue;
         }
         if found.node.dt_h > STEP_H_MAX {

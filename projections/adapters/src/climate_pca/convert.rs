@@ -1,8 +1,8 @@
-//! Converts members that cannot be read in index: NetCDF-4 files and Fortran-order arrays.
+//! Converts members that cannot be read in place: NetCDF-4 files and Fortran-order arrays.
 //!
 //! NetCDF-4 is HDF5, with compressed chunks scattered across the file. In an extra first stage, agents extract the
-//! variable and its coordinates into a classic file, like `nccopy -k cdf5 -V`. The hub never parses HDF5, so a malicious
-//! file cannot affect other jobs.
+//! variable and its coordinates into a classic file, like `nccopy -k cdf5 -V`. The hub never parses HDF5, so a
+//! malicious file cannot affect other jobs.
 
 use super::ensemble::Ensemble;
 use super::inputs::Inputs;
@@ -79,7 +79,7 @@ pub fn is_hdf5(blobs: &dyn Blobs, blob: &Digest) -> Result<bool, Fault> {
     Ok(false)
 }
 
-/// Describes the members if they can all be read in index, or returns `None` if any needs conversion.
+/// Describes the members if they can all be read in place, or returns `None` if any needs conversion.
 ///
 /// # Errors
 /// Returns every error found in the file headers.

@@ -193,7 +193,7 @@ impl Tridiagonal {
         Ok(Tridiagonal { diagonal, subdiagonal, reflections })
     }
 
-    /// Diagonalizes T in index. Returns its eigenvectors as rows, or `None` if the iteration does not converge.
+    /// Diagonalizes T in place. Returns its eigenvectors as rows, or `None` if the iteration does not converge.
     fn diagonalize<E>(&mut self, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<Vec<f64>>, E> {
         let n = self.diagonal.len();
         let (d, e) = (&mut self.diagonal, &mut self.subdiagonal);

@@ -18,10 +18,10 @@ pub enum Container {
 
 impl Container {
     /// Names in variant order.
-    pub const WORDS: [&'static str; 3] = ["mp4", "mov", "mkv"];
+    pub const NAMES: [&'static str; 3] = ["mp4", "mov", "mkv"];
 
-    pub fn word(self) -> &'static str {
-        Container::WORDS[self as usize]
+    pub fn name(self) -> &'static str {
+        Container::NAMES[self as usize]
     }
 }
 
@@ -50,10 +50,10 @@ impl VideoCodec {
     pub const ALL: [VideoCodec; 5] =
         [VideoCodec::X264, VideoCodec::X265, VideoCodec::SvtAv1, VideoCodec::Vp9, VideoCodec::Ffv1];
     /// Names in the order of [`VideoCodec::ALL`].
-    pub const WORDS: [&'static str; 5] = ["libx264", "libx265", "libsvtav1", "libvpx-vp9", "ffv1"];
+    pub const NAMES: [&'static str; 5] = ["libx264", "libx265", "libsvtav1", "libvpx-vp9", "ffv1"];
 
-    pub fn word(self) -> &'static str {
-        VideoCodec::WORDS[self as usize]
+    pub fn name(self) -> &'static str {
+        VideoCodec::NAMES[self as usize]
     }
 
     /// Whether `container` supports this codec.
@@ -148,10 +148,10 @@ pub enum PixelFormat {
 
 impl PixelFormat {
     /// Names in variant order.
-    pub const WORDS: [&'static str; 8] = PIXELS;
+    pub const NAMES: [&'static str; 8] = PIXELS;
 
-    pub fn word(self) -> &'static str {
-        PixelFormat::WORDS[self as usize]
+    pub fn name(self) -> &'static str {
+        PixelFormat::NAMES[self as usize]
     }
 }
 
@@ -178,7 +178,7 @@ impl Filter {
         match *self {
             Filter::Scale(w, h) => format!("scale={w}:{h}"),
             Filter::Crop(w, h, x, y) => format!("crop={w}:{h}:{x}:{y}:exact=1"),
-            Filter::Format(format) => format!("format={}", format.word()),
+            Filter::Format(format) => format!("format={}", format.name()),
             Filter::Eq { brightness, contrast, saturation, gamma } => {
                 format!("eq=brightness={brightness}:contrast={contrast}:saturation={saturation}:gamma={gamma}")
             }
@@ -245,7 +245,7 @@ impl Video {
             VideoCodec::Vp9 => format!("-cpu-used {preset} {quality} -b:v 0 -row-mt 0"),
             VideoCodec::Ffv1 => "-level 3 -g 1 -slices 4 -slicecrc 1".into(),
         };
-        format!("-c:v {} -threads:v 1 -flags:v +bitexact {options}", self.codec.word())
+        format!("-c:v {} -threads:v 1 -flags:v +bitexact {options}", self.codec.name())
     }
 }
 
@@ -276,10 +276,10 @@ impl AudioCodec {
         AudioCodec::Drop,
     ];
     /// Names in the order of [`AudioCodec::ALL`].
-    pub const WORDS: [&'static str; 7] = ["aac", "libopus", "flac", "pcm_s16le", "pcm_s24le", "copy", "drop"];
+    pub const NAMES: [&'static str; 7] = ["aac", "libopus", "flac", "pcm_s16le", "pcm_s24le", "copy", "drop"];
 
-    pub fn word(self) -> &'static str {
-        AudioCodec::WORDS[self as usize]
+    pub fn name(self) -> &'static str {
+        AudioCodec::NAMES[self as usize]
     }
 
     /// Whether `container` supports this codec. For `copy`, see [`copy_fits`].
@@ -348,6 +348,6 @@ impl Audio {
     pub fn encoder(&self) -> String {
         let exact = if self.codec == AudioCodec::Copy { "" } else { "-threads:a 1 -flags:a +bitexact" };
         let bitrate = self.bitrate.map_or(String::new(), |bitrate| format!("-b:a {bitrate}"));
-        format!("-c:a {} {exact} {bitrate}", self.codec.word())
+        format!("-c:a {} {exact} {bitrate}", self.codec.name())
     }
 }

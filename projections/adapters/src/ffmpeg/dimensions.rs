@@ -47,7 +47,7 @@ impl Chroma {
         }
     }
 
-    fn word(self) -> &'static str {
+    fn name(self) -> &'static str {
         if self == Chroma::Yuv422 { "4:2:2" } else { "4:2:0" }
     }
 }
@@ -86,7 +86,7 @@ fn walk(video: &Video, source: Option<SourceFormat<'_>>) -> Result<(), SpecFault
                 check_window(&set_at, dimensions, [left + width, top + height])?;
                 dimensions = Dimensions::Known(width, height);
             }
-            Filter::Format(format) => chroma = Chroma::of(format.word()),
+            Filter::Format(format) => chroma = Chroma::of(format.name()),
             Filter::Eq { .. } => {}
         }
     }
@@ -160,8 +160,8 @@ fn check_encoder(codec: VideoCodec, pointer: &str, dimensions: Dimensions, chrom
         code: "odd-dimensions",
         detail: format!(
             "`{}` requires even dimensions with {} chroma subsampling, got {width}x{height}",
-            codec.word(),
-            chroma.word()
+            codec.name(),
+            chroma.name()
         ),
         fix: Some(format!("scale to an even size such as {even_width}x{even_height}{other}")),
     })

@@ -16,7 +16,7 @@ const INPUT: &str = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd35
 
 pub fn describe() -> Kind {
     let video = vec![
-        required("codec", Type::Enum(&VideoCodec::WORDS), "Video encoder. `mp4` does not support `ffv1`; `mov` does not support `libsvtav1` or `libvpx-vp9`."),
+        required("codec", Type::Enum(&VideoCodec::NAMES), "Video encoder. `mp4` does not support `ffv1`; `mov` does not support `libsvtav1` or `libvpx-vp9`."),
         optional("args", Type::Variants, "Encoder options. They depend on the codec; see below."),
         with_default("filters", list(Type::Choice(filters()), 0..=FILTERS_MAX), json!([]), "Filter chain, applied in order. Each item is an object with exactly one filter."),
         optional("segment_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments. Defaults to the source's longest GOP, clamped to between 2 and 10 seconds.").unit("frames"),
@@ -25,7 +25,7 @@ pub fn describe() -> Kind {
         required("track", Type::Integer(0..=255), "Zero-based index of the audio track in the source."),
         required(
             "codec",
-            Type::Enum(&AudioCodec::WORDS),
+            Type::Enum(&AudioCodec::NAMES),
             "Audio encoder. `copy` passes the stream through without re-encoding, and `drop` omits it. `mp4` does not support PCM; `mov` does not support `flac` or `libopus`.",
         ),
         optional(
@@ -47,7 +47,7 @@ pub fn describe() -> Kind {
                 list(Type::Object(track), 0..=TRACKS_MAX),
                 "Audio tracks to include; `[]` for none. Defaults to every source track, in a codec that the container supports.",
             ),
-            required("container", Type::Enum(&Container::WORDS), "Output container."),
+            required("container", Type::Enum(&Container::NAMES), "Output container."),
             with_default(
                 "subtitle",
                 Type::Enum(&["drop", "copy"]),
@@ -91,7 +91,7 @@ fn filters() -> Vec<Field> {
         optional("scale", list(side(), 2..=2), "Scales to `[width, height]`.").unit("pixels"),
         optional("crop", list(Type::Integer(0..=SIDE_MAX), 4..=4), "Crops to `[width, height, left, top]`.")
             .unit("pixels"),
-        optional("format", Type::Enum(&PixelFormat::WORDS), "Converts to this pixel format."),
+        optional("format", Type::Enum(&PixelFormat::NAMES), "Converts to this pixel format."),
         optional("eq", Type::Object(colors), "Adjusts brightness, contrast, saturation and gamma."),
     ]
 }
@@ -135,9 +135,9 @@ fn args(codec: VideoCodec) -> Variant {
     Variant {
         object: "/video/args",
         selector: "/video/codec",
-        value: codec.word(),
+        value: codec.name(),
         summary: "",
         fields,
-        example: example(codec.word()),
+        example: example(codec.name()),
     }
 }

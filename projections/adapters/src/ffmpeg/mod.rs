@@ -149,7 +149,7 @@ impl Adapter for Ffmpeg {
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec = parse_checked::<Spec>(spec);
         let mut known =
-            json::object([("codec", spec.codec().word().into()), ("container", spec.container.word().into())]);
+            json::object([("codec", spec.codec().name().into()), ("container", spec.container.name().into())]);
         for stage in plans.iter().map(|plan| Stage::of(plan)) {
             let Stage::Encode { subtitle_tracks, segments, segments_per_shard, agent_class, summary, .. } = stage
             else {
@@ -227,7 +227,8 @@ impl Adapter for Ffmpeg {
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        // Each result holds up to three digests and lengths. Probe and check results also list up to 64 subtitle tracks.
+        // Each result holds up to three digests and lengths. Probe and check results also list up to 64 subtitle
+        // tracks.
         4096 + 256 * plan.shard_count
     }
 

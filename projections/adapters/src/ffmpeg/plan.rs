@@ -113,7 +113,7 @@ fn plan_encode(
                 "audio track {} is `{}`, which cannot be copied into `{}`; re-encode it",
                 audio.track,
                 stream.codec,
-                spec.container.word()
+                spec.container.name()
             );
             return Err(Fault::new("unsupported-codec", detail));
         }
@@ -302,7 +302,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let index = SourceIndex::read(&index_blob, blobs)?;
     let audio = spec.output_tracks(&index).into_iter().zip(&audio_parts).map(|(audio, result)| AudioSummary {
         track: audio.track,
-        codec: audio.codec.word().into(),
+        codec: audio.codec.name().into(),
         samples: result.sample_count,
     });
     let Stage::Encode { subtitle_tracks, .. } = Stage::of(parts.plan) else {
@@ -314,7 +314,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     });
     let result = FfmpegResult {
         output: (output.digest, output.bytes).into(),
-        container: spec.container.word().into(),
+        container: spec.container.name().into(),
         frames: index.frame_count(),
         time_base: index.time_base,
         first_pts: index.first_pts,

@@ -95,7 +95,7 @@ impl Document for FfmpegResult {
             for filter in &video.filters {
                 match *filter {
                     Filter::Scale(width, height) | Filter::Crop(width, height, ..) => size = Some((width, height)),
-                    Filter::Format(format) => pixel_format = Some(format.word()),
+                    Filter::Format(format) => pixel_format = Some(format.name()),
                     Filter::Eq { .. } => {}
                 }
             }

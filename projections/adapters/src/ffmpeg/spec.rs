@@ -99,7 +99,7 @@ impl Spec {
             }
             tracks.push(*track);
             if bitrate.is_some() && codec.default_bitrate().is_none() {
-                let detail = format!("`{}` does not support `bitrate`", codec.word());
+                let detail = format!("`{}` does not support `bitrate`", codec.name());
                 faults.add(format!("/spec/audio/{i}/bitrate"), "not-applicable", detail, "remove this field");
             }
             *bitrate = bitrate.or(codec.default_bitrate());
@@ -108,16 +108,16 @@ impl Spec {
 
     fn check_container(&self, faults: &mut Faults) {
         let (container, codec) = (self.container, self.video.codec);
-        let word = container.word();
+        let word = container.name();
         if !codec.fits(container) {
-            let detail = format!("`{word}` does not support `{}`", codec.word());
+            let detail = format!("`{word}` does not support `{}`", codec.name());
             let others = [Container::Mp4, Container::Mov, Container::Mkv].into_iter().filter(|c| codec.fits(*c));
-            let others: Vec<&str> = others.map(Container::word).collect();
+            let others: Vec<&str> = others.map(Container::name).collect();
             let fix = format!("set `container` to {}", others.join(" or "));
             faults.add("/spec/video/codec", "unsupported-codec", detail, &fix);
         }
         for (i, track) in self.audio.iter().flatten().enumerate().filter(|(_, track)| !track.codec.fits(container)) {
-            let detail = format!("`{word}` does not support `{}`", track.codec.word());
+            let detail = format!("`{word}` does not support `{}`", track.codec.name());
             let mp4 = container == Container::Mp4;
             let fix = if mp4 { "use flac, aac or libopus" } else { "use pcm_s16le, pcm_s24le or aac" };
             faults.add(format!("/spec/audio/{i}/codec"), "unsupported-codec", detail, fix);

@@ -4,8 +4,8 @@
 //! by a random factor.
 //!
 //! Random numbers come from Philox with key `[seed, stream]` and counter `[1 + block, member, track, purpose]`. For
-//! [`PURPOSE_START`], words 0 and 1 are the east and north shifts. For [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`], word
-//! `i - 1` perturbs the step to node `i`.
+//! [`PURPOSE_START`], words 0 and 1 are the east and north shifts. For [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`],
+//! word `i - 1` perturbs the step to node `i`.
 
 use super::geo;
 use crate::monte_carlo::as241::normal;

@@ -151,15 +151,9 @@ fn subtitle_track() -> SubtitleTrack {
 #[test]
 fn metadata_describes_the_source_after_the_probe() {
     let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
-    let (time_base, audio_items) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
-    let summary = SourceSummary {
-        width: 640,
-        height: 360,
-        pix_fmt: "yuv420p".into(),
-        time_base,
-        duration: 90,
-        audio_codecs: audio_items,
-    };
+    let (time_base, audio_codecs) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
+    let summary =
+        SourceSummary { width: 640, height: 360, pix_fmt: "yuv420p".into(), time_base, duration: 90, audio_codecs };
     let parts = Stage::Encode {
         index,
         agent_class: String::new(),

@@ -1,4 +1,5 @@
-//! Executor for the `climate_pca` kind: runs the kernel, and converts NetCDF-4 files to classic ones, which needs `std`.
+//! Executor for the `climate_pca` kind: runs the kernel, and converts NetCDF-4 files to classic ones, which needs
+//! `std`.
 
 mod cdf5;
 mod netcdf4;

@@ -161,7 +161,7 @@ impl SubtitleEncoder<'_> {
                      does not support overlapping cues; use `mkv`, or set `subtitle` to `drop`",
                     self.job.track,
                     previous.end,
-                    self.job.container.word()
+                    self.job.container.name()
                 );
                 return Err(Stop::failed("cues-overlap", detail));
             }

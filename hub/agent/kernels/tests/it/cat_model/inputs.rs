@@ -114,7 +114,7 @@ fn statistics_are_null_with_too_few_years_or_members() {
     assert_eq!(document["aep"][1]["high"], json!({"value": null, "bits": "0x7ff0000000000000"}));
     assert_eq!(document["tvar"][0]["stderr"]["value"], Value::Null);
     let text = document["warnings"].to_string();
-    assert!(text.contains("rest on fewer than 10 of 30 years"), "{text}");
+    assert!(text.contains("fewer than 10 of 30 simulated years"), "{text}");
     assert!(run(TRACKS, EXPOSURE, |_| ()).1["aep"] == json!([]));
 }
 
