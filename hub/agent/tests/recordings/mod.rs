@@ -135,7 +135,7 @@ fn audio_gaps_become_silence() {
     let mut position = 0;
     let kept = whole.chunks(PACKET).filter(|packet| {
         position += usize::from(is_audio(packet));
-        !is_audio(packet) || !(audio / 3..audio_items / 2).contains(&position)
+        !is_audio(packet) || !(audio / 3..audio / 2).contains(&position)
     });
     dir.write("quiet.ts", kept.collect::<Vec<_>>().concat());
     let document = transcode(&dir, "quiet.ts", spec(EXACT, "mov"), &[None]);
