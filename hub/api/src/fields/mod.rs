@@ -6,6 +6,8 @@ use forge_adapters::faults::Faults;
 use forge_adapters::fields::Type;
 use forge_projections::FieldFault;
 use serde::de::DeserializeOwned;
+use utoipa::openapi::RefOr;
+use utoipa::openapi::schema::{AdditionalProperties, Object, Schema, SchemaType};
 
 pub use forge_adapters::faults::suggestion;
 pub use forge_adapters::fields::parse;
@@ -34,6 +36,23 @@ pub(crate) fn finish<T>(faults: Faults, value: Option<T>) -> Result<T, Vec<Field
 /// Unwraps a field that has a default. It is an `Option` so that clients can omit it, but validation fills it in.
 pub(crate) fn filled<T>(field: Option<T>) -> T {
     field.expect("validation fills in defaults")
+}
+
+/// Converts a body's description to a utoipa schema.
+pub(crate) fn openapi_schema(body: &Type, description: &str) -> RefOr<Schema> {
+    let mut schema = body.schema();
+    let mut object = Object::with_type(SchemaType::AnyValue);
+    object.description = Some(description.into());
+    let mut nested = "anyOf";
+    if matches!(body, Type::Object(_)) {
+        object.schema_type = SchemaType::default();
+        object.required = serde_json::from_value(schema["required"].take()).unwrap_or_default();
+        object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        nested = "properties";
+    }
+    // utoipa cannot deserialize these schemas, but it serializes extensions verbatim.
+    object.extensions = Some([(nested, schema[nested].take())].into_iter().collect());
+    RefOr::T(Schema::Object(object))
 }
 
 /// Declares a request body: its Rust type, its validation and its OpenAPI schema.
@@ -91,9 +110,7 @@ macro_rules! request {
 
         impl utoipa::PartialSchema for $type {
             fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
-                let mut schema = <$type as $crate::fields::Request>::describe().schema();
-                schema["description"] = $doc.trim().into();
-                serde_json::from_value(schema).expect("field descriptions yield valid schemas")
+                $crate::fields::openapi_schema(&<$type as $crate::fields::Request>::describe(), $doc.trim())
             }
         }
     };
