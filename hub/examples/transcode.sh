@@ -7,7 +7,7 @@ if [ -z "$video" ]; then
     ffmpeg -nostdin -v error -y -f lavfi -i testsrc2=s=320x180:r=30000/1001:d=6 -f lavfi -i sine=f=440:d=6 \
         -c:v libx264 -bf 2 -g 48 -c:a aac -shortest "$video"
 fi
-id=$(forge submit ffmpeg "input=@$video" video.codec=ffv1 video.segment_frames=48 container=mov -o id)
+id=$(forge submit ffmpeg "input=@$video" video.codec=ffv1 video.cell_frames=48 container=mov -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save transcode > /dev/null

@@ -14,8 +14,8 @@ use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};
 use forge_network::Identity;
 use forge_network::{Link, LinkKind, Transport};
-use forge_projections::export::job_of;
 use forge_projections::genesis::{Genesis, first_batch};
+use forge_projections::job_of;
 use forge_projections::jobs::JobState;
 use forge_projections::{Command, CommandError, Delivery, Refusing, Rejection};
 use futures::TryStreamExt;
@@ -162,7 +162,7 @@ async fn job_runs_from_submission_to_result() {
     let mut done = 0;
     while done < 20 {
         let leases: Vec<LeaseId> = until(hub, |w| {
-            let held: Vec<LeaseId> = w.scheduler.leases.iter().flat_map(|(_, grant)| grant.leases()).collect();
+            let held: Vec<LeaseId> = w.scheduler.leases().iter().flat_map(|(_, grant)| grant.leases()).collect();
             (!held.is_empty()).then_some(held)
         })
         .await;
@@ -180,21 +180,23 @@ async fn job_runs_from_submission_to_result() {
         let outcomes: Vec<ResultOutcome> = delivered.recorded.iter().map(|r| r.outcome).collect();
         assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
         done += leases.len();
-        let (upto, head) = hub.read(|w| w.agents.agents.get(&agent).map(|a| (a.position, a.chain))).expect("enrolled");
+        let (upto, head) = hub.read(|w| {
+            let chain = &w.aggregation.chains()[agent];
+            (chain.position(), chain.head)
+        });
         let seal = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
         fact(hub, None, seal).await.expect("sign results");
     }
     let (state, result) = until(hub, |w| {
-        let job = w.jobs.jobs.get(&id)?;
+        let job = w.jobs.get(id)?;
         job.state.is_final().then(|| (job.state, job.result.clone()))
     })
     .await;
     assert_eq!(state, JobState::Succeeded);
     let document = result.and_then(|r| r.document).expect("a document");
     assert_eq!(&document[..], br#"{"kind":"null","format":1,"shards":20}"#);
-    assert_eq!(hub.read(|w| w.accounting.sum()), 0);
-    let escrow = hub.read(|w| w.projects.projects.get(&ProjectId(4)).map(|p| p.escrow));
-    assert_eq!(escrow, Some(0));
+    assert_eq!(hub.read(|w| w.ledger.sum()), 0);
+    assert_eq!(hub.read(|w| w.ledger.escrow(ProjectId(4))), Credits(0));
 }
 
 #[tokio::test]

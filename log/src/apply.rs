@@ -137,7 +137,8 @@ impl Applier {
         if !batches.is_empty() {
             let machine = &self.machine;
             catch_unwind(AssertUnwindSafe(|| machine.fold(&batches)))
-                .map_err(|_| self.halt("applying an accepted turn panicked".into()))?;
+                .unwrap_or_else(|_| Err("applying an accepted batch panicked".into()))
+                .map_err(|reason| self.halt(reason))?;
             if self.machine.head() != self.head {
                 return Err(self.halt("the head of the state is not the head of the turns applied to it".into()));
             }

@@ -82,6 +82,8 @@ pub enum ReadError {
     BeyondEnd { asked: EventIndex, last: EventIndex },
     #[error("events {first} to {last} cannot be read on this node: their file is damaged or missing; ask another node")]
     Damaged { first: EventIndex, last: EventIndex },
+    #[error("{reason}")]
+    Unsupported { reason: String },
     #[error("{what} does not verify")]
     Corrupt { what: String },
     #[error("cannot read {what}")]

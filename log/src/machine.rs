@@ -27,7 +27,10 @@ pub trait Machine: Send + Sync + 'static {
     fn head(&self) -> Head;
 
     /// Applies turns in order. Each turn follows the one before it; the log has checked this.
-    fn fold(&self, batches: &[Arc<CommittedBatch>]);
+    ///
+    /// # Errors
+    /// If this build cannot interpret a batch. The node stops.
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String>;
 
     /// Takes a cheap immutable copy of the state. The closure serialises it on another thread.
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;

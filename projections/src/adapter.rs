@@ -1,75 +1,75 @@
-//! The interface of a workload family: a kind of work, such as pricing options or transcoding videos.
+//! The interface between the hub and a kind of job, such as option pricing or video transcoding.
 //!
-//! A family cuts a job into shards, checks their results and reduces them. It never does the work itself: agents do. The families
-//! are in `adapters/`.
+//! An adapter splits a job into shards, validates their results and reduces them. Agents do the computing. The built-in
+//! adapters are in the `forge-adapters` crate.
 
-use crate::price::ShardCosts;
+use crate::ledger::ShardCosts;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Range;
-use forge_event::{Digest, RulesVersion, ShardIndex};
+use forge_event::{Digest, ShardIndex};
 
-/// What is wrong with a field of a spec.
+/// A problem with one field of a spec.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecFault {
     /// JSON pointer into the request body, e.g. `/spec/params/volatility`.
     pub pointer: String,
     /// Kebab-case: `unknown-field`, `missing-field`, `out-of-range`, `unknown-model`, `unknown-kind`, `too-large-inline`, …
     pub code: &'static str,
-    /// What is wrong, with the limit.
+    /// What is wrong, including the limit that applies.
     pub detail: String,
-    /// What to do, e.g. "did you mean `samples`?".
+    /// How to fix it, e.g. "did you mean `samples`?".
     pub fix: Option<String>,
 }
 
-/// A whole number in JSON, also if it is written as `1e6` or `1000000.0`.
+/// Reads a non-negative integer from JSON, even if it is written as `1e6` or `1000000.0`.
 ///
-/// With a point or an exponent it must be below 2⁵³, where a double is still exact.
+/// In those forms it must be below 2⁵³, where a double is still exact.
 pub fn whole_number(value: &serde_json::Value) -> Option<u64> {
     let exact = |number: &f64| (0.0..9_007_199_254_740_992.0).contains(number) && (*number as u64) as f64 == *number;
     value.as_u64().or_else(|| value.as_f64().filter(exact).map(|number| number as u64))
 }
 
-/// A valid spec.
+/// A spec that has passed validation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckedSpec {
-    /// Canonical JSON: fields in the family's order, defaults filled in, no white space.
+    /// Canonical JSON, with defaults filled in and no whitespace.
     pub spec: Vec<u8>,
-    /// Blobs that the spec names, ascending.
+    /// The blobs that the spec refers to, in ascending order.
     pub inputs: Vec<Digest>,
 }
 
-/// What a plan may depend on besides the spec. Only the size of shards may, never the result.
+/// What a plan may depend on besides the spec. Hints may affect the size of shards, but never the result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PlanHints {
-    /// Cells in a shard, if the client chose it. A cell is the smallest unit of work of a family.
+    /// Cells per shard, if the client chose a number. A cell is a kind's smallest unit of work.
     pub shard_cells: Option<u64>,
-    /// Slots of all agents that meet the job's requirements.
+    /// The total slots of the agents that meet the job's requirements.
     pub slots: u32,
 }
 
-/// A stage cut into shards.
+/// A stage, split into shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
     /// At least 1, at most 2³².
     pub shard_count: u64,
-    /// The family's own bytes. With the spec, they define each shard.
+    /// Opaque to the hub. Together with the spec, it defines each shard.
     pub body: Vec<u8>,
-    /// Whether this is the last stage. The job is reduced when it is done.
+    /// Whether this is the last stage, after which the job is reduced.
     pub last: bool,
 }
 
 /// A JSON object that describes a job.
 pub type Metadata = serde_json::Map<String, serde_json::Value>;
 
-/// Why planning, checking or reducing failed. Becomes the job's `error`.
+/// Why planning, validation or reduction failed. It becomes the job's `error`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
-    /// Kebab-case: the family's own code, or one that [`Blobs`] gave.
+    /// A kebab-case code: the adapter's own, or one from [`Blobs`].
     pub code: &'static str,
-    /// For people.
+    /// A message for the user.
     pub detail: String,
 }
 
@@ -81,19 +81,19 @@ impl Fault {
 
 /// The blobs of a job's project, by digest.
 pub trait Blobs {
-    /// Length of a blob. Units: bytes.
+    /// Returns the size of a blob in bytes.
     ///
     /// # Errors
     /// `blob-missing`.
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault>;
 
-    /// Fills `buffer` with a blob's bytes from `first` on.
+    /// Fills `buffer` from a blob, starting at offset `first`.
     ///
     /// # Errors
     /// `blob-missing`, or `blob-unreadable` if the blob is too short.
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault>;
 
-    /// Stores the concatenation of `parts`; gives its digest and its length in bytes.
+    /// Stores the concatenation of `parts`, and returns its digest and its size in bytes.
     ///
     /// # Errors
     /// The first error in `parts`, or `blob-unwritable`.
@@ -106,7 +106,7 @@ pub trait Blobs {
     fn whole(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, Fault> {
         let bytes = self.bytes(digest)?;
         if bytes > bytes_max {
-            let detail = alloc::format!("{digest} has {bytes} bytes; at most {bytes_max} are read here");
+            let detail = alloc::format!("blob {digest} is {bytes} bytes long, which exceeds the limit of {bytes_max}");
             return Err(Fault::new("blob-too-large", detail));
         }
         let mut buffer = alloc::vec![0; bytes as usize];
@@ -115,13 +115,13 @@ pub trait Blobs {
     }
 }
 
-/// No blobs, for families and tests that need none.
+/// An empty blob store, for adapters and tests that need none.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoBlobs;
 
 impl Blobs for NoBlobs {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        Err(Fault::new("blob-missing", alloc::format!("there is no blob {digest} here")))
+        Err(Fault::new("blob-missing", alloc::format!("blob {digest} does not exist")))
     }
 
     fn read(&self, digest: &Digest, _: u64, _: &mut [u8]) -> Result<(), Fault> {
@@ -129,20 +129,20 @@ impl Blobs for NoBlobs {
     }
 
     fn put(&self, _: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        Err(Fault::new("blob-unwritable", "no blob is kept here"))
+        Err(Fault::new("blob-unwritable", "no blob store is available"))
     }
 }
 
-/// A job whose stages so far are all done. The family plans its next stage, or reduces it.
+/// A job whose stages so far are all complete, from which the next stage is planned or the result is reduced.
 #[derive(Clone, Copy, Debug)]
 pub struct JobProgress<'a> {
-    /// A [`CheckedSpec::spec`] of the same family version.
+    /// A [`CheckedSpec::spec`] from the same adapter version.
     pub spec: &'a [u8],
     pub stages: &'a [FinishedStage<'a>],
 }
 
 impl<'a> JobProgress<'a> {
-    /// A job without stages.
+    /// Returns the progress of a job that has no stages yet.
     pub fn new(spec: &'a [u8]) -> JobProgress<'a> {
         JobProgress { spec, stages: &[] }
     }
@@ -156,119 +156,117 @@ pub struct FinishedStage<'a> {
     pub accumulator: &'a dyn Accumulator,
 }
 
-/// [`Adapter::advice`] of families without their own.
-pub const DEFAULT_ADVICE: &str = "every agent would find the same: look at the input and at the spec";
+/// The default [`Adapter::advice`].
+pub const DEFAULT_ADVICE: &str = "it would fail on any agent; check the input and the spec";
 
-/// A workload family.
+/// The hub's side of one kind of job.
 ///
-/// Every replica and every replay calls these functions and must get the same answer. So a change of the plan, the checks, the
-/// result or the advice needs a new [`Adapter::version`].
+/// Every replica and every replay calls these methods and must get the same answers. Any change to the plans, the
+/// checks, the results or the advice therefore needs a new [`Adapter::version`].
 pub trait Adapter: Sync + Send + Debug {
-    /// The family's name in job specs.
+    /// Returns the name of the kind, as clients write it.
     fn kind(&self) -> &'static str;
 
-    /// Recorded with each job.
+    /// Returns the version that is recorded with each job.
     fn version(&self) -> u16;
 
-    /// Checks a spec from a client and fills in defaults.
+    /// Validates a client's spec and fills in defaults.
     ///
     /// # Errors
-    /// All faults, at least one.
+    /// All faults that were found.
     fn check_spec(&self, spec: &serde_json::Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>>;
 
-    /// Checks the blobs that a spec names, before the job is accepted.
+    /// Validates the blobs that a spec refers to, before the job is accepted.
     ///
     /// # Errors
-    /// All faults, at least one, each at the field that names the blob.
+    /// All faults, each at the field that refers to the blob.
     fn check_inputs(&self, _spec: &[u8], _blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
         Ok(())
     }
 
-    /// Cuts the next stage into shards. It may depend on the results of all stages before it.
+    /// Splits the next stage into shards. The plan may depend on the results of all earlier stages.
     ///
     /// # Errors
     /// The job fails with this fault.
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault>;
 
-    /// Cost model: about how long a usual shard takes on one core. Never panics. Units: nanoseconds.
+    /// Estimates how long a typical shard takes on one core. Must not panic.
     fn shard_cost_ns(&self, _spec: &[u8], _plan: &Plan) -> u64 {
         1_000_000
     }
 
-    /// Cost model of each shard, for its price. The sum must not depend on how the stage is cut, except for rounding.
+    /// Estimates the cost of each shard, which sets its price. Apart from rounding, the total must not depend on how
+    /// the stage is split.
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan))
     }
 
-    /// Describes a job to people, from its spec and the plans of its stages so far.
+    /// Describes a job for users, given its spec and the plans of its stages so far.
     fn metadata(&self, _spec: &[u8], _plans: &[&[u8]]) -> Metadata {
         Metadata::new()
     }
 
-    /// The input of the agent's executor for a shard. Here and below, `shard` counts from 0 within its stage.
+    /// Returns the input for the agent's executor. Here and below, `shard` counts from 0 within its stage.
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8>;
 
-    /// Number of cells of a shard that can be resumed behind any cell. Folding the results of its parts in order must then give the
-    /// same document as the result of the whole shard. `None`: the shard runs as a whole.
+    /// Returns a shard's number of cells if it can be resumed after any of them, or `None` if it has to run as a whole.
+    /// Folding the results of its parts in order must produce the same document as folding the result of the whole.
     fn resumable_cells(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Option<u64> {
         None
     }
 
-    /// A plan whose shard 0 is the given cells of a shard. Called only within [`Adapter::resumable_cells`].
+    /// Returns a plan whose shard 0 is the given range of a shard's [`Adapter::resumable_cells`].
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, _cells: Range<u64>) -> Vec<u8> {
         plan.to_vec()
     }
 
-    /// Whether a shard that failed with this code fails on every agent, because the input is at fault. The job then fails after the
-    /// second such attempt.
+    /// Returns whether a failure with this code is the input's fault, so that it would recur on every agent. The job
+    /// fails after the second such attempt.
     fn is_permanent(&self, _code: &str) -> bool {
         false
     }
 
-    /// Explains a permanent error and what to do about it, as a clause in the job's `error.detail`. The log records this text.
+    /// Explains a permanent error and how to fix it, as a clause of the job's `error.detail`. The log records this
+    /// text.
     fn advice(&self, _code: &str) -> &'static str {
         DEFAULT_ADVICE
     }
 
-    /// Expected number of stages, from the spec and the plan of the first stage. Only to show progress.
+    /// Returns the expected number of stages, given the plan of the first. It is used only to show progress.
     fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
         1
     }
 
-    /// Whether all agents get the same result of a shard, to the last bit. If not, only those check each other that have the same
-    /// builds of the required [`software`](Family::software).
+    /// Returns whether all agents compute bit-identical results for a shard. If not, spot checks go only to agents with
+    /// the same builds of the required [`software`](Adapter::software).
     fn has_equal_results(&self) -> bool {
         true
     }
 
-    /// Software that agents need for this family, ascending.
+    /// Returns the software that agents need for this kind, in ascending order.
     fn software(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Blobs that the payload names. The agent may read no others.
+    /// Returns the blobs that a shard's payload refers to. The agent may read no others.
     fn shard_blobs(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
         Vec::new()
     }
 
-    /// Checks a result without reading blobs: one bit for each failed check. Never panics, whatever the bytes.
+    /// Validates a result without reading blobs, and returns one bit per failed check. Must not panic on any input.
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32;
 
-    /// Bits of [`Adapter::check_result`] that hubs with this policy did not have. Results in their logs may fail these checks.
-    fn checks_newer_than(&self, _policy: RulesVersion) -> u32 {
-        0
-    }
-
-    /// Blobs that a result names. The agent uploaded them before it sent the result. Called only for results that passed
+    /// Returns the blobs that a result refers to, which the agent uploaded before sending it. The result has passed
     /// [`Adapter::check_result`].
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], _result: &[u8]) -> Vec<Digest> {
         Vec::new()
     }
 
-    /// Checks the blobs of a result that passed [`Adapter::check_result`]: further bits. Takes time linear in the bytes read.
+    /// Validates the blobs of a result that passed [`Adapter::check_result`], and returns further bits for failed
+    /// checks. Takes time linear in the bytes read.
     ///
     /// # Errors
-    /// A blob cannot be read on this node. That says nothing about the result.
+    /// If a blob cannot be read on this node, which says nothing about the result.
     fn check_blobs(
         &self,
         _spec: &[u8],
@@ -280,41 +278,44 @@ pub trait Adapter: Sync + Send + Debug {
         Ok(0)
     }
 
-    /// Makes the result document, once all stages are done. May take long and store blobs.
+    /// Builds the result document once all stages are complete. This may be slow and may store blobs.
     ///
     /// # Errors
     /// The job fails with this fault.
     fn reduce(&self, past: &JobProgress<'_>, _blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let document = past.stages.last().and_then(|stage| stage.accumulator.finish());
-        document.ok_or_else(|| Fault::new("no-document", "the accumulator alone does not give a document"))
+        document.ok_or_else(|| Fault::new("no-document", "the accumulator alone does not determine a result document"))
     }
 
-    /// Upper bound of the stage's accumulator. It counts against the project's budget while the job is open. Units: bytes.
+    /// Returns an upper bound on the size of a stage's accumulator. It counts against the project's quota while the job
+    /// is open.
     fn accumulator_bytes_max(&self, spec: &[u8], _plan: &Plan) -> u64 {
         self.accumulator_bytes_expected(spec)
     }
 
-    /// The same for the first stage, from the spec alone. A job is refused at submission if it has no room. Units: bytes.
+    /// Returns the same bound for the first stage, from the spec alone. A job that would not fit is rejected at
+    /// submission.
     fn accumulator_bytes_expected(&self, _spec: &[u8]) -> u64 {
         64 * 1024
     }
 
-    /// Whether the accumulators of a stage take no more memory together than one that has all results, apart from some bytes each.
+    /// Returns whether a stage's partitions together take about as much memory as a single accumulator with all
+    /// results.
     fn accumulators_are_small(&self) -> bool {
         false
     }
 
-    /// The accumulator of a stage before its first result.
+    /// Returns an empty accumulator for a stage.
     fn new_accumulator(&self, spec: &[u8], plan: &[u8]) -> Box<dyn Accumulator>;
 
-    /// Reads the bytes of [`Accumulator::encode`]; `None` if they are not valid.
+    /// Decodes the output of [`Accumulator::encode`], or returns `None` if it is invalid.
     fn decode_accumulator(&self, spec: &[u8], plan: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>>;
 }
 
-/// What the results of a stage add up to.
+/// The running aggregate of a stage's results.
 ///
-/// Invariant: the same results in any order give the same bytes of [`Accumulator::encode`], on every machine. So use only integers,
-/// or + − × ÷ √ in a fixed order.
+/// Invariant: the same results in any order produce the same [`Accumulator::encode`] on every machine. So use only
+/// integers, or + − × ÷ √ in a fixed order.
 pub trait Accumulator: Sync + Send + Debug {
     /// Adds the result of a shard.
     ///
@@ -322,34 +323,34 @@ pub trait Accumulator: Sync + Send + Debug {
     /// If the result did not pass [`Adapter::check_result`].
     fn fold(&mut self, shard: ShardIndex, result: &[u8]);
 
-    /// Adds several shards with equal results. Must equal one call of [`Accumulator::fold`] for each.
+    /// Adds the same result for several shards. Must be equivalent to calling [`Accumulator::fold`] for each.
     fn fold_many(&mut self, shards: &mut dyn Iterator<Item = ShardIndex>, result: &[u8]) {
         for shard in shards {
             self.fold(shard, result);
         }
     }
 
-    /// Adds all results of another accumulator of the same stage, from its canonical bytes. However the results were spread over
-    /// accumulators and in whatever order these are merged, the outcome must equal folding all results into one.
+    /// Adds all results of another, encoded accumulator of the same stage. The outcome must equal that of folding all
+    /// results into one accumulator, however they were partitioned and in whatever order they are merged.
     ///
-    /// The parts of a resumed shard are always folded into one accumulator, never spread over two.
+    /// All parts of a resumed shard are folded into the same accumulator.
     ///
     /// # Panics
-    /// If [`Adapter::decode_accumulator`] would not read the bytes.
+    /// If [`Adapter::decode_accumulator`] would reject the bytes.
     fn merge(&mut self, other: &[u8]);
 
-    /// Canonical bytes.
+    /// Returns the canonical encoding.
     fn encode(&self) -> Vec<u8>;
 
-    /// Memory in use. Units: bytes, roughly.
+    /// Returns the approximate memory use in bytes.
     fn bytes(&self) -> usize;
 
-    /// The result document, if it follows from this accumulator alone. May take long.
+    /// Returns the result document if it follows from this accumulator alone. This may be slow.
     fn finish(&self) -> Option<Vec<u8>> {
         None
     }
 
-    /// What the results so far say about the number that the job estimates. `None` if it estimates none, or if they say nothing.
+    /// Returns the current estimate of the quantity that the job estimates, or `None` if there is none yet.
     fn estimate(&self) -> Option<Estimate> {
         None
     }
@@ -357,7 +358,7 @@ pub trait Accumulator: Sync + Send + Debug {
     fn clone_box(&self) -> Box<dyn Accumulator>;
 }
 
-/// A number that was estimated from random samples.
+/// A quantity estimated from random samples.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Estimate {
     pub samples: u64,
@@ -366,14 +367,16 @@ pub struct Estimate {
     pub error: f64,
 }
 
-/// All families of this program.
+/// The adapters of this build.
 pub trait Adapters: Sync + Send {
-    /// The newest version of a family.
+    /// Returns the adapter with which new jobs of a kind are submitted.
     fn newest(&self, kind: &str) -> Option<&dyn Adapter>;
 
-    /// The version of a family that a job was submitted with.
-    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter>;
+    /// Returns the adapter version that a job was submitted with, if this build has it.
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
+        self.newest(kind).filter(|adapter| adapter.version() == version)
+    }
 
-    /// The names of all families.
+    /// Returns the names of all kinds.
     fn kinds(&self) -> Vec<&'static str>;
 }

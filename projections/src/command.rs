@@ -1,4 +1,4 @@
-//! Commands: requests to the leader's sequencer, and its responses.
+//! Commands, which are requests to the leader's sequencer, and their responses.
 
 use crate::rejection::Rejection;
 use alloc::string::String;
@@ -6,42 +6,42 @@ use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// A result, as the node that received it from the agent sends it to the leader.
+/// A result on its way from the node that received it to the leader.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delivery {
     pub lease: LeaseId,
     pub digest: Digest,
     pub bytes: u64,
-    /// The result's bytes, if the log holds them.
+    /// The result itself, if it is stored in the log.
     pub inline: Option<Vec<u8>>,
     pub checks: Checks,
 }
 
-/// A request to change the state; may be refused. Nodes send it to the leader; it is never stored.
+/// A request to change the state. Nodes send commands to the leader, which turns them into facts or rejects them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// A fact that is complete.
+    /// A fact that needs nothing filled in.
     Fact(Fact),
-    /// An agent uses its enrolment token. Becomes `agent.enrolled`.
+    /// An agent redeems its enrolment token. Becomes `agent.enrolled`.
     Enrol { token: Digest, public_key: [u8; 32] },
-    /// A node uses its invite. Becomes `node.admitted` with the next node number.
+    /// A node redeems its invite. Becomes `node.admitted` with the next node id.
     AdmitNode { token: Digest, addresses: Addresses, public_key: [u8; 32] },
     /// An agent connected to a node. Becomes `agent.joined` with the next epoch.
     Join { agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities },
-    /// Results of one session. The leader orders, numbers and groups them when it seals the turn.
+    /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
     Deliver { agent: AgentId, epoch: Epoch, deliveries: Vec<Delivery> },
-    /// An agent could not do a shard. Becomes `attempt.logged` and `shard.reported_failed`.
+    /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
     ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: String, log: String },
 }
 
-/// The response to a command whose turn is committed.
+/// The response to a command whose batch has been committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Committed {
-    /// Position of the fact; for results, of the last one.
+    /// The index of the fact or, for results, of the last one.
     pub index: EventIndex,
-    /// Log time of the turn.
+    /// The log time of the batch.
     pub at: Timestamp,
-    /// Whether an earlier request with the same Idempotency-Key was committed, and this is its response.
+    /// Whether this is the response to an earlier request with the same idempotency key.
     pub replayed: bool,
     /// For [`Command::Deliver`]: one for each delivery, in order.
     pub recorded: Vec<RecordedResult>,
@@ -56,15 +56,15 @@ pub enum CommandError {
     NoLeader,
     /// A queue is full; nothing was applied.
     Overloaded,
-    /// The node takes no commands; nothing was applied.
+    /// The node is not accepting commands; nothing was applied.
     Refusing(Refusing),
-    /// The command may or may not be committed. Send it again with the same Idempotency-Key to find out.
+    /// The command may or may not have been committed. Retry with the same idempotency key to find out.
     Unknown,
-    /// The hub ran into a bug; nothing was applied.
+    /// The hub hit a bug; nothing was applied.
     Internal,
 }
 
-/// Why a node takes no commands.
+/// Why a node is not accepting commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refusing {
     Draining,

@@ -1,25 +1,39 @@
-//! Digests of parts of the state.
+//! Digests of the state.
 
 use alloc::vec::Vec;
 use forge_event::Digest;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
-/// Digest of a value's canonical bytes.
+/// Returns the BLAKE3 hash of a value's postcard encoding.
 pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Digest {
-    postcard::serialize_with_flavor(value, HashedBytes::default()).expect("state can always be written")
+    postcard::serialize_with_flavor(value, BufferedHasher::default()).expect("the state is always serializable")
 }
 
-/// Lets postcard write to a hasher. Collects larger pieces, because postcard writes single bytes.
+/// Implements `root`, the digest of a struct, from the roots of the fields before the semicolon and the values of those
+/// after it. A field that is left out is a compile error.
+macro_rules! impl_root {
+    ($type:ident { $($part:ident),* $(; $($value:ident),*)? }) => {
+        impl $type {
+            pub(crate) fn root(&mut self) -> forge_event::Digest {
+                let $type { $($part,)* $($($value,)*)? } = self;
+                $crate::digest::digest_of(&([$($part.root()),*], $($($value,)*)?))
+            }
+        }
+    };
+}
+pub(crate) use impl_root;
+
+/// Feeds postcard's output to a hasher. It is buffered because postcard writes single bytes.
 #[derive(Default)]
-struct HashedBytes {
+struct BufferedHasher {
     hasher: blake3::Hasher,
     buffer: Vec<u8>,
 }
 
 const BUFFER_BYTES: usize = 4096;
 
-impl Flavor for HashedBytes {
+impl Flavor for BufferedHasher {
     type Output = Digest;
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {

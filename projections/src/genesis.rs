@@ -1,18 +1,17 @@
-//! The first turn of a cluster: its first node, prices, a project and an admin key.
+//! The first batch of a cluster: its first node, the prices, a project and an admin key.
 
-use crate::price::PriceUnit;
 use crate::{Adapters, Rejection, World};
 use alloc::vec;
 use forge_event::*;
 
-/// The project that every new cluster has.
+/// The name of the project that every new cluster has.
 pub const DEFAULT_PROJECT: &str = "default";
-/// Its id: ids are indexes of events, from 1, and the project is the fourth event of every log.
+/// That project's id. Ids are event indexes, and the project is the fourth event of every log.
 pub const PROJECT: ProjectId = ProjectId(4);
-/// The first key, which may do everything.
+/// The first API key, which has all scopes.
 pub const ADMIN_KEY: KeyId = KeyId(5);
 
-/// What is different in each cluster.
+/// What differs between the first batches of clusters.
 #[derive(Clone, Debug)]
 pub struct Genesis {
     pub addresses: Addresses,
@@ -21,21 +20,21 @@ pub struct Genesis {
     pub admin_key: Digest,
 }
 
-/// The default prices: 0.01 credits per core-second, and how a payment is divided.
+/// Returns the default prices: 0.01 credits per core-second, of which 90% goes to the provider.
 pub fn prices(adapters: &dyn Adapters) -> PricesChanged {
     let rate = |num, den| Rate { num, den };
     let mut kinds = adapters.kinds();
     kinds.sort_unstable();
     PricesChanged {
         version: 1,
-        prices: kinds.into_iter().map(|kind| (PriceUnit::CoreSecond.entry(kind), rate(10_000, 1))).collect(),
+        prices: kinds.into_iter().map(|kind| (kind.into(), rate(10_000, 1))).collect(),
         payout: rate(90, 100),
         fee: rate(8, 100),
         verification: rate(2, 100),
     }
 }
 
-/// The first turn of a log. `salt` is random.
+/// Returns the first batch of a log. `salt` must be random.
 ///
 /// # Errors
 /// If a fact is invalid, which is a bug.

@@ -1,33 +1,43 @@
-//! The state machine of the hub: which facts the log takes, what they do to the state, and which decisions follow.
+//! The hub's state machine: which facts the log accepts, how events change the state, and which decisions follow.
 //!
-//! Pure: no clock, no I/O, no randomness. The hub runs it live, auditors run it over an exported log, and the simulator runs it
-//! under virtual time. All of them get the same state and the same decisions.
+//! The crate has no clock, I/O or source of randomness. The hub runs it live, auditors run it over an exported log and
+//! the simulator runs it in virtual time, and all of them reach the same state and the same decisions.
+//!
+//! It has three layers, and each depends only on the ones listed before it:
+//!
+//! 1. The subsystems own the state: [`cluster`], [`tenants`], [`agents`], [`jobs`], [`ledger`], [`scheduler`],
+//!    [`aggregation`] and [`verification`]. Their fields are private.
+//! 2. [`World`] holds them side by side and answers queries that need several of them.
+//! 3. [`rules`] admits facts, routes events to the subsystems and derives decisions. [`explain`], [`export`] and
+//!    [`replay`] build on it.
+
 #![no_std]
 
 extern crate alloc;
 
 pub mod adapter;
-pub mod admit;
+pub mod agents;
+pub mod aggregation;
+pub mod cluster;
+mod collections;
 pub mod command;
-pub mod cow;
-mod cow_list;
-pub mod decide;
 mod digest;
 pub mod explain;
 pub mod export;
 pub mod genesis;
-pub mod price;
+pub mod jobs;
+pub mod ledger;
 mod random;
 pub mod rejection;
 pub mod replay;
-mod state;
-mod transitions;
+pub mod rules;
+pub mod scheduler;
+pub mod tenants;
+pub mod verification;
+mod world;
 
 pub use adapter::Adapters;
 pub use command::{Command, CommandError, Committed, Delivery, Refusing};
 pub use rejection::{FieldFault, Rejection};
-pub use state::{
-    EventMetadata, Payout, StateDigest, World, accounting, agents, aggregator, alert, budgets, cluster, jobs, projects,
-    scheduler, verification,
-};
-pub use transitions::RecordedBatch;
+pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
+pub use world::{AccumulatorUsage, EventMetadata, ShardPart, StateDigest, World, job_of};

@@ -1,12 +1,12 @@
-//! Reasons to refuse a command. Each maps to one problem type of the API.
+//! Reasons for rejecting a command. Each maps to one problem type of the API.
 
 use crate::adapter::SpecFault;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// What is wrong with one field of a request.
+/// A problem with one field of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FieldFault {
     pub pointer: String,
@@ -21,77 +21,116 @@ impl From<SpecFault> for FieldFault {
     }
 }
 
-/// Why a command was refused. Nothing was applied.
+/// Why a command was rejected. Nothing was applied.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// At least one field is wrong.
+    /// One or more fields are invalid.
     #[error("{}", first_of(.0))]
     Invalid(Vec<FieldFault>),
-    /// There is no such object, or it belongs to another project.
-    #[error("there is no {0}")]
+    /// The object does not exist, or belongs to another project.
+    #[error("{0} does not exist")]
     NotFound(String),
     /// The object's state does not allow the request.
-    #[error("{asked}: {reason}")]
+    #[error("cannot {asked}: {reason}")]
     InvalidTransition { asked: String, reason: String },
-    /// The Idempotency-Key was used for another request.
-    #[error("this Idempotency-Key was used for another request, at index {first}; choose a new one")]
+    /// The idempotency key was used for a different request.
+    #[error("this Idempotency-Key was used for a different request (at index {first}); use a new key")]
     IdempotencyKeyReuse { first: EventIndex },
-    /// A request with the same Idempotency-Key is being worked on.
-    #[error("a request with this Idempotency-Key is being worked on; try again")]
+    /// A request with the same idempotency key is in progress.
+    #[error("a request with this Idempotency-Key is still in progress; retry shortly")]
     IdempotencyInFlight,
-    /// The project has too many remembered Idempotency-Keys.
-    #[error("the project remembers too many Idempotency-Keys; they expire after 24 h")]
+    /// The project has too many unexpired idempotency keys.
+    #[error("the project has used too many idempotency keys; each expires after 24 hours")]
     IdempotencyFull,
     /// No class of agents can meet the job's requirements.
     #[error("{detail}")]
     Unschedulable { detail: String },
-    /// The project's credits or quota do not suffice.
+    /// The project has insufficient credits or quota.
     #[error("{detail}")]
     QuotaExceeded { detail: String },
-    /// The object was changed by this event since the caller read it.
-    #[error("it was changed by event {current} since you read it; read it again")]
+    /// The object has been modified since the caller read it.
+    #[error("the resource was modified by event {current} after you read it; fetch it again")]
     StaleEtag { current: EventIndex },
     /// The API key lacks this scope.
-    #[error("the key lacks the scope {}", scope.name())]
+    #[error("the API key lacks the `{}` scope", scope.name())]
     Forbidden { scope: Scope },
     /// The API key is revoked, expired or unknown.
-    #[error("key {0} is revoked, expired or unknown")]
+    #[error("API key {0} is revoked, expired or unknown")]
     KeyNotLive(KeyId),
-    /// The one-time token was used before.
-    #[error("the enrolment token was used before; ask for a new one")]
+    /// The single-use token has already been used.
+    #[error("the token has already been used; request a new one")]
     EnrolmentSpent,
-    /// The one-time token is expired or unknown.
-    #[error("the token is expired or unknown; ask for a new one")]
+    /// The single-use token is expired or unknown.
+    #[error("the token is expired or unknown; request a new one")]
     TokenUnknown,
     /// The session's epoch is not the current one.
-    #[error("agent {agent} has a newer session, epoch {current}")]
+    #[error("the session is stale; agent {agent} is at epoch {current}")]
     StaleEpoch { agent: AgentId, current: Epoch },
-    /// The agent is not enrolled, or removed.
-    #[error("the agent is not enrolled, or was removed")]
+    /// The agent is not enrolled, or has been removed.
+    #[error("the agent is not enrolled or has been removed")]
     AgentUnknown,
     /// The agent has too many unsigned results.
-    #[error("more than {limit} results wait for a seal; seal first")]
-    TooManyUnsealed { limit: u64 },
-    /// The signed hash is not that of the agent's chain.
-    #[error("the seal at position {position} does not continue the agent's chain")]
-    BadSeal { position: u64 },
-    /// The effect was started again, is finished, or its job is over.
+    #[error("more than {limit} results are unsigned; sign them before sending more")]
+    TooManyUnsigned { limit: u64 },
+    /// The signed hash is not part of the agent's chain of results.
+    #[error("the signature at position {position} does not match the agent's chain of results")]
+    BadSignature { position: u64 },
+    /// The effect has been restarted or completed, or its job has finished.
     #[error("effect {0} is not current")]
     EffectNotCurrent(EffectId),
-    /// Time would go back.
-    #[error("log time does not go back")]
+    /// Log time would go backwards.
+    #[error("log time cannot go backwards")]
     TimeGoesBack,
     /// The change would lose the quorum.
     #[error("{detail}")]
     QuorumAtRisk { detail: String },
-    /// A fact made by the hub itself does not fit the state.
+    /// A fact that the hub itself produced is inconsistent with the state.
     #[error("{detail}")]
     Internal { detail: String },
-    /// The project has too many open jobs. Once some have ended, the request may succeed.
+    /// The project has too many open jobs. The request may succeed once some have finished.
     #[error("{detail}")]
     TooManyJobs { detail: String },
 }
 
+/// The outcome of checking a fact.
+pub type Admitted = Result<(), Rejection>;
+
+impl Rejection {
+    pub(crate) fn invalid(pointer: &str, code: &str, detail: impl Into<String>) -> Rejection {
+        Rejection::Invalid(alloc::vec![FieldFault {
+            pointer: pointer.into(),
+            code: code.into(),
+            detail: detail.into(),
+            fix: None
+        }])
+    }
+
+    pub(crate) fn out_of_range(pointer: &str, detail: impl Into<String>) -> Rejection {
+        Rejection::invalid(pointer, "out-of-range", detail)
+    }
+
+    pub(crate) fn not_found(what: impl ToString) -> Rejection {
+        Rejection::NotFound(what.to_string())
+    }
+
+    pub(crate) fn invalid_transition(action: &str, reason: impl Into<String>) -> Rejection {
+        Rejection::InvalidTransition { asked: action.into(), reason: reason.into() }
+    }
+
+    pub(crate) fn internal(detail: impl Into<String>) -> Rejection {
+        Rejection::Internal { detail: detail.into() }
+    }
+}
+
+pub(crate) fn ensure(holds: bool, rejection: impl FnOnce() -> Rejection) -> Admitted {
+    if holds { Ok(()) } else { Err(rejection()) }
+}
+
+pub(crate) fn check_name(pointer: &str, name: &str) -> Admitted {
+    let is_valid = (1..=limits::NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
+    ensure(is_valid, || Rejection::out_of_range(pointer, "must be 1 to 255 bytes long, without control characters"))
+}
+
 fn first_of(faults: &[FieldFault]) -> String {
-    faults.first().map_or("the request is not valid".into(), |f| alloc::format!("{}: {}", f.pointer, f.detail))
+    faults.first().map_or("the request is invalid".into(), |f| alloc::format!("{}: {}", f.pointer, f.detail))
 }

@@ -214,7 +214,7 @@ impl Client {
         let Some((hub, died)) = self.cluster.hub(node) else { return };
         let read = async {
             hub.barrier().await.ok()?;
-            Some(hub.read(|world| world.jobs.jobs.contains(&JobId::from_event(index))))
+            Some(hub.read(|world| world.jobs.get(JobId::from_event(index)).is_some()))
         };
         let found = tokio::select! {
             biased;

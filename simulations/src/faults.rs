@@ -9,7 +9,7 @@ use crate::trace::{Kind, Trace};
 use forge_event::codec::encode_batch;
 use forge_event::*;
 use forge_log::{Appended, Log};
-use forge_projections::decide::RULES_VERSION;
+use forge_projections::RULES_VERSION;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -50,7 +50,7 @@ impl FaultInjector {
 
     /// The term of the last leader that wrote to the log.
     fn started_term(&self) -> Option<Term> {
-        self.oracle.read(|world| world.cluster.leader.map(|(_, term, _)| term))
+        self.oracle.read(|world| world.cluster.leader().map(|leader| leader.term))
     }
 
     /// Repairs everything, and starts all nodes.

@@ -269,9 +269,9 @@ impl Cluster {
             for (number, agent) in lock(&self.0.agents).iter_mut() {
                 let Some(stolen) = &mut agent.stolen_leases else { continue };
                 let found = hub.read(|world| {
-                    let known = world.agents.agents.get(&agent.id)?;
+                    let known = world.agents.get(agent.id)?;
                     known.session.filter(|session| session.node == hub.node())?;
-                    let others = world.scheduler.leases.iter().filter(|(holder, _)| *holder != agent.id);
+                    let others = world.scheduler.leases().iter().filter(|(holder, _)| *holder != agent.id);
                     let lease = others.flat_map(|(_, grant)| grant.leases()).find(|lease| !stolen.contains(lease))?;
                     Some((lease, known.epoch, EventIndex(world.head.events + 1)))
                 });

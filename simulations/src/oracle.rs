@@ -153,7 +153,7 @@ impl Inner {
             let folded = catch_unwind(AssertUnwindSafe(|| {
                 world.fold(RecordedBatch::new(&batch.batch, &batch.frame), &Registry)
             }));
-            self.chain_broken = folded.is_err();
+            self.chain_broken = !matches!(folded, Ok(Ok(())));
         }
         self.batches.push((batch.head, batch.raft_index));
         self.frames.push(batch.frame.clone());
@@ -190,7 +190,7 @@ impl Machine for ObservedMachine {
         self.inner.head()
     }
 
-    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         let alive = self.alive.load(Ordering::Relaxed);
         if alive {
             let mut before = self.inner.head();
@@ -199,10 +199,11 @@ impl Machine for ObservedMachine {
                 before = batch.head;
             }
         }
-        self.inner.fold(batches);
+        self.inner.fold(batches)?;
         if alive {
             self.oracle.compare_roots(self.node, &self.inner);
         }
+        Ok(())
     }
 
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {

@@ -116,7 +116,7 @@ async fn act(
 }
 
 async fn all_ended(oracle: &Oracle) {
-    while oracle.read(|world| world.jobs.jobs.iter().any(|(_, job)| job.ended.is_none())) {
+    while oracle.read(|world| world.jobs.iter().any(|(_, job)| job.ended.is_none())) {
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
@@ -176,8 +176,8 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
     oracle.read(|world| {
         report.batches = world.head.batches;
         report.events = world.head.events;
-        report.jobs = world.jobs.jobs.len();
-        report.succeeded = world.jobs.jobs.iter().filter(|(_, j)| j.state == JobState::Succeeded).count() as u64;
+        report.jobs = world.jobs.count();
+        report.succeeded = world.jobs.iter().filter(|(_, j)| j.state == JobState::Succeeded).count() as u64;
     });
     for frame in oracle.frames() {
         let Ok((batch, _)) = forge_event::codec::decode_batch(&frame) else { continue };

@@ -95,7 +95,7 @@ async fn a_stopped_agent_replaces_its_key_and_stays_who_it_is() {
     Job::submit(&client, null_job(50, 0)).await.result(&client).await;
     again.stop();
     let log = cluster.export(&client).await;
-    let options = Options { seal_check: Some(&forge_network::verify), ..Options::default() };
+    let options = Options { signature_check: Some(&forge_network::verify), ..Options::default() };
     let report = verify(&log, &forge_adapters::Registry, options);
     assert_eq!(report.fault, None, "results are signed by the key of their time");
 }

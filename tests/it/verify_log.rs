@@ -3,14 +3,14 @@
 use forge_adapters::Registry;
 use forge_event::archive::{self, Header, Reader, Trailer};
 use forge_event::*;
-use forge_projections::decide::RULES_VERSION;
+use forge_projections::RULES_VERSION;
 use forge_projections::replay::{self, FaultCode, Options, Report};
 use forge_tests::*;
 use serde_json::{Value, json};
 use std::path::Path;
 
 fn verify(log: &[u8]) -> Report {
-    let options = Options { until: None, recheck: true, seal_check: Some(&forge_network::verify) };
+    let options = Options { until: None, recheck: true, signature_check: Some(&forge_network::verify) };
     replay::verify(log, &Registry, options)
 }
 
@@ -247,7 +247,7 @@ fn rewritten(log: &[u8]) {
         true
     });
     let fault = verify(&sealed).fault.expect("a seal that nobody signed is noticed");
-    assert_eq!((fault.code, fault.index.0), (FaultCode::BadSeal, index), "{fault:?}");
+    assert_eq!((fault.code, fault.index.0), (FaultCode::BadSignature, index), "{fault:?}");
     for (what, (bad, index)) in forgeries {
         let mut reader = Reader::new(&bad).expect("the forger made an archive");
         assert!(std::iter::from_fn(|| reader.next()).all(|step| step.is_ok()), "{what}: every hash fits");

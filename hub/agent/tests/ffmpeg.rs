@@ -27,7 +27,7 @@ fn lossless_output_equals_a_single_run() {
     let all: &[(_, &[_])] = &[(17, &[Some(1), Some(2), None]), (48, &[Some(1), Some(5)]), (1000, &[None])];
     let few: &[(_, &[_])] = &[(17, &[Some(2), None]), (1000, &[None])];
     for (segment, groupings) in if is_full() { all } else { few } {
-        let spec = json!({"video": {"codec": "ffv1", "filters": [{"scale": [96, 64]}], "segment_frames": segment},
+        let spec = json!({"video": {"codec": "ffv1", "filters": [{"scale": [96, 64]}], "cell_frames": segment},
             "audio": [{"track": 0, "codec": "pcm_s16le"}, {"track": 1, "codec": "pcm_s16le"}], "container": "mov"});
         let document = transcode(&dir, "source.mp4", spec, groupings);
         assert_eq!(dir.frames("out"), dir.frames("single.mov"), "segments of {segment}");
@@ -65,7 +65,7 @@ fn timestamps_are_exact_in_every_codec_and_container() {
     let single = "-c:v libx264 -preset ultrafast -c:a aac -b:a 128k -flags:a +bitexact single.mp4";
     let groupings: &[_] = if is_full() { &[Some(1), None] } else { &[Some(1)] };
     for (container, groupings) in [("mp4", groupings), ("mov", &[None])] {
-        let spec = json!({"video": {"codec": "libx264", "args": {"preset": "ultrafast"}, "segment_frames": 31},
+        let spec = json!({"video": {"codec": "libx264", "args": {"preset": "ultrafast"}, "cell_frames": 31},
             "audio": both("aac"), "container": container});
         keeps_times(&dir, "source.mp4", spec, groupings, single);
         for track in 0..2 {
@@ -73,7 +73,7 @@ fn timestamps_are_exact_in_every_codec_and_container() {
             assert_eq!(dir.audio_start_us("out", track), dir.audio_start_us("single.mp4", track));
         }
     }
-    let video = |codec: &str, preset: &str| json!({"codec": codec, "args": {"preset": preset}, "segment_frames": 40});
+    let video = |codec: &str, preset: &str| json!({"codec": codec, "args": {"preset": preset}, "cell_frames": 40});
     let codecs = [("libx265", "ultrafast", "flac"), ("libsvtav1", "12", "libopus"), ("libvpx-vp9", "8", "copy")];
     for (codec, preset, audio) in codecs.into_iter().take(if is_full() { 3 } else { 1 }) {
         let spec = json!({"video": video(codec, preset), "audio": both(audio), "container": "mp4"});
@@ -85,7 +85,7 @@ fn timestamps_are_exact_in_every_codec_and_container() {
 fn time_bases_with_a_numerator_are_exact() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:r=30000/1001:d=1 -c:v mpeg4 -bf 2 source.avi");
-    let spec = json!({"video": {"codec": "ffv1", "segment_frames": 11}, "container": "mov", "keep_offset": true});
+    let spec = json!({"video": {"codec": "ffv1", "cell_frames": 11}, "container": "mov", "keep_offset": true});
     let document = transcode(&dir, "source.avi", spec, &[Some(1), None]);
     assert_eq!(document["time_base"], json!([1001, 30000]));
     assert_eq!(dir.frames("out"), dir.frames("source.avi"));
@@ -101,7 +101,8 @@ fn variable_frame_rates_and_edit_lists_are_exact() {
     dir.ffmpeg("-f lavfi -i testsrc2=s=160x120:r=25:d=4 -c:v libx264 -preset veryfast -g 1000 -x264-params bframes=2 whole.mp4");
     dir.ffmpeg("-ss 1 -i whole.mp4 -c copy onekey.mp4");
     let single = "-c:v libx264 -preset ultrafast single.mp4";
-    let spec = json!({"video": {"codec": "libx264", "args": {"preset": "superfast"}, "segment_frames": 13}, "container": "mp4"});
+    let spec =
+        json!({"video": {"codec": "libx264", "args": {"preset": "superfast"}, "cell_frames": 13}, "container": "mp4"});
     let groupings: &[_] = if is_full() { &[Some(1), Some(3)] } else { &[Some(3)] };
     assert_eq!(keeps_times(&dir, "vfr.mp4", spec.clone(), groupings, single)["frames"], 78);
     assert_eq!(keeps_times(&dir, "onekey.mp4", spec, &[Some(1), None], single)["frames"], 75);
@@ -116,7 +117,7 @@ fn transport_streams_keep_their_offset_and_late_audio() {
     );
     let single = "-c:v libx264 -preset ultrafast -c:a pcm_s16le single.mov";
     for (audio, same_as) in [("pcm_s16le", "single.mov"), ("copy", "late.ts")] {
-        let spec = json!({"video": {"codec": "libx264", "args": {"preset": "superfast"}, "segment_frames": 13},
+        let spec = json!({"video": {"codec": "libx264", "args": {"preset": "superfast"}, "cell_frames": 13},
             "audio": [{"track": 0, "codec": audio}], "container": "mov", "keep_offset": true});
         let groupings: &[_] = if is_full() { &[Some(1), Some(2)] } else { &[Some(2)] };
         let document = keeps_times(&dir, "late.ts", spec, groupings, single);
@@ -130,7 +131,7 @@ fn transport_streams_keep_their_offset_and_late_audio() {
 fn matroska_times_are_rounded_to_milliseconds() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(OPEN_GOP);
-    let spec = json!({"video": {"codec": "ffv1", "segment_frames": 31}, "audio": [{"track": 1, "codec": "flac"}], "container": "mkv"});
+    let spec = json!({"video": {"codec": "ffv1", "cell_frames": 31}, "audio": [{"track": 1, "codec": "flac"}], "container": "mkv"});
     let document = transcode(&dir, "source.mp4", spec, &[Some(1), None]);
     assert_eq!(document["agent_class"], Value::Null);
     let (source, out) = (dir.frames("source.mp4"), dir.frames("out"));
@@ -161,7 +162,7 @@ fn with_subtitles(container: &str) -> Value {
     let video = if container == "mp4" { "libx264" } else { "ffv1" };
     let audio = if container == "mp4" { "aac" } else { "pcm_s16le" };
     let args = if container == "mp4" { json!({"preset": "ultrafast"}) } else { json!({}) };
-    json!({"video": {"codec": video, "args": args, "segment_frames": 40}, "audio": [{"track": 0, "codec": audio}],
+    json!({"video": {"codec": video, "args": args, "cell_frames": 40}, "audio": [{"track": 0, "codec": audio}],
         "container": container, "subtitle": "copy"})
 }
 

@@ -4,8 +4,10 @@ use crate::explain::Explanation;
 use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::accounting::Account;
-use forge_projections::agents::{Agent as AgentRecord, TimingProfile, TimingProfileKey};
+use forge_projections::agents::Agent as AgentRecord;
+use forge_projections::explain::Explainer;
+use forge_projections::ledger::Account;
+use forge_projections::scheduler::{TimingProfile, TimingProfileKey, WINDOW_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -115,10 +117,11 @@ pub struct Agent {
 impl Agent {
     pub fn of(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         let capabilities = &agent.capabilities;
-        let reputation = world.reputation_of(id);
+        let (reputation, worker) = (&world.verification.trust()[id], &world.scheduler.workers()[id]);
+        let chain = &world.aggregation.chains()[id];
         let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
             code: change.reason,
-            text: world.explain_trust_level(id).unwrap_or_default(),
+            text: Explainer(world).trust_level(id).unwrap_or_default(),
             since: change.at.to_string(),
             index: change.index.0,
             proven_wrong_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
@@ -127,11 +130,11 @@ impl Agent {
             id: id.to_string(),
             provider: agent.provider.to_string(),
             anchor: agent.anchor,
-            state: agent.state(),
+            state: world.agent_state(id),
             trust_level: reputation.trust_level,
             trust_level_change,
             confirmed: reputation.confirmed_count,
-            lease_limit: reputation.lease_limit(),
+            lease_limit: reputation.lease_limit().min(WINDOW_MAX),
             class: capabilities.cpu_class.clone(),
             gpu: capabilities.gpu.clone(),
             mem_bytes: capabilities.mem_bytes,
@@ -140,21 +143,20 @@ impl Agent {
             node: agent.session.map(|s| s.node.to_string()),
             epoch: agent.epoch,
             slots: agent.session.map_or(0, |s| s.slots),
-            leases: agent.leases,
-            window: agent.window,
-            slowdown_percent: Some(reputation.slowdown_percent).filter(|percent| *percent > 0),
-            slow: world.is_slow(id),
-            rtt_ms: f64::from(agent.latency_us) / 1000.0,
-            load_permille: agent.load_permille,
-            reliability_permille: agent.reliability_permille,
-            accepted: agent.accepted_count,
-            failed: agent.failed_count,
-            position: agent.position,
-            signed: agent.sealed,
+            leases: worker.leases,
+            window: worker.window,
+            slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
+            slow: worker.is_slow(),
+            rtt_ms: f64::from(worker.latency_us) / 1000.0,
+            load_permille: worker.load_permille,
+            reliability_permille: worker.reliability_permille,
+            accepted: worker.accepted_count,
+            failed: worker.failed_count,
+            position: chain.position(),
+            signed: chain.signed,
             rates: world
-                .agents
-                .timing_profiles
-                .iter()
+                .scheduler
+                .timing_profiles()
                 .filter(|(key, _)| key.cpu_class == capabilities.cpu_class)
                 .map(|(key, profile)| MeasuredRate::of(key, profile))
                 .collect(),
@@ -216,13 +218,13 @@ pub struct Provider {
 
 impl Provider {
     pub fn of(id: ProviderId, name: &str, world: &World) -> Provider {
-        let earnings = world.accounting.earnings.get(&id).copied().unwrap_or_default();
+        let earnings = world.ledger.earnings(id);
         Provider {
             id: id.to_string(),
             name: name.into(),
             earned: Credits(earnings.earned).to_string(),
-            held: text::signed_credits(world.accounting.balance(Account::ProviderHeld(id))),
-            payable: world.payable(id).to_string(),
+            held: text::signed_credits(world.ledger.balance(Account::ProviderHeld(id))),
+            payable: world.ledger.payable(id).to_string(),
             paid: Credits(earnings.paid).to_string(),
             clawed_back: Credits(earnings.clawed_back).to_string(),
         }

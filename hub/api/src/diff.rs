@@ -4,7 +4,7 @@ use crate::agent::Agent;
 use crate::job::Job;
 use crate::text;
 use forge_event::*;
-use forge_projections::accounting::Account;
+use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -127,12 +127,12 @@ impl Subject {
     fn snapshot(self, world: &World, adapters: &dyn Adapters) -> Option<Snapshot> {
         match self {
             Subject::Project(id) => {
-                let project = world.projects.projects.get(&id)?;
-                let available = world.accounting.balance(Account::ProjectAvailable(id));
+                let project = world.tenants.project(id)?;
+                let available = world.ledger.balance(Account::ProjectAvailable(id));
                 Some((Some(project.name.clone()), vec![(DiffField::CreditsAvailable, Value::Credits(available))]))
             }
             Subject::Job(id) => {
-                let known = world.jobs.jobs.get(&id)?;
+                let known = world.jobs.get(id)?;
                 let job = Job::of(id, known, world, adapters);
                 let mut values = vec![
                     (DiffField::State, Value::Text(job.state.to_string())),
@@ -146,13 +146,13 @@ impl Subject {
                 Some((job.name, values))
             }
             Subject::Provider(id) => {
-                let provider = world.projects.providers.get(&id)?;
-                let earned = world.accounting.earnings.get(&id).map_or(0, |earnings| earnings.earned);
+                let provider = world.agents.provider(id)?;
+                let earned = world.ledger.earnings(id).earned;
                 let earned = Value::Credits(i128::try_from(earned).unwrap_or(i128::MAX));
                 Some((Some(provider.name.clone()), vec![(DiffField::CreditsEarned, earned)]))
             }
             Subject::Agent(id) => {
-                let agent = Agent::of(id, world.agents.agents.get(&id)?, world);
+                let agent = Agent::of(id, world.agents.get(id)?, world);
                 let values = vec![
                     (DiffField::State, Value::Text(agent.state.to_string())),
                     (DiffField::TrustLevel, Value::Text(agent.trust_level.to_string())),

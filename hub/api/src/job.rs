@@ -3,8 +3,8 @@
 use crate::explain::Reason;
 use crate::{schema, submit, text};
 use forge_event::*;
-use forge_projections::accounting::Account;
 use forge_projections::jobs::Job as JobRecord;
+use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -179,9 +179,9 @@ impl Job {
     /// Builds the job's current status.
     pub fn of(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
         let submitted = Job::at_submission(id, &job.submitted, job.created_at);
-        let escrow = world.accounting.balance(Account::JobEscrow(id));
+        let escrow = world.ledger.balance(Account::JobEscrow(id));
         Job {
-            state: world.state_of(id, job),
+            state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
             progress: progress(id, job, world, adapters),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
@@ -190,7 +190,7 @@ impl Job {
             error: job.error.as_ref().map(|e| JobError { code: e.code.clone(), detail: e.detail.clone() }),
             updated_index: job.updated.0,
             updated_at: job.updated_at.to_string(),
-            ended_at: world.ended_at(id, job).map(|at| at.to_string()),
+            ended_at: job.ended_at.map(|at| at.to_string()),
             ..submitted
         }
     }
@@ -198,7 +198,7 @@ impl Job {
     /// Adds `metadata` and `request`.
     pub fn with_details(mut self, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
         let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
-        let plans: Vec<&[u8]> = world.valid_stages(id).map(|(_, stage)| &*stage.plan_body).collect();
+        let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
         self.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
         self.request = Some(submit::request_of(&job.submitted));
         self
@@ -229,7 +229,7 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -
     if job.state == JobState::Succeeded {
         return 100;
     }
-    let Some((done, (_, last))) = (0u64..).zip(world.valid_stages(id)).last() else { return 0 };
+    let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
     let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
     let expected = adapter
         .filter(|_| !last.last)
@@ -246,10 +246,10 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -
 
 fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
-    let spot_checks = world.added.verification.of_succeeded.get(&id).cloned().unwrap_or_default();
+    let spot_checks = world.verification.of_job(id);
     let spot_checked = spot_checks.confirmed_count;
     let verification = Verification { spot_checked, structural: job.shard_count.saturating_sub(spot_checked) };
-    let (assurance, error_bound) = world.assurance_of(id);
+    let (assurance, error_bound) = spot_checks.assurance(job);
     let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
     let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
     Some(JobResult {
@@ -259,7 +259,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
         standard_error: summary.and_then(|summary| summary.standard_error),
         version: result.version,
         bytes: result.bytes,
-        providers: world.added.provider_counts.get(&id).copied(),
+        providers: Some(spot_checks.provider_count),
         skipped_checks: spot_checks.missed_count,
         recalled_index: spot_checks.recalled.map(|index| index.0),
         assurance: assurance.into(),
@@ -272,19 +272,19 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
 fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingReason> {
     let since = job.updated_at.to_string();
     let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
-    if world.state_of(id, job) == JobState::Paused {
+    if job.reported_state() == JobState::Paused {
         return Some(reason(Reason::Paused, "The job is paused"));
     }
-    if world.jobs.is_unpaid(id, job) {
+    if world.jobs.is_unfunded(id) {
         return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
     }
     if job.state != JobState::Queued {
         return None;
     }
     let required = &job.submitted.requirements;
-    Some(if world.agents.sessions.is_empty() {
+    Some(if world.agents.connected().next().is_none() {
         reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.classes.iter().any(|class| class.meets(required)) {
+    } else if !world.scheduler.workers().classes().any(|class| class.meets(required)) {
         reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
         reason(Reason::NoFreeSlot, ALL_BUSY)

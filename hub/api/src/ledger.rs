@@ -5,7 +5,7 @@ use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-pub use forge_projections::accounting::Account;
+pub use forge_projections::ledger::Account;
 
 /// The balance of one account.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]

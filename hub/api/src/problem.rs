@@ -221,8 +221,8 @@ impl From<Rejection> for Problem {
             // Only commands from agents and nodes are rejected this way, so reaching this from REST is a bug.
             Rejection::StaleEpoch { .. }
             | Rejection::AgentUnknown
-            | Rejection::TooManyUnsealed { .. }
-            | Rejection::BadSeal { .. }
+            | Rejection::TooManyUnsigned { .. }
+            | Rejection::BadSignature { .. }
             | Rejection::EffectNotCurrent(_)
             | Rejection::TimeGoesBack
             | Rejection::Internal { .. } => Problem::new(Code::Internal, Code::Internal.example()),

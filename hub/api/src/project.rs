@@ -4,9 +4,9 @@ use crate::requests::QuotaRequest;
 use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::accounting::Account;
-use forge_projections::budgets::Budget;
-use forge_projections::projects::{Key as KeyRecord, Project as ProjectRecord};
+use forge_projections::ledger::Account;
+
+use forge_projections::tenants::{Key as KeyRecord, Project as ProjectRecord};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -70,8 +70,8 @@ pub struct Quota {
 impl Quota {
     pub fn of(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
         let set = &project.quota;
-        let budget = world.added.budgets.get(id).copied().unwrap_or_default();
-        let quota = quota_body(set, &budget);
+        let load = world.jobs.load(id);
+        let quota = quota_body(set);
         let credits = set.credits.map(|credits| credits.to_string());
         Quota {
             project: id.to_string(),
@@ -83,16 +83,16 @@ impl Quota {
                 vmem_bytes: project.accumulator_bytes_max(),
                 uploads: project.uploads_max(),
                 credits_per_day: quota.credits_per_day.clone(),
-                submissions_per_minute: budget.submissions_per_minute,
+                submissions_per_minute: set.submissions_per_minute,
             },
             used: Used {
-                credits: Credits(project.escrow).to_string(),
-                shards: project.started_count,
+                credits: world.ledger.escrow(id).to_string(),
+                shards: load.started_count,
                 blob_bytes: project.blob_bytes,
                 blob_count: project.blob_count,
-                vmem_bytes: project.accumulator_bytes,
-                credits_per_day: budget.credits_per_day.map(|_| budget.spent(world.at).to_string()),
-                submissions_per_minute: budget.submissions_per_minute.map(|_| budget.submitted(world.at)),
+                vmem_bytes: load.accumulator_bytes,
+                credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
+                submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
             },
             quota,
         }
@@ -104,7 +104,7 @@ impl Quota {
     }
 }
 
-fn quota_body(set: &forge_event::Quota, budget: &Budget) -> QuotaRequest {
+fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
     QuotaRequest {
         credits: set.credits.map(|credits| credits.to_string()),
         shards: set.shards,
@@ -112,8 +112,8 @@ fn quota_body(set: &forge_event::Quota, budget: &Budget) -> QuotaRequest {
         blob_count: set.blob_count,
         vmem_bytes: set.vmem_bytes,
         uploads: set.uploads,
-        credits_per_day: budget.credits_per_day.map(|credits| credits.to_string()),
-        submissions_per_minute: budget.submissions_per_minute,
+        credits_per_day: set.credits_per_day.map(|credits| credits.to_string()),
+        submissions_per_minute: set.submissions_per_minute,
     }
 }
 
@@ -140,13 +140,13 @@ impl Project {
             id: id.to_string(),
             name: project.name.clone(),
             quota: project.quota.credits.map(|q| q.to_string()),
-            quota_overrides: quota_body(&project.quota, &world.added.budgets.get(id).copied().unwrap_or_default()),
+            quota_overrides: quota_body(&project.quota),
             weight: project.weight,
-            available: text::signed_credits(world.accounting.balance(Account::ProjectAvailable(id))),
-            escrow: Credits(project.escrow).to_string(),
+            available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
+            escrow: world.ledger.escrow(id).to_string(),
             vmem: VMem {
                 used_bytes,
-                charged_bytes: project.accumulator_bytes,
+                charged_bytes: world.jobs.load(id).accumulator_bytes,
                 budget_bytes: project.accumulator_bytes_max(),
             },
         }

@@ -10,7 +10,7 @@ use forge_adapters::fields::{Type, list};
 use forge_event::limits::WORDS_MAX;
 use forge_event::*;
 use forge_projections::FieldFault;
-use forge_projections::projects::UPLOADS_MAX;
+use forge_projections::tenants::UPLOADS_MAX;
 use serde_json::Value;
 use std::sync::LazyLock;
 

@@ -115,15 +115,15 @@ impl Shard {
         attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
         let in_stage = |s: &forge_projections::jobs::Stage| s.shards.first <= id.shard && id.shard <= s.shards.last;
         let stage = job.stages.iter().position(in_stage)?;
-        let work = world.scheduler.work.get(&id.job);
-        let retry = work.and_then(|w| w.retries.get(&id.shard));
-        let done = work.is_some_and(|w| w.accepted.contains(id.shard));
+        let work = world.scheduler.work(id.job);
+        let retry = work.and_then(|w| w.retry(id.shard));
+        let done = work.is_some_and(|w| w.is_accepted(id.shard));
         let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
         let accepted = own().find(|a| a.outcome == Some(AttemptOutcome::Accepted));
         let live = own().find(|a| a.outcome.is_none());
-        let is_verifying = sees_spot_checks && world.added.verification.spot_checks.contains(&(id.job, id.shard));
+        let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
         let state = match () {
-            () if world.is_discarded(id.job, stage as u16) => ShardState::Closed,
+            () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
             () if done && is_verifying => ShardState::Verifying,
             () if done || job.state == JobState::Succeeded => ShardState::Verified,
             () if job.state.is_final() => ShardState::Closed,

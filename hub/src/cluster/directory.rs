@@ -52,7 +52,7 @@ impl NodeDirectory {
     }
 
     fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
-        let state = self.committed.read(|w| w.cluster.nodes.get(&node).map(|n| (n.removed, known(n))));
+        let state = self.committed.read(|w| w.cluster.node(node).map(|n| (n.removed, known(n))));
         match state {
             Some((removed, response)) => (!removed || self.is_raft_member(node)).then_some(response),
             None => self.seeds.iter().find(|seed| seed.node == node).map(from_seed),
@@ -71,8 +71,8 @@ impl Directory for NodeDirectory {
 
     fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {
         let state = self.committed.read(|w| {
-            let found = w.cluster.nodes.iter().find(|(_, n)| n.public_key == *public_key);
-            found.map(|(id, n)| (*id, n.removed))
+            let found = w.cluster.nodes().find(|(_, n)| n.public_key == *public_key);
+            found.map(|(id, n)| (id, n.removed))
         });
         let state = state.filter(|(node, removed)| !removed || self.is_raft_member(*node)).map(|(node, _)| node);
         state.or_else(|| {

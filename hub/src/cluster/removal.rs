@@ -25,7 +25,7 @@ pub async fn wait(peers: &Peers) {
     let hub = &peers.hub;
     loop {
         let node = hub.node();
-        let removed = hub.read(|w| w.cluster.nodes.get(&node).is_some_and(|n| n.removed));
+        let removed = hub.read(|w| w.cluster.node(node).is_some_and(|n| n.removed));
         let votes = hub.log().status().members.iter().any(|m| m.node == node && m.voter);
         if removed && !votes {
             return;
@@ -49,8 +49,7 @@ async fn ask_if_removed(peers: &Peers, other: NodeId) -> io::Result<bool> {
 
 /// Tells the node with this public key whether it has been removed.
 pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
-    let removed =
-        hub.read(|w| w.cluster.nodes.iter().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| *id));
+    let removed = hub.read(|w| w.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
     // Raft may still need the node's vote to complete the removal.
     let gone = removed.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));
     let response = Bytes::from_static(if gone { REMOVED } else { NOT_REMOVED });

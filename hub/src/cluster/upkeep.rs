@@ -150,10 +150,7 @@ fn is_lost(member: &PeerStatus, status: &Status) -> bool {
 async fn report_lost_nodes(hub: &Hub, status: &Status) {
     for member in status.members.iter().filter(|m| is_lost(m, status)) {
         let node = member.node;
-        let holds_sessions = hub.read(|w| {
-            let first = w.agents.sessions.range_from(&(node, AgentId(0))).next();
-            first.is_some_and(|((n, _), ())| *n == node)
-        });
+        let holds_sessions = hub.read(|w| w.agents.connected_to(node).next().is_some());
         if holds_sessions {
             let fact = NodeLost { node, term: status.role.term };
             if let Err(error) = hub.command_as_leader(Command::Fact(fact.into())).await {
@@ -169,7 +166,7 @@ async fn report_segments(hub: &Hub, status: &Status) {
         return;
     }
     let node = hub.node();
-    let Some(upto) = hub.read(|w| w.cluster.nodes.get(&node).filter(|n| !n.removed).map(|n| n.archived_upto)) else {
+    let Some(upto) = hub.read(|w| w.cluster.node(node).filter(|n| !n.removed).map(|n| n.archived_upto)) else {
         return;
     };
     if let Some(segment) = hub.log().segments(upto).first() {

@@ -7,7 +7,7 @@ use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Operation, UNREADABLE, View};
 use forge_event::*;
 use forge_projections::adapter::Adapter;
-use forge_projections::decide::LEASE_TIME_MAX;
+use forge_projections::scheduler::LEASE_TIME_MAX;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl JobCache {
         let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
         Some(Assign {
-            lease: hub.read(|world| world.swap_attempt_number(lease)),
+            lease,
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
             // Spot checks have shorter leases, but the agent must not be able to tell them from regular work.
@@ -100,7 +100,7 @@ fn blob_access(dispatcher: &Dispatcher, job: &Job, plan: &[u8], shard: ShardInde
     let (mut nodes, known) = hub.read(|w| {
         let nodes: Vec<_> =
             w.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect();
-        let bytes = |digest: &Digest| w.projects.blobs.get(project, digest).map_or(0, |blob| blob.bytes);
+        let bytes = |digest: &Digest| w.tenants.blobs().get(project, digest).map_or(0, |blob| blob.bytes);
         let known: Vec<(Digest, u64)> = wanted.iter().map(|digest| (*digest, bytes(digest))).collect();
         (nodes, known)
     });
@@ -158,7 +158,7 @@ impl BlobChecks {
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
         let named = job.adapter.result_blobs(&spec.spec, &plan, &result);
-        let kept = || hub.read(|w| named.iter().all(|digest| w.projects.blobs.is_kept(project, digest, id)));
+        let kept = || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_kept(project, digest, id)));
         // The agent may have uploaded them through another node, so catch up first.
         if !kept() && hub.barrier().await.is_err() {
             return Err(UNREADABLE);
@@ -186,7 +186,7 @@ impl BlobChecks {
 impl Job {
     fn read(hub: &Hub, id: JobId) -> Option<Job> {
         hub.read(|world| {
-            let job = world.jobs.jobs.get(&id)?;
+            let job = world.jobs.get(id)?;
             let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
             let stages = job.stages.iter().map(|s| (s.shards, s.plan_body.clone())).collect();
             Some(Job { submitted: job.submitted.clone(), stages, adapter })

@@ -19,15 +19,14 @@ pub fn verify(
     key: &[u8; 32],
     checkpoint: Checkpoint,
 ) -> Result<Option<CheckpointReceived>, &'static str> {
-    let Checkpoint { lease: named, cells, bytes: inline, signature } = checkpoint;
+    let Checkpoint { lease, cells, bytes: inline, signature } = checkpoint;
     if inline.len() > INLINE_BYTES_MAX {
         return Err("checkpoint exceeds the maximum result size");
     }
     let digest = Digest::of(&inline);
-    if !forge_network::verify(key, &signing::checkpoint_message(agent, named, cells, &digest), &signature) {
+    if !forge_network::verify(key, &signing::checkpoint_message(agent, lease, cells, &digest), &signature) {
         return Err("checkpoint has an invalid signature");
     }
-    let lease = hub.read(|world| world.swap_attempt_number(named));
     let checks = hub.read(|world| world.checkpoint_part(lease, cells, hub.adapters()).map(|part| part.check(&inline)));
     let Some(checks) = checks.filter(|checks| checks.bits == 0) else {
         tracing::warn!(%agent, %lease, cells, ?checks, "checkpoint failed validation");

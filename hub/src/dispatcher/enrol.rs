@@ -56,7 +56,7 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
 async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
     let message = signing::key_message(agent, &public_key);
     let signer = || {
-        let key = hub.read(|w| w.agents.agents.get(&agent).map(|known| known.public_key))?;
+        let key = hub.read(|w| w.agents.get(agent).map(|known| known.public_key))?;
         forge_network::verify(&key, &message, &signature).then_some(key)
     };
     let is_known = || hub.read(|w| super::agent_of(w, &public_key)) == Some(agent);
@@ -85,7 +85,7 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
 
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let token = agent_token_digest(secret);
-    let is_known = || hub.read(|w| w.projects.enrolment_tokens.contains(&token));
+    let is_known = || hub.read(|w| w.agents.enrolment_with_token(&token).is_some());
     // Reject unknown tokens here, so that they never reach the sequencer.
     if !is_known() {
         match hub.barrier_for_unknown_key().await {
@@ -124,7 +124,7 @@ async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
 async fn enrolled(hub: &Hub, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
     hub.wait_applied(index, EXCHANGE_TIMEOUT).await;
     hub.read(|w| {
-        let provider = w.agents.agents.get(&agent)?.provider;
+        let provider = w.agents.get(agent)?.provider;
         Some(Enrolled { agent, provider, cluster: w.genesis, hubs: super::hubs(w) })
     })
 }

@@ -41,7 +41,7 @@ pub(super) async fn join<C: Connection>(
     key: &[u8; 32],
 ) -> Result<Joined<C>, CloseCode> {
     let agent = agent_of_key(hub, key).await?;
-    if hub.read(|world| world.is_removed(agent)) {
+    if hub.read(|world| world.verification.trust().is_removed(agent)) {
         return Err(CloseCode::Removed);
     }
     let hello = async {
@@ -113,14 +113,15 @@ pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, C
 /// Returns `None` if a newer session of the same agent has superseded this one.
 fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
     hub.read(|world| {
-        let known = world.agents.agents.get(&agent)?;
+        let known = world.agents.get(agent)?;
         known.session.filter(|s| s.joined == index && s.node == hub.node())?;
+        let chain = &world.aggregation.chains()[agent];
         Some(Welcome {
             epoch: known.epoch,
-            position: known.position,
-            chain: known.chain,
-            signed: known.sealed,
-            leases: lease_states(world, agent, known, hello),
+            position: chain.position(),
+            chain: chain.head,
+            signed: chain.signed,
+            leases: lease_states(world, agent, hello),
             hubs: super::hubs(world),
         })
     })

@@ -4,6 +4,7 @@
 use super::{Dispatcher, agent_of, enrol, session, status};
 use crate::handle::Hub;
 use forge_network::{ConnectionSettings, HandshakeLimit, Identity, application_protocol, bind_endpoint, peer_key};
+use forge_projections::explain::Explainer;
 use forge_protocol::limits::{CONTROL_STREAMS_MAX, IDLE_TIMEOUT_MS};
 use forge_protocol::{ALPN_AGENT, ALPN_ENROL, ALPN_STATUS, CloseCode};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
@@ -130,7 +131,7 @@ pub(super) fn close(connection: &impl forge_network::Connection, code: CloseCode
 /// Like [`close`], but tells a removed agent why it was removed.
 pub(super) fn close_session(hub: &Hub, connection: &impl forge_network::Connection, key: &[u8; 32], code: CloseCode) {
     let why = match code {
-        CloseCode::Removed => hub.read(|world| world.explain_trust_level(agent_of(world, key)?)),
+        CloseCode::Removed => hub.read(|world| Explainer(world).trust_level(agent_of(world, key)?)),
         _ => None,
     };
     connection.close(code.number(), why.as_deref().unwrap_or(code.phrase()));

@@ -82,5 +82,5 @@ pub fn hubs(world: &World) -> Vec<HubAddress> {
 
 /// Looks up an agent by its public key.
 fn agent_of(world: &World, key: &[u8; 32]) -> Option<AgentId> {
-    world.agents.by_key.get(key).copied()
+    world.agents.with_key(key)
 }

@@ -2,7 +2,7 @@
 
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::agents::Agent;
+
 use forge_protocol::{CloseCode, EndReason, Hello, LeaseState};
 use std::collections::BTreeMap;
 
@@ -10,16 +10,15 @@ use std::collections::BTreeMap;
 ///
 /// Call this only after the session's own `agent.joined` has been applied. From then on, results from earlier sessions
 /// are rejected, so the returned states cannot go stale.
-pub fn lease_states(world: &World, agent: AgentId, known: &Agent, hello: &Hello) -> Vec<(LeaseId, LeaseState)> {
-    let unsealed =
-        world.aggregator.unsealed.of(agent).filter(|(position, _)| *position > hello.position.min(known.position));
+pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseId, LeaseState)> {
+    let chain = &world.aggregation.chains()[agent];
+    let unsigned = chain.unsigned().filter(|(position, _)| *position > hello.position.min(chain.position()));
     let recorded: BTreeMap<LeaseId, (u64, Digest, ResultOutcome)> =
-        unsealed.map(|(position, p)| (p.lease, (position, p.digest, p.outcome.reported()))).collect();
+        unsigned.map(|(position, p)| (p.lease, (position, p.digest, p.outcome.reported()))).collect();
     let held = hello.held.iter().map(|lease| (*lease, None));
     let finished = hello.unacknowledged.iter().map(|(lease, digest)| (*lease, Some(*digest)));
-    let states = held.chain(finished).map(|(named, digest)| {
-        let lease = world.swap_attempt_number(named);
-        let is_live = world.scheduler.leases.holds(agent, lease);
+    let states = held.chain(finished).map(|(lease, digest)| {
+        let is_live = world.scheduler.leases().holds(agent, lease);
         let state = match recorded.get(&lease) {
             Some((position, recorded, outcome)) if Some(*recorded) == digest => {
                 LeaseState::Recorded { position: *position, outcome: *outcome }
@@ -27,13 +26,13 @@ pub fn lease_states(world: &World, agent: AgentId, known: &Agent, hello: &Hello)
             _ if is_live => LeaseState::Live,
             _ => LeaseState::Ended(end_reason(world, lease)),
         };
-        (named, state)
+        (lease, state)
     });
     states.collect()
 }
 
 fn end_reason(world: &World, lease: LeaseId) -> EndReason {
-    match world.jobs.jobs.get(&lease.job) {
+    match world.jobs.get(lease.job) {
         None => EndReason::NeverHeld,
         Some(job) if job.ended.is_some() => EndReason::JobEnded,
         Some(_) => EndReason::LeaseEnded,
@@ -49,14 +48,14 @@ pub(super) fn live_leases(
     (agent, epoch): (AgentId, Epoch),
     (node, joined): (NodeId, EventIndex),
 ) -> Result<(EventIndex, Vec<LeaseId>), CloseCode> {
-    let known = world.agents.agents.get(&agent).ok_or(CloseCode::Unknown)?;
+    let known = world.agents.get(agent).ok_or(CloseCode::Unknown)?;
     let current = known.session.is_some_and(|s| s.node == node && s.joined == joined);
-    if world.is_removed(agent) {
+    if world.verification.trust().is_removed(agent) {
         return Err(CloseCode::Removed);
     }
     if !current {
         return Err(if known.epoch > epoch { CloseCode::Superseded } else { CloseCode::Rejoin });
     }
-    let leases = world.scheduler.leases.of(agent).iter().flat_map(|grant| grant.leases()).collect();
+    let leases = world.scheduler.leases().of(agent).iter().flat_map(|grant| grant.leases()).collect();
     Ok((EventIndex(world.head.events), leases))
 }

@@ -286,9 +286,7 @@ impl<'a, C: Connection> Session<'a, C> {
     /// Records a running attempt's partial result. Invalid checkpoints are dropped, since no attempt depends on them.
     fn handle_checkpoint(&mut self, checkpoint: Checkpoint) {
         // One at a time, so that an agent cannot flood the log.
-        if self.checkpoint_pending
-            || !self.machine.holds(self.hub.read(|world| world.swap_attempt_number(checkpoint.lease)))
-        {
+        if self.checkpoint_pending || !self.machine.holds(checkpoint.lease) {
             return;
         }
         match checkpoint::verify(self.hub, (self.agent, self.epoch), &self.key, checkpoint) {

@@ -17,10 +17,8 @@ const REPORTED_MAX: usize = 256;
 
 /// Returns the sessions that the log places on `node` but that are not connected to it.
 pub fn stale_sessions(world: &World, node: NodeId, held: impl Fn(AgentId) -> bool) -> Vec<(AgentId, Epoch)> {
-    let sessions = world.agents.sessions.range_from(&(node, AgentId(0)));
-    let sessions = sessions.take_while(|((n, _), ())| *n == node).map(|((_, agent), ())| *agent);
-    let stale = sessions.filter(|agent| !held(*agent));
-    stale.filter_map(|agent| Some((agent, world.agents.agents.get(&agent)?.epoch))).collect()
+    let stale = world.agents.connected_to(node).filter(|agent| !held(*agent));
+    stale.filter_map(|agent| Some((agent, world.agents.get(agent)?.epoch))).collect()
 }
 
 /// Periodically reports stale sessions as lost.

@@ -5,6 +5,7 @@ use super::join::agent_of_key;
 use super::listener::close;
 use crate::handle::Hub;
 use forge_api::agent::{Agent, AgentStatus, Provider};
+use forge_projections::explain::Explainer;
 use forge_protocol::CloseCode;
 use quinn::Connection;
 use serde_json::json;
@@ -23,12 +24,12 @@ pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
 async fn response(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<(), CloseCode> {
     let agent = agent_of_key(hub, key).await?;
     let body = hub.read(|world| {
-        let known = world.agents.agents.get(&agent)?;
-        let owner = world.projects.providers.get(&known.provider);
+        let known = world.agents.get(agent)?;
+        let owner = world.agents.provider(known.provider);
         Some(json!(AgentStatus {
             agent: Agent::of(agent, known, world),
             earnings: owner.map(|owner| Provider::of(known.provider, &owner.name, world)),
-            explanation: world.explain_agent(agent, false).map(Into::into),
+            explanation: Explainer(world).agent(agent, false).map(Into::into),
         }))
     });
     let body = body.ok_or(CloseCode::Unknown)?;

@@ -12,7 +12,8 @@ use std::io;
 /// Maximum size of the response on an attempt stream: `AlreadyRunning` followed by a result or a failure.
 const RESPONSE_BYTES_MAX: usize = FRAME_BYTES_MAX + 64;
 
-const _: () = assert!(ATTEMPT_STREAMS_MAX >= 2 * forge_projections::agents::WINDOW_MAX, "acknowledged streams linger");
+const _: () =
+    assert!(ATTEMPT_STREAMS_MAX >= 2 * forge_projections::scheduler::WINDOW_MAX, "acknowledged streams linger");
 
 /// The outcome of a stream operation.
 pub(super) enum StreamResult<C: Connection> {

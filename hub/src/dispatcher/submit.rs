@@ -25,7 +25,7 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, submission: Submissi
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let signed = ResultsSigned { agent, upto, head, signature };
             let reply = simple(&hub, fact(signed.into())).await;
-            let is_signed = || hub.read(|w| w.agents.agents.get(&agent).is_some_and(|a| a.sealed >= upto));
+            let is_signed = || hub.read(|w| w.aggregation.chains()[agent].signed >= upto);
             // An earlier submission of this signature was committed, but its response was lost.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
@@ -46,7 +46,7 @@ fn rejected(error: CommandError) -> LeaderReply {
         CommandError::Rejected(Rejection::StaleEpoch { .. }) => LeaderReply::Stale,
         CommandError::Rejected(Rejection::AgentUnknown) => LeaderReply::AgentUnknown,
         // The agent's next signature will clear the backlog.
-        CommandError::Rejected(Rejection::TooManyUnsealed { .. }) => LeaderReply::Retry,
+        CommandError::Rejected(Rejection::TooManyUnsigned { .. }) => LeaderReply::Retry,
         CommandError::Rejected(_) => LeaderReply::Rejected,
         CommandError::NoLeader
         | CommandError::Overloaded

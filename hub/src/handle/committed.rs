@@ -3,7 +3,7 @@
 use forge_adapters::Registry;
 use forge_event::{Credits, Event, EventIndex, Head};
 use forge_log::{CommittedBatch, Machine};
-use forge_projections::accounting::{Account, Entry};
+use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RecordedBatch, World};
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -113,7 +113,8 @@ impl CommittedWorld {
 /// Fails if the snapshot is malformed.
 pub fn decode(bytes: &[u8]) -> Result<World, String> {
     let world: World = postcard::from_bytes(bytes).map_err(|e| format!("failed to decode snapshot: {e}"))?;
-    Ok(world.with_derived_fields(&Registry))
+    world.check_open_jobs(&Registry).map_err(|error| error.to_string())?;
+    Ok(world)
 }
 
 impl Machine for CommittedWorld {
@@ -121,7 +122,7 @@ impl Machine for CommittedWorld {
         self.read(|world| world.head)
     }
 
-    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         let last = {
             let mut world = self.world.write().unwrap_or_else(PoisonError::into_inner);
             for batch in batches {
@@ -131,11 +132,13 @@ impl Machine for CommittedWorld {
                     head: batch.head,
                     spans: Some(&batch.spans),
                 };
-                world.fold_observed(recorded, &Registry, |_, _, event, metadata, _| {
-                    if let Event::CreditVoided(_) = event {
-                        self.voided.lock().unwrap_or_else(PoisonError::into_inner).add(&metadata.entries);
-                    }
-                });
+                world
+                    .fold_observed(recorded, &Registry, |_, _, event, metadata, _| {
+                        if let Event::CreditVoided(_) = event {
+                            self.voided.lock().unwrap_or_else(PoisonError::into_inner).add(&metadata.entries);
+                        }
+                    })
+                    .map_err(|error| error.to_string())?;
             }
             EventIndex(world.head.events)
         };
@@ -144,6 +147,7 @@ impl Machine for CommittedWorld {
             let _ = self.batches.send(batch.clone());
         }
         self.applied.send_replace(last);
+        Ok(())
     }
 
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {

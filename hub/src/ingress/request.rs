@@ -127,7 +127,7 @@ fn check_key(
     now: Timestamp,
 ) -> Result<(Vec<Scope>, Option<ProjectId>), Option<KeyId>> {
     let digest = key::digest(&presented.secret);
-    let known = world.projects.keys.get(&presented.id).ok_or(None)?;
+    let known = world.tenants.key(presented.id).ok_or(None)?;
     if !key::digests_equal(&known.digest, &digest) {
         return Err(None);
     }
@@ -244,7 +244,7 @@ impl ApiRequest {
         let Some(text) = self.parameter("project") else { return Ok(None) };
         let project: ProjectId = text.parse().map_err(|e| Problem::bad_parameter("project", e))?;
         let may = self.key_project == Some(project) || self.has_scope(Scope::ClusterAdmin);
-        let exists = may && world.projects.projects.contains(&project);
+        let exists = may && world.tenants.project(project).is_some();
         if exists { Ok(Some(project)) } else { Err(Problem::not_found(format!("project {text}")).into()) }
     }
 
@@ -255,7 +255,7 @@ impl ApiRequest {
     pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
         let missing = || Problem::not_found(format!("job {id}"));
         let number: JobId = id.parse().map_err(|_| missing())?;
-        let job = world.jobs.jobs.get(&number).ok_or_else(missing)?;
+        let job = world.jobs.get(number).ok_or_else(missing)?;
         let is_visible = match self.requested_project_in(world) {
             Ok(requested) => requested.or(self.key_project) == Some(job.project()),
             Err(_) => false,
@@ -336,14 +336,14 @@ impl ApiRequest {
     /// Revalidates the key after catching up or waiting, since it may have been revoked through another node.
     pub fn recheck_key(&self) -> Result<(), ApiError> {
         let now = self.hub().clock().now();
-        let live = self.hub().read(|w| w.projects.keys.get(&self.key).is_some_and(|k| k.is_live(now.max(w.at))));
+        let live = self.hub().read(|w| w.tenants.key(self.key).is_some_and(|k| k.is_live(now.max(w.at))));
         if live { Ok(()) } else { Err(unauthenticated(Some(self.key)).into()) }
     }
 
     /// Returns when the key expires, capped at one year from now.
     pub fn expires_at(&self) -> Instant {
         let now = self.hub().clock().now();
-        let end = self.hub().read(|w| w.projects.keys.get(&self.key).and_then(|k| k.expires_at));
+        let end = self.hub().read(|w| w.tenants.key(self.key).and_then(|k| k.expires_at));
         Instant::now() + end.map_or(YEAR, |end| Duration::from_millis(end.since(now).0).min(YEAR))
     }
 
@@ -412,8 +412,9 @@ impl ApiRequest {
     pub fn earlier_commit(&self, body: &Value) -> Result<Option<EventIndex>, ApiError> {
         let origin = self.origin(body)?;
         let Some(idempotency) = origin.idempotency else { return Ok(None) };
-        let first =
-            self.hub().read(|w| w.projects.recall(w.projects.memory_of(origin.key), idempotency, w.at).copied());
+        let first = self
+            .hub()
+            .read(|w| w.tenants.prior_request(w.tenants.idempotency_scope(origin.key), idempotency, w.at).copied());
         match first {
             Some(first) if first.request != origin.request => {
                 Err(Rejection::IdempotencyKeyReuse { first: first.index }.into())

@@ -95,6 +95,7 @@ pub fn history_problem(error: &ReadError) -> Problem {
         ReadError::Damaged { first, last } => Problem::new(Code::HistoryArchived, error.to_string())
             .with("first_index", first.0)
             .with("last_index", last.0),
+        ReadError::Unsupported { .. } => Problem::new(Code::HistoryArchived, error.to_string()),
         ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
         ReadError::Corrupt { .. } | ReadError::Io { .. } => {
             tracing::error!(%error, "failed to read log history");

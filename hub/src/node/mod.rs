@@ -423,7 +423,7 @@ fn serve_rest(
 async fn publish_addresses(hub: Hub, addresses: Addresses) {
     let node: NodeId = hub.node();
     loop {
-        let known = hub.read(|w| w.cluster.nodes.get(&node).map(|n| n.addresses.clone()));
+        let known = hub.read(|w| w.cluster.node(node).map(|n| n.addresses.clone()));
         match known {
             Some(known) if known == addresses => return,
             Some(_) => {

@@ -232,7 +232,7 @@ async fn remove(
     let last = *last.borrow();
     let key = committed.read(|w| {
         let now = clock.now().max(w.at);
-        w.projects.keys.iter().find(|(_, key)| key.is_live(now) && key.has(Scope::ClusterAdmin)).map(|(id, _)| *id)
+        w.tenants.keys().find(|(_, key)| key.is_live(now) && key.has(Scope::ClusterAdmin)).map(|(id, _)| id)
     });
     let by = RequestOrigin { key: Some(key.ok_or(RecoverError::NoKey)?), idempotency: None, request: None };
     let others: Vec<NodeId> =
@@ -272,7 +272,7 @@ fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverE
     let bad = |source| RecoverError::File { path: path.clone(), source };
     let kept = BlobDir::open(path.clone()).map_err(bad)?;
     let named: Vec<_> =
-        committed.read(|w| w.projects.blobs.from(Digest::default()).map(|(digest, _)| digest).collect());
+        committed.read(|w| w.tenants.blobs().from(Digest::default()).map(|(digest, _)| digest).collect());
     let mut missing = 0;
     for digest in named {
         missing += u64::from(kept.bytes(&digest).map_err(bad)?.is_none());

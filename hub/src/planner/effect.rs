@@ -47,8 +47,10 @@ pub(super) fn with_adapter<R>(
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, Fault>,
 ) -> Result<R, Fault> {
     let known = hub.read(|w| {
-        let state = w.jobs.jobs.get(&job)?;
-        let stages = w.valid_stages(job).map(|(number, stage)| (stage.clone(), w.stage_accumulators(job, number)));
+        let state = w.jobs.get(job)?;
+        let stages = state
+            .valid_stages()
+            .map(|(number, stage)| (stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
         Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
     });
     let (submitted, stages) = known.ok_or_else(|| fault("job-unknown", format!("job {job} not found on this node")))?;

@@ -35,7 +35,7 @@ impl Machine {
             *self = Machine { term, ..Machine::default() };
         }
         // Wait for the term's first event, which cancels the previous leader's effects.
-        if world.cluster.leader.is_none_or(|(_, started, _)| started != term) {
+        if world.cluster.leader().is_none_or(|leader| leader.term != term) {
             return Vec::new();
         }
         let mut starts = Vec::new();
@@ -51,10 +51,8 @@ impl Machine {
 
     /// Picks the next effect, round-robin across projects regardless of how many jobs each has.
     fn next(&self, world: &World) -> Option<(ProjectId, Start)> {
-        let project_from = |from: ProjectId| {
-            let mut due = world.jobs.effects_due.range_from(&(from, JobId(0)));
-            due.next().map(|((project, _), ())| *project)
-        };
+        let project_from =
+            |from: ProjectId| world.jobs.with_effects_from((from, JobId(0))).next().map(|(project, _)| project);
         let next_after = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
         let rest = std::iter::successors(next_after(&self.last), next_after);
         let again = std::iter::successors(project_from(ProjectId(0)), next_after).take_while(|p| *p <= self.last);
@@ -65,9 +63,9 @@ impl Machine {
         if self.running.values().filter(|p| **p == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;
         }
-        let due = world.jobs.effects_due.range_from(&(project, JobId(0))).map(|(key, ())| *key);
+        let due = world.jobs.with_effects_from((project, JobId(0)));
         let due = due.take_while(|(p, _)| *p == project).take(SCAN_MAX);
-        let mut due = due.filter_map(|(_, job)| world.effect_due(job));
+        let mut due = due.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
         let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
         Some(Start { effect, try_number })
     }
@@ -106,7 +104,7 @@ mod tests {
     #[test]
     fn projects_are_served_round_robin() {
         let mut world = World::default();
-        world.begin_batch(Timestamp(0), [0; 32], forge_projections::decide::RULES_VERSION);
+        world.begin_batch(Timestamp(0), [0; 32]);
         let project = || ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into();
         let (first, second, third) = (ProjectId(1), ProjectId(2), ProjectId(3));
         let leader = LeaderStarted { node: NodeId(1), term: 1, wall: Timestamp(0), extend_ms: 0 };
@@ -117,7 +115,7 @@ mod tests {
         }
         let mut machine = Machine::default();
         let projects = |starts: Vec<Start>| -> Vec<u64> {
-            let job = |start: Start| world.jobs.jobs.get(&start.effect.job()).expect("exists").project().0;
+            let job = |start: Start| world.jobs.get(start.effect.job()).expect("exists").project().0;
             starts.into_iter().map(job).collect()
         };
         let starts = machine.poll(&world, 1);

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 /// A fault that becomes the job's `error`.
 pub fn run(planner: &Planner, runtime: Option<Handle>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
     let known = planner.hub.read(|w| {
-        let state = w.jobs.jobs.get(&job)?;
+        let state = w.jobs.get(job)?;
         Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&state.submitted.requirements)))
     });
     // `with_adapter` reports an unknown job.

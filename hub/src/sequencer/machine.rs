@@ -8,7 +8,7 @@ use super::group_results;
 use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::*;
-use forge_projections::decide::RULES_VERSION;
+use forge_projections::RULES_VERSION;
 use forge_projections::{Adapters, Command, CommandError, Committed, Delivery, Rejection, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -174,7 +174,7 @@ impl<T> Machine<T> {
             return;
         }
         let (expected, at, salt) = (self.head.head, now.max(self.head.at), salt());
-        self.head.begin_batch(at, salt, RULES_VERSION);
+        self.head.begin_batch(at, salt);
         self.open = Some(OpenBatch {
             expected,
             at,
@@ -214,8 +214,8 @@ impl<T> Machine<T> {
     /// Returns the outcome of an earlier request with the same idempotency key.
     fn find_earlier_response(&self, fact: &Fact, at: Timestamp) -> Option<Result<Committed, Rejection>> {
         let by = fact.origin?;
-        let project = self.head.projects.memory_of(by.key);
-        let first = self.head.projects.recall(project, by.idempotency?, at)?;
+        let project = self.head.tenants.idempotency_scope(by.key);
+        let first = self.head.tenants.prior_request(project, by.idempotency?, at)?;
         let same = first.request == by.request;
         Some(if same {
             Ok(Committed { index: first.index, at, replayed: true, recorded: Vec::new() })
@@ -235,7 +235,7 @@ impl<T> Machine<T> {
 
     fn submit_deliveries(&mut self, delivering: DeliveryRequest<T>) {
         let agent = delivering.agent;
-        let rejection = match self.head.agents.agents.get(&agent) {
+        let rejection = match self.head.agents.get(agent) {
             None => Some(Rejection::AgentUnknown),
             Some(a) if a.session.is_none() || a.epoch != delivering.epoch => {
                 Some(Rejection::StaleEpoch { agent, current: a.epoch })
@@ -318,7 +318,7 @@ impl<T> Machine<T> {
             by_agent.entry((one.agent, one.epoch)).or_default().push(one);
         }
         for ((agent, epoch), requests) in by_agent {
-            let position = self.head.agents.agents.get(&agent).map_or(0, |a| a.position);
+            let position = self.head.aggregation.chains()[agent].position();
             let mut fresh: Vec<Delivery> = Vec::new();
             let mut results = Vec::with_capacity(requests.len());
             for request in requests {
@@ -342,15 +342,13 @@ impl<T> Machine<T> {
 
     /// Returns whether the result is already in the log. It cannot be while its lease is live.
     fn is_recorded(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> bool {
-        let held = self.head.scheduler.leases.holds(agent, lease);
+        let held = self.head.scheduler.leases().holds(agent, lease);
         !held && self.position_of(agent, lease, digest).is_some()
     }
 
     fn position_of(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> Option<u64> {
-        self.head
-            .aggregator
-            .unsealed
-            .of(agent)
+        self.head.aggregation.chains()[agent]
+            .unsigned()
             .find(|(_, p)| p.lease == lease && p.digest == *digest)
             .map(|(position, _)| position)
     }
@@ -365,7 +363,7 @@ impl<T> Machine<T> {
                 Some(n) => position + 1 + n as u64,
                 None => self.position_of(agent, lease, &digest)?,
             };
-            let outcome = self.head.aggregator.unsealed.get(agent, position)?.outcome.reported();
+            let outcome = self.head.aggregation.chains()[agent].get(position)?.outcome.reported();
             Some(RecordedResult { lease, position, outcome })
         };
         let waiters = requests.into_iter().map(|(token, results)| {
@@ -411,20 +409,18 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
     match command {
         Command::Fact(fact) => Ok(fact),
         Command::Enrol { token, public_key } => {
-            let index = head.projects.enrolment_tokens.get(&token).ok_or(Rejection::TokenUnknown)?;
-            let enrolment = head.projects.enrolments.get(index).ok_or(Rejection::TokenUnknown)?;
+            let (index, enrolment) = head.agents.enrolment_with_token(&token).ok_or(Rejection::TokenUnknown)?;
             let (provider, anchor) = (enrolment.provider, enrolment.anchor);
-            Ok(AgentEnrolled { provider, anchor, public_key, enrolment: *index }.into())
+            Ok(AgentEnrolled { provider, anchor, public_key, enrolment: index }.into())
         }
         Command::AdmitNode { token, addresses, public_key } => {
-            let invite =
-                head.cluster.invites.get(&token).filter(|i| at < i.expires_at).ok_or(Rejection::TokenUnknown)?;
+            let invite = head.cluster.invite(&token).filter(|i| at < i.expires_at).ok_or(Rejection::TokenUnknown)?;
             let node = head.cluster.next_node();
             let invite = Some(invite.index);
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
         Command::Join { agent, node, slots, capabilities } => {
-            let epoch = head.agents.agents.get(&agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
+            let epoch = head.agents.get(agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
             Ok(AgentJoined { agent, node, epoch, slots, capabilities }.into())
         }
         Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {

@@ -8,7 +8,8 @@ use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
 use forge_event::*;
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
-use forge_projections::export::{job_of, project_of, subject_of};
+use forge_projections::export::subject_of;
+use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use std::collections::{BTreeSet, VecDeque};
@@ -222,5 +223,5 @@ fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::Wor
         Some(job) => keys.insert(IndexKey::Job(job)),
         None => subject_of(index, event).is_some_and(|subject| keys.insert(IndexKey::Subject(subject))),
     };
-    keys.extend(project_of(index, event, world).map(IndexKey::Project));
+    keys.extend(world.project_of(index, event).map(IndexKey::Project));
 }

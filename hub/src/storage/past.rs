@@ -233,7 +233,9 @@ async fn replay(past: &PastStates, moment: Moment) -> Result<Arc<World>, PastErr
             break;
         }
         let part = world.head.events / CHECKPOINT_EVENTS;
-        world.fold(recorded(&read), hub.adapters());
+        world
+            .fold(recorded(&read), hub.adapters())
+            .map_err(|error| forge_log::ReadError::Unsupported { reason: error.to_string() })?;
         if world.head.events / CHECKPOINT_EVENTS > part {
             let copy = world.clone();
             past.cache().add_checkpoint(copy);

@@ -106,7 +106,7 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
         let leads = hub.is_leader() && batch.term == hub.term();
         let (counted, ended): (Vec<(ProjectId, Counts)>, _) = hub.read(|world| {
             metrics.events_applied.count(&batch, world);
-            let project = |job: &JobId| world.jobs.jobs.get(job).map(|job| job.project());
+            let project = |job: &JobId| world.jobs.get(*job).map(|job| job.project());
             let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
             (counted.collect(), log_lines::finished_jobs(&batch, world))
         });

@@ -34,7 +34,7 @@ pub fn finished_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, F
         _ => None,
     });
     let read = |id: JobId| {
-        let job = world.jobs.jobs.get(&id)?;
+        let job = world.jobs.get(id)?;
         let seconds = batch.batch.at.since(job.created_at).0 as f64 / 1000.0;
         Some((id, FinishedJob { seconds, shards: job.shard_count, credits: Credits(job.charged) }))
     };

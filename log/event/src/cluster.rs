@@ -72,12 +72,12 @@ named! {
     /// A part of the replicated state, with a digest of its own.
     pub enum Part {
         Cluster = "cluster",
-        Projects = "projects",
+        Tenants = "tenants",
         Agents = "agents",
         Jobs = "jobs",
         Scheduler = "scheduler",
-        Aggregator = "aggregator",
-        Accounting = "accounting",
+        Aggregation = "aggregation",
+        Ledger = "ledger",
         Verification = "verification",
     }
 }

@@ -34,7 +34,9 @@ impl Machine for Nothing {
     fn head(&self) -> Head {
         Head::default()
     }
-    fn fold(&self, _batches: &[Arc<CommittedBatch>]) {}
+    fn fold(&self, _batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
+        Ok(())
+    }
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
         Box::new(Vec::new)
     }

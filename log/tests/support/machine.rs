@@ -38,7 +38,7 @@ impl Machine for Tally {
         self.lock().head
     }
 
-    fn fold(&self, batches: &[Arc<CommittedBatch>]) {
+    fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         let mut counted = self.lock();
         for batch in batches {
             assert_eq!(batch.batch.expected, counted.head, "a turn does not follow the one before");
@@ -50,6 +50,7 @@ impl Machine for Tally {
         if let Some(folded) = self.1.get() {
             folded(head);
         }
+        Ok(())
     }
 
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {

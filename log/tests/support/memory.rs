@@ -94,7 +94,7 @@ impl MemoryLog {
         }
         let head = head.after(&frame, batch.len());
         let batch = Arc::new(CommittedBatch { batch, frame: frame.into(), spans, head, raft_index: state.index, term });
-        self.machine.fold(std::slice::from_ref(&batch));
+        self.machine.fold(std::slice::from_ref(&batch)).expect("the batch applies");
         if self.seals(&batch) {
             self.segments.send_modify(|count| *count += 1);
         }

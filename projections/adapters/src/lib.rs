@@ -90,10 +90,6 @@ impl Adapters for Registry {
         find(kind).map(|registered| registered.adapter)
     }
 
-    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        self.newest(kind).filter(|f| f.version() == version)
-    }
-
     fn kinds(&self) -> Vec<&'static str> {
         KINDS.iter().map(|registered| registered.adapter.kind()).collect()
     }

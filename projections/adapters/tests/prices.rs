@@ -3,7 +3,7 @@
 use forge_adapters::Registry;
 use forge_event::Rate;
 use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
-use forge_projections::price::{Price, PriceUnit};
+use forge_projections::ledger::Price;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ proptest! {
         let params = json!({"spot": 100, "strike": 105, "rate": 0.05, "dividend_yield": 0, "volatility": 0.2, "maturity": 1,
             "option": "call", "steps": steps, "averaging": "arithmetic"});
         let spec = json!({"model": "asian", "params": params, "samples": samples, "seed": 1});
-        let price = Price { unit: PriceUnit::CoreSecond, rate: Rate { num, den } };
+        let price = Price(Rate { num, den });
         let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), slots }, price);
         // At most 2^32 shards.
         let cells = cells.map(|cells| cells.max(samples.div_ceil(1 << 32)));
@@ -40,7 +40,7 @@ proptest! {
 
 #[test]
 fn sleeping_shard_is_charged_for_its_time() {
-    let price = Price { unit: PriceUnit::CoreSecond, rate: Rate { num: 10_000, den: 1 } };
+    let price = Price(Rate { num: 10_000, den: 1 });
     let of = |shards: u64, sleep_us: u64| {
         charge("null", &json!({"shards": shards, "sleep_us": sleep_us}), PlanHints::default(), price).0
     };

@@ -1,25 +1,25 @@
 //! Explains why an agent is or is not receiving work.
 
+use super::Explainer;
 use super::{Explanation, Reason, Step, Why, time_left};
 use crate::agents::Agent;
 use crate::scheduler::JobWork;
-use crate::state::World;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 
-impl World {
+impl Explainer<'_> {
     /// Returns `None` if the agent does not exist. `sees_agents` allows naming jobs of other projects.
-    pub fn explain_agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
-        let agent = self.agents.agents.get(&id)?;
-        Some(self.explanation(id, agent.state().name(), self.why_agent(id, agent, sees_agents)))
+    pub fn agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
+        let agent = self.agents.get(id)?;
+        Some(self.explanation(id, self.agent_state(id).name(), self.why_agent(id, agent, sees_agents)))
     }
 
     /// Describes the agent's last change of trust level, or returns `None` if it has never changed.
-    pub fn explain_trust_level(&self, id: AgentId) -> Option<String> {
-        let reputation = self.reputation_of(id);
-        let change = reputation.changed?;
+    pub fn trust_level(&self, id: AgentId) -> Option<String> {
+        let reputation = self.verification.trust().get(id)?;
+        let change = reputation.changed.as_ref()?;
         let what = match reputation.trust_level {
             TrustLevel::Removed => "removed it",
             TrustLevel::Quarantined => "quarantined it",
@@ -58,12 +58,12 @@ impl World {
     }
 
     /// Explains a lease limit that comes from the agent's trust level, if one applies.
-    fn why_limited_agent(&self, id: AgentId, agent: &Agent) -> Option<Why> {
-        let reputation = self.reputation_of(id);
+    fn why_limited_agent(&self, id: AgentId) -> Option<Why> {
+        let (reputation, worker) = (&self.verification.trust()[id], &self.scheduler.workers()[id]);
         let since = reputation.changed.as_ref().map(|change| change.index);
         match reputation.trust_level {
             TrustLevel::Quarantined => {
-                let why = self.explain_trust_level(id).unwrap_or_default();
+                let why = self.trust_level(id).unwrap_or_default();
                 let effect = match reputation.is_suspended {
                     true => "receives no work until an operator releases it",
                     false => "is limited to one shard at a time",
@@ -71,7 +71,7 @@ impl World {
                 let headline = format!("The agent is quarantined and {effect}, because {why}");
                 Some(Why::new(Reason::Quarantined, since, headline))
             }
-            TrustLevel::Probation if agent.leases >= reputation.lease_limit() => {
+            TrustLevel::Probation if worker.leases >= reputation.lease_limit() => {
                 let shards = match reputation.lease_limit() {
                     1 => "one shard".into(),
                     limit => format!("{limit} shards"),
@@ -88,60 +88,58 @@ impl World {
     }
 
     fn why_agent(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
-        let reputation = self.reputation_of(id);
+        let (reputation, worker) = (&self.verification.trust()[id], &self.scheduler.workers()[id]);
         if reputation.trust_level == TrustLevel::Removed {
-            let why = self.explain_trust_level(id).unwrap_or_default();
-            let since = reputation.changed.map(|change| change.index);
+            let why = self.trust_level(id).unwrap_or_default();
+            let since = reputation.changed.as_ref().map(|change| change.index);
             return Why::new(Reason::Removed, since, format!("The agent was removed because {why}"));
         }
         let Some(session) = agent.session else {
             let Some(lost) = agent.lost else {
                 return Why::new(Reason::NeverJoined, None, "The agent is enrolled but has not connected yet");
             };
-            let grace = self.cluster.deadline_of(lost.grace_base);
-            let headline = match agent.leases {
+            let grace = self.cluster.time_of(lost.grace);
+            let headline = match worker.leases {
                 0 => "The agent is offline and holds no leases".into(),
                 n => format!("The agent is offline; its {n} leases will be revoked in {}", time_left(self.at, grace)),
             };
             return Why::new(Reason::Offline, lost.index, headline);
         };
         if session.draining {
-            let headline = match agent.leases {
+            let headline = match worker.leases {
                 0 => "The agent is drained and can be stopped; restart it to receive work again".into(),
                 count => format!("The agent is draining and still holds {count} leases"),
             };
             return Why::new(Reason::Draining, None, headline);
         }
-        if agent.free_leases() == 0 {
-            if let Some(why) = self.why_limited_agent(id, agent) {
+        if worker.free_leases() == 0 {
+            if let Some(why) = self.why_limited_agent(id) {
                 return why;
             }
             let headline = format!(
                 "The agent is busy: it holds {} leases and will receive another when it finishes a shard",
-                agent.leases
+                worker.leases
             );
-            return Why::new(Reason::WindowFull, agent.freed_by, headline);
+            return Why::new(Reason::WindowFull, worker.freed_by, headline);
         }
-        self.why_idle(id, agent, sees_agents)
+        self.why_idle(id, sees_agents)
     }
 
-    fn why_idle(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
-        let pending: Vec<(JobId, &JobWork)> = self.pending_work().collect();
-        let fits: Vec<JobId> = pending
-            .iter()
-            .filter(|(_, work)| self.agent_meets(agent, &self.scheduler.shapes[work.shape as usize]))
-            .map(|(job, _)| *job)
-            .collect();
-        let has_room = |job: &&JobId| self.room_for_job(**job, id) > 0;
+    fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
+        let (workers, required) = (self.scheduler.workers(), |job: JobId| &self.jobs[job].submitted.requirements);
+        let worker = &workers[id];
+        let pending: Vec<JobId> = self.pending_jobs().collect();
+        let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, required(*job))).collect();
+        let has_room = |job: &&JobId| worker.room_for(required(**job)) > 0;
         let now = fits.iter().filter(has_room).count();
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
-        let (leases, window) = (agent.leases, agent.window);
+        let (leases, window) = (worker.leases, worker.window);
         let (code, headline) = match (pending.len(), fits.len()) {
             (0, _) => {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
             (n, 0) => {
-                let lacks = self.first_unmet(agent, &self.scheduler.shapes[pending[0].1.shape as usize]);
+                let lacks = self.first_unmet(id, required(pending[0]));
                 let lacks = lacks.map_or_else(String::new, |lacks| {
                     format!("; it does not meet the first job's {lacks} requirement")
                 });
@@ -156,7 +154,7 @@ impl World {
             ),
             (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(n))),
         };
-        let mut why = Why::new(code, agent.freed_by, headline);
+        let mut why = Why::new(code, worker.freed_by, headline);
         why.funnel = alloc::vec![step("jobs with pending shards", pending.len()), step("requirements met", fits.len())];
         if sees_agents && let Some(first) = fits.first() {
             why.headline = format!("{}, starting with {first}", why.headline);
@@ -165,10 +163,9 @@ impl World {
     }
 
     /// Active, unpaused jobs that have pending shards.
-    fn pending_work(&self) -> impl Iterator<Item = (JobId, &JobWork)> {
-        let waits = |work: &JobWork| !work.unassigned.is_empty() || work.retries.iter().any(|(_, r)| r.pending);
-        let all = self.scheduler.work.iter().filter(|(job, _)| !self.added.paused.contains(job));
-        all.filter(move |(_, work)| waits(work)).map(|(job, work)| (*job, work))
+    fn pending_jobs(&self) -> impl Iterator<Item = JobId> {
+        let is_pending = |work: &JobWork| !work.unassigned.is_empty() || work.pending_retries().next().is_some();
+        self.scheduler.all_work().filter(move |(_, work)| !work.is_paused && is_pending(work)).map(|(job, _)| job)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "free slot".
 
+use super::Explainer;
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
 use crate::agents::Agent;
-use crate::state::World;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -52,7 +52,7 @@ pub(super) struct Funnel {
     pub draining: u64,
 }
 
-impl World {
+impl Explainer<'_> {
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Requirements, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = conditions_of(required);
@@ -61,15 +61,15 @@ impl World {
         let mut counts = alloc::vec![0u64; last + after.len()];
         let mut listed = Vec::new();
         let mut lost_but_matching = false;
-        for (id, agent) in self.agents.agents.iter() {
-            let has_room = self.room_for(*id, required) > 0;
-            let passed = self.passes(agent, &conditions, avoid.contains(id), has_room);
+        for (id, agent) in self.agents.iter() {
+            let has_room = self.scheduler.workers()[id].room_for(required) > 0;
+            let passed = self.passes(id, &conditions, avoid.contains(&id), has_room);
             counts[..=passed].iter_mut().for_each(|n| *n += 1);
-            let is_lost = passed == 0 && agent.epoch > 0 && !self.is_removed(*id);
-            lost_but_matching |= is_lost && self.agent_meets(agent, required);
+            let is_lost = passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
+            lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
             if sees_agents && (passed >= first || agent.session.is_none()) {
                 let by = conditions.get((passed + 1).wrapping_sub(first)).map(|g| g.name.as_str());
-                listed.push((passed, *id, self.agent_verdict(*id, agent, passed, last, by)));
+                listed.push((passed, id, self.agent_verdict(id, agent, passed, last, by)));
                 if listed.len() >= AGENTS_MAX * 4 {
                     shorten(&mut listed);
                 }
@@ -100,16 +100,18 @@ impl World {
     }
 
     /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.
-    pub(super) fn first_unmet(&self, agent: &Agent, required: &Requirements) -> Option<String> {
-        let unmet =
-            conditions_of(required).into_iter().find(|condition| !self.agent_meets(agent, &condition.required))?;
+    pub(super) fn first_unmet(&self, id: AgentId, required: &Requirements) -> Option<String> {
+        let unmet = conditions_of(required)
+            .into_iter()
+            .find(|condition| !self.scheduler.workers().meets(id, &condition.required))?;
         Some(unmet.name.chars().take_while(char::is_ascii_alphabetic).collect())
     }
 
     /// Returns the index of the last filter that the agent passes. `failed` is true if it has already failed the shard.
-    fn passes(&self, agent: &Agent, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
-        let Some(session) = &agent.session else { return 0 };
-        let met = conditions.iter().take_while(|condition| self.agent_meets(agent, &condition.required)).count();
+    fn passes(&self, id: AgentId, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
+        let Some(session) = self.agents[id].session else { return 0 };
+        let met =
+            conditions.iter().take_while(|condition| self.scheduler.workers().meets(id, &condition.required)).count();
         let further = [!session.draining, !failed, has_room];
         match met == conditions.len() {
             true => 1 + met + further.into_iter().take_while(|passes| *passes).count(),
@@ -119,7 +121,7 @@ impl World {
 
     fn agent_verdict(&self, id: AgentId, agent: &Agent, passed: usize, last: usize, by: Option<&str>) -> AgentVerdict {
         let verdict = match passed {
-            0 if self.is_removed(id) => Verdict::Removed,
+            0 if self.verification.trust().is_removed(id) => Verdict::Removed,
             0 => Verdict::Offline,
             _ if passed + 1 < last => Verdict::Excluded,
             _ if passed + 1 == last => Verdict::Draining,
@@ -127,11 +129,11 @@ impl World {
             _ if passed == last + 1 => Verdict::Busy,
             _ => Verdict::Free,
         };
-        let oldest = self.scheduler.leases.of(id).first();
+        let oldest = self.scheduler.leases().of(id).first();
         let lease = oldest.and_then(|grant| grant.leases().next());
         let until = match &agent.lost {
-            Some(lost) => Some(self.cluster.deadline_of(lost.grace_base)),
-            None => oldest.map(|grant| self.lease_deadline(grant)),
+            Some(lost) => Some(self.cluster.time_of(lost.grace)),
+            None => oldest.map(|grant| self.cluster.time_of(grant.deadline)),
         };
         AgentVerdict {
             id,

@@ -1,35 +1,28 @@
 //! Explains the state of a job.
 
+use super::Explainer;
 use super::{Cost, Explanation, Reason, Suggestion, Why};
 use crate::jobs::{Job, JobState};
-use crate::state::World;
+use crate::rules::{reservation, stage_cost};
 use alloc::format;
 use alloc::string::String;
 use forge_event::*;
 
-impl World {
+impl Explainer<'_> {
     /// Returns `None` if the job does not exist. `sees_agents` allows naming agents.
-    pub fn explain_job(&self, id: JobId, sees_agents: bool) -> Option<Explanation> {
-        let job = self.jobs.jobs.get(&id)?;
-        let explanation = self.explanation(id, self.state_of(id, job).name(), self.why_job(id, job, sees_agents));
+    pub fn job(&self, id: JobId, sees_agents: bool) -> Option<Explanation> {
+        let job = self.jobs.get(id)?;
+        let explanation = self.explanation(id, job.reported_state().name(), self.why_job(id, job, sees_agents));
         Some(Explanation { cost: self.cost_of(id, job), ..explanation })
     }
 
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
         let max = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
-            Some(hold) if !self.jobs.is_unpaid(id, job) => hold.amount,
-            hold => Credits(hold.map_or(0, |hold| hold.amount.0) + self.planned_cost(id, job)?.0),
+            Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
+            hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_cost(self, id)?.0),
         };
         Some(Cost { charged: Some(Credits(job.charged)), max })
-    }
-
-    /// Cost of the last planned stage.
-    fn planned_cost(&self, id: JobId, job: &Job) -> Option<Credits> {
-        job.stages.last()?;
-        let (_, price) = self.price_of(id)?;
-        let stage_price = self.stage_price(id, price);
-        Some(Credits(stage_price.0 + self.checks_price(id, stage_price).0))
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
@@ -45,7 +38,7 @@ impl World {
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |r| r.started);
-            let what = match self.valid_stages(id).count() {
+            let what = match job.valid_stages().count() {
                 0 => "The job".into(),
                 done => format!("Stage {done} is complete; the next stage"),
             };
@@ -57,7 +50,7 @@ impl World {
             };
             return Why::new(Reason::Planning, since, headline);
         }
-        if self.jobs.is_unpaid(id, job) {
+        if self.jobs.is_unfunded(id) {
             return self.why_unpaid(id, job);
         }
         if job.is_complete() {
@@ -69,7 +62,7 @@ impl World {
 
     /// Returns `None` unless the job is paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
-        let since = *self.added.paused.get(&id).filter(|_| self.state_of(id, job) == JobState::Paused)?;
+        let since = job.paused.filter(|_| job.reported_state() == JobState::Paused)?;
         let running = match job.running_count() {
             0 => String::new(),
             1 => ", and 1 running shard is finishing".into(),
@@ -82,8 +75,8 @@ impl World {
     }
 
     fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
-        let spot_checks = &self.added.verification;
-        let (count, since) = spot_checks.spot_checks_of(id).fold((0, None), |(count, first), (_, spot_check)| {
+        let spot_checks = self.verification.spot_checks();
+        let (count, since) = spot_checks.of_job(id).fold((0, None), |(count, first), (_, spot_check)| {
             (count + 1, Some(first.map_or(spot_check.origin, |first: EventIndex| first.min(spot_check.origin))))
         });
         let headline = match count {
@@ -95,8 +88,8 @@ impl World {
 
     fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
-        let first = self.first_waiting(job.project());
-        match self.cost(id) {
+        let first = self.jobs.first_unfunded(job.project());
+        match reservation(self, id) {
             Err(failure) => {
                 let mut why = Why::new(
                     Reason::WaitingForCredits,
@@ -125,16 +118,16 @@ impl World {
     }
 
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
-        let cost = self.planned_cost(id, job)?;
-        let available = self.accounting.balance(crate::accounting::Account::ProjectAvailable(job.project()));
-        let missing = cost.0.saturating_sub(u128::try_from(available).unwrap_or(0));
+        let cost = stage_cost(self, id)?;
+        let available = self.ledger.available(job.project());
+        let missing = cost.0.saturating_sub(available.0);
         (missing > 0).then_some(Credits(missing))
     }
 
     /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
-        let work = self.scheduler.work.get(&id).expect("an admitted, open job has work");
-        let pending = work.retries.iter().find(|(_, r)| r.pending).map(|(shard, _)| *shard);
+        let work = self.scheduler.work(id).expect("an admitted, open job has work");
+        let pending = work.pending_retries().next().map(|(shard, _)| shard);
         let pending = pending.or(work.unassigned.first().map(|f| f.next));
         let leased = job.running_count();
         if let Some(shard) = pending {
@@ -146,7 +139,7 @@ impl World {
             return why;
         }
         if leased > 0 {
-            let since = self.scheduler.leases.of_job(id).find(|(_, grant)| grant.role.is_work());
+            let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);
             let count = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
             return Why::new(Reason::Leased, since, format!("No shards are queued; {count} running"));

@@ -12,7 +12,7 @@ mod waiting;
 
 pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
-use crate::state::World;
+use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
@@ -176,7 +176,19 @@ fn time_left(now: Timestamp, then: Timestamp) -> String {
     }
 }
 
-impl World {
+/// Explains the state of jobs, shards and agents.
+#[derive(Clone, Copy, Debug)]
+pub struct Explainer<'w>(pub &'w World);
+
+impl core::ops::Deref for Explainer<'_> {
+    type Target = World;
+
+    fn deref(&self) -> &World {
+        self.0
+    }
+}
+
+impl Explainer<'_> {
     fn explanation(&self, subject: impl Display, state: &'static str, why: Why) -> Explanation {
         let Why { code, since, headline, funnel, agents, suggestions } = why;
         Explanation {

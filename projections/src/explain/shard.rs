@@ -2,37 +2,36 @@
 
 use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, time_left};
 use crate::agents::Agent;
-use crate::aggregator::{Outcome, UnsealedResult};
-use crate::decide::AVOID_MS;
+
+use super::Explainer;
 use crate::jobs::Job;
 use crate::scheduler::{Grant, JobWork, Retry};
-use crate::state::World;
 use crate::verification::SpotCheck;
 use alloc::format;
 use alloc::string::{String, ToString};
 use forge_event::*;
 
-impl World {
+impl Explainer<'_> {
     /// Returns `None` if the shard does not exist. `sees_agents` allows naming agents.
-    pub fn explain_shard(&self, id: ShardId, sees_agents: bool) -> Option<Explanation> {
-        let job = self.jobs.jobs.get(&id.job)?;
+    pub fn shard(&self, id: ShardId, sees_agents: bool) -> Option<Explanation> {
+        let job = self.jobs.get(id.job)?;
         if u64::from(id.shard) >= job.shard_count {
             return None;
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
-        let charge = self.price_of(id.job).and_then(|_| self.by_charge(id.job, &Runs::one(id.shard)).pop_first());
+        let charge = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard)).pop_first();
         let cost = charge.map(|(rate, _)| Cost { charged: None, max: Credits(rate.of(1)) });
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
 
     fn why_shard(&self, id: ShardId, job: &Job, sees_agents: bool) -> (&'static str, Why) {
-        let Some(work) = self.scheduler.work.get(&id.job) else {
+        let Some(work) = self.scheduler.work(id.job) else {
             let why = self.why_job(id.job, job, sees_agents);
             return (job.state.name(), why);
         };
-        if work.accepted.contains(id.shard) {
+        if work.is_accepted(id.shard) {
             // Hide spot checks from clients, who could otherwise tip off the agents.
-            let spot_check = self.added.verification.spot_checks.get(&(id.job, id.shard)).filter(|_| sees_agents);
+            let spot_check = self.verification.spot_checks().get(id.job, id.shard).filter(|_| sees_agents);
             return spot_check
                 .map_or_else(|| self.why_done(id), |spot_check| ("verifying", self.why_spot_checked(id, spot_check)));
         }
@@ -40,31 +39,31 @@ impl World {
             return ("running", self.why_leased(agent, id.shard, grant, sees_agents));
         }
         let mut why = self.why_pending(id, job, work, sees_agents);
-        if self.added.recalls.get(&id.job).is_some_and(|recall| recall.shards.contains(id.shard)) {
+        if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
             why.headline += ". Its previous result was recalled because an agent was proven wrong";
         }
         ("queued", why)
     }
 
     fn grant_of(&self, id: ShardId) -> Option<(AgentId, &Grant)> {
-        self.scheduler.leases.of_job(id.job).find(|(_, grant)| grant.shards.contains(id.shard))
+        self.scheduler.leases().of_job(id.job).find(|(_, grant)| grant.shards.contains(id.shard))
     }
 
     fn why_leased(&self, agent: AgentId, shard: ShardIndex, grant: &Grant, sees_agents: bool) -> Why {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
         let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
-        let deadline = time_left(self.at, self.cluster.deadline_of(grant.deadline_base));
-        let lost = self.agents.agents.get(&agent).and_then(|a| a.lost);
+        let deadline = time_left(self.at, self.cluster.time_of(grant.deadline));
+        let lost = self.agents.get(agent).and_then(|a| a.lost);
         let headline = match lost {
             Some(lost) => format!(
                 "Leased to {who}, which is offline and has {} left to reconnect",
-                time_left(self.at, self.cluster.deadline_of(lost.grace_base))
+                time_left(self.at, self.cluster.time_of(lost.grace))
             ),
             None => format!("Attempt {} is leased to {who} for another {deadline}", grant.attempt),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
-        if let Some(known) = self.agents.agents.get(&agent).filter(|_| sees_agents) {
-            why.agents.push(holder(agent, known, lease, self.cluster.deadline_of(grant.deadline_base)));
+        if let Some(known) = self.agents.get(agent).filter(|_| sees_agents) {
+            why.agents.push(holder(agent, known, lease, self.cluster.time_of(grant.deadline)));
         }
         why
     }
@@ -82,17 +81,15 @@ impl World {
         let headline = format!("{status}; {agent} is recomputing the shard");
         let mut why = Why::new(Reason::Verifying, grant.assigned, headline);
         let lease = LeaseId { job: grant.job, shard: id.shard, attempt: grant.attempt };
-        let deadline = self.cluster.deadline_of(grant.deadline_base);
-        why.agents.extend(self.agents.agents.get(&agent).map(|known| holder(agent, known, lease, deadline)));
+        let deadline = self.cluster.time_of(grant.deadline);
+        why.agents.extend(self.agents.get(agent).map(|known| holder(agent, known, lease, deadline)));
         why
     }
 
     fn why_done(&self, id: ShardId) -> (&'static str, Why) {
-        let is_result =
-            |r: &UnsealedResult| (r.lease.job, r.lease.shard) == (id.job, id.shard) && r.outcome == Outcome::Accepted;
-        match self.aggregator.unsealed.iter().map(|(_, _, result)| result).find(|result| is_result(result)) {
+        match self.aggregation.chains().awaiting_signature(id.job).find(|result| result.lease.shard == id.shard) {
             Some(result) => {
-                let left = time_left(self.at, self.cluster.deadline_of(result.wait_base));
+                let left = time_left(self.at, self.cluster.time_of(result.deadline));
                 let headline =
                     format!("The result is accepted; its agent must sign it within {left}, or the shard is requeued");
                 ("accepted", Why::new(Reason::AwaitingSignature, result.received, headline))
@@ -106,14 +103,14 @@ impl World {
         if let Some(why) = self.why_paused(id.job, job) {
             return why;
         }
-        let retry = work.retries.get(&id.shard).filter(|r| r.pending);
+        let retry = work.retry(id.shard).filter(|r| r.pending);
         let unassigned = work.unassigned.iter().find(|f| f.next <= id.shard && id.shard <= f.last);
         let since = retry.map(|r| r.origin).or(unassigned.map(|f| f.origin));
-        let done = self.cells_done(id.job, id.shard);
+        let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
         if let Some(retry) = retry.filter(|r| r.ready_at > self.at) {
             let (attempt, left) = (retry.attempt, time_left(self.at, retry.ready_at));
-            let excused = match self.added.excused_counts.get(&(id.job, id.shard)).copied().unwrap_or(0) {
+            let excused = match work.excused_count(id.shard) {
                 0 => String::new(),
                 n => format!(
                     " ({n} attempts are not counted because their agents went offline or ran out of disk space)"
@@ -138,7 +135,7 @@ impl World {
             Some(Reason::AllAgentsLost) => (Reason::AllAgentsLost, "No eligible agent is connected".to_string()),
             Some(Reason::NoMatchingAgent) => (Reason::NoMatchingAgent, format!("No connected agent matches {by}")),
             Some(Reason::AvoidingAgents) => {
-                let until = retry.map_or(self.at, |r| r.ready_at.after(DurationMs(AVOID_MS)));
+                let until = retry.map_or(self.at, |r| r.avoids_until());
                 let left = time_left(self.at, until);
                 (
                     Reason::AvoidingAgents,
@@ -149,7 +146,7 @@ impl World {
                 (Reason::AllAgentsDraining, format!("{} draining", all_matching(funnel.draining)))
             }
             // A retried shard already counts towards the project's limit.
-            Some(_) | None if retry.is_none() && self.is_at_shard_limit(job.project()) => {
+            Some(_) | None if retry.is_none() && self.scheduler.fair_share().is_throttled(job.project()) => {
                 self.why_limited(job.project())
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
@@ -169,14 +166,14 @@ impl World {
     }
 
     fn why_limited(&self, project: ProjectId) -> (Reason, String) {
-        let started = self.projects.projects.get(&project).map_or(0, |project| project.started_count);
+        let started = self.jobs.load(project).started_count;
         let headline = format!("Project {project} has reached its quota of {started} running shards");
         (Reason::ProjectLimit, headline)
     }
 
     /// Suggests doubling the project's quota of running shards.
     fn more_shards(&self, project: ProjectId) -> Option<Suggestion> {
-        let more = self.projects.projects.get(&project)?.quota.shards?.max(1).saturating_mul(2);
+        let more = self.tenants.project(project)?.quota.shards?.max(1).saturating_mul(2);
         Some(Suggestion {
             change: format!("raise the project's quota to {more} running shards"),
             command: Some(format!("forge project quota {project} --shards {more}")),
@@ -185,14 +182,19 @@ impl World {
     }
 
     pub(super) fn avoids(&self, retry: &Retry) -> bool {
-        self.at < retry.ready_at.after(DurationMs(AVOID_MS))
+        self.at < retry.avoids_until()
     }
 
     /// Determines what is ahead of the job's next shard while all matching agents are busy.
     pub(super) fn served_before(&self, id: JobId, job: &Job, work: &JobWork, is_retry: bool) -> Reason {
         if is_retry {
             Reason::NoFreeSlot
-        } else if self.scheduler.next_project(work.shape).is_some_and(|(_, project)| project != job.project()) {
+        } else if self
+            .scheduler
+            .fair_share()
+            .next_project(work.shape)
+            .is_some_and(|(_, project)| project != job.project())
+        {
             Reason::BehindOtherProjects
         } else if self.other_jobs(id, job, work).next().is_some() {
             Reason::BehindOtherJobs
@@ -223,7 +225,7 @@ impl World {
 
     /// Returns up to 100 other waiting jobs with the same project and requirements.
     fn other_jobs(&self, id: JobId, job: &Job, work: &JobWork) -> impl Iterator<Item = JobId> {
-        let waiting = self.added.job_rotation.next(work.shape, job.project()).take(100);
+        let waiting = self.scheduler.fair_share().jobs((work.shape, job.project())).map(|(_, job)| job).take(100);
         waiting.filter(move |other| *other != id)
     }
 }

@@ -2,15 +2,15 @@
 
 use super::funnel::Funnel;
 use super::{Reason, SUGGESTIONS_MAX, Suggestion};
-use crate::agents::Agent;
-use crate::state::World;
+
+use super::Explainer;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
 
-impl World {
+impl Explainer<'_> {
     pub(super) fn suggestions(&self, required: &Requirements, funnel: &Funnel) -> Vec<Suggestion> {
         let mut tries: Vec<(String, Requirements)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
@@ -51,15 +51,16 @@ impl World {
     }
 
     fn matching_count(&self, required: &Requirements) -> u64 {
-        let takes_work = |agent: &&Agent| agent.session.is_some_and(|session| !session.draining);
-        let alive = self.agents.agents.iter().map(|(_, agent)| &**agent).filter(takes_work);
-        alive.filter(|agent| self.agent_meets(agent, required)).count() as u64
+        self.agents
+            .connected()
+            .filter(|id| self.agents[*id].accepts_work() && self.scheduler.workers().meets(*id, required))
+            .count() as u64
     }
 
     /// Returns the two regions outside `named` that have the most connected agents.
     fn other_regions(&self, named: &[String]) -> Vec<String> {
         let mut regions: BTreeMap<&String, u64> = BTreeMap::new();
-        for (_, agent) in self.agents.agents.iter().filter(|(_, a)| a.session.is_some()) {
+        for (_, agent) in self.agents.iter().filter(|(_, a)| a.session.is_some()) {
             *regions.entry(&agent.capabilities.region).or_default() += 1;
         }
         let mut regions: Vec<(&String, u64)> =

@@ -1,19 +1,21 @@
 //! Waiting reasons for many jobs at once, at the cost of a few lookups per job.
 
+use super::Explainer;
 use super::Reason;
 use super::funnel::Funnel;
 use crate::jobs::{Job, JobState};
+use crate::rules::reservation;
 use crate::scheduler::JobWork;
-use crate::state::World;
+use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use forge_event::*;
 
-/// Computes the same reasons as [`World::explain_job`], without the headlines.
+/// Computes the same reasons as [`Explainer::job`], without the headlines.
 ///
 /// The agents are scanned once per distinct set of requirements rather than once per job.
 #[derive(Debug)]
 pub struct WaitingReasons<'w> {
-    world: &'w World,
+    world: Explainer<'w>,
     supplies: BTreeMap<u32, Supply>,
 }
 
@@ -43,9 +45,9 @@ pub const JOB_WAITING_REASONS: [Reason; 14] = [
     Reason::NextInLine,
 ];
 
-impl World {
+impl<'w> Explainer<'w> {
     /// Starts a bulk query for metrics and summaries.
-    pub fn waiting_reasons(&self) -> WaitingReasons<'_> {
+    pub fn waiting_reasons(self) -> WaitingReasons<'w> {
         WaitingReasons { world: self, supplies: BTreeMap::new() }
     }
 }
@@ -57,23 +59,23 @@ impl WaitingReasons<'_> {
         if job.ended.is_some() || job.state == JobState::Verifying {
             return None;
         }
-        if world.state_of(id, job) == JobState::Paused {
+        if job.reported_state() == JobState::Paused {
             return Some(Reason::Paused);
         }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             return Some(Reason::Planning);
         }
-        if world.jobs.is_unpaid(id, job) {
-            let is_next = world.cost(id).is_ok() && world.first_waiting(job.project()) == Some(id);
+        if world.jobs.is_unfunded(id) {
+            let is_next = reservation(&world, id).is_ok() && world.jobs.first_unfunded(job.project()) == Some(id);
             return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
         }
-        let work = world.scheduler.work.get(&id).filter(|_| !job.is_complete())?;
+        let work = world.scheduler.work(id).filter(|_| !job.is_complete())?;
         self.of_next_shard(id, job, work)
     }
 
     fn of_next_shard(&mut self, id: JobId, job: &Job, work: &JobWork) -> Option<Reason> {
         let world = self.world;
-        let retry = work.retries.iter().map(|(_, retry)| retry).find(|retry| retry.pending);
+        let retry = work.pending_retries().next().map(|(_, retry)| retry);
         if retry.is_none() && work.unassigned.is_empty() {
             return None;
         }
@@ -84,9 +86,9 @@ impl WaitingReasons<'_> {
         let required = &job.submitted.requirements;
         let supply =
             *self.supplies.entry(work.shape).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
-        Some(match supply.without(avoid, required, world) {
+        Some(match supply.without(avoid, required, &world) {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
-            _ if retry.is_none() && world.is_at_shard_limit(job.project()) => Reason::ProjectLimit,
+            _ if retry.is_none() && world.scheduler.fair_share().is_throttled(job.project()) => Reason::ProjectLimit,
             Some(_) => world.served_before(id, job, work, retry.is_some()),
             None => Reason::NextInLine,
         })
@@ -105,11 +107,9 @@ impl Supply {
             return self.stop;
         }
         let avoid: BTreeSet<AgentId> = avoid.iter().copied().collect();
-        let takes_work = |id: &&AgentId| {
-            let agent = world.agents.agents.get(*id);
-            agent.is_some_and(|a| a.session.is_some_and(|s| !s.draining) && world.agent_meets(a, required))
-        };
-        let has_room = |id: &AgentId| u64::from(world.room_for(*id, required) > 0);
+        let takes_work =
+            |id: &&AgentId| world.agents[**id].accepts_work() && world.scheduler.workers().meets(**id, required);
+        let has_room = |id: &AgentId| u64::from(world.scheduler.workers()[*id].room_for(required) > 0);
         let (avoided, free) =
             avoid.iter().filter(takes_work).fold((0, 0), |(n, free), id| (n + 1, free + has_room(id)));
         match (self.matching - avoided, self.free - free) {

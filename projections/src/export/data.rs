@@ -3,8 +3,8 @@
 use super::json::Object;
 use super::request::{canonical_request, changes, verify_mode};
 use crate::digest::digest_of;
-use crate::price::PriceUnit;
-use crate::state::{EventMetadata, World};
+
+use crate::world::{EventMetadata, World};
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -54,7 +54,10 @@ impl Context<'_> {
     }
 
     fn entries(&self) -> Vec<LedgerPosting> {
-        let entries = self.meta.map(|meta| meta.entries.clone()).or_else(|| self.world.entries_of(self.event));
+        let entries = self
+            .meta
+            .map(|meta| meta.entries.clone())
+            .or_else(|| self.world.ledger.entries_of(self.event, &self.world.jobs, &self.world.agents));
         let entries = entries.into_iter().flatten();
         entries
             .map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) })
@@ -161,7 +164,7 @@ event_data! { |e, cx|
     JobCancelRequested "job.cancel_requested" { reason: Option<String> }
     JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
     JobAdmitted "job.admitted" {
-        hold: Option<String> = cx.world.jobs.jobs.get(&e.job).and_then(|job| job.hold).map(|hold| hold.transfer).export(),
+        hold: Option<String> = cx.world.jobs.get(e.job).and_then(|job| job.hold).map(|hold| hold.transfer).export(),
         max_cost: String,
     }
     StagePlanned "stage.planned" {
@@ -181,10 +184,10 @@ event_data! { |e, cx|
     }
     JobSucceeded "job.succeeded" {
         version: u32, digest: Digest, bytes: u64,
-        assurance: String = cx.world.assurance_of(e.job).0.into(),
-        error_bound: String = cx.world.assurance_of(e.job).1,
+        assurance: String = cx.world.verification.of_job(e.job).assurance(&cx.world.jobs[e.job]).0.into(),
+        error_bound: String = cx.world.verification.of_job(e.job).assurance(&cx.world.jobs[e.job]).1,
         verification: VerificationCounts = VerificationCounts {
-            spot_checked: cx.world.jobs.jobs.get(&e.job).map_or(0, |job| job.shard_count - e.structural),
+            spot_checked: cx.world.jobs.get(e.job).map_or(0, |job| job.shard_count - e.structural),
             structural: e.structural,
         },
         evidence: Digest,
@@ -241,10 +244,9 @@ event_data! { |e, cx|
         version: u32,
         digest: Digest = digest_of(e),
         prices: BTreeMap<String, Rate> =
-            e.prices.iter().map(|(entry, price)| (PriceUnit::of_entry(entry).0.into(), *price)).collect(),
+            e.prices.iter().cloned().collect(),
         payout: Rate, fee: Rate, verification: Rate,
-        unit: PriceUnit = PriceUnit::of_all(&e.prices).expect("an admitted price table has a single unit"),
-    }
+            }
     CreditsIssued "credits.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
     CreditHeld "credit.held" {
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
@@ -252,8 +254,8 @@ event_data! { |e, cx|
     CreditAccrued "credit.accrued" {
         transfer: String = cx.transfer(), job: String, provider: String, purpose: Purpose, results: Vec<PaidShards>,
         count: u64, rate: Rate,
-        charge: String = cx.world.charge_of(e).unwrap_or_default().0.to_string(),
-        payout: String = cx.world.charge_of(e).unwrap_or_default().1.to_string(),
+        charge: String = cx.world.ledger.charge_of(e).unwrap_or_default().0.to_string(),
+        payout: String = cx.world.ledger.charge_of(e).unwrap_or_default().1.to_string(),
         prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditVoided "credit.voided" {

@@ -3,8 +3,8 @@
 use super::json::Object;
 use super::{EventPlace, Exported, render};
 use crate::adapter::Adapters;
-use crate::state::World;
-use crate::transitions::RecordedBatch;
+use crate::rules::{Incompatible, RecordedBatch};
+use crate::world::World;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -28,15 +28,20 @@ impl Exporter {
     }
 
     /// Folds a batch into `world` and collects those of its events that are in range.
-    pub fn fold(&mut self, world: &mut World, recorded: RecordedBatch<'_>, adapters: &dyn Adapters) {
+    pub fn fold(
+        &mut self,
+        world: &mut World,
+        recorded: RecordedBatch<'_>,
+        adapters: &dyn Adapters,
+    ) -> Result<(), Incompatible> {
         let (range, batch) = (self.first..=self.last, recorded.batch);
         let mut events = Vec::new();
         world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
                 events.push(render(EventPlace::of(index, batch), by, event, Some(metadata), world));
             }
-        });
-        let Some(last) = events.last_mut() else { return };
+        })?;
+        let Some(last) = events.last_mut() else { return Ok(()) };
         if last.place.index == batch.last() {
             last.head = Some(recorded.head.digest);
         }
@@ -45,6 +50,7 @@ impl Exporter {
         self.head = recorded.head.digest;
         self.batches += 1;
         self.ready.append(&mut events);
+        Ok(())
     }
 
     /// Returns the events collected since the last call.

@@ -12,7 +12,7 @@ pub use data::{EventData, LedgerPosting, PaidShards, VerificationCounts};
 pub use exporter::Exporter;
 pub use request::{canonical_request, verify_mode};
 
-use crate::state::{EventMetadata, World};
+use crate::world::{EventMetadata, World, job_of};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::*;
@@ -105,7 +105,7 @@ pub fn render(
 ) -> Exported {
     let project = match meta {
         Some(meta) => meta.project,
-        None => project_of(place.index, event, world),
+        None => world.project_of(place.index, event),
     };
     Exported {
         place,
@@ -120,30 +120,6 @@ pub fn render(
         by: by.copied(),
         head: None,
         data: EventData::of(event, &data::Context { index: place.index, event, meta, by, world }),
-    }
-}
-
-/// The job that an event belongs to.
-pub fn job_of(index: EventIndex, event: &Event) -> Option<JobId> {
-    match event {
-        Event::JobSubmitted(_) => Some(JobId::from_event(index)),
-        Event::EffectStarted(e) => Some(e.effect.job()),
-        Event::EffectFailed(e) => Some(e.effect.job()),
-        other => other.job(),
-    }
-}
-
-/// The project that an event belongs to. `world` may be any later state.
-pub fn project_of(index: EventIndex, event: &Event, world: &World) -> Option<ProjectId> {
-    match event {
-        Event::ProjectCreated(_) => Some(ProjectId::from_event(index)),
-        Event::KeyCreated(e) => e.project,
-        Event::KeyRevoked(e) => world.projects.keys.get(&e.key).and_then(|key| key.project),
-        Event::CreditsIssued(e) => Some(e.project),
-        Event::QuotaSet(e) => Some(e.project),
-        Event::JobSubmitted(e) => Some(e.project),
-        Event::BlobRecorded(e) => Some(e.project),
-        other => job_of(index, other).and_then(|job| world.jobs.jobs.get(&job)).map(|job| job.project()),
     }
 }
 

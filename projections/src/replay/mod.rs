@@ -1,10 +1,10 @@
-//! Verifies an exported log: admits every fact again, derives every decision again, and compares it with the recorded one.
+//! Verifies an exported log by admitting every fact and deriving every decision again.
 //!
-//! Works offline, with the code that the hub runs. A forged log can make it panic, with a plan that its family cannot read: callers
-//! that replay logs of strangers must catch that.
+//! This runs offline, with the same code as the hub. A forged log can cause a panic, for example with a plan that its
+//! adapter cannot decode, so callers that replay untrusted logs must catch panics.
 
 mod report;
 mod verifier;
 
 pub use report::{Fault, FaultCode, Report};
-pub use verifier::{Options, SealCheck, verify};
+pub use verifier::{Options, SignatureCheck, verify};

@@ -1,65 +1,65 @@
-//! The report of a replay, and its JSON for `forge log verify` and `forge log replay`.
+//! The outcome of a replay, and its JSON form for `forge log verify` and `forge log replay`.
 
 use crate::export::json::{Object, fields};
-use crate::state::World;
+use crate::world::World;
 use alloc::string::{String, ToString};
 use forge_event::unit::signed;
 use forge_event::*;
 use serde::Serialize;
 
 named! {
-    /// What is wrong with a log.
+    /// The ways in which a log can be invalid.
     pub enum FaultCode {
-        /// A frame's checksum does not fit.
+        /// A frame's checksum does not match.
         Checksum = "checksum",
-        /// A turn does not continue the hash chain, or the trailer does not fit.
+        /// A batch does not continue the hash chain, or the trailer does not match.
         Chain = "chain",
         /// The file ends before its trailer.
         Truncated = "truncated",
-        /// A version, event or field that this program does not know, or that is not in canonical form.
+        /// An event or field is unknown to this build, or is not in canonical form.
         UnknownEvent = "unknown-event",
-        /// The file is in a format version that this build does not support.
+        /// The file needs a format, rules or adapter version that this build does not support.
         UnsupportedFormat = "unsupported-format",
-        /// A fact is not admitted.
-        FactRefused = "fact-refused",
-        /// A recorded decision is not the one that the policy derives.
+        /// A recorded fact is one that the rules reject.
+        FactRejected = "fact-rejected",
+        /// A recorded decision differs from the one that the rules derive.
         DecisionDiffers = "decision-differs",
-        /// The recorded checks of a result, or a job's document, differ from what the family computes.
+        /// A result's recorded checks or a job's document differ from what the adapter computes.
         ResultDiffers = "result-differs",
-        /// A seal's signature does not fit.
-        BadSeal = "bad-seal",
+        /// A signature is invalid.
+        BadSignature = "bad-signature",
         /// The accounts do not sum to zero.
         Ledger = "ledger",
     }
 }
 
-/// The first fault of a log.
+/// The first fault in a log.
 #[derive(Clone, PartialEq, Eq, Serialize, Debug)]
 pub struct Fault {
     pub code: FaultCode,
-    /// The event at fault, or the first one of its turn.
+    /// The faulty event, or the first event of the faulty batch.
     pub index: EventIndex,
-    /// From 1.
+    /// The number of the batch, starting at 1.
     pub batch: u64,
-    /// Position of the turn in the file. Units: bytes.
+    /// The byte offset of the batch in the file.
     pub offset: usize,
-    /// All events up to this one are correct.
+    /// The last event that is known to be valid.
     pub last_good_index: EventIndex,
     pub detail: String,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The state after the last turn. After a fault, only its head is of use: the end of the correct turns.
+    /// The final state. After a fault only its head is meaningful, and marks the end of the valid batches.
     pub world: World,
-    /// Decisions that were derived again and are equal.
+    /// The number of decisions that were derived again and matched.
     pub rederived: u64,
-    /// Results whose checks were run again.
+    /// The number of results that were validated again.
     pub rechecked: u64,
-    /// Result documents that were computed again.
+    /// The number of result documents that were recomputed.
     pub recomputed: u64,
-    /// Signatures that were checked.
-    pub seals: u64,
+    /// The number of signatures that were verified.
+    pub signatures: u64,
     pub fault: Option<Fault>,
 }
 
@@ -68,12 +68,12 @@ impl Report {
         self.fault.is_none()
     }
 
-    /// Sum over all accounts. Units: micro-credits.
+    /// Returns the sum of all balances, in micro-credits.
     pub fn ledger_sum(&self) -> i128 {
-        self.world.accounting.sum()
+        self.world.ledger.sum()
     }
 
-    /// The object `forge log verify -o json` prints.
+    /// Returns the output of `forge log verify -o json`.
     pub fn verify_json(&self) -> String {
         self.verified().end()
     }
@@ -90,17 +90,17 @@ impl Report {
             .field("ledger_sum", signed(self.ledger_sum()))
             .field("results_rechecked", self.rechecked)
             .field("documents_refinished", self.recomputed)
-            .field("seals_checked", self.seals)
+            .field("signatures_checked", self.signatures)
     }
 
-    /// The object `forge log replay -o json` prints: the one of `verify`, and the final state.
+    /// Returns the output of `forge log replay -o json`, which adds the final state to that of `verify`.
     pub fn replay_json(&self) -> String {
-        let jobs = self.world.jobs.jobs.iter();
-        let balances = self.world.accounting.balances.iter();
+        let jobs = self.world.jobs.iter();
+        let balances = self.world.ledger.balances();
         self.verified()
             .field("index", self.world.head.events)
             .object("jobs", jobs.filter_map(|(id, job)| Some((id.to_string(), job.result.as_ref()?.digest))))
-            .object("balances", balances.map(|(account, amount)| (account.to_string(), signed(*amount))))
+            .object("balances", balances.map(|(account, amount)| (account.to_string(), signed(amount))))
             .field("state_digest", self.world.state_digest().digest)
             .end()
     }

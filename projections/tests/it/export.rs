@@ -48,7 +48,7 @@ fn history() -> (Hub, Vec<Value>) {
     let mut rest = &hub.frames[..];
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
-        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
+        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
         rest = &rest[length..];
     }
     lines.extend(exporter.lines().lines().map(|line| serde_json::from_str::<Value>(line).expect("a line is JSON")));
@@ -163,7 +163,7 @@ fn a_part_of_the_log_is_exported_alone() {
     let mut rest = &hub.frames[..];
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
-        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
+        exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
         rest = &rest[length..];
     }
     let events = exporter.take();

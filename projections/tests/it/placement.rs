@@ -3,6 +3,7 @@
 use crate::rig::Hub;
 use crate::rig::fake;
 use forge_event::*;
+use forge_projections::explain::Explainer;
 
 struct Scene {
     hub: Hub,
@@ -154,7 +155,7 @@ fn gpus_are_counted() {
     let never = scene.submit(too_many);
     scene.deliver(0, job);
     assert_eq!((count(&scene, job), count(&scene, never)), (1, 0), "the next shard follows");
-    let why = scene.hub.leader.explain_job(never, false).unwrap();
+    let why = Explainer(&scene.hub.leader).job(never, false).unwrap();
     assert_eq!(why.headline, "No connected agent matches gpu=a100:4");
 }
 
@@ -170,6 +171,5 @@ fn requirements_and_capabilities_that_nobody_has_any_longer_are_forgotten() {
         scene.hub.batch(vec![cancelled, joined]).unwrap();
     }
     let scheduler = &scene.hub.leader.scheduler;
-    assert!(scheduler.shapes.len() <= 2, "{:?}", scheduler.shapes);
-    assert!(scheduler.classes.len() <= 3, "{:?}", scheduler.classes);
+    assert!(scheduler.shape_count() <= 2 && scheduler.workers().classes().count() <= 2, "{scheduler:?}");
 }

@@ -73,7 +73,7 @@ async fn latency_ms(cluster: &BenchCluster, quantiles: [f64; 2]) -> Result<[f64;
 /// # Errors
 /// If it does not verify.
 pub fn verified(export: &[u8]) -> Result<Report> {
-    let options = Options { until: None, recheck: true, seal_check: Some(&forge_network::verify) };
+    let options = Options { until: None, recheck: true, signature_check: Some(&forge_network::verify) };
     let report = verify(export, &Registry, options);
     if !report.is_ok() {
         bail!("the log of this bench does not verify: {}", report.verify_json());

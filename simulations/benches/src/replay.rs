@@ -82,7 +82,7 @@ fn fold(bytes: &[u8]) -> Result<World> {
     while let Some(step) = reader.next() {
         let ArchivedBatch { batch, frame, spans, head, .. } = &step?;
         let recorded = RecordedBatch { batch, frame, head: *head, spans: Some(spans) };
-        world.fold(recorded, &Registry);
+        world.fold(recorded, &Registry)?;
     }
     Ok(world)
 }

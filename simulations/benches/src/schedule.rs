@@ -60,7 +60,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
         hub.deliver_batch()?;
     }
     let (seconds, head) = (hub.spent.as_secs_f64(), hub.world.head);
-    if hub.world.accounting.sum() != 0 {
+    if hub.world.ledger.sum() != 0 {
         bail!("the sum of all accounts is not zero");
     }
     let tally = hub.tally.since(filled.1);
@@ -81,8 +81,8 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
         "accepted": tally.accepted,
         "failed": tally.failed,
         "expired": tally.expired,
-        "classes": hub.world.scheduler.classes.len(),
-        "shapes": hub.world.scheduler.shapes.len(),
+        "classes": hub.world.scheduler.workers().classes().count(),
+        "shapes": hub.world.scheduler.shape_count(),
         "batch_bytes": tally.bytes,
     })))
 }
@@ -176,7 +176,7 @@ impl Hub {
         let batch = first_batch(&first, clock.now(), clock.random(), &Registry);
         let batch = batch.map_err(|r| anyhow!("genesis is refused: {r}"))?;
         let mut world = World::default();
-        world.fold(RecordedBatch::new(&batch, &codec::encode_batch(&batch)), &Registry);
+        world.fold(RecordedBatch::new(&batch, &codec::encode_batch(&batch)), &Registry)?;
         Ok(Hub {
             world,
             agents: Vec::new(),
@@ -301,7 +301,7 @@ impl Hub {
             inputs: Vec::new(),
         };
         let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
-        let due = self.world.effect_due(job);
+        let due = self.world.jobs.effect_due(job, &self.world.cluster);
         let (effect, try_number) = due.ok_or_else(|| anyhow!("a new job has to be planned"))?;
         self.batch(vec![EffectStarted { effect, try_number, node: NODE }.into()])?;
         let adapter = forge_projections::Adapters::adapter(&Registry, "null", 1);
@@ -342,14 +342,12 @@ impl Hub {
     }
 
     fn seal(&self, agent: AgentId) -> Result<Fact> {
-        let known = self.world.agents.agents.get(&agent).ok_or_else(|| anyhow!("{agent} is not known"))?;
-        let last = self.world.aggregator.unsealed.get(agent, known.position);
-        let head = last.ok_or_else(|| anyhow!("{agent} has nothing to seal"))?.chain;
-        Ok(ResultsSigned { agent, upto: known.position, head, signature: [[0; 32]; 2] }.into())
+        let chain = &self.world.aggregation.chains()[agent];
+        Ok(ResultsSigned { agent, upto: chain.position(), head: chain.head, signature: [[0; 32]; 2] }.into())
     }
 
     fn deliver(&mut self, agent: AgentId, held: Vec<Held>, facts: &mut Vec<Fact>) {
-        let mut position = self.world.agents.agents.get(&agent).map_or(0, |a| a.position) + 1;
+        let mut position = self.world.aggregation.chains()[agent].position() + 1;
         let mut delivered = false;
         for Held { job, attempt, shards } in held {
             self.delivery_count += 1;

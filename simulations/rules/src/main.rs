@@ -18,10 +18,9 @@ const USAGE: &str =
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
 
 /// How they cheat, how many of them belong to one provider, and that in words.
-const CHEATS: [(Kind, usize, &str); 8] = [
+const CHEATS: [(Kind, usize, &str); 7] = [
     (Kind::Liar, 1, "cheat alone"),
     (Kind::SleepingLiar, 1, "alone, after 400 honest results"),
-    (Kind::PatientLiar, 1, "alone, and wait out the extra checks"),
     (Kind::Ring, 50, "collude, 50 to a provider"),
     (Kind::SleepingRing, 50, "collude after 400 honest results"),
     (Kind::LastShards, 50, "collude in the last shards of a job"),

@@ -31,10 +31,6 @@ impl Adapters for Marked {
         (kind == KIND).then_some(self)
     }
 
-    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        self.newest(kind).filter(|adapter| adapter.version() == version)
-    }
-
     fn kinds(&self) -> Vec<&'static str> {
         vec![KIND]
     }

@@ -76,7 +76,7 @@ impl ScaleModel {
         let mut facts = Vec::new();
         for (agent, leases) in &mut by_agent {
             leases.sort_unstable();
-            let position = self.hub.world.agents.agents.get(agent).map_or(0, |a| a.position) + 1;
+            let position = self.hub.world.aggregation.chains()[*agent].position() + 1;
             let (job, attempt, count) = (leases[0].job, leases[0].attempt, leases.len() as u32);
             let digest = Digest::of(b"");
             let results = vec![ResultRun { count, digest, inline: Some(Vec::new()), bytes: 0 }];
@@ -86,12 +86,7 @@ impl ScaleModel {
             facts.push(received.into());
         }
         self.batch(facts);
-        let sealed = by_agent.keys().map(|agent| {
-            let known = self.hub.world.agents.agents.get(agent).expect("it delivered just now");
-            ResultsSigned { agent: *agent, upto: known.position, head: known.chain, signature: [[0; 32]; 2] }.into()
-        });
-        let sealed = sealed.collect();
-        self.batch(sealed);
+        self.batch(by_agent.keys().map(|agent| self.hub.signature(*agent)).collect());
     }
 }
 
@@ -114,9 +109,9 @@ pub fn measure(shards: u64, finished: u64) -> Value {
         left -= count;
     }
     let finished_s = started.elapsed().as_secs_f64();
-    let accepted: u64 = model.hub.world.jobs.jobs.iter().map(|(_, job)| job.accepted_count).sum();
+    let accepted: u64 = model.hub.world.jobs.iter().map(|(_, job)| job.accepted_count).sum();
     assert_eq!(accepted, finished.min(shards), "every delivered shard is accepted");
-    assert_eq!(model.hub.world.accounting.sum(), 0, "the accounts sum to zero");
+    assert_eq!(model.hub.world.ledger.sum(), 0, "the accounts sum to zero");
     json!({
         "shards": shards,
         "finished": accepted,

@@ -153,7 +153,7 @@ impl Cluster {
     fn tick(&mut self) {
         self.now = self.now.after(DurationMs(TICK_MS));
         let unsigned = core::mem::take(&mut self.unsigned).into_iter();
-        let mut facts: Vec<Fact> = unsigned.filter_map(|agent| self.hub.signature(agent)).collect();
+        let mut facts: Vec<Fact> = unsigned.map(|agent| self.hub.signature(agent)).collect();
         while let Some((at, agent)) = self.due.first().copied().filter(|(at, _)| *at <= self.now) {
             self.due.remove(&(at, agent));
             let worker = self.workers.get_mut(&agent).expect("agents that left have nothing to do");
@@ -209,11 +209,11 @@ impl Cluster {
                 }
             }
             Event::ResultAccepted(e) => {
-                let project = self.hub.world.jobs.jobs.get(&e.job).map_or(PROJECT, |job| job.project());
+                let project = self.hub.world.jobs.get(e.job).map_or(PROJECT, |job| job.project());
                 *self.accepted.entry(project).or_default() += e.shards.count();
             }
             Event::ShardRequeued(e) if e.reason == RequeueReason::Voided => {
-                let project = self.hub.world.jobs.jobs.get(&e.job).map_or(PROJECT, |job| job.project());
+                let project = self.hub.world.jobs.get(e.job).map_or(PROJECT, |job| job.project());
                 *self.accepted.entry(project).or_default() -= e.shards.count();
             }
             Event::JobSucceeded(e) => {

@@ -4,8 +4,8 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
+use forge_projections::RULES_VERSION;
 use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, NoBlobs, PlanHints};
-use forge_projections::decide::RULES_VERSION;
 use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};
@@ -38,7 +38,7 @@ impl<F: Adapters> StateOnly<F> {
         let batch = first_batch(&founding, Timestamp(START_MS), rng.bytes(), adapters).expect("its facts are valid");
         let mut world = World::default();
         let frame = codec::encode_batch(&batch);
-        world.fold(RecordedBatch::new(&batch, &frame), adapters);
+        world.fold(RecordedBatch::new(&batch, &frame), adapters).expect("the first batch has the current rules");
         let header = Header { magic: *b"FORGELOG", cluster: world.genesis, before: Head::default() };
         let log = Some([encode_header(&header), frame].concat());
         let mut hub = StateOnly { world, adapters, rng, named: 0, decisions: Vec::new(), log };
@@ -67,10 +67,10 @@ impl<F: Adapters> StateOnly<F> {
     /// Takes a turn at `at`, without the facts that the state refuses; gives the index of its first event and the number of facts.
     pub fn batch(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
         let (salt, world) = (self.rng.bytes(), &mut self.world);
-        world.begin_batch(at, salt, RULES_VERSION);
+        world.begin_batch(at, salt);
         let admitted = facts.into_iter().filter_map(|mut fact| {
             if let Event::ResultReceived(e) = &mut fact.event {
-                e.position = world.agents.agents.get(&e.agent)?.position + 1;
+                e.position = world.aggregation.chains()[e.agent].position() + 1;
             }
             world.admit(&fact, at, self.adapters).ok()?;
             world.apply(fact.origin.as_ref(), &fact.event, self.adapters);
@@ -120,15 +120,14 @@ impl<F: Adapters> StateOnly<F> {
     }
 
     /// An agent's signature of all results that it gave so far.
-    pub fn signature(&self, agent: AgentId) -> Option<Fact> {
-        let known = self.world.agents.agents.get(&agent)?;
-        let (upto, head, signature) = (known.position, known.chain, [[0; 32]; 2]);
-        Some(ResultsSigned { agent, upto, head, signature }.into())
+    pub fn signature(&self, agent: AgentId) -> Fact {
+        let chain = &self.world.aggregation.chains()[agent];
+        ResultsSigned { agent, upto: chain.position(), head: chain.head, signature: [[0; 32]; 2] }.into()
     }
 
     /// Plans or reduces a job, if it is time for that.
     pub fn run_effect(&mut self, job: JobId) {
-        let Some((effect, try_number)) = self.world.effect_due(job) else { return };
+        let Some((effect, try_number)) = self.world.jobs.effect_due(job, &self.world.cluster) else { return };
         let started = EffectStarted { effect, try_number, node: NODE };
         let outcome = match effect {
             EffectId::Plan { stage, .. } => self.plan(job, stage, try_number),
@@ -138,12 +137,12 @@ impl<F: Adapters> StateOnly<F> {
     }
 
     fn plan(&self, id: JobId, stage: u16, try_number: u8) -> Event {
-        let job = self.world.jobs.jobs.get(&id).expect("an effect's job exists");
+        let job = self.world.jobs.get(id).expect("an effect's job exists");
         let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
         let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
         let results: Vec<Box<dyn Accumulator>> =
-            self.world.valid_stages(id).map(|(done, _)| self.results(id, done)).collect();
-        let stages = self.world.valid_stages(id).zip(&results).map(|((_, stage), results)| FinishedStage {
+            self.world.jobs[id].valid_stages().map(|(done, _)| self.results(id, done)).collect();
+        let stages = self.world.jobs[id].valid_stages().zip(&results).map(|((_, stage), results)| FinishedStage {
             plan: &stage.plan_body,
             shard_count: stage.shards.count(),
             accumulator: results.as_ref(),
@@ -158,7 +157,7 @@ impl<F: Adapters> StateOnly<F> {
     }
 
     fn reduce(&self, job: JobId, version: u32, try_number: u8) -> Event {
-        let stages = self.world.jobs.jobs.get(&job).map_or(0, |job| job.stages.len()) as u16;
+        let stages = self.world.jobs.get(job).map_or(0, |job| job.stages.len()) as u16;
         let document = self.results(job, stages - 1).finish().expect("all shards are done");
         let (digest, bytes, document) = (Digest::of(&document), document.len() as u64, Some(document));
         JobReduced { job, version, try_number, digest, bytes, document, outputs: Vec::new() }.into()
@@ -166,11 +165,12 @@ impl<F: Adapters> StateOnly<F> {
 
     /// All results of a stage, merged.
     fn results(&self, id: JobId, stage: u16) -> Box<dyn Accumulator> {
-        let job = self.world.jobs.jobs.get(&id).expect("the job exists");
+        let job = self.world.jobs.get(id).expect("the job exists");
         let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
         let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
         let plan = &job.stages[usize::from(stage)].plan_body;
-        let accumulators = self.world.stage_accumulators(id, stage).expect("an open job keeps its results");
+        let accumulators =
+            self.world.aggregation.accumulators().of_stage(id, stage).expect("an open job keeps its results");
         accumulators.merged(|bytes| adapter.decode_accumulator(spec, plan, bytes)).expect("accumulators can be decoded")
     }
 }

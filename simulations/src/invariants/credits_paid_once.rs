@@ -4,7 +4,7 @@
 use super::{Invariant, Observation, ensure};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::accounting::Account;
+use forge_projections::ledger::Account;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Paid = (AgentId, LeaseId);
@@ -78,7 +78,7 @@ impl CreditsPaidOnce {
 
     fn books(&self, id: JobId, world: &World) -> Result<(), String> {
         let (paid, held) = self.jobs.get(&id).copied().unwrap_or_default();
-        let Some(job) = world.jobs.jobs.get(&id) else { return Err(format!("{id} is paid for and unknown")) };
+        let Some(job) = world.jobs.get(id) else { return Err(format!("{id} is paid for and unknown")) };
         ensure(job.hold.is_some(), || format!("{id} is paid for without a hold"))?;
         // Prices are whole micro-credits per result, so rounding cannot hide a difference.
         let due = self.rates.get(&id).map_or(0, |rate| rate.of(u128::from(paid)));
@@ -86,7 +86,7 @@ impl CreditsPaidOnce {
         if job.ended.is_some() {
             return Ok(());
         }
-        let escrow = world.accounting.balance(Account::JobEscrow(id));
+        let escrow = world.ledger.balance(Account::JobEscrow(id));
         let left = held as i128 - due as i128;
         ensure(escrow == left, || format!("{id} has {escrow} in escrow after {paid} results; {left} should be left"))
     }

@@ -13,7 +13,7 @@ impl Invariant for EveryJobEnds {
         match observation {
             Observation::Stuck { what } => Err(what.clone()),
             Observation::End { world } => {
-                let open = world.jobs.jobs.iter().filter(|(_, job)| job.ended.is_none());
+                let open = world.jobs.iter().filter(|(_, job)| job.ended.is_none());
                 let open: Vec<String> = open.map(|(id, job)| format!("{id} {}", job.state.name())).take(5).collect();
                 if open.is_empty() { Ok(()) } else { Err(format!("still open: {}", open.join(", "))) }
             }

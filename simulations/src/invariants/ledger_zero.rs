@@ -11,10 +11,10 @@ impl Invariant for LedgerZero {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
-        let sum = world.accounting.sum();
+        let sum = world.ledger.sum();
         ensure(sum == 0, || format!("after turn {} the accounts sum to {sum}", batch.head.batches))?;
-        let mut accounts = world.accounting.balances.iter();
-        let negative = accounts.find(|(account, balance)| **balance < 0 && !account.may_be_negative());
+        let mut accounts = world.ledger.balances();
+        let negative = accounts.find(|(account, balance)| *balance < 0 && !account.may_be_negative());
         ensure(negative.is_none(), || format!("after turn {} an account is {negative:?}", batch.head.batches))
     }
 }

@@ -116,36 +116,29 @@ async fn an_operator_sets_how_many_results_are_computed_again() {
 }
 
 #[tokio::test]
-async fn more_results_are_checked_after_a_wrong_one() {
+async fn spot_check_rate_follows_the_setting() {
     let mut cluster = LocalCluster::start().await;
     let mut honest = Vec::new();
     for _ in 0..3 {
         honest.push(started(&stranger(&mut cluster).await).await);
     }
     let client = cluster.client();
-    let checks = async || client.get("/v1/verification").await.is(200).json();
     let spot_checked = async || {
         let job = Job::submit(&client, null_job(200, 0)).await;
         job.result(&client).await;
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
         shown["result"]["verification"]["spot_checked"].as_u64().expect("a count")
     };
-    let settings = json!({"trusted_after": 1, "alert_percent": 50});
-    client.send(Method::PATCH, "/v1/verification", &[], Some(settings)).await.is(200);
+    let set = async |settings| drop(client.send(Method::PATCH, "/v1/verification", &[], Some(settings)).await.is(200));
+    set(json!({"trusted_after": 1})).await;
+    // The first job ends the agents' probation.
     spot_checked().await;
-    assert!((7..=14).contains(&spot_checked().await), "5 % of 200");
-    assert_eq!((&checks().await["current_percent"], &checks().await["alert_until"]), (&json!(5), &Value::Null));
+    let count = spot_checked().await;
+    assert!((13..=20).contains(&count), "expected 8% of 200, got {count}");
 
-    let config = AgentConfig { registry: Registry::lying(), ..AgentConfig::new(stranger(&mut cluster).await) };
-    let liar = Fleet::default().start(config).await.expect("it dials");
-    liar.ready().await.expect("its session is up");
-    let is_alert = async || {
-        Job::submit(&client, call_option_job(6_000, json!(500))).await.result(&client).await;
-        checks().await["alert_until"].is_string().then_some(())
-    };
-    until("the liar is convicted", is_alert).await;
-    liar.stop();
-    assert!((98..=140).contains(&spot_checked().await), "half of 200, and some extra checks");
+    set(json!({"standard_percent": 50})).await;
+    let count = spot_checked().await;
+    assert!((97..=104).contains(&count), "expected 50% of 200, got {count}");
     honest.iter().for_each(AgentHandle::stop);
 }
 

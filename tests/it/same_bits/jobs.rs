@@ -89,14 +89,14 @@ pub async fn cases(client: &Client) -> Vec<Case> {
     ];
     match video() {
         Some(video) => {
-            let video = keep(video).await;
-            let video = json!({"codec": "libx264", "args": {"crf": 30, "preset": "ultrafast"}, "filters": [], "segment_frames": 15});
-            let spec = json!({"input": video, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
+            let input = keep(video).await;
+            let video = json!({"codec": "libx264", "args": {"crf": 30, "preset": "ultrafast"}, "filters": [], "cell_frames": 15});
+            let spec = json!({"input": input, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
             let body = json!({"kind": "ffmpeg", "spec": spec});
             cases.push(cells("ffmpeg", body, [json!(null), json!(1), json!(2), json!(3)]));
             // A broadcast with sound, tags, an own clock and lost packets.
             let recording = keep(recording()).await;
-            let video = json!({"codec": "libx264", "args": {"preset": "ultrafast"}, "segment_frames": 20});
+            let video = json!({"codec": "libx264", "args": {"preset": "ultrafast"}, "cell_frames": 20});
             let body = json!({"kind": "ffmpeg", "spec": {"input": recording, "video": video, "container": "mp4"}});
             cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(1), json!(2)]));
         }

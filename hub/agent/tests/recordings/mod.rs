@@ -24,7 +24,7 @@ fn join(dir: &MediaDir, names: &[&str]) {
 
 fn spec(codec: &str, container: &str) -> Value {
     let args = if codec == EXACT { json!({}) } else { json!({"preset": "ultrafast"}) };
-    json!({"video": {"codec": codec, "args": args, "segment_frames": 20}, "container": container})
+    json!({"video": {"codec": codec, "args": args, "cell_frames": 20}, "container": container})
 }
 
 /// Returns the MD5 of each decoded frame.

@@ -22,7 +22,7 @@ async fn an_agent_enrols_runs_a_job_and_drains() {
     let job = hub.submit("null", json!({"shards": 3000})).await;
     hub.succeeded(job).await;
     assert_eq!(agent.drain().await, Stopped::Drained);
-    hub.until("the agent's leaving", |w| w.agents.agents.get(&id).is_some_and(|a| a.session.is_none())).await;
+    hub.until("the agent's leaving", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
     let left = |e: &Event| matches!(e, Event::AgentLost(lost) if lost.reason == LostReason::Left);
     assert_eq!((hub.count(left), hub.sessions.count()), (1, 0));
     assert_eq!(hub.count(|e| matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_))), 0);
@@ -52,7 +52,7 @@ async fn results_are_sent_again_if_the_acknowledgement_is_lost() {
     agent.ready().await.expect("a session");
     let job = hub.submit("null", json!({"shards": 5000})).await;
     for injected in [Injected::UnknownButCommitted, Injected::UnknownAndLost, Injected::UnknownButCommitted] {
-        hub.until("some progress", |w| w.jobs.jobs.get(&job).is_some_and(|j| j.accepted_count > 0)).await;
+        hub.until("some progress", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count > 0)).await;
         hub.log.inject(injected);
     }
     hub.succeeded(job).await;
@@ -82,9 +82,9 @@ async fn another_agent_takes_over_from_a_lost_one() {
     let agent = hub.fleet.start(config(&folder)).await.expect("started");
     agent.ready().await.expect("a session");
     let job = hub.submit("null", json!({"shards": 400, "sleep_us": 1000})).await;
-    hub.until("leases", |w| w.agents.agents.get(&id).is_some_and(|a| a.leases > 0)).await;
+    hub.until("leases", |w| w.scheduler.workers()[id].leases > 0).await;
     agent.abort();
-    hub.until("the loss", |w| w.agents.agents.get(&id).is_some_and(|a| a.session.is_none())).await;
+    hub.until("the loss", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
     let again = hub.fleet.start(config(&folder)).await.expect("started");
     hub.succeeded(job).await;
     assert_eq!(again.drain().await, Stopped::Drained);
@@ -108,7 +108,7 @@ async fn a_lost_shard_continues_from_its_checkpoint() {
         agents.push(agent);
     }
     let job = hub.submit_cut("monte_carlo", json!({"model": "pi", "samples": CELLS, "seed": 1}), Some(CELLS)).await;
-    let kept = |w: &forge_projections::World| w.partial_shard(job, 0)?.checkpoint.clone();
+    let kept = |w: &forge_projections::World| w.aggregation.partial_shards().get(job, 0)?.checkpoint.clone();
     hub.until("the checkpoint before its death", |w| kept(w).is_some_and(|kept| counted.last() == Some(kept.cells)))
         .await;
     let checkpoint = hub.handle.read(kept).expect("it is there");
@@ -161,11 +161,11 @@ async fn a_stalled_result_does_not_delay_others() {
     let job = hub.submit("null", json!({"shards": SHARDS, "payload_bytes": 20_000})).await;
     let stalled =
         [(&mut one.stalled).await.expect("half a result"), (&mut other.stalled).await.expect("half a result")];
-    hub.until("all other results", |w| w.jobs.jobs.get(&job).is_some_and(|j| j.accepted_count == SHARDS - 2)).await;
+    hub.until("all other results", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count == SHARDS - 2)).await;
     // Each agent still holds its lease.
     let live: Vec<LeaseId> = hub.handle.read(|w| {
-        let grants = [one.agent, other.agent].into_iter().flat_map(|agent| w.scheduler.leases.of(agent).iter());
-        grants.flat_map(|grant| grant.leases().map(|lease| w.swap_attempt_number(lease)).collect::<Vec<_>>()).collect()
+        let grants = [one.agent, other.agent].into_iter().flat_map(|agent| w.scheduler.leases().of(agent).iter());
+        grants.flat_map(|grant| grant.leases()).collect()
     });
     assert_eq!(live, stalled);
     assert!(one.is_connected() && other.is_connected());

@@ -63,8 +63,7 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge agents checks
   forge agents checks standard_percent=15 trusted_after=10
-  forge agents checks standard_percent=default
-  forge agents checks alert_percent=0    # never check more after a wrong result")]
+  forge agents checks standard_percent=default")]
     Checks {
         /// Settings to change; they take effect immediately, including for running jobs
         #[arg(value_name = "NAME=VALUE", value_parser = setting)]

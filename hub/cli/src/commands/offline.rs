@@ -36,7 +36,8 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         ];
     }
     let head = &report.world.head;
-    let checked = [(report.seals, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
+    let checked =
+        [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
     vec![
         ("log", "✓ valid".into()),
         ("events", format!("{} in {} batches", head.events, head.batches)),
@@ -52,7 +53,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
-    let options = Options { until, recheck: true, seal_check: Some(&forge_network::verify) };
+    let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
     let bytes = read(file)?;
     if let Err(ArchiveError::Format(error)) = Reader::new(&bytes) {
         return Err(Failure::new(OTHER, "unsupported-format", format!("{}: {error}", file.display())));

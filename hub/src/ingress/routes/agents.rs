@@ -35,12 +35,13 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
     request
         .respond(|world| {
-            let agents = paging.in_order(world.agents.agents.iter()).filter(|(id, _)| paging.includes(id.0));
+            let agents = paging.in_order(world.agents.iter()).filter(|(id, _)| paging.includes(id.0));
             let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
             let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
-            let agents = agents.filter(|(id, _)| slow.is_none_or(|slow| world.is_slow(**id) == slow));
-            let agents = agents.map(|(id, a)| (id.0, Agent::of(*id, a, world)));
+            let agents =
+                agents.filter(|(id, _)| slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow));
+            let agents = agents.map(|(id, a)| (id.0, Agent::of(id, a, world)));
             let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.name())));
             let agents =
                 agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.name())));
@@ -56,13 +57,13 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let (mut states, mut trust_levels, mut groups) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-            for (id, agent) in world.agents.agents.iter() {
-                *states.entry(agent.state()).or_insert(0u64) += 1;
-                *trust_levels.entry(world.reputation_of(*id).trust_level).or_insert(0u64) += 1;
+            for (id, agent) in world.agents.iter() {
+                *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
+                *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
                 let capabilities = &agent.capabilities;
                 if agent.session.is_some() {
                     let group = groups.entry((&*capabilities.region, &*capabilities.cpu_class)).or_insert((0, 0));
-                    *group = (group.0 + 1, group.1 + u64::from(agent.leases > 0));
+                    *group = (group.0 + 1, group.1 + u64::from(world.scheduler.workers()[id].leases > 0));
                 }
             }
 
@@ -73,10 +74,10 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
                 busy,
             };
             Ok(AgentSummary {
-                total: world.agents.agents.iter().count() as u64,
+                total: world.agents.iter().count() as u64,
                 by_state: states,
                 by_trust_level: trust_levels,
-                slow: world.agents.sessions.iter().filter(|((_, id), ())| world.is_slow(*id)).count() as u64,
+                slow: world.agents.connected().filter(|id| world.scheduler.workers()[*id].is_slow()).count() as u64,
                 groups: groups.into_iter().map(group).collect(),
                 as_of_index: world.head.events,
             })
@@ -90,9 +91,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
     let number: AgentId = id.parse().map_err(|_| missing())?;
-    request
-        .respond(|world| world.agents.agents.get(&number).map(|a| Agent::of(number, a, world)).ok_or_else(missing))
-        .await
+    request.respond(|world| world.agents.get(number).map(|a| Agent::of(number, a, world)).ok_or_else(missing)).await
 }
 
 /// Creates a one-time enrolment token for an agent.
@@ -105,7 +104,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let (token, expires_at) = new_token(hub, TokenKind::Agent, ttl);
     let fact = EnrolmentCreated { provider, anchor, expires_at, token_digest: token.digest() };
     let committed = request.commit(&body, fact).await.map_err(|e| e.at_field("provider"))?;
-    let first = hub.read(|w| w.projects.enrolments.get(&committed.index).map(|e| e.expires_at));
+    let first = hub.read(|w| w.agents.enrolment(committed.index).map(|e| e.expires_at));
     let enrolment = Enrolment {
         id: committed.index.to_string(),
         token: (!committed.replayed).then(|| token.encode()),
@@ -142,7 +141,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let missing = || Problem::not_found(format!("agent {id}"));
     let agent: AgentId = id.parse().map_err(|_| missing())?;
     request.wait_for_consistency().await?;
-    let known = request.hub().read(|w| w.agents.agents.get(&agent).map(|a| (a.epoch, a.session.map(|s| s.draining))));
+    let known = request.hub().read(|w| w.agents.get(agent).map(|a| (a.epoch, a.session.map(|s| s.draining))));
     let (epoch, session) = known.ok_or_else(missing)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     match session {
@@ -159,7 +158,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 
 /// Responds with the agent's state after a change.
 fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
-    let read = request.hub().read(|w| (w.head.events, w.agents.agents.get(&agent).map(|a| Agent::of(agent, a, w))));
+    let read = request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| Agent::of(agent, a, w))));
     let body = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
     let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(read.0));
     Ok(response::mark_replayed(response, replayed))

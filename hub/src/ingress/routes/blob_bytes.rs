@@ -21,7 +21,7 @@ use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_log::is_shortage;
 use forge_projections::World;
-use forge_projections::projects::Project;
+use forge_projections::tenants::Project;
 use futures::{Stream, StreamExt};
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl BlobRequest {
     /// Returns the blob's size if, according to this node's state, the caller's project has it.
     fn known_length(&self, digest: &Digest) -> Option<u64> {
         let job = self.grant.as_ref().and_then(|grant| grant.job);
-        let known = self.hub.read(|w| w.projects.blobs.get(self.project, digest).copied());
+        let known = self.hub.read(|w| w.tenants.blobs().get(self.project, digest).copied());
         // A job's intermediate blobs are visible only to its agents.
         known.filter(|blob| blob.job.is_none() || blob.job == job).map(|blob| blob.bytes)
     }
@@ -209,7 +209,7 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
 /// # Errors
 /// 429 if the project has reached its limit of concurrent uploads on this node.
 fn check_upload_count(request: &BlobRequest, dir: &BlobDir) -> Result<(), ApiError> {
-    let bytes_max = request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, Project::uploads_max));
+    let bytes_max = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
     if dir.uploads(&request.owner()) < bytes_max as usize {
         return Ok(());
     }
@@ -265,7 +265,7 @@ fn check_length(request: &BlobRequest, from: u64, length: Option<u64>, is_known:
         return Err(Problem::new(Code::PayloadTooLarge, detail).into());
     }
     // The leader checks the quota again when the blob is recorded.
-    let usage = |w: &World| w.projects.projects.get(&request.project).map(|p| (p.blob_bytes, p.blob_bytes_max()));
+    let usage = |w: &World| w.tenants.project(request.project).map(|p| (p.blob_bytes, p.blob_bytes_max()));
     let (used, limit) = request.hub.read(usage).unwrap_or_default();
     if !is_known && used.saturating_add(whole.unwrap_or(from)) > limit {
         let detail = format!(
@@ -280,7 +280,7 @@ fn check_length(request: &BlobRequest, from: u64, length: Option<u64>, is_known:
 /// Returns the project's remaining blob quota, capped at [`BLOB_BYTES_MAX`].
 fn upload_bytes_max(request: &BlobRequest) -> u64 {
     let remaining = |project: &Project| project.blob_bytes_max().saturating_sub(project.blob_bytes);
-    request.hub.read(|w| w.projects.projects.get(&request.project).map_or(0, remaining)).min(BLOB_BYTES_MAX)
+    request.hub.read(|w| w.tenants.project(request.project).map_or(0, remaining)).min(BLOB_BYTES_MAX)
 }
 
 /// Streams the body, failing on an idle timeout or once it exceeds `bytes_max` bytes. Adds the bytes read to `length`.

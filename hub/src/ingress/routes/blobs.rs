@@ -18,7 +18,7 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     request
         .respond(|world| {
             let lacks = |digest: &&Digest| {
-                world.projects.blobs.get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(&request, digest)
+                world.tenants.blobs().get(project, digest).is_none_or(|b| b.job.is_some()) || is_lost(&request, digest)
             };
             Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
@@ -34,7 +34,7 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let fresh = request.wait_for_consistency().await?;
     let hub = request.hub();
     let (index, known) = hub.read(|w| {
-        let known = w.projects.blobs.get(project, &digest).filter(|b| b.job.is_none()).map(|b| b.bytes);
+        let known = w.tenants.blobs().get(project, &digest).filter(|b| b.job.is_none()).map(|b| b.bytes);
         (w.head.events, known)
     });
     let (operation, bytes, range) = match (wanted, known) {
@@ -77,7 +77,7 @@ fn base(request: &ApiRequest) -> String {
     let named = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let advertised = || {
         let hub = request.hub();
-        hub.read(|w| w.cluster.nodes.get(&hub.node()).map(|n| n.addresses.rest.clone())).unwrap_or_default()
+        hub.read(|w| w.cluster.node(hub.node()).map(|n| n.addresses.rest.clone())).unwrap_or_default()
     };
     format!("{scheme}://{}", named.map_or_else(advertised, String::from))
 }

@@ -44,8 +44,8 @@ fn cluster(request: &ApiRequest, world: &World, own: &NodeInfo, seen: Option<&[M
     let view = View { rest: &request.rest, own, seen, status: &status, leader };
     // A removed node stays listed while the cluster needs its vote, because it is not yet safe to stop.
     let votes = |id| status.members.iter().any(|m| m.node == id && m.voter);
-    let listed = world.cluster.nodes.iter().filter(|(id, node)| !node.removed || votes(**id));
-    let members: Vec<Member> = listed.map(|(id, node)| view.member(*id, node)).collect();
+    let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || votes(*id));
+    let members: Vec<Member> = listed.map(|(id, node)| view.member(id, node)).collect();
     let size = members.iter().filter(|m| m.voter).count() as u64 / 2 + 1;
     let healthy =
         members.iter().filter(|m| m.voter && matches!(m.state, MemberState::Healthy | MemberState::Lagging)).count()
@@ -135,8 +135,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let hub = request.hub();
     let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
-    let first =
-        hub.read(|w| w.cluster.invites.iter().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
+    let first = hub.read(|w| w.cluster.invites().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
     let invite = NodeInvite {
         token: (!committed.replayed).then(|| token.encode()),
         expires_at: first.unwrap_or(expires_at).to_string(),
@@ -152,7 +151,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
     let node: NodeId = id.parse().map_err(|_| missing())?;
     request.wait_for_consistency().await?;
-    let removed = request.hub().read(|w| w.cluster.nodes.get(&node).map(|n| n.removed)).ok_or_else(missing)?;
+    let removed = request.hub().read(|w| w.cluster.node(node).map(|n| n.removed)).ok_or_else(missing)?;
     let mut index = *request.hub().applied().borrow();
     if !removed {
         if request.parameter("force_i_understand") != Some("true") {

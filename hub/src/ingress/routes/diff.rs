@@ -82,11 +82,11 @@ fn subjects<'w>(
     sees_agents: bool,
 ) -> impl Iterator<Item = Subject> + 'w {
     let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
-    let projects = after.projects.projects.iter().map(|(id, _)| *id).filter(move |id| is_own(*id));
-    let jobs = after.jobs.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
-    let jobs = jobs.filter(|(_, job)| job.updated.0 > before.head.events).map(|(id, _)| *id);
-    let providers = after.projects.providers.iter().map(|(id, _)| *id).filter(move |_| sees_agents);
-    let agents = after.agents.agents.iter().map(|(id, _)| *id).filter(move |_| sees_agents);
+    let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
+    let jobs = after.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
+    let jobs = jobs.filter(|(_, job)| job.updated.0 > before.head.events).map(|(id, _)| id);
+    let providers = after.agents.providers().map(|(id, _)| id).filter(move |_| sees_agents);
+    let agents = after.agents.iter().map(|(id, _)| id).filter(move |_| sees_agents);
     let projects = projects.map(Subject::Project).chain(jobs.map(Subject::Job));
     projects.chain(providers.map(Subject::Provider)).chain(agents.map(Subject::Agent))
 }

@@ -11,6 +11,7 @@ use forge_api::event::EventData;
 use forge_api::explain::{Explanation, LastFailure};
 use forge_event::*;
 use forge_projections::World;
+use forge_projections::explain::Explainer;
 
 /// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
@@ -22,7 +23,7 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("job {id}"));
     let job: JobId = id.parse().map_err(|_| missing())?;
     explained(&request, job, None, |world| {
-        world.explain_job(job, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+        Explainer(world).job(job, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
     })
     .await
 }
@@ -34,8 +35,9 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
-    let explain =
-        |world: &World| world.explain_shard(shard, request.may_see_agents()).map(Explanation::from).ok_or_else(missing);
+    let explain = |world: &World| {
+        Explainer(world).shard(shard, request.may_see_agents()).map(Explanation::from).ok_or_else(missing)
+    };
     explained(&request, shard.job, Some(shard.shard), explain).await
 }
 
@@ -87,5 +89,5 @@ async fn last_failure(
 pub async fn agent(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
     let agent: AgentId = id.parse().map_err(|_| missing())?;
-    request.respond(|world| world.explain_agent(agent, true).map(Explanation::from).ok_or_else(missing)).await
+    request.respond(|world| Explainer(world).agent(agent, true).map(Explanation::from).ok_or_else(missing)).await
 }

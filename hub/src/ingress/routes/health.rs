@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use forge_api::Problem;
 use forge_api::cluster::{Health, Version};
-use forge_projections::decide::RULES_VERSION;
+use forge_projections::RULES_VERSION;
 use std::collections::BTreeMap;
 
 /// Reports that the process is alive.

@@ -67,7 +67,7 @@ async fn apply(
     let (job, etag, changes) = request.hub().read(|world| {
         let (job, known) = request.job(world, id)?;
         let mut changes = read(known).map_err(Problem::fields)?;
-        let is_paused = world.is_paused(job);
+        let is_paused = world.jobs[job].paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished: the leader must reject that.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
         Ok::<_, Problem>((job, Job::etag(job, known), changes))
@@ -82,7 +82,7 @@ async fn apply(
     let shown = |known: &JobRecord, world: &World| {
         (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, adapters))
     };
-    let found = request.hub().read(|world| world.jobs.jobs.get(&job).map(|known| shown(known, world)));
+    let found = request.hub().read(|world| world.jobs.get(job).map(|known| shown(known, world)));
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
     response::set_header(response.headers_mut(), header::ETAG, &etag);
@@ -101,8 +101,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let adapters = request.hub().adapters();
     let submission = request.hub().read(|world| {
         let (job, known) = request.job(world, &id)?;
-        let is_recalled =
-            world.added.verification.of_succeeded.get(&job).is_some_and(|spot_checks| spot_checks.recalled.is_some());
+        let is_recalled = world.verification.of_job(job).recalled.is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
@@ -155,7 +154,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
     let adapters = request.hub().adapters();
     let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
-    let read = |w: &World| w.jobs.jobs.get(&id).map(|j| shown(j, w));
+    let read = |w: &World| w.jobs.get(id).map(|j| shown(j, w));
     let Some((index, state, ended, job)) = request.hub().read(read) else {
         return Err(Problem::not_found(format!("job {id}")).into());
     };

@@ -14,6 +14,7 @@ use forge_api::page::{Page, PageParams};
 use forge_api::submit::{self, JobRequest};
 use forge_api::{Code, Problem, text};
 use forge_event::*;
+use forge_projections::explain::Explainer;
 use forge_projections::jobs::{Job as JobRecord, JobState};
 use forge_projections::{Adapters, Committed, World};
 use serde_json::Value;
@@ -28,7 +29,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     // Shed load before reading the body. Not with an Idempotency-Key, because a retry must get the original response.
     if !request.headers.contains_key("idempotency-key") {
-        request.hub().read(|w| w.check_job_limits(project, 0, true))?;
+        request.hub().read(|w| forge_projections::rules::check_project_limits(w, project, 0, true))?;
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
@@ -52,7 +53,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
     let in_time = wait.until(&request, |w| is_final(w, id)).await;
     let adapters = request.hub().adapters();
-    let body = request.hub().read(|w| w.jobs.jobs.get(&id).map(|j| Job::of(id, j, w, adapters))).unwrap_or(submitted);
+    let body = request.hub().read(|w| w.jobs.get(id).map(|j| Job::of(id, j, w, adapters))).unwrap_or(submitted);
     let mut response = request.created(&committed, location, &with_meta(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
@@ -71,7 +72,7 @@ pub async fn submit_fact(
     let mut created_at = committed.at;
     if committed.replayed {
         request.hub().read(|w| {
-            let Some(first) = w.jobs.jobs.get(&id) else { return };
+            let Some(first) = w.jobs.get(id) else { return };
             created_at = first.created_at;
             // A retry has the same body but may carry a different span ID.
             trace_context::copy(&first.submitted.labels, &mut fact.labels);
@@ -82,7 +83,7 @@ pub async fn submit_fact(
 }
 
 pub fn is_final(world: &World, id: JobId) -> bool {
-    world.jobs.jobs.get(&id).is_some_and(|j| j.state.is_final())
+    world.jobs.get(id).is_some_and(|j| j.state.is_final())
 }
 
 fn with_meta(job: &Job, in_time: bool) -> Job {
@@ -136,11 +137,11 @@ impl<'r> JobFilter<'r> {
         self.created_after.is_some_and(|time| job.created_at <= time)
     }
 
-    fn matches(&self, id: JobId, job: &JobRecord, world: &World) -> bool {
+    fn matches(&self, id: JobId, job: &JobRecord) -> bool {
         let fact = &job.submitted;
         let has =
             |(name, value): &(&str, &str)| fact.labels.iter().any(|(n, v)| (n.as_str(), v.as_str()) == (*name, *value));
-        self.states.as_ref().is_none_or(|states| states.contains(&world.state_of(id, job).name()))
+        self.states.as_ref().is_none_or(|states| states.contains(&job.reported_state().name()))
             && self.kind.is_none_or(|kind| kind == fact.kind)
             && self.name.is_none_or(|name| fact.name.as_deref() == Some(name))
             && self.name_prefix.is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
@@ -175,14 +176,11 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let adapters = request.hub().adapters();
     // Search a fixed view so that a long scan does not block the log.
     request.view().await?.fixed().respond(|world| {
-        let shown = |(id, job): (JobId, &JobRecord)| {
-            filter.matches(id, job, world).then(|| (id.0, Job::of(id, job, world, adapters)))
-        };
+        let shown =
+            |(id, job): (JobId, &JobRecord)| filter.matches(id, job).then(|| (id.0, Job::of(id, job, world, adapters)));
         if !paging.descending {
-            let from = (project, JobId(paging.after.map_or(0, |after| after.saturating_add(1))));
-            let known = world.jobs.by_project.range_from(&from).map(|(key, ())| key);
-            let jobs = known.take_while(|(of, _)| *of == project);
-            let jobs = jobs.filter_map(|(_, id)| Some((*id, world.jobs.jobs.get(id)?)));
+            let first = JobId(paging.after.map_or(0, |after| after.saturating_add(1)));
+            let jobs = world.jobs.of_project_from(project, first).map(|id| (id, &world.jobs[id]));
             return Ok(paging.page_of(jobs.filter_map(shown), world.head.events));
         }
         let jobs = newest_first(world, project, paging.after.map(JobId), &filter);
@@ -198,13 +196,10 @@ fn newest_first<'w>(
     before: Option<JobId>,
     filter: &JobFilter,
 ) -> impl Iterator<Item = (JobId, &'w JobRecord)> {
-    let mut open_left = match world.projects.projects.get(&project) {
-        Some(project) if filter.wants_open() && before.is_none() => project.open_count,
-        _ => u64::MAX,
-    };
-    let known = world.jobs.by_project.before(&(project, before.unwrap_or(JobId(u64::MAX)))).map(|(key, ())| key);
-    let jobs = known.take_while(move |(of, _)| *of == project);
-    jobs.filter_map(|(_, id)| Some((*id, world.jobs.jobs.get(id)?))).map_while(move |(id, job)| {
+    let only_open = filter.wants_open() && before.is_none();
+    let mut open_left = if only_open { world.jobs.load(project).open_count } else { u64::MAX };
+    let jobs = world.jobs.of_project_before(project, before.unwrap_or(JobId(u64::MAX)));
+    jobs.map(|id| (id, &world.jobs[id])).map_while(move |(id, job)| {
         let is_over = open_left == 0 || filter.is_past(job);
         open_left -= u64::from(!is_over && job.ended.is_none());
         (!is_over).then_some((id, job))
@@ -221,12 +216,12 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     let view = request.view().await?.fixed();
     view.respond(|world| {
         let (mut states, mut kinds, mut total, mut spent) = (BTreeMap::new(), BTreeMap::new(), 0u64, Credits(0));
-        let (mut reasons, mut waiting) = (world.waiting_reasons(), BTreeMap::new());
+        let (mut reasons, mut waiting) = (Explainer(world).waiting_reasons(), BTreeMap::new());
         let jobs = newest_first(world, project, None, &filter);
-        for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job, world)) {
+        for (id, job) in jobs.filter(|(id, job)| filter.matches(*id, job)) {
             total += 1;
             spent.0 += job.charged;
-            *states.entry(world.state_of(id, job)).or_insert(0u64) += 1;
+            *states.entry(job.reported_state()).or_insert(0u64) += 1;
             *kinds.entry(job.submitted.kind.as_str()).or_insert(0u64) += 1;
             if let Some(reason) = reasons.of(id, job) {
                 let counts: &mut WaitingCounts = waiting.entry(reason).or_default();
@@ -261,7 +256,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
         let changed = |w: &World| match wait.since {
-            Some(since) => w.jobs.jobs.get(&number).is_some_and(|j| j.updated.0 > since),
+            Some(since) => w.jobs.get(number).is_some_and(|j| j.updated.0 > since),
             None => is_final(w, number),
         };
         in_time = wait.until(&request, changed).await;
@@ -285,7 +280,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Like [`Job::of`], but with the more precise waiting reason from the scheduler's explanation.
 pub fn explained(id: JobId, known: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
     let mut job = Job::of(id, known, world, adapters);
-    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, world.explain_job(id, false)) {
+    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, false)) {
         reason.code = why.reason;
         reason.text = why.headline;
     }

@@ -52,10 +52,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let keys = paging.in_order(world.projects.keys.iter()).filter(|(id, _)| paging.includes(id.0));
+        let keys = paging.in_order(world.tenants.keys()).filter(|(id, _)| paging.includes(id.0));
         let keys = keys.filter(|(_, k)| project.is_none() || k.project == project);
         let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
-        let keys = keys.map(|(id, k)| (id.0, Key::of(*id, k, now)));
+        let keys = keys.map(|(id, k)| (id.0, Key::of(id, k, now)));
         let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.name())));
         Ok(paging.page_of(keys, world.head.events))
     })
@@ -72,7 +72,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let key = world.projects.keys.get(&number);
+        let key = world.tenants.key(number);
         key.map(|k| Key::of(number, k, now)).ok_or_else(|| missing(&id))
     })
 }
@@ -83,7 +83,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number: KeyId = id.parse().map_err(|_| missing(&id))?;
     request.wait_for_consistency().await?;
-    let revoked = request.hub().read(|w| w.projects.keys.get(&number).map(|k| k.revoked.is_some()));
+    let revoked = request.hub().read(|w| w.tenants.key(number).map(|k| k.revoked.is_some()));
     let revoked = revoked.ok_or_else(|| missing(&id))?;
     if !revoked {
         match request.commit(&Value::Null, KeyRevoked { key: number }).await {
@@ -92,9 +92,8 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         }
     }
     let now = request.hub().clock().now();
-    let read = request
-        .hub()
-        .read(|w| (w.head.events, w.projects.keys.get(&number).map(|k| Key::of(number, k, now.max(w.at)))));
+    let read =
+        request.hub().read(|w| (w.head.events, w.tenants.key(number).map(|k| Key::of(number, k, now.max(w.at)))));
     let key = read.1.ok_or_else(|| missing(&id))?;
     Ok(response::with_log_index(response::json(StatusCode::OK, &key), EventIndex(read.0)))
 }

@@ -8,7 +8,7 @@ use forge_api::page::{Page, PageParams};
 use forge_api::text;
 use forge_event::{ProjectId, Scope};
 use forge_projections::World;
-use forge_projections::accounting::Account;
+use forge_projections::ledger::Account;
 
 /// Lists accounts with a non-zero balance.
 #[utoipa::path(get, path = "/v1/ledger/accounts", operation_id = "listAccounts", tag = "ledger",
@@ -24,8 +24,7 @@ pub async fn accounts(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let own = |account: &Account| project.is_none_or(|p| belongs(*account, p, world));
-            let mut balances: Vec<(Account, i128)> =
-                world.accounting.balances.iter().filter(|(a, _)| own(a)).map(|(a, b)| (*a, *b)).collect();
+            let mut balances: Vec<(Account, i128)> = world.ledger.balances().filter(|(a, _)| own(a)).collect();
             // Always list the project's available credits, even if they are zero.
             if let Some(available) = project.map(Account::ProjectAvailable)
                 && let Err(position) = balances.binary_search_by_key(&available, |(account, _)| *account)
@@ -61,7 +60,7 @@ fn page_key(account: Account) -> u64 {
 pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
     match account {
         Account::ProjectAvailable(p) => p == project,
-        Account::JobEscrow(job) => world.jobs.jobs.get(&job).is_some_and(|j| j.project() == project),
+        Account::JobEscrow(job) => world.jobs.get(job).is_some_and(|j| j.project() == project),
         _ => false,
     }
 }
@@ -72,9 +71,9 @@ pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
 pub async fn trial_balance(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
-            let ledger = &world.accounting;
+            let ledger = &world.ledger;
             let sum = text::signed_credits(ledger.sum());
-            Ok(TrialBalance { sum, accounts: ledger.balances.len(), as_of_index: world.head.events })
+            Ok(TrialBalance { sum, accounts: ledger.balances().count() as u64, as_of_index: world.head.events })
         })
         .await
 }

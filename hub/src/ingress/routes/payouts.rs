@@ -11,7 +11,7 @@ use forge_api::ledger::{Payout, PayoutState, SettledPayout};
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, ConfirmRequest, PayoutRequest, TrustLevelRequest};
 use forge_event::*;
-use forge_projections::Payout as PendingPayout;
+use forge_projections::ledger::Payout as PendingPayout;
 
 fn payout_body(id: TransferId, open: &PendingPayout) -> Payout {
     Payout {
@@ -43,8 +43,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &[], false)?;
     request
         .respond(|world| {
-            let open = paging.in_order(world.added.warranties.payouts.iter()).filter(|(id, _)| paging.includes(id.0));
-            Ok(paging.page_of(open.map(|(id, open)| (id.0, payout_body(*id, open))), world.head.events))
+            let open = paging.in_order(world.ledger.payouts()).filter(|(id, _)| paging.includes(id.0));
+            Ok(paging.page_of(open.map(|(id, open)| (id.0, payout_body(id, open))), world.head.events))
         })
         .await
 }
@@ -84,7 +84,7 @@ async fn settle(
 ) -> ApiResult {
     let payout: TransferId = id.parse().map_err(|_| Problem::not_found(format!("payout {id}")))?;
     // If the payout is already settled, the leader either rejects the event or recognises this request as a retry.
-    let open = request.hub().read(|world| world.added.warranties.payouts.get(&payout).cloned()).unwrap_or_default();
+    let open = request.hub().read(|world| world.ledger.payout(payout).cloned()).unwrap_or_default();
     let committed = request.commit(body, event(payout, &open)).await?;
     Ok(request.respond_committed(StatusCode::OK, &committed, &SettledPayout { id: payout.to_string(), state }))
 }

@@ -13,10 +13,10 @@ use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::FieldFault;
 use forge_projections::World;
-use forge_projections::accounting::Account;
 use forge_projections::adapter::{Adapter, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
-use forge_projections::agents::Agent;
-use forge_projections::price::Price;
+use forge_projections::ledger::Account;
+use forge_projections::ledger::Price;
+use forge_projections::rules;
 use forge_projections::verification::ordered_checks_percent;
 use tokio::sync::Semaphore;
 
@@ -67,7 +67,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         return Ok(());
     }
     request.barrier().await?;
-    request.hub().read(|w| w.inputs_known(&submission.fact))?;
+    request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
     with_adapter(request, submission, |adapter, fact, view| adapter.check_inputs(&fact.spec, view)).await
 }
 
@@ -101,17 +101,17 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let fact = &submission.fact;
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
-    world.can_verify(fact, request.hub().adapters())?;
+    rules::check_verifiable(world, fact, request.hub().adapters())?;
     let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
     let slots = world.slots_for(&fact.requirements);
     let units = adapter.shard_cost_ns(&fact.spec, plan);
     let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
     let shard_ns = measured.unwrap_or(units);
-    let price = world.cluster.prices().and_then(|prices| Price::of_any(prices, &fact.kind));
+    let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
     let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
-    let cost = results + results * ordered_checks_percent(fact.verify) / 100;
-    let available = world.accounting.balance(Account::ProjectAvailable(fact.project));
-    let checks_percent = u128::from(world.checks_percent(fact.verify));
+    let cost = results + results * u128::from(ordered_checks_percent(fact.verify)) / 100;
+    let available = world.ledger.balance(Account::ProjectAvailable(fact.project));
+    let checks_percent = u128::from(world.verification.checks_percent(fact.verify));
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
     if matching.is_empty() {
@@ -140,14 +140,14 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             est_basis: if measured.is_some() { EstimateBasis::Measured } else { EstimateBasis::Model },
         },
         replication: Replication {
-            floor: ordered_checks_percent(fact.verify) as f64 / 100.0,
+            floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
             expected_overhead: checks_percent as f64 / 100.0,
         },
         credits: PlannedCredits { low: Credits(cost).to_string(), high: Credits(cost).to_string() },
         eta: eta(plan.shard_count + checks, slots, shard_ns),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
-            idle: matching.iter().filter(|a| a.leases == 0).count() as u64,
+            idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
         },
         rejected_agents: rejected(world, &fact.requirements, request.may_see_agents()),
         warnings,
@@ -169,18 +169,19 @@ fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
 }
 
 fn rejected(world: &World, required: &Requirements, names: bool) -> Vec<RejectedAgent> {
-    let rejected = world.agents.agents.iter().filter_map(|(id, agent)| Some((id, mismatch(world, agent, required)?)));
-    let named = |(id, code): (&AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
+    let rejected = world.agents.iter().filter_map(|(id, _)| Some((id, mismatch(world, id, required)?)));
+    let named = |(id, code): (AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
     rejected.take(REJECTED_MAX).map(named).collect()
 }
 
 /// Returns the first reason why an agent cannot run the job's shards.
-fn mismatch(world: &World, agent: &Agent, required: &Requirements) -> Option<Mismatch> {
+fn mismatch(world: &World, id: AgentId, required: &Requirements) -> Option<Mismatch> {
+    let agent = &world.agents[id];
     let Some(session) = &agent.session else { return Some(Mismatch::Offline) };
     if session.draining {
         return Some(Mismatch::Draining);
     }
-    let class = world.scheduler.classes.get(agent.class() as usize)?;
+    let class = world.scheduler.workers().class_of(id)?;
     let lacks = |part: Requirements| !class.meets(&part);
     let none = Requirements::default;
     if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {

@@ -13,7 +13,7 @@ use forge_api::project::{self as api, Project};
 use forge_api::requests::{self, CreditsRequest, ProjectRequest, QuotaRequest};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::projects::Project as ProjectRecord;
+use forge_projections::tenants::Project as ProjectRecord;
 
 /// Parses a project ID, returning 404 if the caller is not allowed to see the project.
 fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectId, Problem> {
@@ -44,12 +44,12 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let all = request.has_scope(Scope::ClusterAdmin);
-            let projects = paging.in_order(world.projects.projects.iter()).filter(|(id, _)| paging.includes(id.0));
+            let projects = paging.in_order(world.tenants.projects()).filter(|(id, _)| paging.includes(id.0));
             let projects = projects.filter(|(_, p)| name.is_none_or(|n| p.name == n));
-            let projects = projects.filter(|(id, _)| all || request.key_project == Some(**id));
+            let projects = projects.filter(|(id, _)| all || request.key_project == Some(*id));
             let used = world.accumulator_bytes_by_project();
-            let used = |id: &ProjectId| used.get(id).copied().unwrap_or(0);
-            Ok(paging.page_of(projects.map(|(id, p)| (id.0, Project::of(*id, p, world, used(id)))), world.head.events))
+            let used = |id: ProjectId| used.get(&id).copied().unwrap_or(0);
+            Ok(paging.page_of(projects.map(|(id, p)| (id.0, Project::of(id, p, world, used(id)))), world.head.events))
         })
         .await
 }
@@ -61,7 +61,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number = visible_project(&request, &id)?;
     request
         .respond(|world| {
-            let project = world.projects.projects.get(&number);
+            let project = world.tenants.project(number);
             let used = world.accumulator_bytes_by_project().remove(&number).unwrap_or(0);
             project
                 .map(|p| Project::of(number, p, world, used))
@@ -85,7 +85,7 @@ pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns a project's quota and the index of the event that set it.
 fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Problem> {
-    let project = world.projects.projects.get(&id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
+    let project = world.tenants.project(id).ok_or_else(|| Problem::not_found(format!("project {id}")))?;
     Ok((project.quota_set, api::Quota::of(id, project, world)))
 }
 

@@ -41,9 +41,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let name = request.parameter("name");
     request
         .respond(|world| {
-            let providers = paging.in_order(world.projects.providers.iter()).filter(|(id, _)| paging.includes(id.0));
+            let providers = paging.in_order(world.agents.providers()).filter(|(id, _)| paging.includes(id.0));
             let providers = providers.filter(|(_, p)| name.is_none_or(|n| p.name == n));
-            Ok(paging.page_of(providers.map(|(id, p)| (id.0, Provider::of(*id, &p.name, world))), world.head.events))
+            Ok(paging.page_of(providers.map(|(id, p)| (id.0, Provider::of(id, &p.name, world))), world.head.events))
         })
         .await
 }
@@ -56,7 +56,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number: ProviderId = id.parse().map_err(|_| missing())?;
     request
         .respond(|world| {
-            let provider = world.projects.providers.get(&number);
+            let provider = world.agents.provider(number);
             provider.map(|p| Provider::of(number, &p.name, world)).ok_or_else(missing)
         })
         .await

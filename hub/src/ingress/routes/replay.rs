@@ -82,7 +82,9 @@ impl Replay {
             Ok(read) => read,
             Err(error) => return Some(Err(error)),
         };
-        self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters());
+        if let Err(error) = self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters()) {
+            return Some(Err(ReadError::Unsupported { reason: error.to_string() }));
+        }
         // Avoid starving other requests on this thread.
         tokio::task::yield_now().await;
         Some(Ok(read.batch))

@@ -98,7 +98,7 @@ pub async fn log(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> 
     let view = request.view().await?.fixed();
     let (attempts, upto) = attempts_at(&request, &view, shard).await?;
     let mut attempts = attempts.of(shard.shard);
-    let is_open = view.read(|w| w.jobs.jobs.get(&shard.job).is_some_and(|job| job.ended.is_none()));
+    let is_open = view.read(|w| w.jobs.get(shard.job).is_some_and(|job| job.ended.is_none()));
     attempts.retain(|attempt| !attempt.is_spot_check() || !is_open || request.may_see_agents());
     let attempt = attempts.into_iter().find(|attempt| attempt.n.to_string() == n);
     let log = attempt.ok_or_else(missing)?.log.unwrap_or_default();

@@ -13,8 +13,8 @@ use forge_api::ledger::{LedgerEntry, Statement};
 use forge_api::{Problem, page::Page, text};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::accounting::Account;
 use forge_projections::export::Exported;
+use forge_projections::ledger::Account;
 
 /// Number of events read from the log at a time.
 const EVENTS_MAX: usize = 1000;
@@ -58,7 +58,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         Some(id) => visible(&request, &view, id)?,
         None => Account::ProjectAvailable(request.project()?),
     };
-    let now = |w: &World| (EventIndex(w.head.events), w.accounting.balance(account));
+    let now = |w: &World| (EventIndex(w.head.events), w.ledger.balance(account));
     let (head, mut balance) = view.read(now);
     let mut history = History::new(&request, &view, account, head);
     let (mut closing, mut entries) = (balance, Vec::new());

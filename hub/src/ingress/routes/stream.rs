@@ -11,7 +11,8 @@ use forge_api::event::type_fits;
 use forge_event::*;
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
-use forge_projections::export::{self, EventPlace, Exported, job_of, project_of};
+use forge_projections::export::{self, EventPlace, Exported};
+use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::collections::VecDeque;
@@ -132,7 +133,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentRemoved(_)
         | Event::TrustLevelRequested(_) => return false,
     };
-    world.jobs.jobs.get(&job).is_some_and(|job| job.ended.is_none())
+    world.jobs.get(job).is_some_and(|job| job.ended.is_none())
 }
 
 impl EventFilter {
@@ -148,7 +149,7 @@ impl EventFilter {
         view.read(|world| {
             let chosen = batch.events().filter(|(index, event)| takes(*index, event));
             let own = chosen
-                .filter(|(index, event)| self.project.is_none_or(|p| project_of(*index, event, world) == Some(p)))
+                .filter(|(index, event)| self.project.is_none_or(|p| world.project_of(*index, event) == Some(p)))
                 .filter(|(_, event)| self.sees_spot_checks || !reveals_spot_check(event, world));
             let shown = own.map(|(index, event)| {
                 let fact = batch.facts.get((index.0 - batch.first().0) as usize);
@@ -356,8 +357,7 @@ impl EventStream {
     /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.
     fn catch_up(&mut self) {
         // The history reader may skip the event that revoked the key.
-        let read =
-            |w: &World| (EventIndex(w.head.events), w.projects.keys.get(&self.key).is_none_or(|k| k.revoked.is_some()));
+        let read = |w: &World| (EventIndex(w.head.events), w.tenants.key(self.key).is_none_or(|k| k.revoked.is_some()));
         let (end, revoked) = self.rest.hub.read(read);
         if revoked {
             self.bye();
@@ -370,7 +370,7 @@ impl EventStream {
     }
 
     fn job_has_ended(&self) -> bool {
-        let ended = |job: JobId| self.rest.hub.read(|w| w.jobs.jobs.get(&job).and_then(|j| j.ended));
+        let ended = |job: JobId| self.rest.hub.read(|w| w.jobs.get(job).and_then(|j| j.ended));
         self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
     }
 

@@ -25,6 +25,5 @@ pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 fn respond(view: View) -> ApiResult {
-    let now = view.now();
-    view.respond(|world| Ok(Settings::of(world, now)))
+    view.respond(|world| Ok(Settings::of(world)))
 }

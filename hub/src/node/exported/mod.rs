@@ -19,7 +19,7 @@ use forge_event::*;
 use forge_log::Log;
 use forge_network::{Identity, Transport};
 use forge_projections::World;
-use forge_projections::projects::Key;
+
 use log::ExportedLog;
 use std::net::TcpListener;
 use std::pin::pin;
@@ -44,12 +44,13 @@ pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_e
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let (label, secret) = ("export", clock.random());
-    // No event has this index, so the id cannot collide with a real key.
-    let id = KeyId(u64::MAX >> 8);
+    // The key is created by one more event, which exists only in memory.
+    let id = KeyId(world.head.events + 1);
     let scopes = SCOPES.to_vec();
     let digest = key::digest(&secret);
-    let own = Key { label: label.into(), scopes, project: None, expires_at: None, digest, revoked: None };
-    world.projects.keys.insert(id, own);
+    let own = forge_event::KeyCreated { label: label.into(), scopes, project: None, expires_at: None, digest };
+    world.begin_batch(world.at, [0; 32]);
+    world.apply(None, &own.into(), &Registry);
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));

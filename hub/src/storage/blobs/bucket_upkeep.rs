@@ -42,7 +42,7 @@ pub(super) async fn round(
 
 /// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
-    let known = move |hub: &Hub| hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
+    let known = move |hub: &Hub| hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
     async move { known(&hub) || hub.barrier().await.is_err() || known(&hub) }.boxed()
 }
 
@@ -76,7 +76,7 @@ async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> R
     let (listing, now) = (dir.clone(), hub.clock().now());
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
-        let named = hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
+        let named = hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
         if named && !bucket.has(&digest).await? {
             bucket.put(dir, digest).await?;
             info!(%digest, "migrated local blob to the object store");

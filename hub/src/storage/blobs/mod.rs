@@ -128,7 +128,7 @@ impl BlobStore {
 
     /// Marks a recorded blob as lost. Unnecessary with an object store, which is queried every time.
     fn mark_lost(&self, dir: &BlobDir, digest: Digest) {
-        let is_recorded = self.hub.read(|w| w.projects.blobs.bytes_of(&digest).is_some());
+        let is_recorded = self.hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_some());
         if is_recorded && self.bucket().is_none() && dir.mark_lost(digest) {
             tracing::error!(%digest, "no reachable node has an intact copy of this blob; upload it again with `forge blob put`");
         }
@@ -165,7 +165,7 @@ impl BlobStore {
     /// The reason for denying access.
     pub fn verify_signed_query(&self, query: &str, method: &str, digest: &Digest) -> Result<Grant, &'static str> {
         let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
-        let key = self.hub.read(|w| w.cluster.nodes.get(&grant.node).filter(|n| !n.removed).map(|n| n.public_key));
+        let key = self.hub.read(|w| w.cluster.node(grant.node).filter(|n| !n.removed).map(|n| n.public_key));
         let key = key.ok_or("the URL was signed by a node that is not in this cluster")?;
         if !verify(&key, &grant.message(digest), &signature) {
             return Err("invalid URL signature");
@@ -182,8 +182,8 @@ impl BlobStore {
         }
         // A key or job that this node has not seen yet must be new, and therefore still live.
         let is_live = self.hub.read(|w| {
-            let key = grant.key.and_then(|key| w.projects.keys.get(&key)).is_none_or(|key| key.is_live(now.max(w.at)));
-            let job = grant.job.and_then(|job| w.jobs.jobs.get(&job)).is_none_or(|job| job.ended.is_none());
+            let key = grant.key.and_then(|key| w.tenants.key(key)).is_none_or(|key| key.is_live(now.max(w.at)));
+            let job = grant.job.and_then(|job| w.jobs.get(job)).is_none_or(|job| job.ended.is_none());
             key && job
         });
         if !is_live {

@@ -71,7 +71,7 @@ async fn fetch_missing(store: &BlobStore, dir: &Arc<BlobDir>) -> io::Result<u64>
     let mut last = None;
     loop {
         let page: Vec<Digest> = store.hub.read(|w| {
-            let blobs = w.projects.blobs.from(last.unwrap_or_default()).map(|(digest, _)| digest);
+            let blobs = w.tenants.blobs().from(last.unwrap_or_default()).map(|(digest, _)| digest);
             blobs.filter(|digest| Some(*digest) != last).take(PAGE_SIZE).collect()
         });
         if page.is_empty() {
@@ -139,7 +139,7 @@ async fn remove_unrecorded(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<u64> {
     }
     let mut removed = 0;
     for digest in old {
-        if hub.read(|w| w.projects.blobs.bytes_of(&digest).is_none()) {
+        if hub.read(|w| w.tenants.blobs().bytes_of(&digest).is_none()) {
             dir.remove(&digest)?;
             removed += 1;
         }

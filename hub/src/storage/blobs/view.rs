@@ -83,7 +83,7 @@ impl View<'_> {
 
     /// Returns the blob's size as recorded in the state.
     fn recorded_bytes(&self, digest: &Digest) -> Option<u64> {
-        self.store.hub.read(|w| w.projects.blobs.bytes_of(digest))
+        self.store.hub.read(|w| w.tenants.blobs().bytes_of(digest))
     }
 
     fn fetch(&self, digest: &Digest) -> Result<u64, Fault> {
@@ -144,7 +144,7 @@ impl Blobs for View<'_> {
             })
         }));
         let (digest, bytes) = kept.map_err(|error| fault.unwrap_or_else(|| unwritable(&error.into())))?;
-        if !self.store.hub.read(|w| w.projects.blobs.is_kept(project, &digest, job)) {
+        if !self.store.hub.read(|w| w.tenants.blobs().is_kept(project, &digest, job)) {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job) };
             self.retry(async || self.store.record(None, blob.clone()).await).map_err(|e| unwritable(&e))?;
         }

@@ -2,12 +2,14 @@
 
 use super::readings::Readings;
 use crate::handle::Hub;
-use forge_event::{Timestamp, TrustLevel};
+use forge_event::TrustLevel;
+use forge_projections::AccumulatorUsage;
 use forge_projections::World;
 use forge_projections::agents::AgentState;
-use forge_projections::aggregator::{ACCUMULATOR_BYTES_MAX, AccumulatorUsage};
+use forge_projections::explain::Explainer;
 use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::jobs::JobState;
+use forge_projections::tenants::ACCUMULATOR_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +32,13 @@ impl ClusterReadings {
         if let Some((_, readings)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return readings.clone();
         }
-        let (kinds, now) = (hub.adapters().kinds(), hub.clock().now());
+        let kinds = hub.adapters().kinds();
         // Cloning is cheap and lets the log make progress during the scan.
         let world = hub.read(World::clone);
         // The task holds the lock even if the caller is cancelled, so scans never overlap.
         let counting = tokio::task::spawn_blocking(move || {
             let began = Instant::now();
-            let readings = Counts::of(&world, &kinds, now).readings();
+            let readings = Counts::of(&world, &kinds).readings();
             let pause = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
             *last = Some((Instant::now() + pause, readings.clone()));
             readings
@@ -65,12 +67,12 @@ pub(super) struct Counts {
 
 impl Counts {
     /// Scans all jobs and agents.
-    pub fn of(world: &World, kinds: &[&'static str], now: Timestamp) -> Counts {
+    pub fn of(world: &World, kinds: &[&'static str]) -> Counts {
         let mut counts = Counts {
-            open_checks: world.added.verification.spot_checks.len(),
-            checks_percent: world.current_percent(now).into(),
-            open_payouts: world.added.warranties.payouts.len(),
-            ledger_sum: world.accounting.sum(),
+            open_checks: world.verification.spot_checks().count() as u64,
+            checks_percent: world.verification.checks_percent(None).into(),
+            open_payouts: world.ledger.payouts().count() as u64,
+            ledger_sum: world.ledger.sum(),
             accumulators: world.accumulator_usage(),
             ..Counts::default()
         };
@@ -89,11 +91,11 @@ impl Counts {
     }
 
     fn add_jobs(&mut self, world: &World) {
-        let mut reasons = world.waiting_reasons();
+        let mut reasons = Explainer(world).waiting_reasons();
         // Borrow the kinds to avoid allocating a string per job.
         let mut jobs: BTreeMap<(&str, JobState), u64> = BTreeMap::new();
-        for (id, job) in world.jobs.jobs.iter() {
-            *jobs.entry((&job.submitted.kind, world.state_of(*id, job))).or_default() += 1;
+        for (id, job) in world.jobs.iter() {
+            *jobs.entry((&job.submitted.kind, job.reported_state())).or_default() += 1;
             if job.ended.is_some() {
                 continue;
             }
@@ -101,7 +103,7 @@ impl Counts {
             for (state, count) in [("queued", queued), ("running", job.running_count()), ("done", job.accepted_count)] {
                 *self.shards.entry(state).or_default() += count;
             }
-            if let Some(reason) = reasons.of(*id, job) {
+            if let Some(reason) = reasons.of(id, job) {
                 let (jobs, shards) = self.queue.entry(reason).or_default();
                 (*jobs, *shards) = (*jobs + 1, *shards + queued);
             }
@@ -110,14 +112,15 @@ impl Counts {
     }
 
     fn add_agents(&mut self, world: &World) {
-        for (id, agent) in world.agents.agents.iter() {
-            let reputation = world.reputation_of(*id);
-            *self.agents.entry((reputation.trust_level, agent.state())).or_default() += 1;
+        for (id, agent) in world.agents.iter() {
+            let reputation = &world.verification.trust()[id];
+            *self.agents.entry((reputation.trust_level, world.agent_state(id))).or_default() += 1;
             if let Some(session) = &agent.session {
-                self.slow_agents += u64::from(reputation.is_slow());
+                let worker = &world.scheduler.workers()[id];
+                self.slow_agents += u64::from(worker.is_slow());
                 self.slots += u64::from(session.slots);
                 self.busy_slots +=
-                    u64::from(if session.draining { session.slots } else { agent.leases.min(session.slots) });
+                    u64::from(if session.draining { session.slots } else { worker.leases.min(session.slots) });
             }
         }
     }

@@ -103,7 +103,7 @@ impl EventCounters {
     fn count_event(&self, now: Timestamp, event: &Event, world: &World) {
         match event {
             Event::ResultAccepted(e) if e.class != Class::Recomputed => {
-                if let Some(job) = world.jobs.jobs.get(&e.job) {
+                if let Some(job) = world.jobs.get(e.job) {
                     self.shards.get_or_create(&[("kind", job.submitted.kind.clone())]).inc_by(e.shards.count());
                 }
             }
@@ -121,7 +121,7 @@ impl EventCounters {
             Event::CreditHeld(e) => self.credit("reserved", e.amount),
             Event::CreditReleased(e) => self.credit("released", e.amount),
             Event::CreditAccrued(e) => {
-                if let Some((charge, payout)) = world.charge_of(e) {
+                if let Some((charge, payout)) = world.ledger.charge_of(e) {
                     self.credit("earned", payout);
                     if e.purpose == Purpose::Result {
                         self.credit("charged", charge);
@@ -136,7 +136,7 @@ impl EventCounters {
     }
 
     fn job_finished(&self, id: JobId, state: JobState, now: Timestamp, world: &World) {
-        if let Some(job) = world.jobs.jobs.get(&id) {
+        if let Some(job) = world.jobs.get(id) {
             let kind = &job.submitted.kind;
             self.job(kind, state).inc();
             let seconds = now.since(job.created_at).0 as f64 / 1000.0;

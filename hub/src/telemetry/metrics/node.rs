@@ -4,7 +4,7 @@ use super::readings::Readings;
 use crate::handle::Hub;
 use forge_event::Digest;
 use forge_log::Status;
-use forge_projections::decide::RULES_VERSION;
+use forge_projections::RULES_VERSION;
 use std::path::Path;
 
 /// The inputs of the node gauges.

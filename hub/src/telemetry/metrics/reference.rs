@@ -46,7 +46,7 @@ fn sample(with_cluster: bool) -> String {
         applied: 20,
         dir: Some(Path::new(".")),
     };
-    let cluster = Counts::of(&World::default(), &forge_adapters::Registry.kinds(), forge_event::Timestamp(0));
+    let cluster = Counts::of(&World::default(), &forge_adapters::Registry.kinds());
     metrics.text(node.readings(), with_cluster.then(|| cluster.readings()))
 }
 

@@ -17,7 +17,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, FinishedStage};
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of tiles along the diagonal. A plan lists up to 32 × 32 finished tiles inline.

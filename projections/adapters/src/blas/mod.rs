@@ -35,7 +35,7 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 use grid::Grid;
 use payload::{Payload, TileResult};
 use result::BlasResult;

@@ -20,7 +20,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, SpecFault};
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 
 /// Maximum number of events per job.
 pub const CELLS_MAX: u64 = 1 << 22;

@@ -37,7 +37,7 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 use grid::Grid;
 use serde_json::Value;
 use spec::{Output, Spec};

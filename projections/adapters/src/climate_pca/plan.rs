@@ -21,7 +21,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, SpecFault};
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 
 /// Maximum order of the matrix to decompose.
 pub const ORDER_MAX: u64 = 4096;

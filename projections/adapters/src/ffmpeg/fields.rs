@@ -19,7 +19,7 @@ pub fn describe() -> Kind {
         required("codec", Type::Enum(&VideoCodec::NAMES), "Video encoder. `mp4` does not support `ffv1`; `mov` does not support `libsvtav1` or `libvpx-vp9`."),
         optional("args", Type::Variants, "Encoder options. They depend on the codec; see below."),
         with_default("filters", list(Type::Choice(filters()), 0..=FILTERS_MAX), json!([]), "Filter chain, applied in order. Each item is an object with exactly one filter."),
-        optional("segment_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments. Defaults to the source's longest GOP, clamped to between 2 and 10 seconds.").unit("frames"),
+        optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments. Defaults to the source's longest GOP, clamped to between 2 and 10 seconds.").unit("frames"),
     ];
     let track = vec![
         required("track", Type::Integer(0..=255), "Zero-based index of the audio track in the source."),

@@ -40,7 +40,7 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 use serde_json::Value;
 use spec::Spec;
 use stages::Stage;
@@ -79,7 +79,7 @@ const PERMANENT: [(&str, &str); 24] = [
     ("resolution-changes", "the resolution changes mid-stream; split the input at that point"),
     (
         "segment-mismatch",
-        "the encoder produced different codec parameters for different segments; raise `segment_frames` to cover the whole video, or try another codec",
+        "the encoder produced different codec parameters for different segments; raise `cell_frames` to cover the whole video, or try another codec",
     ),
     ("subtitle-unreadable", "a subtitle track cannot be read; repair it, or set `subtitle` to `drop`"),
     ("time-out-of-range", "the input has timestamps outside the supported range; regenerate them with ffmpeg"),

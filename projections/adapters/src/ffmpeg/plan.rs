@@ -23,7 +23,7 @@ use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 
 /// Estimated encoding time per frame when the resolution is unknown.
 const FRAME_COST_NS: u64 = 20_000_000;
@@ -58,10 +58,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     };
     let body = body.encode();
     if body.len() > INLINE_BYTES_MAX {
-        return Err(Fault::new(
-            "too-many-segments",
-            "the job has too many segments to plan; increase `segment_frames`",
-        ));
+        return Err(Fault::new("too-many-segments", "the job has too many segments to plan; increase `cell_frames`"));
     }
     Ok(Plan { shard_count, body, last })
 }
@@ -122,10 +119,10 @@ fn plan_encode(
         let as_mov = spec.container == Container::Mov || pcm;
         audio_tracks.push(AudioTrack { stream: stream.stream, audio, as_mov });
     }
-    let segments = segments::segments(&index, spec.segment_frames());
+    let segments = segments::segments(&index, spec.cell_frames());
     if segments.len() > segments::SEGMENTS_MAX {
         let detail = format!(
-            "{} segments exceed the limit of {}; increase `segment_frames`",
+            "{} segments exceed the limit of {}; increase `cell_frames`",
             segments.len(),
             segments::SEGMENTS_MAX
         );

@@ -19,11 +19,11 @@ const SEGMENT_S_MAX: u64 = 10;
 
 /// Returns the frame count of each segment, in order.
 ///
-/// With `segment_frames`, every segment but the last has that length. Otherwise each cut snaps to a source keyframe
+/// With `cell_frames`, every segment but the last has that length. Otherwise each cut snaps to a source keyframe
 /// if there is one within 10% of the target length.
-pub fn segments(index: &SourceIndex, segment_frames: Option<u32>) -> Vec<u32> {
+pub fn segments(index: &SourceIndex, cell_frames: Option<u32>) -> Vec<u32> {
     let count = index.frame_count();
-    if let Some(frames) = segment_frames {
+    if let Some(frames) = cell_frames {
         return (0..count).step_by(frames as usize).map(|first| frames.min(count - first)).collect();
     }
     let length = default_length(index);

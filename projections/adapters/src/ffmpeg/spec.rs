@@ -33,7 +33,7 @@ struct VideoStream {
     codec: VideoCodec,
     args: Args,
     filters: Vec<Filter>,
-    segment_frames: Option<u32>,
+    cell_frames: Option<u32>,
 }
 
 /// Encoder options. After validation, exactly one of `crf`, `qp` and `lossless` is set.
@@ -129,8 +129,8 @@ impl Spec {
     }
 
     /// Frames per segment, or `None` to derive it from the source's GOP length.
-    pub fn segment_frames(&self) -> Option<u32> {
-        self.video.segment_frames
+    pub fn cell_frames(&self) -> Option<u32> {
+        self.video.cell_frames
     }
 
     /// Whether text subtitles are copied.

@@ -30,11 +30,11 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, RulesVersion, ShardIndex};
+use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
 };
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 use model::Model;
 use plan::ShardLayout;
 use serde_json::Value;
@@ -144,10 +144,6 @@ impl Adapter for MonteCarlo {
 
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
         verify::check(&parse_checked::<Spec>(spec), layout(plan), shard, result)
-    }
-
-    fn checks_newer_than(&self, rules_version: RulesVersion) -> u32 {
-        if rules_version < RulesVersion(2) { verify::CHECK_FINE_SKETCH } else { 0 }
     }
 
     fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {

@@ -34,8 +34,8 @@ fn specs(cases: &mut Cases, good: &Value) {
     of.fields(
         "invalid segment length",
         [
-            ("/video/segment_frames", json!(0), "", "out-of-range"),
-            ("/video/segment_frames", json!(100_001), "", "out-of-range"),
+            ("/video/cell_frames", json!(0), "", "out-of-range"),
+            ("/video/cell_frames", json!(100_001), "", "out-of-range"),
         ],
     );
     of.shard_cells(0, "out-of-range");

@@ -25,7 +25,11 @@ fn the_books_balance_after_any_operation() {
             play.hub.batch_of_admitted(facts);
         }
         batches += play.hub.batches;
-        paid += play.hub.leader.accounting.earnings.iter().filter(|(_, earned)| earned.clawed_back > 0).count();
+        paid += play
+            .providers
+            .iter()
+            .filter(|provider| play.hub.leader.ledger.earnings(**provider).clawed_back > 0)
+            .count();
     }
     assert!(
         batches > count as u64 / 4 && paid > 0,

@@ -37,10 +37,10 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
         checkpoint(&mut hub, first, wrong)
             .expect_err("a checkpoint must be ahead of the last one and before the shard's end");
     }
-    assert_eq!(hub.leader.cells_done(job, 0), 0, "a running attempt is not resumed");
+    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0, "a running attempt is not resumed");
     let epoch = hub.epoch(first);
     hub.batch(vec![AgentLost { agent: first, epoch, reason: LostReason::Left }.into()]).unwrap();
-    assert_eq!(hub.leader.cells_done(job, 0), 10);
+    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 10);
     assert_eq!(hub.leases(second).len(), 1);
 
     // The second agent is lost too. Its cells count from where its attempt started.
@@ -48,7 +48,7 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
     hub.pass(1, |_| {});
     let epoch = hub.epoch(second);
     hub.batch(vec![AgentLost { agent: second, epoch, reason: LostReason::Left }.into()]).unwrap();
-    assert_eq!(hub.leader.cells_done(job, 0), 13);
+    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 13);
     let joined = hub.joined(first, NodeId(1), 1, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     hub.pass(10_000, |_| {});
@@ -66,9 +66,9 @@ fn a_shard_of_a_lost_agent_resumes_behind_its_checkpoint() {
     let accumulator = hub.accumulator(job, 0).encode();
     assert_eq!(accumulator[..8], 16u64.to_le_bytes(), "each cell is folded once");
     hub.run_effect(job).unwrap();
-    let ended = hub.leader.jobs.jobs.get(&job).unwrap();
+    let ended = hub.leader.jobs.get(job).unwrap();
     assert_eq!(ended.state.name(), "succeeded");
-    assert_eq!(ended.charged, ended.hold.unwrap().rate.of(1), "the shard is paid once");
+    assert_eq!(ended.charged, 1_000_000, "the shard is paid once");
 
     // The second agent returns its part too late. The log still verifies.
     let joined = hub.joined(second, NodeId(1), 1, Hub::capabilities());
@@ -87,8 +87,8 @@ fn the_checkpoint_of_a_failed_attempt_is_dropped() {
     checkpoint(&mut hub, first, 10).unwrap();
     let (epoch, code, shards) = (hub.epoch(first), "crashed".into(), Runs::one(0));
     hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
-    assert_eq!(hub.leader.cells_done(job, 0), 0);
-    assert_eq!(hub.leader.partial_shard(job, 0), None);
+    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0);
+    assert_eq!(hub.leader.aggregation.partial_shards().get(job, 0), None);
 }
 
 #[test]

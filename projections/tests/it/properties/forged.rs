@@ -3,7 +3,9 @@
 use crate::rig::Hub;
 use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
-use forge_projections::replay::{Options, verify};
+use forge_projections::adapter::Adapter;
+use forge_projections::replay::{FaultCode, Options, verify};
+use forge_projections::{Adapters, Incompatible, RULES_VERSION, RecordedBatch, World};
 
 /// A hub that ran one small job.
 fn history() -> Hub {
@@ -18,20 +20,75 @@ fn history() -> Hub {
     let fact = hub.sealed(agent, 8);
     hub.batch(vec![fact]).unwrap();
     hub.run_effect(job).unwrap();
-    assert!(hub.leader.jobs.jobs.get(&job).unwrap().ended.is_some(), "the job is done");
+    assert!(hub.leader.jobs.get(job).unwrap().ended.is_some(), "the job is done");
     hub
 }
 
-#[test]
-fn a_log_without_one_of_its_decisions_is_refused() {
-    let hub = history();
-    let mut batches = Vec::new();
-    let mut rest = &hub.frames[..];
+fn batches_of(hub: &Hub) -> Vec<EventBatch> {
+    let (mut batches, mut rest) = (Vec::new(), &hub.frames[..]);
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
         batches.push(batch);
         rest = &rest[length..];
     }
+    batches
+}
+
+#[test]
+fn batch_with_a_lower_or_higher_rules_version_is_rejected() {
+    for version in [2, RULES_VERSION.0 - 1, RULES_VERSION.0 + 1] {
+        let mut batches = batches_of(&history());
+        let last = batches.last_mut().unwrap();
+        last.rules_version = RulesVersion(version);
+        let index = last.first();
+        let fault =
+            verify(&rechained(batches), &ADAPTERS, Options::default()).fault.expect("the version is unsupported");
+        assert_eq!((fault.code, fault.index), (FaultCode::UnsupportedFormat, index), "{fault:?}");
+        assert!(fault.detail.contains(&format!("rules version {version}")), "{}", fault.detail);
+    }
+}
+
+/// A build in which the adapter's version has been raised.
+struct Upgraded;
+
+impl Adapters for Upgraded {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
+        fake::VIDEOS.newest(kind)
+    }
+
+    fn kinds(&self) -> Vec<&'static str> {
+        ADAPTERS.kinds()
+    }
+}
+
+#[test]
+fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
+    let hub = history();
+    let fault = verify(&hub.archive(), &Upgraded, Options::default()).fault.expect("the adapter is missing");
+    assert_eq!(fault.code, FaultCode::UnsupportedFormat, "{fault:?}");
+
+    let (mut old, mut upgraded, mut errors) = (World::default(), World::default(), Vec::new());
+    for batch in batches_of(&hub) {
+        let frame = codec::encode_batch(&batch);
+        old.fold(RecordedBatch::new(&batch, &frame), &ADAPTERS).unwrap();
+        if errors.is_empty() {
+            errors.extend(upgraded.fold(RecordedBatch::new(&batch, &frame), &Upgraded).err());
+        }
+        let has_open_job = old.jobs.iter().any(|(_, job)| job.ended.is_none());
+        assert_eq!(old.check_open_jobs(&Upgraded).is_err(), has_open_job, "a snapshot at {}", old.head.events);
+    }
+    assert!(matches!(errors[..], [Incompatible::Adapter { version: 1, .. }]), "{errors:?}");
+
+    // A finished job needs no adapter, even for a result that arrives late.
+    let ((job, _), (agent, _)) = (old.jobs.iter().next().unwrap(), old.agents.iter().next().unwrap());
+    let late = hub.received(agent, job, 1, Runs::one(0), fake::good(1));
+    let batch = old.derive_batch(hub.now, [0; 32], vec![late], &Upgraded).unwrap();
+    assert_eq!(batch.decisions.iter().map(Event::name).collect::<Vec<_>>(), ["result.rejected"]);
+}
+
+#[test]
+fn a_log_without_one_of_its_decisions_is_refused() {
+    let batches = batches_of(&history());
     let mut forged_count = 0;
     for at in 0..batches.len() {
         for decision in 0..batches[at].decisions.len() {
@@ -72,7 +129,7 @@ fn a_forged_fact_is_refused() {
     forged.facts.push(Fact { origin: None, event: extra.into() });
     let report = verify(&rechained(vec![forged]), &ADAPTERS, Options::default());
     let fault = report.fault.expect("credits are not issued without a key");
-    assert_eq!((fault.code.name(), fault.index), ("fact-refused", EventIndex(batch.last().0 + 1)));
+    assert_eq!((fault.code.name(), fault.index), ("fact-rejected", EventIndex(batch.last().0 + 1)));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::rig::Hub;
 use crate::rig::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::adapter::Adapter;
+use forge_projections::explain::Explainer;
 use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};
@@ -195,7 +196,7 @@ impl Play {
                 effect.into_iter().map(|(started, _)| started.into()).collect()
             }
             Act::Finish(job) => {
-                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.jobs.get(&job));
+                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.get(job));
                 let running = job.and_then(|job| job.running);
                 running
                     .into_iter()
@@ -203,7 +204,7 @@ impl Play {
                     .collect()
             }
             Act::EffectFailed(job) => {
-                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.jobs.get(&job));
+                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.get(job));
                 let failed = |r: forge_projections::jobs::RunningEffect| EffectFailed {
                     effect: r.effect,
                     try_number: r.try_number,
@@ -250,7 +251,7 @@ impl Play {
             }
             Act::Signature { agent, less } => {
                 let agent = pick(&self.agents, agent).unwrap();
-                let last = self.hub.leader.agents.agents.get(&agent).unwrap().position;
+                let last = self.hub.leader.aggregation.chains()[agent].position();
                 vec![self.hub.sealed(agent, last.saturating_sub(u64::from(less)))]
             }
             Act::Fail { agent, most } => {
@@ -298,7 +299,7 @@ impl Play {
                 vec![LeaderStarted { node, term: self.term, wall: self.hub.now, extend_ms }.into()]
             }
             Act::Price(num) => {
-                let old = self.hub.leader.cluster.prices().unwrap().clone();
+                let old = self.hub.leader.ledger.prices().unwrap().clone();
                 let rate = Rate { num: 1 + u64::from(num) * 1_000_003, den: 7 };
                 let version = old.version + 1;
                 vec![self.hub.asked(PricesChanged { version, prices: vec![("fake".into(), rate)], ..old })]
@@ -314,10 +315,10 @@ impl Play {
             Act::Payout { provider, part } => {
                 let provider = pick(&self.providers, provider).unwrap();
                 let (world, hub) = (&self.hub.leader, &self.hub);
-                let open = world.added.warranties.payouts.iter().find(|(_, payout)| payout.provider == provider);
-                let fact = match open.map(|(id, open)| (*id, open.amount)) {
+                let open = world.ledger.payouts().find(|(_, payout)| payout.provider == provider);
+                let fact = match open.map(|(id, open)| (id, open.amount)) {
                     None => {
-                        let amount = Credits(world.payable(provider).0 * u128::from(part) / 255);
+                        let amount = Credits(world.ledger.payable(provider).0 * u128::from(part) / 255);
                         hub.asked(PayoutRequested { provider, amount })
                     }
                     Some((payout, _)) if part % 4 == 0 => {
@@ -347,10 +348,10 @@ impl Play {
 
     /// Remaining cells of a shard; `None` if it cannot be resumed.
     fn cells_left(&self, job: JobId, shard: ShardIndex) -> Option<u64> {
-        let known = self.hub.leader.jobs.jobs.get(&job)?;
+        let known = self.hub.leader.jobs.get(job)?;
         let plan = &known.stage_of(shard)?.plan_body;
         let all = ADAPTERS.resumable_cells(&known.submitted.spec, plan, shard)?;
-        Some(all - self.hub.leader.cells_done(job, shard))
+        Some(all - self.hub.leader.aggregation.partial_shards().cells_done(job, shard))
     }
 
     /// Plays acts in one turn, without the facts that are refused.
@@ -369,42 +370,41 @@ impl Play {
 
     fn check(&self) {
         let world = &self.hub.leader;
-        for (id, job) in world.jobs.jobs.iter() {
-            let live = world.scheduler.leases.of_job(*id).map(|(_, grant)| grant.shards.count()).sum::<u64>();
+        for (id, job) in world.jobs.iter() {
+            let live = world.scheduler.leases().of_job(id).map(|(_, grant)| grant.shards.count()).sum::<u64>();
             assert_eq!(job.in_flight_count, live, "{id} counts its leases");
-            let escrow = world.accounting.balance(forge_projections::accounting::Account::JobEscrow(*id));
+            let escrow = world.ledger.balance(forge_projections::ledger::Account::JobEscrow(id));
             assert!(job.ended.is_none() || escrow == 0, "{id} is over and still holds {escrow}");
             assert!(job.ended.is_none() || live == 0, "{id} is over and has leases");
             assert!(job.folded_count <= job.accepted_count && job.accepted_count <= job.shard_count);
-            let Some(work) = world.scheduler.work.get(id) else {
+            let Some(work) = world.scheduler.work(id) else {
                 assert_eq!(job.started_count, 0, "{id} has no work, so no started shards");
                 continue;
             };
-            let again = work.retries.iter().filter(|(_, retry)| retry.pending).count() as u64;
-            let leased = world.scheduler.leases.of_job(*id).filter(|(_, grant)| grant.role.is_work());
+            let again = work.pending_retries().count() as u64;
+            let leased = world.scheduler.leases().of_job(id).filter(|(_, grant)| grant.role.is_work());
             // Several agents may compute one shard.
             let leased: BTreeSet<ShardIndex> = leased.flat_map(|(_, grant)| grant.shards.iter()).collect();
             assert_eq!(job.started_count, leased.len() as u64 + again, "{id} counts its started shards");
             assert!(
-                !job.is_complete() || work.partial_shards.iter().next().is_none(),
+                !job.is_complete() || world.aggregation.partial_shards().of_job(id).next().is_none(),
                 "{id} is complete and still has partial shards"
             );
-            for (shard, partial) in work.partial_shards.iter() {
+            for (shard, partial) in world.aggregation.partial_shards().of_job(id) {
                 assert!(partial.cells_done > 0 || partial.checkpoint.is_some(), "nothing is done of {id}.{shard}");
             }
         }
-        for (id, agent) in world.agents.agents.iter() {
-            let live = world.scheduler.leases.of(*id).iter().map(|grant| grant.shards.count()).sum::<u64>();
-            assert_eq!(u64::from(agent.leases), live, "{id} counts its leases");
-            assert!(world.explain_agent(*id, true).is_some());
+        for (id, _) in world.agents.iter() {
+            let live = world.scheduler.leases().of(id).iter().map(|grant| grant.shards.count()).sum::<u64>();
+            assert_eq!(u64::from(world.scheduler.workers()[id].leases), live, "{id} counts its leases");
+            assert!(Explainer(world).agent(id, true).is_some());
         }
-        for (id, project) in world.projects.projects.iter() {
-            let jobs = world.jobs.jobs.iter().filter(|(_, j)| j.project() == *id).map(|(job, _)| *job);
-            let held: i128 =
-                jobs.map(|j| world.accounting.balance(forge_projections::accounting::Account::JobEscrow(j))).sum();
-            assert_eq!(held as u128, project.escrow, "escrow of {id}");
-            let started = world.jobs.jobs.iter().filter(|(_, j)| j.project() == *id).map(|(_, j)| j.started_count);
-            assert_eq!(started.sum::<u64>(), project.started_count, "started shards of {id}");
+        for (id, _) in world.tenants.projects() {
+            let jobs = world.jobs.iter().filter(|(_, j)| j.project() == id).map(|(job, _)| job);
+            let held: i128 = jobs.map(|j| world.ledger.balance(forge_projections::ledger::Account::JobEscrow(j))).sum();
+            assert_eq!(held as u128, world.ledger.escrow(id).0, "escrow of {id}");
+            let started = world.jobs.iter().filter(|(_, j)| j.project() == id).map(|(_, j)| j.started_count);
+            assert_eq!(started.sum::<u64>(), world.jobs.load(id).started_count, "started shards of {id}");
         }
         self.check_explanations();
     }
@@ -413,15 +413,15 @@ impl Play {
     fn check_explanations(&self) {
         let world = &self.hub.leader;
         let busy = world.next_decision_time().is_some_and(|at| at <= world.at);
-        let mut reasons = world.waiting_reasons();
-        for (id, job) in world.jobs.jobs.iter() {
-            let explained = world.explain_job(*id, true).expect("the job exists");
+        let mut reasons = Explainer(world).waiting_reasons();
+        for (id, job) in world.jobs.iter() {
+            let explained = Explainer(world).job(id, true).expect("the job exists");
             let waits_for = Some(explained.reason).filter(|code| JOB_WAITING_REASONS.contains(code));
-            assert_eq!(reasons.of(*id, job), waits_for, "{explained:?}");
+            assert_eq!(reasons.of(id, job), waits_for, "{explained:?}");
             assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
             for shard in 0..job.shard_count as u32 {
-                let shard = ShardId { job: *id, shard };
-                let explained = world.explain_shard(shard, false).expect("the shard exists");
+                let shard = ShardId { job: id, shard };
+                let explained = Explainer(world).shard(shard, false).expect("the shard exists");
                 assert!(explained.agents.is_empty(), "the caller may not see agents");
                 assert!(busy || explained.reason != Reason::NextInLine, "{explained:?}");
             }
@@ -431,21 +431,7 @@ impl Play {
 
 fn snapshot(world: &World) -> World {
     let bytes = postcard::to_allocvec(world).expect("a world can be written");
-    let read: World = postcard::from_bytes(&bytes).expect("and read back");
-    let read = read.with_derived_fields(&ADAPTERS);
-    // No root covers these fields.
-    let derived = |world: &World| {
-        let counts = world
-            .projects
-            .projects
-            .iter()
-            .map(|(_, p)| (p.open_count, p.unplanned_count, p.remaining_count, p.expected_accumulator_bytes));
-        let due: Vec<_> = world.jobs.effects_due.iter().map(|(key, ())| *key).collect();
-        let unpaid: Vec<_> = world.jobs.jobs.iter().map(|(id, job)| world.jobs.is_unpaid(*id, job)).collect();
-        (counts.collect::<Vec<_>>(), due, unpaid)
-    };
-    assert_eq!(derived(&read), derived(world));
-    read
+    postcard::from_bytes(&bytes).expect("and read back")
 }
 
 proptest! {
@@ -470,7 +456,7 @@ proptest! {
             let mut rest = &play.hub.frames[offset..];
             while !rest.is_empty() {
                 let (batch, length) = codec::decode_batch(rest).expect("it was encoded here");
-                world.fold(RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS);
+                world.fold(RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
                 rest = &rest[length..];
             }
             prop_assert_eq!(world.state_digest(), play.hub.follower.state_digest());

@@ -4,8 +4,9 @@ use crate::rig::Hub;
 use crate::rig::fake;
 use forge_event::*;
 use forge_projections::Rejection;
-use forge_projections::admit::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
+use forge_projections::explain::Explainer;
 use forge_projections::explain::Reason;
+use forge_projections::rules::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
 
 /// A hub with a project, its job of `shards` shards, and an agent that has not joined.
 fn busy(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
@@ -37,7 +38,7 @@ fn a_project_starts_no_more_shards_than_its_quota_allows() {
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     assert_eq!(hub.leases(agent).len(), 3);
-    let why = hub.leader.explain_shard(ShardId { job, shard: 3 }, false).unwrap();
+    let why = Explainer(&hub.leader).shard(ShardId { job, shard: 3 }, false).unwrap();
     assert_eq!(why.reason, Reason::ProjectLimit);
     assert_eq!(why.suggestions[0].command, Some(format!("forge project quota {project} --shards 6")));
 
@@ -91,7 +92,7 @@ fn a_quota_that_changed_since_it_was_read_is_not_overwritten() {
     let change = |hub: &Hub, seen| hub.asked(QuotaSet { project, quota: of_shards(9), replaces: Some(seen) });
     let fact = change(&hub, seen);
     hub.batch(vec![fact]).unwrap();
-    let current = hub.leader.projects.projects.get(&project).unwrap().quota_set;
+    let current = hub.leader.tenants.project(project).unwrap().quota_set;
     let fact = change(&hub, seen);
     assert_eq!(hub.batch(vec![fact]).unwrap_err(), Rejection::StaleEtag { current });
 }
@@ -112,8 +113,8 @@ fn blobs_and_accumulators_are_limited() {
     let fact = blob(&hub, b"c", 0);
     assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     hub.run_effect(job).unwrap();
-    let error = hub.leader.jobs.jobs.get(&job).unwrap().error.clone().unwrap();
-    assert_eq!(error.code, "mid-state-budget-exceeded");
+    let error = hub.leader.jobs.get(job).unwrap().error.clone().unwrap();
+    assert_eq!(error.code, "accumulator-budget-exceeded");
 }
 
 fn submission_of(project: ProjectId, mib: u64, stages: u64) -> JobSubmitted {
@@ -182,7 +183,7 @@ fn jobs_that_pass_the_budget_together_do_not_deadlock() {
     let jobs = [33, 33, 33].map(|mib| submit(&mut hub, mib));
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
-    let is_over = |hub: &Hub, job| hub.leader.jobs.jobs.get(&job).unwrap().ended.is_some();
+    let is_over = |hub: &Hub, job| hub.leader.jobs.get(job).unwrap().ended.is_some();
     for _ in 0..100 {
         for job in jobs {
             hub.run_effect(job).unwrap();
@@ -190,22 +191,22 @@ fn jobs_that_pass_the_budget_together_do_not_deadlock() {
         for lease in hub.leases(agent) {
             deliver(&mut hub, agent, lease.job, Runs::span(lease.shard, lease.shard));
         }
-        let position = hub.leader.agents.agents.get(&agent).unwrap().position;
-        if hub.leader.agents.agents.get(&agent).unwrap().sealed < position {
+        let position = hub.position(agent);
+        if hub.leader.aggregation.chains()[agent].signed < position {
             let seal = hub.sealed(agent, position);
             hub.batch(vec![seal]).unwrap();
         }
-        let taken = hub.leader.projects.projects.get(&project).unwrap().accumulator_bytes;
+        let taken = hub.leader.jobs.load(project).accumulator_bytes;
         assert!(taken < 200 << 20, "all jobs together take less than two budgets");
         if jobs.iter().all(|job| is_over(&hub, *job)) {
             break;
         }
     }
     for job in jobs {
-        let error = hub.leader.jobs.jobs.get(&job).unwrap().error.as_ref().map(|error| error.code.clone());
+        let error = hub.leader.jobs.get(job).unwrap().error.as_ref().map(|error| error.code.clone());
         assert_eq!((is_over(&hub, job), error), (true, None));
     }
-    assert_eq!(hub.leader.projects.projects.get(&project).unwrap().accumulator_bytes, 0);
+    assert_eq!(hub.leader.jobs.load(project).accumulator_bytes, 0);
 }
 
 fn limit_by_time(hub: &mut Hub, project: ProjectId, credits: Option<u128>, submissions: Option<u32>) {
@@ -227,14 +228,14 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
         hub.run_effect(job).unwrap();
         job
     };
-    let is_admitted = |hub: &Hub, job| hub.leader.jobs.jobs.get(&job).unwrap().hold.is_some();
+    let is_admitted = |hub: &Hub, job| hub.leader.jobs.get(job).unwrap().hold.is_some();
     let first = submit(&mut hub, false);
     let second = submit(&mut hub, true);
     assert_eq!((is_admitted(&hub, first), is_admitted(&hub, second)), (true, false));
-    let why = hub.leader.explain_job(second, false).unwrap();
+    let why = Explainer(&hub.leader).job(second, false).unwrap();
     assert_eq!(why.reason, Reason::WaitingForCredits);
-    assert!(why.headline.contains("may spend 1.000000 more today"), "{}", why.headline);
-    assert_eq!(why.cost.map(|cost| cost.at_most).as_deref(), Some("2.000000"));
+    assert!(why.headline.contains("may spend only 1.000000 more today"), "{}", why.headline);
+    assert_eq!(why.cost.map(|cost| cost.max), Some(Credits(2_000_000)));
 
     // What a job did not use comes back at once.
     let cancel = hub.asked(JobCancelRequested { job: first, reason: None });
@@ -248,7 +249,7 @@ fn a_project_spends_no_more_than_its_credits_a_day() {
     // What was reserved yesterday does not count today.
     let cancel = hub.asked(JobCancelRequested { job: second, reason: None });
     hub.batch(vec![cancel]).unwrap();
-    assert_eq!(hub.leader.credits_left_today(project), Some(Credits(1_000_000)));
+    assert_eq!(hub.leader.tenants[project].credits_left_today(hub.leader.at), Some(Credits(1_000_000)));
     assert!(hub.leases(agent).is_empty());
 }
 
@@ -273,5 +274,5 @@ fn a_limit_that_was_away_for_a_moment_does_not_begin_anew() {
     hub.run_effect(job).unwrap();
     limit_by_time(&mut hub, project, None, None);
     limit_by_time(&mut hub, project, Some(3), None);
-    assert_eq!(hub.leader.credits_left_today(project), Some(Credits(1_000_000)));
+    assert_eq!(hub.leader.tenants[project].credits_left_today(hub.leader.at), Some(Credits(1_000_000)));
 }

@@ -5,7 +5,7 @@ use crate::rig::Hub;
 use crate::rig::fake::{self, ADAPTERS, CELLS};
 use forge_event::*;
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
-use forge_projections::verification::JobSpotChecks;
+
 use proptest::prelude::*;
 
 /// Shards of the first stage, if a job has several.
@@ -62,15 +62,15 @@ impl Scene {
     }
 
     fn is_over(&self) -> bool {
-        self.hub.leader.jobs.jobs.get(&self.job).unwrap().ended.is_some()
+        self.hub.leader.jobs.get(self.job).unwrap().ended.is_some()
     }
 
     fn result(&self, agent: AgentId, shard: ShardIndex) -> Vec<u8> {
         let lie = u8::from(agent == self.agents[0]);
         if self.is_resumable {
-            return fake::part(1, CELLS - self.hub.leader.cells_done(self.job, shard));
+            return fake::part(1, CELLS - self.hub.leader.aggregation.partial_shards().cells_done(self.job, shard));
         }
-        let stage = self.hub.leader.jobs.jobs.get(&self.job).unwrap().stage_of(shard).unwrap();
+        let stage = self.hub.leader.jobs.get(self.job).unwrap().stage_of(shard).unwrap();
         fake::good(right_byte(&stage.plan_body, stage.local(shard)) ^ lie)
     }
 
@@ -81,8 +81,8 @@ impl Scene {
         if is_gone(agent) {
             return;
         }
-        let known = self.hub.leader.agents.agents.get(&agent).unwrap();
-        let (is_live, position) = (known.session.is_some(), known.position);
+        let known = self.hub.leader.agents.get(agent).unwrap();
+        let (is_live, position) = (known.session.is_some(), self.hub.position(agent));
         let leases = self.hub.leases(agent);
         let fact = match self.random(12) {
             _ if !is_live => self.hub.joined(agent, NodeId(1), 3, Hub::capabilities()),
@@ -116,7 +116,7 @@ impl Scene {
 
     /// The job's document and number of shards if all agents are honest, computed without a hub.
     fn honest_run(&self) -> (Vec<u8>, u64) {
-        let spec = &self.hub.leader.jobs.jobs.get(&self.job).unwrap().submitted.spec;
+        let spec = &self.hub.leader.jobs.get(self.job).unwrap().submitted.spec;
         let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
         while done.last().is_none_or(|(plan, _)| !plan.last) {
             let stages = done.iter().map(|(plan, results)| FinishedStage {
@@ -147,7 +147,7 @@ fn play_and_recall(batches: &[(Vec<Act>, Option<Taken>)]) {
         play.play(acts);
         let acted =
             taken.and_then(|(agent, job)| Some((super::pick(&play.agents, agent)?, super::pick(&play.jobs, job)?)));
-        if let Some((agent, job)) = acted.filter(|(_, job)| play.hub.leader.jobs.jobs.contains(job)) {
+        if let Some((agent, job)) = acted.filter(|(_, job)| play.hub.leader.jobs.get(*job).is_some()) {
             play.hub.recall_results(agent, job);
             play.play(&[Act::Tick(1)]);
         }
@@ -176,7 +176,7 @@ proptest! {
         }
         let epoch = scene.hub.epoch(liar);
         scene.hub.batch_of_admitted(vec![AgentLost { agent: liar, epoch, reason: LostReason::Left }.into()]);
-        let before = scene.hub.leader.jobs.jobs.get(&job).unwrap();
+        let before = scene.hub.leader.jobs.get(job).unwrap();
         let was_folded = before.folded_count;
         let outcome = before.running.map(|running| scene.hub.outcome(running.effect, running.try_number));
         let (first_stage, planned) = ((before.stages.len() > 1).then(|| scene.hub.accumulator(job, 0).encode()), before.shard_count);
@@ -184,7 +184,7 @@ proptest! {
         if steps % 2 == 0 && first_stage.is_some_and(|results| results != scene.hub.accumulator(job, 0).encode()) {
             scene.impossible_below = planned;
         }
-        let is_changed = scene.hub.leader.jobs.jobs.get(&job).unwrap().folded_count < was_folded;
+        let is_changed = scene.hub.leader.jobs.get(job).unwrap().folded_count < was_folded;
         if let Some(outcome) = outcome {
             let admitted = scene.hub.batch(vec![outcome.into()]);
             prop_assert_eq!(admitted.is_err(), is_changed, "a document with results that were taken back does not count");
@@ -200,15 +200,15 @@ proptest! {
             scene.step(|agent| agent == liar);
             scene.hub.run_effect(job).unwrap();
         }
-        let ended = scene.hub.leader.jobs.jobs.get(&job).unwrap();
+        let ended = scene.hub.leader.jobs.get(job).unwrap();
         prop_assert_eq!(ended.state.name(), "succeeded", "{:?}", ended.error);
         let document = ended.result.as_ref().and_then(|result| result.document.as_deref()).unwrap();
         let (honest, shard_count) = scene.honest_run();
         prop_assert_eq!(core::str::from_utf8(document), core::str::from_utf8(&honest));
-        let price = ended.hold.unwrap().rate.of(u128::from(shard_count));
+        let short_shards = if ended.valid_stages().count() == 3 { 3 } else { 0 }; let price = u128::from(shard_count) * 1_000_000 - short_shards * 500_000;
         prop_assert_eq!(ended.charged, price, "the job pays for each shard once");
-        let project = scene.hub.leader.projects.projects.get(&ended.project()).unwrap();
-        prop_assert_eq!((project.accumulator_bytes, project.remaining_count, project.escrow), (0, 0, 0));
+        let (world, project) = (&scene.hub.leader, ended.project());
+        prop_assert_eq!((world.jobs.load(project), world.ledger.escrow(project)), Default::default());
     }
 
     /// `Play` checks all counters after each turn.
@@ -235,11 +235,10 @@ fn many_shards_are_queued_again_in_portions() {
         hub.batch(vec![joined]).unwrap();
     }
     let seal = |hub: &mut Hub| {
-        let position = |hub: &Hub, agent| hub.leader.agents.agents.get(&agent).unwrap().position;
-        let seals = agents.iter().map(|agent| hub.sealed(*agent, position(hub, *agent))).collect();
+        let seals = agents.iter().map(|agent| hub.sealed(*agent, hub.position(*agent))).collect();
         hub.batch_of_admitted(seals);
     };
-    let job_of = |hub: &Hub| hub.leader.jobs.jobs.get(&job).unwrap().clone();
+    let job_of = |hub: &Hub| hub.leader.jobs.get(job).unwrap().clone();
     // Both deliver one shard at a time, so that each gets every second one.
     while job_of(&hub).accepted_count < SHARDS - 50 {
         for _ in 0..40 {
@@ -279,18 +278,17 @@ fn a_job_fails_before_its_attempts_run_out_of_numbers() {
     let fact = hub.asked(Hub::submission(project, 1));
     let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
-    hub.batch(vec![hub.joined(agent, NodeId(1), 1, Hub::capabilities())]).unwrap();
-    hub.batch(vec![hub.received(agent, job, 1, Runs::one(0), fake::good(3))]).unwrap();
-    hub.batch(vec![hub.sealed(agent, 1)]).unwrap();
-    // As after ten thousand convictions.
+    // Jump to the attempt number that tens of thousands of recalls would have reached.
+    let (attempt, deadline) = (AttemptNumber::MAX, hub.now.after(DurationMs(1_000)));
+    let joined = hub.joined(agent, NodeId(1), 1, Hub::capabilities()).event;
+    let assigned = ShardAssigned { job, agent, epoch: 1, shards: Runs::one(0), attempt, role: Role::Work, deadline };
     for world in [&mut hub.leader, &mut hub.follower] {
-        world
-            .added
-            .verification
-            .jobs
-            .insert(job, JobSpotChecks { last_attempt: AttemptNumber::MAX, ..JobSpotChecks::default() });
+        world.apply(None, &joined, &ADAPTERS);
+        world.apply(None, &assigned.clone().into(), &ADAPTERS);
     }
+    hub.batch(vec![hub.received(agent, job, attempt, Runs::one(0), fake::good(3))]).unwrap();
+    hub.batch(vec![hub.sealed(agent, 1)]).unwrap();
     hub.recall_results(agent, job);
-    let error = hub.leader.jobs.jobs.get(&job).unwrap().error.clone();
+    let error = hub.leader.jobs.get(job).unwrap().error.clone();
     assert_eq!(error.map(|error| error.code).as_deref(), Some("attempts-exhausted"));
 }

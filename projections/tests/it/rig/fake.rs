@@ -6,7 +6,7 @@ use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, SpecFault,
 };
-use forge_projections::price::ShardCosts;
+use forge_projections::ledger::ShardCosts;
 
 #[derive(Debug)]
 pub struct Fake {
@@ -109,14 +109,13 @@ impl Adapter for Fake {
         1_000_000_000
     }
 
-    /// Differs from [`Adapter::shard_cost_ns`], because charges depend on this function alone.
-    /// In jobs of three stages, the last shard of each is shorter.
+    /// In jobs of three stages, the last shard of each stage is shorter.
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
         if spec["stages"] == 3 {
-            ShardCosts::even(2 * plan.shard_count - 1, 2, 750_000_000)
+            ShardCosts::even(2 * plan.shard_count - 1, 2, 500_000_000)
         } else {
-            ShardCosts::even(plan.shard_count, 1, 1_500_000_000)
+            ShardCosts::even(plan.shard_count, 1, 1_000_000_000)
         }
     }
 

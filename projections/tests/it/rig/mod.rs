@@ -8,7 +8,6 @@ use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints};
-use forge_projections::decide::RULES_VERSION;
 use forge_projections::export::{EventPlace, Exported, render};
 use forge_projections::{RecordedBatch, Rejection, World};
 
@@ -45,7 +44,7 @@ impl Hub {
             public_key: [number; 32],
         };
         let share = |num| Rate { num, den: 100 };
-        let rules_version = PricesChanged {
+        let prices = PricesChanged {
             version: 1,
             prices: vec![("fake".into(), Rate { num: 1_000_000, den: 1 })],
             payout: share(80),
@@ -55,7 +54,7 @@ impl Hub {
         let genesis: Vec<Fact> = vec![
             node(1).into(),
             LeaderStarted { node: NodeId(1), term: 1, wall: START, extend_ms: 0 }.into(),
-            rules_version.into(),
+            prices.into(),
             ProjectCreated { name: "default".into(), quota: None, weight: 1 }.into(),
             KeyCreated {
                 label: "admin".into(),
@@ -108,15 +107,17 @@ impl Hub {
         let (read, length) = codec::decode_batch(frame).expect("what was encoded reads back");
         assert_eq!((&read, length), (batch, frame.len()), "the frame reads back as the turn");
         self.exported.clear();
-        self.follower.fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
-            assert_eq!(world.accounting.sum(), 0, "the books balance behind {} at {index}", event.name());
-            assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
-            if event.category() == Category::Decision && event.name() != "state.rooted" {
-                let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has a cause", event.name()));
-                assert!(cause < index, "the cause {cause} of {} at {index} is earlier", event.name());
-            }
-            self.exported.push(render(EventPlace::of(index, batch), by, event, Some(meta), world));
-        });
+        self.follower
+            .fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
+                assert_eq!(world.ledger.sum(), 0, "the books balance behind {} at {index}", event.name());
+                assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
+                if event.category() == Category::Decision && event.name() != "state.rooted" {
+                    let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has a cause", event.name()));
+                    assert!(cause < index, "the cause {cause} of {} at {index} is earlier", event.name());
+                }
+                self.exported.push(render(EventPlace::of(index, batch), by, event, Some(meta), world));
+            })
+            .expect("the follower has the same rules");
         assert_eq!(self.follower.head, self.leader.head, "leader and follower have the same log");
         assert_eq!(self.follower.roots(), self.leader.roots(), "leader and follower have the same state");
     }
@@ -124,11 +125,11 @@ impl Hub {
     /// Takes a turn of those facts that are admitted. Numbers results anew.
     pub fn batch_of_admitted(&mut self, facts: Vec<Fact>) {
         let mut trial = self.leader.clone();
-        trial.begin_batch(self.now, [0; 32], RULES_VERSION);
+        trial.begin_batch(self.now, [0; 32]);
         let mut taken = Vec::new();
         for mut fact in facts {
             if let Event::ResultReceived(e) = &mut fact.event {
-                e.position = trial.agents.agents.get(&e.agent).map_or(0, |a| a.position) + 1;
+                e.position = trial.aggregation.chains()[e.agent].position() + 1;
             }
             if trial.admit(&fact, self.now, &ADAPTERS).is_ok() {
                 trial.apply(fact.origin.as_ref(), &fact.event, &ADAPTERS);
@@ -161,7 +162,7 @@ impl Hub {
     /// Takes an agent's results out of a job, as an event would, and has the hub decide on it.
     pub fn recall_results(&mut self, agent: AgentId, job: JobId) {
         for world in [&mut self.leader, &mut self.follower] {
-            world.recall_results(agent, job, &ADAPTERS);
+            forge_projections::rules::recall_results(world, agent, job, &ADAPTERS);
         }
         self.batch(Vec::new()).expect("there is no fact");
     }
@@ -224,12 +225,17 @@ impl Hub {
     }
 
     pub fn joined(&self, agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities) -> Fact {
-        let epoch = self.leader.agents.agents.get(&agent).map_or(0, |a| a.epoch) + 1;
+        let epoch = self.leader.agents.get(agent).map_or(0, |a| a.epoch) + 1;
         AgentJoined { agent, node, epoch, slots, capabilities }.into()
     }
 
+    /// Returns the position of an agent's last result.
+    pub fn position(&self, agent: AgentId) -> u64 {
+        self.leader.aggregation.chains()[agent].position()
+    }
+
     pub fn epoch(&self, agent: AgentId) -> Epoch {
-        self.leader.agents.agents.get(&agent).map_or(0, |a| a.epoch)
+        self.leader.agents.get(agent).map_or(0, |a| a.epoch)
     }
 
     pub fn submission(project: ProjectId, shards: u64) -> JobSubmitted {
@@ -252,21 +258,20 @@ impl Hub {
 
     /// The start of the effect that the job needs now, and its outcome.
     pub fn effect(&self, job: JobId) -> Option<(EffectStarted, Event)> {
-        let (effect, try_number) = self.leader.effect_due(job)?;
+        let (effect, try_number) = self.leader.jobs.effect_due(job, &self.leader.cluster)?;
         let started = EffectStarted { effect, try_number, node: NodeId(1) };
         Some((started, self.outcome(effect, try_number)))
     }
 
     /// The successful outcome of an effect.
     pub fn outcome(&self, effect: EffectId, try_number: u8) -> Event {
-        let job = self.leader.jobs.jobs.get(&effect.job()).expect("an effect's job exists");
+        let job = self.leader.jobs.get(effect.job()).expect("an effect's job exists");
         match effect {
             EffectId::Plan { job: id, stage } => {
                 let accumulators: Vec<_> =
-                    self.leader.valid_stages(id).map(|(done, _)| self.accumulator(id, done)).collect();
-                let done: Vec<_> = self
-                    .leader
-                    .valid_stages(id)
+                    self.leader.jobs[id].valid_stages().map(|(done, _)| self.accumulator(id, done)).collect();
+                let done: Vec<_> = self.leader.jobs[id]
+                    .valid_stages()
                     .zip(&accumulators)
                     .map(|((_, s), accumulator)| FinishedStage {
                         plan: &s.plan_body,
@@ -301,8 +306,12 @@ impl Hub {
 
     /// All results of a stage.
     pub fn accumulator(&self, job: JobId, stage: u16) -> Box<dyn Accumulator> {
-        let accumulator =
-            self.leader.stage_accumulators(job, stage).expect("an open job has a accumulator-state for each stage");
+        let accumulator = self
+            .leader
+            .aggregation
+            .accumulators()
+            .of_stage(job, stage)
+            .expect("an open job has a accumulator-state for each stage");
         accumulator
             .merged(|bytes| ADAPTERS.decode_accumulator(&[], &[], bytes))
             .expect("the accumulator can be decoded")
@@ -317,7 +326,7 @@ impl Hub {
 
     /// Equal results for some shards.
     pub fn received(&self, agent: AgentId, job: JobId, attempt: AttemptNumber, shards: Runs, bytes: Vec<u8>) -> Fact {
-        let position = self.leader.agents.agents.get(&agent).map_or(0, |a| a.position) + 1;
+        let position = self.position(agent) + 1;
         self.received_at(position, agent, job, attempt, shards, bytes)
     }
 
@@ -344,7 +353,7 @@ impl Hub {
 
     /// The checks of a result, also if only the remaining cells of the shard were to do.
     fn check(&self, id: JobId, shard: ShardIndex, bytes: &[u8]) -> u32 {
-        let job = self.leader.jobs.jobs.get(&id);
+        let job = self.leader.jobs.get(id);
         let stage = job.and_then(|job| job.stage_of(shard));
         let spec = job.map_or(&[][..], |job| &job.submitted.spec);
         let rest = self.leader.remaining_part(id, shard, &ADAPTERS).map(|part| part.plan);
@@ -363,13 +372,13 @@ impl Hub {
 
     /// An agent's signature for its results up to a position.
     pub fn sealed(&self, agent: AgentId, upto: u64) -> Fact {
-        let head = self.leader.aggregator.unsealed.get(agent, upto).map_or([0; 32], |p| p.chain);
+        let head = self.leader.aggregation.chains()[agent].get(upto).map_or([0; 32], |p| p.chain);
         ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] }.into()
     }
 
     pub fn leases(&self, agent: AgentId) -> Vec<LeaseId> {
         let mut leases: Vec<LeaseId> =
-            self.leader.scheduler.leases.of(agent).iter().flat_map(|grant| grant.leases()).collect();
+            self.leader.scheduler.leases().of(agent).iter().flat_map(|grant| grant.leases()).collect();
         leases.sort_unstable();
         leases
     }

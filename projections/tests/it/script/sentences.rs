@@ -90,7 +90,7 @@ impl Player {
                 self.hub.asked(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
             ["charge", amount, "credits"] => {
-                let old = self.hub.leader.cluster.prices().expect("the first turn sets prices").clone();
+                let old = self.hub.leader.ledger.prices().expect("the first turn sets prices").clone();
                 let prices = vec![("fake".into(), Rate { num: credits(amount).0 as u64, den: 1 })];
                 self.hub.asked(PricesChanged { version: old.version + 1, prices, ..old })
             }
@@ -104,9 +104,9 @@ impl Player {
                 self.hub.asked(PayoutRequested { provider: self.providers[provider], amount: credits(amount) })
             }
             [verb @ ("pay" | "refuse"), provider] => {
-                let (open, provider) = (&self.hub.leader.added.warranties.payouts, self.providers[provider]);
-                let payout = open.iter().find(|(_, payout)| payout.provider == provider);
-                let (payout, amount) = payout.map(|(id, p)| (*id, p.amount)).expect("the provider asked for credits");
+                let (open, provider) = (&self.hub.leader.ledger, self.providers[provider]);
+                let payout = open.payouts().find(|(_, payout)| payout.provider == provider);
+                let (payout, amount) = payout.map(|(id, p)| (id, p.amount)).expect("the provider asked for credits");
                 match verb {
                     "pay" => self.hub.asked(PayoutConfirmed { payout, provider, amount, reference: "bank 1".into() }),
                     _ => self.hub.asked(PayoutReturned { payout, provider, reason: "as scripted".into() }),
@@ -117,7 +117,7 @@ impl Player {
                 effect.unwrap_or_else(|| panic!("{job} needs no effect now")).0.into()
             }
             [outcome @ ("finish" | "fail"), "effect", "of", job] => {
-                let job = self.hub.leader.jobs.jobs.get(&self.jobs[job]).expect("the job was submitted");
+                let job = self.hub.leader.jobs.get(self.jobs[job]).expect("the job was submitted");
                 let running = job.running.expect("an effect runs");
                 let try_number = sentence.number("try", u64::from(running.try_number)) as u8;
                 if outcome == "finish" {
@@ -130,7 +130,7 @@ impl Player {
             ["add", "node", node] => self.added_node(node.parse().unwrap()),
             [node, "is", "lost"] => NodeLost { node: node.parse().unwrap(), term: 1 }.into(),
             [node, "leads"] => {
-                let term = self.hub.leader.cluster.leader.map_or(0, |(_, term, _)| term) + 1;
+                let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
                 let extend_ms = sentence.options.get("extend").map_or(0, |t| milliseconds(t));
                 LeaderStarted { node: node.parse().unwrap(), term, wall: self.hub.now, extend_ms }.into()
             }
@@ -160,7 +160,7 @@ impl Player {
                 fact
             }
             ["signs"] => {
-                let last = self.hub.leader.agents.agents.get(&agent).expect("the agent is enrolled").position;
+                let last = self.hub.position(agent);
                 self.hub.sealed(agent, sentence.number("upto", last))
             }
             ["fails", what] => {

@@ -2,6 +2,7 @@
 
 use super::Player;
 use forge_event::*;
+use forge_projections::explain::Explainer;
 use forge_projections::export::Exported;
 use serde_json::Value;
 
@@ -104,13 +105,13 @@ impl Player {
         let world = &self.hub.follower;
         let text = match *what {
             ["ledger"] => {
-                let balances = world.accounting.balances.iter();
-                balances.map(|(a, n)| format!("{a} {}", unit::signed(*n))).collect::<Vec<_>>().join("\n")
+                let balances = world.ledger.balances();
+                balances.map(|(a, n)| format!("{a} {}", unit::signed(n))).collect::<Vec<_>>().join("\n")
             }
             ["job", name] => {
                 let id = self.jobs[name];
-                let job = world.jobs.jobs.get(&id).expect("the job was submitted");
-                let ended = world.ended_at(id, job).map(|at| format!(" at {}s", at.since(crate::rig::START).0 / 1000));
+                let job = world.jobs.get(id).expect("the job was submitted");
+                let ended = job.ended_at.map(|at| format!(" at {}s", at.since(crate::rig::START).0 / 1000));
                 format!(
                     "{name} {}{}: {} shards planned, {} leased, {} accepted, {} folded; {} credits charged",
                     job.state.name(),
@@ -123,36 +124,27 @@ impl Player {
                 )
             }
             ["agent", name] => {
-                let agent = world.agents.agents.get(&self.agents[name]).expect("the agent was enrolled");
+                let id = self.agents[name];
+                let (worker, chain) = (&world.scheduler.workers()[id], &world.aggregation.chains()[id]);
                 format!(
                     "{name} {:?}: session {}, {} of {} leases, {} of {} results signed",
-                    agent.state(),
-                    agent.epoch,
-                    agent.leases,
-                    agent.window,
-                    agent.sealed,
-                    agent.position
+                    world.agent_state(id),
+                    world.agents[id].epoch,
+                    worker.leases,
+                    worker.window,
+                    chain.signed,
+                    chain.position()
                 )
             }
             ["key", key] => {
-                let project = world.projects.memory_of(Some(self.hub.key));
-                match world.projects.recall(project, Digest::of(key.as_bytes()), self.hub.now) {
+                let project = world.tenants.idempotency_scope(Some(self.hub.key));
+                match world.tenants.prior_request(project, Digest::of(key.as_bytes()), self.hub.now) {
                     Some(first) => format!("key {key} was used at {}", first.index),
                     None => format!("key {key} is not remembered"),
                 }
             }
-            ["checks"] => {
-                let alert = world
-                    .alert_until(self.hub.now)
-                    .map(|at| format!(", alert until {}s", at.since(crate::rig::START).0 / 1000));
-                format!("checks {} %{}", world.current_percent(self.hub.now), alert.unwrap_or_default())
-            }
-            ["extra", "checks", "of", agent, "in", job] => {
-                let has_some = world.has_extra_checks(self.jobs[job], self.agents[agent]);
-                format!("{agent} has {} extra checks in {job}", if has_some { "some" } else { "no" })
-            }
             ["rates"] => {
-                let rates = world.agents.timing_profiles.iter().map(|(key, profile)| {
+                let rates = world.scheduler.timing_profiles().map(|(key, profile)| {
                     let (kind, class, rate) = (&key.kind, &key.cpu_class, profile.units_per_second());
                     format!("{kind} on {class}: {rate} units/s after {} grants", profile.grants)
                 });
@@ -161,8 +153,8 @@ impl Player {
             ["memory", "of", name] => {
                 let id = self.projects[name];
                 let used = world.accumulator_bytes_by_project().remove(&id).unwrap_or(0);
-                let project = world.projects.projects.get(&id).expect("the project was created");
-                let (charged, max) = (project.accumulator_bytes, project.accumulator_bytes_max());
+                let project = world.tenants.project(id).expect("the project was created");
+                let (charged, max) = (world.jobs.load(id).accumulator_bytes, project.accumulator_bytes_max());
                 format!("accumulators of {name} take {used} bytes, and count as {charged} of {max}")
             }
             ["size"] => {
@@ -180,9 +172,11 @@ impl Player {
         let world = &self.hub.leader;
         let (name, shard) = what.split_once('/').map_or((what, None), |(name, shard)| (name, Some(shard)));
         let explained = match (self.jobs.get(name), shard) {
-            (Some(job), None) => world.explain_job(*job, true),
-            (Some(job), Some(shard)) => world.explain_shard(ShardId { job: *job, shard: shard.parse().unwrap() }, true),
-            (None, _) => world.explain_agent(self.agents[name], true),
+            (Some(job), None) => Explainer(world).job(*job, true),
+            (Some(job), Some(shard)) => {
+                Explainer(world).shard(ShardId { job: *job, shard: shard.parse().unwrap() }, true)
+            }
+            (None, _) => Explainer(world).agent(self.agents[name], true),
         };
         let e = explained.unwrap_or_else(|| panic!("there is no {what}"));
 

@@ -34,8 +34,7 @@ pub enum Kind {
     Ring,
     /// As [`Kind::Liar`], after a long honest start.
     SleepingLiar,
-    /// As [`Kind::Liar`], but pauses during the extra checks with which an alert begins. It knows exactly when that is.
-    PatientLiar,
+
     /// As [`Kind::Ring`], after a long honest start.
     SleepingRing,
     /// As [`Kind::Ring`], but only in the last twentieth of a job's shards.
@@ -111,7 +110,7 @@ impl Cheats {
             Kind::Broken if results >= BREAKS_AFTER => Answer::Failed,
             Kind::Vanishing if self.rng.chance(20) => Answer::Leaves,
             Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing => Answer::Right,
-            Kind::Liar | Kind::PatientLiar => self.alone(task),
+            Kind::Liar => self.alone(task),
             Kind::SleepingLiar if results >= SLEEPS_FOR => self.alone(task),
             Kind::Ring => self.together(task, true),
             Kind::SleepingLiar => Answer::Right,

@@ -226,8 +226,7 @@ impl Simulation {
     /// Keeps enough work waiting for all agents.
     fn submit_jobs(&mut self) {
         let all = self.scenario.agents as u64 * self.scenario.shards_per_agent;
-        let waiting =
-            |hub: &StateOnly<Marked>| hub.world.projects.projects.get(&PROJECT).map_or(0, |p| p.remaining_count);
+        let waiting = |hub: &StateOnly<Marked>| hub.world.jobs.load(PROJECT).remaining_count;
         while self.submitted_shards < all && waiting(&self.hub) < 8 * self.scenario.agents as u64 {
             let size = match self.rng.chance(500) {
                 true => self.rng.between(SMALL_JOB / 2, SMALL_JOB),
@@ -261,7 +260,7 @@ impl Simulation {
 
     /// Agents sign what they gave in the last turn.
     fn signatures(&mut self) -> Vec<Fact> {
-        core::mem::take(&mut self.unsigned).into_iter().filter_map(|agent| self.hub.signature(agent)).collect()
+        core::mem::take(&mut self.unsigned).into_iter().map(|agent| self.hub.signature(agent)).collect()
     }
 
     /// What agents finish until now.
@@ -278,10 +277,7 @@ impl Simulation {
             let Some(task) = worker.tasks.pop_front() else { continue };
             let Task { job, attempt, shard, .. } = task;
             let epoch = worker.epoch;
-            let is_waiting = worker.kind == Kind::PatientLiar && self.hub.world.has_extra_checks(job, agent);
-            let answer =
-                if is_waiting { Answer::Right } else { self.cheats.answer(worker.kind, &task, worker.results) };
-            match answer {
+            match self.cheats.answer(worker.kind, &task, worker.results) {
                 Answer::Right => results.push((agent, task, 0)),
                 Answer::Wrong(mark) => results.push((agent, task, mark)),
                 Answer::Nothing => {}
@@ -321,7 +317,7 @@ impl Simulation {
     /// An idle agent begins its next task, if it has one.
     fn begin_task(&mut self, agent: AgentId, at: Timestamp) {
         let worker = self.workers.get_mut(&agent).expect("agents stay known");
-        let leases = &self.hub.world.scheduler.leases;
+        let leases = self.hub.world.scheduler.leases();
         let is_leased =
             |task: &Task| leases.holds(agent, LeaseId { job: task.job, shard: task.shard, attempt: task.attempt });
         while worker.tasks.front().is_some_and(|task| !is_leased(task)) {
@@ -341,7 +337,7 @@ impl Simulation {
     fn follow(&mut self, decision: &Event) {
         match decision {
             Event::ShardAssigned(e) => {
-                let shard_count = self.hub.world.jobs.jobs.get(&e.job).map_or(0, |job| job.shard_count);
+                let shard_count = self.hub.world.jobs.get(e.job).map_or(0, |job| job.shard_count);
                 let (job, attempt, is_check) = (e.job, e.attempt, !e.role.is_work());
                 let tasks = e.shards.iter().map(|shard| Task { job, attempt, shard, shard_count, is_check });
                 let worker = self.workers.get_mut(&e.agent).expect("agents stay known");
@@ -359,11 +355,11 @@ impl Simulation {
             }
             Event::JobSucceeded(e) => {
                 self.open_jobs.remove(&e.job);
-                let job = self.hub.world.jobs.jobs.get(&e.job).expect("it succeeded just now");
+                let job = self.hub.world.jobs.get(e.job).expect("it succeeded just now");
                 let document = job.result.as_ref().and_then(|result| result.document.as_deref());
                 self.outcome.wrong += marked::read_count(document.expect("small documents are in the state"));
                 self.outcome.shards += job.shard_count;
-                let (_, limit) = self.hub.world.assurance_of(e.job);
+                let (_, limit) = self.hub.world.verification.of_job(e.job).assurance(job);
                 let limit: f64 = limit.parse().expect("a limit is a number");
                 self.outcome.stated_wrong_max += limit * job.shard_count as f64;
             }
@@ -378,7 +374,10 @@ impl Simulation {
     fn finish(mut self) -> Outcome {
         let honest = self.workers.iter().filter(|(_, worker)| worker.kind.is_honest() && !worker.is_anchor);
         let distrusted = honest.clone().filter(|(id, _)| {
-            matches!(self.hub.world.reputation_of(**id).trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
+            matches!(
+                self.hub.world.verification.trust()[**id].trust_level,
+                TrustLevel::Quarantined | TrustLevel::Removed
+            )
         });
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;

@@ -73,12 +73,12 @@ fn jobs_end_where_nobody_can_check() {
 }
 
 #[test]
-fn more_is_checked_while_liars_are_caught_but_within_a_limit() {
-    // The four checks of each new agent are 2 % of its 200 results, and so is the advance of an alert.
+fn spot_check_rate_is_constant_whether_or_not_agents_cheat() {
+    // Probation adds four checks to each agent's 200 results, which is 2%.
     let checked = |scenario| run(scenario).checks as f64 / 20_000.0;
-    let (quiet, alert) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Liar, 20, 40)));
-    assert!((0.06..0.08).contains(&quiet), "5 % and 2 %: {quiet}");
-    assert!((0.11..0.14).contains(&alert), "8 %, twice 2 %, and disputes: {alert}");
+    let (honest, cheating) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Liar, 20, 40)));
+    assert!((0.085..0.11).contains(&honest), "8% and probation: {honest}");
+    assert!((0.085..0.125).contains(&cheating), "8%, probation and disputes: {cheating}");
 }
 
 #[test]

@@ -29,17 +29,16 @@ fn spec(more: Value) -> Value {
 fn defaults_are_filled_in() {
     let input = Digest::of(b"video");
     let example = json!({"input": input.to_string(), "video": {"codec": "ffv1", "args": {}, "filters": [{"scale": [640, 360]}],
-        "segment_frames": 48}, "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov", "subtitle": "drop"});
+        "cell_frames": 48}, "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov", "subtitle": "drop"});
     let checked = Registry.newest("ffmpeg").expect("a built-in kind").check_spec(&example, None).expect("valid spec");
     assert_eq!(checked.inputs, [input]);
     let text = String::from_utf8(checked.spec).expect("UTF-8");
-    let rest =
-        r#""video":{"codec":"ffv1","args":{"lossless":true},"filters":[{"scale":[640,360]}],"segment_frames":48},"#;
+    let rest = r#""video":{"codec":"ffv1","args":{"lossless":true},"filters":[{"scale":[640,360]}],"cell_frames":48},"#;
     let audio = r#""audio":[{"track":0,"codec":"pcm_s16le"}],"container":"mov","subtitle":"drop","keep_offset":false,"strict":false}"#;
     assert_eq!(text, format!(r#"{{"input":"{input}",{rest}{audio}"#));
     let short = json!({"video": {"codec": "libx264"}, "audio": [{"track": 1, "codec": "aac"}], "container": "mp4"});
     let text = String::from_utf8(Ffmpeg.check_spec(&spec(short), None).expect("valid spec").spec).expect("UTF-8");
-    assert!(text.contains(r#""args":{"crf":23,"preset":"medium"},"filters":[],"segment_frames":null"#), "{text}");
+    assert!(text.contains(r#""args":{"crf":23,"preset":"medium"},"filters":[],"cell_frames":null"#), "{text}");
     assert!(text.contains(r#"{"track":1,"codec":"aac","bitrate":128000}"#), "{text}");
 }
 

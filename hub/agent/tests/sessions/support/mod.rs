@@ -159,7 +159,7 @@ impl TestHub {
 
     pub async fn succeeded(&self, job: JobId) {
         self.until("the job's success", |w| {
-            let job = w.jobs.jobs.get(&job).expect("a job");
+            let job = w.jobs.get(job).expect("a job");
             assert!(job.error.is_none(), "{:?}", job.error);
             job.state == JobState::Succeeded
         })

@@ -200,7 +200,7 @@ fn video(directory: &Path) -> Result<Option<Vec<u8>>> {
 }
 
 fn ffmpeg(video: &str) -> Case {
-    let spec = json!({"input": video, "video": {"codec": "ffv1", "args": {}, "filters": [], "segment_frames": 20}, "audio": [],
+    let spec = json!({"input": video, "video": {"codec": "ffv1", "args": {}, "filters": [], "cell_frames": 20}, "audio": [],
         "container": "mov", "subtitle": "drop"});
     Case {
         kind: "ffmpeg",

@@ -228,7 +228,7 @@ fn check(
     if let Some(fault) = &report.fault {
         // Scripts match on these names. `law` means that the log violates the hub's rules.
         let name = match fault.code {
-            FaultCode::DecisionDiffers | FaultCode::FactRefused => "law",
+            FaultCode::DecisionDiffers | FaultCode::FactRejected => "law",
             FaultCode::Ledger => "ledger",
             _ => "log",
         };

@@ -1,0 +1,241 @@
+//! Each agent's hash chain of results.
+//!
+//! An agent signs the head of its chain, which covers all results up to that point. Only signed results count: an
+//! accepted result that is not signed in time is voided, and its shard is run again.
+
+use crate::cluster::{Deadline, Now};
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::collections::VecDeque;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Index;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// How long an accepted result may remain unsigned before it is voided.
+pub const SIGNATURE_WAIT: DurationMs = DurationMs(10_000);
+/// Maximum number of unsigned results per agent.
+pub const UNSIGNED_COUNT_MAX: u64 = 4096;
+
+/// The decision about a received result.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Outcome {
+    /// Seen only within a batch, between its facts and its decisions.
+    Undecided,
+    Accepted,
+    /// Accepted as a spot check of another agent's result. It is paid for but not folded.
+    AcceptedSpotCheck,
+    Rejected(ResultRejection),
+    /// Accepted, but then not signed in time.
+    Voided,
+}
+
+impl Outcome {
+    /// Returns whether the result was accepted, as work or as a spot check.
+    pub fn is_accepted(self) -> bool {
+        matches!(self, Outcome::Accepted | Outcome::AcceptedSpotCheck)
+    }
+
+    /// Returns the outcome as it is reported to the agent.
+    pub fn reported(self) -> ResultOutcome {
+        match self {
+            Outcome::Accepted | Outcome::AcceptedSpotCheck | Outcome::Undecided => ResultOutcome::Accepted,
+            Outcome::Rejected(code) => ResultOutcome::Rejected(code),
+            Outcome::Voided => ResultOutcome::Voided,
+        }
+    }
+}
+
+/// A result that its agent has not signed yet.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct UnsignedResult {
+    pub lease: LeaseId,
+    pub digest: Digest,
+    /// The result itself, kept only while it may still be folded.
+    pub inline: Option<Arc<[u8]>>,
+    pub checks: Checks,
+    /// The `result.received` event.
+    pub received: EventIndex,
+    /// When it has to be signed.
+    pub deadline: Deadline,
+    /// The head of the chain after this result.
+    pub chain: [u8; 32],
+    pub outcome: Outcome,
+    /// The accrual that pays for it.
+    pub accrual: Option<TransferId>,
+}
+
+/// One agent's results, numbered from 1.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct ResultChain {
+    /// The position of the last signed result.
+    pub signed: u64,
+    /// The hash over all results.
+    pub head: [u8; 32],
+    unsigned: VecDeque<UnsignedResult>,
+    /// The deadline of the oldest accepted result in `unsigned`.
+    deadline: Option<Deadline>,
+}
+
+impl ResultChain {
+    /// Returns the position of the last result.
+    pub fn position(&self) -> u64 {
+        self.signed + self.unsigned_count()
+    }
+
+    pub fn unsigned_count(&self) -> u64 {
+        self.unsigned.len() as u64
+    }
+
+    /// Returns the unsigned result at a position.
+    pub fn get(&self, position: u64) -> Option<&UnsignedResult> {
+        self.unsigned.get(self.offset(position)?)
+    }
+
+    /// Returns the unsigned results with their positions, oldest first.
+    pub fn unsigned(&self) -> impl Iterator<Item = (u64, &UnsignedResult)> {
+        (self.signed + 1..).zip(&self.unsigned)
+    }
+
+    /// Returns the unsigned results starting at a position.
+    pub(crate) fn unsigned_from(&self, position: u64) -> impl Iterator<Item = &UnsignedResult> {
+        self.unsigned.range(self.offset(position).unwrap_or(0)..)
+    }
+
+    /// Returns those of [`ResultChain::unsigned`] that were accepted.
+    pub(crate) fn accepted(&self) -> impl Iterator<Item = (u64, &UnsignedResult)> {
+        self.unsigned().filter(|(_, result)| result.outcome.is_accepted())
+    }
+
+    fn offset(&self, position: u64) -> Option<usize> {
+        usize::try_from(position.checked_sub(self.signed + 1)?).ok()
+    }
+
+    fn result_mut(&mut self, position: u64) -> &mut UnsignedResult {
+        self.offset(position).and_then(|at| self.unsigned.get_mut(at)).expect("the result is unsigned")
+    }
+}
+
+/// The result chains of all agents.
+///
+/// There is one queue per agent. A single map keyed by agent and position would move whole chunks on every delivery.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct ResultChains {
+    chains: CowMap<AgentId, Arc<ResultChain>>,
+    /// Agents by [`ResultChain::deadline`].
+    deadlines: CowMap<(Deadline, AgentId), ()>,
+}
+
+impl_root!(ResultChains { chains, deadlines });
+
+static EMPTY: ResultChain = ResultChain { signed: 0, head: signing::START, unsigned: VecDeque::new(), deadline: None };
+
+impl Index<AgentId> for ResultChains {
+    type Output = ResultChain;
+
+    fn index(&self, agent: AgentId) -> &ResultChain {
+        self.chains.get(&agent).map_or(&EMPTY, |chain| chain)
+    }
+}
+
+impl ResultChains {
+    /// Returns the agents that have accepted results to sign, most urgent first.
+    pub(crate) fn deadlines(&self) -> impl Iterator<Item = (Deadline, AgentId)> {
+        self.deadlines.keys().copied()
+    }
+
+    /// Returns all unsigned results of a job that were accepted as work.
+    pub(crate) fn awaiting_signature(&self, job: JobId) -> impl Iterator<Item = &UnsignedResult> {
+        let results = self.deadlines().flat_map(|(_, agent)| &self[agent].unsigned);
+        results.filter(move |result| result.lease.job == job && result.outcome == Outcome::Accepted)
+    }
+
+    fn chain_mut(&mut self, agent: AgentId) -> &mut ResultChain {
+        Arc::make_mut(self.chains.get_or_insert_with(agent, || Arc::new(EMPTY.clone())))
+    }
+
+    pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
+        let (chain, mut shards) = (self.chain_mut(e.agent), e.shards.iter());
+        for run in &e.results {
+            let inline: Option<Arc<[u8]>> = run.inline.as_deref().map(Into::into);
+            for shard in shards.by_ref().take(run.count as usize) {
+                let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
+                chain.head = signing::extend(&chain.head, lease, &run.digest);
+                chain.unsigned.push_back(UnsignedResult {
+                    lease,
+                    digest: run.digest,
+                    inline: inline.clone(),
+                    checks: e.checks,
+                    received: now.index,
+                    deadline,
+                    chain: chain.head,
+                    outcome: Outcome::Undecided,
+                    accrual: None,
+                });
+            }
+        }
+    }
+
+    /// Sets the outcome of `count` results starting at `first`, and returns the event that received them.
+    pub(crate) fn decide(&mut self, agent: AgentId, first: u64, count: u64, outcome: Outcome) -> EventIndex {
+        let chain = self.chain_mut(agent);
+        for position in first..first + count {
+            let result = chain.result_mut(position);
+            assert!(result.outcome == Outcome::Undecided, "a result must be decided only once");
+            result.outcome = outcome;
+            result.inline.take_if(|_| outcome != Outcome::Accepted);
+        }
+        let UnsignedResult { received, deadline, .. } = *chain.result_mut(first);
+        if outcome.is_accepted() && chain.deadline.is_none() {
+            chain.deadline = Some(deadline);
+            self.deadlines.insert((deadline, agent), ());
+        }
+        received
+    }
+
+    /// Records which accrual pays for some results that were accepted in the current batch.
+    pub(crate) fn mark_paid(&mut self, job: JobId, paid: &PaidResults, accrual: TransferId) {
+        let newest_first = self.chain_mut(paid.agent).unsigned.iter_mut().rev();
+        let unpaid = newest_first.filter(|result| {
+            let LeaseId { job: of, shard, attempt } = result.lease;
+            (of, attempt) == (job, paid.attempt)
+                && paid.shards.contains(shard)
+                && result.outcome.is_accepted()
+                && result.accrual.is_none()
+        });
+        unpaid.take(paid.shards.count() as usize).for_each(|result| result.accrual = Some(accrual));
+    }
+
+    /// Voids an accepted result, and returns the event that received it.
+    pub(crate) fn void(&mut self, agent: AgentId, position: u64) -> EventIndex {
+        let result = self.chain_mut(agent).result_mut(position);
+        // The void takes the result out of its accrual, which a late signature must not do a second time.
+        (result.outcome, result.inline, result.accrual) = (Outcome::Voided, None, None);
+        result.received
+    }
+
+    /// Removes and returns the results that a signature covers, oldest first.
+    pub(crate) fn sign(&mut self, e: &ResultsSigned) -> Vec<UnsignedResult> {
+        let chain = self.chain_mut(e.agent);
+        let count = (e.upto - core::mem::replace(&mut chain.signed, e.upto)) as usize;
+        // Taking the whole queue frees its allocation, which matters because most agents are idle most of the time.
+        let signed = match count == chain.unsigned.len() {
+            true => core::mem::take(&mut chain.unsigned).into(),
+            false => chain.unsigned.drain(..count).collect(),
+        };
+        self.refresh_deadline(e.agent);
+        signed
+    }
+
+    /// Recomputes an agent's deadline. Call it after voiding results.
+    pub(crate) fn refresh_deadline(&mut self, agent: AgentId) {
+        let deadline = self[agent].accepted().next().map(|(_, result)| result.deadline);
+        if let Some(old) = core::mem::replace(&mut self.chain_mut(agent).deadline, deadline) {
+            self.deadlines.remove(&(old, agent));
+        }
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, agent), ());
+        }
+    }
+}

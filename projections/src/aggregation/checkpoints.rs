@@ -1,0 +1,115 @@
+//! Checkpoints, and shards that are partly done.
+//!
+//! A checkpoint is the result of the first cells of an attempt, checked and signed like any other result. The latest one
+//! is kept while the attempt runs. If the attempt is lost, `shard.resumed` folds the checkpoint and the next attempt
+//! starts after it.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::sync::Arc;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The latest checkpoint of a running attempt.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Checkpoint {
+    pub agent: AgentId,
+    pub attempt: AttemptNumber,
+    /// The number of cells done since the attempt started.
+    pub cells: u64,
+    /// The result of those cells.
+    pub inline: Arc<[u8]>,
+    /// The `checkpoint.received` event.
+    pub received: EventIndex,
+}
+
+/// A shard that has a checkpoint, folded cells, or both.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct PartialShard {
+    /// The number of leading cells whose results have been folded.
+    pub cells_done: u64,
+    pub checkpoint: Option<Checkpoint>,
+}
+
+/// The partial shards of all open jobs. Most jobs have none.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct PartialShards {
+    shards: CowMap<(JobId, ShardIndex), PartialShard>,
+    /// The total size of each job's checkpoints.
+    bytes: CowMap<JobId, u64>,
+}
+
+impl_root!(PartialShards { shards, bytes });
+
+impl PartialShards {
+    pub fn get(&self, job: JobId, shard: ShardIndex) -> Option<&PartialShard> {
+        self.shards.get(&(job, shard))
+    }
+
+    pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &PartialShard)> {
+        self.shards.of(job).map(|(shard, partial)| (*shard, partial))
+    }
+
+    /// Returns the number of leading cells of a shard that no attempt has to repeat.
+    pub fn cells_done(&self, job: JobId, shard: ShardIndex) -> u64 {
+        self.get(job, shard).map_or(0, |partial| partial.cells_done)
+    }
+
+    pub(crate) fn checkpoint(&self, job: JobId, shard: ShardIndex) -> Option<&Checkpoint> {
+        self.get(job, shard)?.checkpoint.as_ref()
+    }
+
+    pub(crate) fn checkpoint_bytes(&self, job: JobId) -> u64 {
+        self.bytes.get(&job).copied().unwrap_or(0)
+    }
+
+    /// Returns the shards of a job that have folded cells.
+    pub(crate) fn resumed(&self, job: JobId) -> impl Iterator<Item = ShardIndex> {
+        self.of_job(job).filter(|(_, partial)| partial.cells_done > 0).map(|(shard, _)| shard)
+    }
+
+    pub(crate) fn set_checkpoint(&mut self, e: &CheckpointReceived, received: EventIndex) {
+        self.take_checkpoint(e.job, e.shard);
+        *self.bytes.get_or_default(e.job) += e.inline.len() as u64;
+        let checkpoint =
+            Checkpoint { agent: e.agent, attempt: e.attempt, cells: e.cells, inline: e.inline[..].into(), received };
+        self.shards.get_or_default((e.job, e.shard)).checkpoint = Some(checkpoint);
+    }
+
+    fn take_checkpoint(&mut self, job: JobId, shard: ShardIndex) -> Option<Checkpoint> {
+        let partial = self.shards.get_mut(&(job, shard))?;
+        let checkpoint = partial.checkpoint.take()?;
+        if partial.cells_done == 0 {
+            self.shards.remove(&(job, shard));
+        }
+        *self.bytes.get_or_default(job) -= checkpoint.inline.len() as u64;
+        Some(checkpoint)
+    }
+
+    /// Drops the checkpoints of some shards. Their folded cells stay on record.
+    pub(crate) fn drop_checkpoints(&mut self, job: JobId, shards: &Runs) {
+        if self.bytes.contains(&job) {
+            shards.iter().for_each(|shard| drop(self.take_checkpoint(job, shard)));
+        }
+    }
+
+    /// Counts the cells of a shard's checkpoint as done, and returns the checkpoint.
+    pub(crate) fn resume(&mut self, e: &ShardResumed) -> Checkpoint {
+        let checkpoint = self.take_checkpoint(e.job, e.shard).expect("a shard is resumed from a checkpoint");
+        let partial = self.shards.get_or_default((e.job, e.shard));
+        partial.cells_done += checkpoint.cells;
+        assert!((partial.cells_done, checkpoint.attempt) == (e.from, e.attempt), "the checkpoint must be the latest");
+        checkpoint
+    }
+
+    /// Forgets a shard that is complete, or that starts over.
+    pub(crate) fn remove(&mut self, job: JobId, shard: ShardIndex) {
+        self.take_checkpoint(job, shard);
+        self.shards.remove(&(job, shard));
+    }
+
+    pub(crate) fn remove_job(&mut self, job: JobId) {
+        self.shards.take_of(job);
+        self.bytes.remove(&job);
+    }
+}

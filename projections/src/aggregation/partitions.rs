@@ -1,0 +1,243 @@
+//! The accumulators of each stage, partitioned by agent.
+//!
+//! A result cannot be subtracted from an accumulator: a minimum does not say what it would be without one of its values.
+//! A stage therefore has several accumulators, called partitions, and all of an agent's results go into one of them.
+//! Recalling an agent's results drops its partition, and every shard in that partition is run again.
+
+use super::stored_accumulator::StoredAccumulator;
+use crate::adapter::Accumulator;
+use crate::collections::{CowMap, ShardSet};
+use crate::digest::impl_root;
+use crate::jobs::BoundStage;
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+const PARTITIONS_MAX: u64 = 1024;
+/// A stage's partitions may use the project's free accumulator memory divided by this.
+const MEMORY_DIVISOR: u64 = 4;
+/// The overhead of a partition, besides its accumulator.
+const PARTITION_BYTES: u64 = 512;
+/// The cost of recording which partition a shard is in.
+const SHARD_BYTES: u64 = 8;
+
+type StageId = (JobId, u16);
+
+#[derive(Clone, Serialize, Deserialize, Debug)]
+struct Partition {
+    accumulator: StoredAccumulator,
+    /// The shards with results here, including partly done ones. All parts of a shard are in the same partition.
+    shards: ShardSet,
+    /// Agents of other partitions that finished a shard of this one.
+    helpers: Vec<AgentId>,
+}
+
+#[derive(Clone, Serialize, Deserialize, Debug)]
+struct StageResults {
+    /// Holds all results if the stage has no partitions, and is empty otherwise.
+    shared: StoredAccumulator,
+    /// 1 if the stage has no partitions.
+    partition_count: u16,
+    /// The number of agents that have been given a partition in round-robin order.
+    agent_count: u32,
+    /// Upper bound on the memory of the partitions.
+    reserved_bytes: u64,
+}
+
+/// The accumulators of all funded stages of open jobs.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Accumulators {
+    stages: CowMap<StageId, StageResults>,
+    partitions: CowMap<(StageId, u16), Arc<Partition>>,
+    /// The partition of each agent that has contributed to a stage.
+    agents: CowMap<(StageId, AgentId), u16>,
+    /// The partitions of removed and suspended agents, which go to the next newcomers. Otherwise dishonest agents that
+    /// keep re-enrolling would get into every partition, and no result would survive until the end of the job.
+    vacant: CowMap<(StageId, u16), ()>,
+    /// Sum of [`StageResults::reserved_bytes`] per project.
+    reserved_bytes: CowMap<ProjectId, u64>,
+}
+
+impl_root!(Accumulators { stages, partitions, agents, vacant, reserved_bytes });
+
+/// A cheap copy of all accumulators of a stage. Merging them may be slow, so do that outside any lock.
+#[derive(Clone, Debug)]
+pub struct StageAccumulators {
+    shared: StoredAccumulator,
+    partitions: Vec<StoredAccumulator>,
+}
+
+impl StageAccumulators {
+    /// Merges all results of the stage into one accumulator. Returns `None` if `decode` fails.
+    pub fn merged(&self, decode: impl Fn(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Box<dyn Accumulator>> {
+        let mut merged = self.shared.decoded(decode)?;
+        self.partitions.iter().for_each(|partition| merged.merge(&partition.encode()));
+        Some(merged)
+    }
+}
+
+/// Returns how many partitions fit into `free_bytes`, at least 1, and an upper bound on their memory.
+fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u16, u64) {
+    let (index_bytes, each) = (shard_count * SHARD_BYTES, accumulator_bytes.saturating_add(PARTITION_BYTES));
+    match ((free_bytes / MEMORY_DIVISOR).saturating_sub(index_bytes) / each).min(shard_count).min(PARTITIONS_MAX) {
+        0 | 1 => (1, 0),
+        count => (count as u16, count * each + index_bytes),
+    }
+}
+
+impl Accumulators {
+    /// Returns the accumulators of a funded, valid stage of an open job.
+    pub fn of_stage(&self, job: JobId, stage: u16) -> Option<StageAccumulators> {
+        let shared = self.stages.get(&(job, stage))?.shared.clone();
+        let partitions = self.partitions.of((job, stage)).map(|(_, partition)| partition.accumulator.clone()).collect();
+        Some(StageAccumulators { shared, partitions })
+    }
+
+    pub fn stage_count(&self) -> u64 {
+        self.stages.len()
+    }
+
+    /// Returns each accumulator's job and its approximate size in bytes on this node. Nodes may differ.
+    pub fn sizes(&self) -> impl Iterator<Item = (JobId, u64)> {
+        let shared = self.stages.iter().map(|((job, _), stage)| (*job, &stage.shared));
+        let partitions = self.partitions.iter().map(|(((job, _), _), partition)| (*job, &partition.accumulator));
+        shared.chain(partitions).map(|(job, accumulator)| (job, accumulator.bytes() as u64))
+    }
+
+    pub(crate) fn has_results_of(&self, stage: StageId, agent: AgentId) -> bool {
+        self.agents.contains(&(stage, agent))
+    }
+
+    /// Returns the agents that have contributed to a stage.
+    pub(crate) fn contributors(&self, stage: StageId) -> impl Iterator<Item = AgentId> {
+        self.agents.of(stage).map(|(agent, _)| *agent)
+    }
+
+    /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
+    pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
+        let own = self.agents.get(&(stage, agent)).copied();
+        let next = self.partitions.range_from(&(stage, own.map_or(0, |own| own + 1))).next();
+        let next = next.filter(|((of, _), _)| *of == stage).map(|((_, number), partition)| (number, partition));
+        let (number, partition) = next.or_else(|| self.partitions.of(stage).next())?;
+        (own != Some(*number)).then_some(&partition.accumulator)
+    }
+
+    /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
+    pub(crate) fn add_stage(&mut self, project: ProjectId, id: StageId, stage: BoundStage<'_>, free_bytes: u64) {
+        let each = if stage.adapter.accumulators_are_small() { 0 } else { stage.stage.accumulator_bytes };
+        let reserved = self.reserved_bytes.get_or_default(project);
+        let (partition_count, reserved_bytes) =
+            partitioning(free_bytes.saturating_sub(*reserved), stage.stage.shards.count(), each);
+        *reserved += reserved_bytes;
+        let shared = StoredAccumulator::new(stage.new_accumulator());
+        self.stages.insert(id, StageResults { shared, partition_count, agent_count: 0, reserved_bytes });
+    }
+
+    pub(crate) fn remove_stage(&mut self, project: ProjectId, id: StageId) {
+        let Some(stage) = self.stages.remove(&id) else { return };
+        *self.reserved_bytes.get_or_default(project) -= stage.reserved_bytes;
+        self.partitions.take_of(id);
+        self.agents.take_of(id);
+        self.vacant.take_of(id);
+    }
+
+    /// Folds one result for each of `shards`. If `is_resumed`, there is one shard, and it goes where its earlier cells are.
+    pub(super) fn fold(
+        &mut self,
+        id: StageId,
+        stage: BoundStage<'_>,
+        agent: AgentId,
+        shards: &[ShardIndex],
+        is_resumed: bool,
+        result: &[u8],
+    ) {
+        let own = self.partition_of(id, agent);
+        let accumulator = if self.stages.get(&id).is_some_and(|stage| stage.partition_count == 1) {
+            &mut self.stage_mut(id).shared
+        } else {
+            let earlier =
+                is_resumed.then(|| self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0])));
+            let home = earlier.flatten().map_or(own, |(number, _)| *number);
+            let partition = Arc::make_mut(self.partitions.get_or_insert_with((id, home), || {
+                let accumulator = StoredAccumulator::new(stage.new_accumulator());
+                Arc::new(Partition { accumulator, shards: ShardSet::default(), helpers: Vec::new() })
+            }));
+            if home != own && !partition.helpers.contains(&agent) {
+                partition.helpers.push(agent);
+            }
+            for run in shards.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
+                partition.shards.insert(Run { first: run[0], last: run[run.len() - 1] });
+            }
+            &mut partition.accumulator
+        };
+        let accumulator = accumulator.decoded_mut(|bytes| stage.decode_accumulator(bytes));
+        accumulator.fold_many(&mut shards.iter().map(|shard| stage.stage.local(*shard)), result);
+    }
+
+    /// Returns an agent's partition, giving it a vacant one or the next in round-robin order if it has none.
+    fn partition_of(&mut self, id: StageId, agent: AgentId) -> u16 {
+        if let Some(number) = self.agents.get(&(id, agent)) {
+            return *number;
+        }
+        let vacant = self.vacant.of(id).next().map(|(number, ())| *number);
+        let number = vacant.unwrap_or_else(|| {
+            let stage = self.stage_mut(id);
+            stage.agent_count += 1;
+            ((stage.agent_count - 1) % u32::from(stage.partition_count)) as u16
+        });
+        self.vacant.remove(&(id, number));
+        self.agents.insert((id, agent), number);
+        number
+    }
+
+    /// Drops every accumulator that holds results of an agent, and returns their shards.
+    ///
+    /// Returns `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving` marks the
+    /// agent's partition as vacant.
+    pub(crate) fn recall(
+        &mut self,
+        id: StageId,
+        stage: BoundStage<'_>,
+        agent: AgentId,
+        is_leaving: bool,
+    ) -> Option<ShardSet> {
+        let Some(own) = self.agents.get(&(id, agent)).copied() else { return Some(ShardSet::default()) };
+        if is_leaving {
+            self.vacant.insert((id, own), ());
+        }
+        let results = self.stage_mut(id);
+        if results.partition_count == 1 {
+            results.shared = StoredAccumulator::new(stage.new_accumulator());
+            self.agents.take_of(id);
+            return None;
+        }
+        let tainted =
+            self.partitions.of(id).filter(|(number, partition)| **number == own || partition.helpers.contains(&agent));
+        let tainted: Vec<u16> = tainted.map(|(number, _)| *number).collect();
+        let dropped: Vec<_> = tainted.into_iter().filter_map(|number| self.partitions.remove(&(id, number))).collect();
+        Some(dropped.iter().flat_map(|partition| partition.shards.runs()).collect())
+    }
+
+    fn stage_mut(&mut self, id: StageId) -> &mut StageResults {
+        self.stages.get_mut(&id).expect("a funded stage of an open job has accumulators")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partition_count_follows_from_free_memory() {
+        let count = |free_bytes, shards, accumulator_bytes| partitioning(free_bytes, shards, accumulator_bytes).0;
+        let budget = 256 << 20;
+        assert_eq!(count(budget, 100_000, 0), 1024);
+        assert_eq!(count(budget, 30, 0), 30, "never more partitions than shards");
+        assert_eq!(count(budget, 100_000, 4 << 20), 15);
+        assert_eq!(count(budget, 100_000, 60 << 20), 1);
+        assert_eq!(count(budget, 100_000_000, 0), 1, "the index of shards alone would be too large");
+        assert_eq!(count(0, 100, 0), 1);
+    }
+}

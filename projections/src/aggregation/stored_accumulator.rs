@@ -1,0 +1,86 @@
+//! An accumulator in the state. It stays encoded after a snapshot is loaded, until a result is folded into it.
+
+use crate::adapter::{Accumulator, Estimate};
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// A copy-on-write accumulator.
+#[derive(Clone, Debug)]
+pub(crate) struct StoredAccumulator(Inner);
+
+#[derive(Clone, Debug)]
+enum Inner {
+    Decoded(Arc<Box<dyn Accumulator>>),
+    Encoded(Arc<[u8]>),
+}
+
+impl StoredAccumulator {
+    pub fn new(accumulator: Box<dyn Accumulator>) -> Self {
+        StoredAccumulator(Inner::Decoded(Arc::new(accumulator)))
+    }
+
+    /// Returns the canonical encoding.
+    pub fn encode(&self) -> Vec<u8> {
+        match &self.0 {
+            Inner::Decoded(accumulator) => accumulator.encode(),
+            Inner::Encoded(bytes) => bytes.to_vec(),
+        }
+    }
+
+    /// Returns its approximate memory use on this node, in bytes.
+    pub fn bytes(&self) -> usize {
+        match &self.0 {
+            Inner::Decoded(accumulator) => accumulator.bytes(),
+            Inner::Encoded(bytes) => bytes.len(),
+        }
+    }
+
+    /// Returns a copy for use outside the state machine.
+    pub fn decoded(&self, decode: impl FnOnce(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Box<dyn Accumulator>> {
+        match &self.0 {
+            Inner::Decoded(accumulator) => Some(accumulator.clone_box()),
+            Inner::Encoded(bytes) => decode(bytes),
+        }
+    }
+
+    /// See [`Accumulator::estimate`].
+    pub(crate) fn estimate(&self, decode: impl FnOnce(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Estimate> {
+        match &self.0 {
+            Inner::Decoded(accumulator) => accumulator.estimate(),
+            Inner::Encoded(bytes) => decode(bytes)?.estimate(),
+        }
+    }
+
+    /// Returns the accumulator for folding results into.
+    ///
+    /// # Panics
+    /// If `decode` fails. The bytes come from a verified snapshot, so the adapter cannot read its own format.
+    pub(crate) fn decoded_mut(
+        &mut self,
+        decode: impl FnOnce(&[u8]) -> Option<Box<dyn Accumulator>>,
+    ) -> &mut dyn Accumulator {
+        if let Inner::Encoded(bytes) = &self.0 {
+            let accumulator = decode(bytes).expect("an adapter decodes the accumulators that it encoded");
+            self.0 = Inner::Decoded(Arc::new(accumulator));
+        }
+        let Inner::Decoded(accumulator) = &mut self.0 else { unreachable!("decoded above") };
+        if Arc::get_mut(accumulator).is_none() {
+            *accumulator = Arc::new(accumulator.clone_box());
+        }
+        Arc::get_mut(accumulator).expect("just made unique").as_mut()
+    }
+}
+
+impl Serialize for StoredAccumulator {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.encode().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for StoredAccumulator {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::<u8>::deserialize(deserializer).map(|bytes| StoredAccumulator(Inner::Encoded(bytes.into())))
+    }
+}

@@ -1,0 +1,212 @@
+//! The hub's own nodes, the current leader, and deadlines that survive a change of leader.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::rejection::{Admitted, Rejection, ensure};
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The position and log time of the event being applied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub index: EventIndex,
+    pub at: Timestamp,
+}
+
+/// A deadline that does not run while the cluster has no leader.
+///
+/// Each new leader extends all such deadlines by the length of the outage. They are stored net of all extensions so far,
+/// which makes extending a million leases a single addition. [`Cluster::time_of`] converts one to log time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct Deadline(pub(crate) u64);
+
+/// A hub node.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Node {
+    pub admitted: EventIndex,
+    pub addresses: Addresses,
+    pub public_key: [u8; 32],
+    pub removed: bool,
+    /// The last `node.lost` event. Cleared when the node becomes leader or an agent connects to it.
+    pub lost: Option<EventIndex>,
+    /// The last event that the node has archived and verified.
+    pub archived_upto: EventIndex,
+}
+
+/// A single-use token with which a node joins.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Invite {
+    pub index: EventIndex,
+    pub expires_at: Timestamp,
+    pub spent: Option<NodeId>,
+}
+
+/// The most recent leader.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Leader {
+    pub node: NodeId,
+    pub term: Term,
+    /// Its `leader.started` event.
+    pub started: EventIndex,
+}
+
+/// Cluster membership and leadership.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Cluster {
+    nodes: CowMap<NodeId, Node>,
+    /// Keyed by the digest of the token.
+    invites: CowMap<Digest, Invite>,
+    leader: Option<Leader>,
+    /// Sum of all extensions of [`Deadline`]s.
+    extension_ms: u64,
+    /// The last event covered by a `state.rooted` event.
+    rooted_upto: EventIndex,
+}
+
+impl_root!(Cluster { nodes, invites; leader, extension_ms, rooted_upto });
+
+impl Cluster {
+    /// Returns a node, even a removed one.
+    pub fn node(&self, id: NodeId) -> Option<&Node> {
+        self.nodes.get(&id)
+    }
+
+    /// Returns all nodes, including removed ones.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes.iter().map(|(id, node)| (*id, node))
+    }
+
+    /// Returns the nodes that have not been removed.
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        self.nodes().filter(|(_, node)| !node.removed)
+    }
+
+    /// Returns the id that the next admitted node will get.
+    pub fn next_node(&self) -> NodeId {
+        NodeId(self.nodes.last().map_or(0, |(id, _)| id.0) + 1)
+    }
+
+    pub fn invite(&self, token: &Digest) -> Option<&Invite> {
+        self.invites.get(token)
+    }
+
+    /// Returns all invites with the digests of their tokens.
+    pub fn invites(&self) -> impl Iterator<Item = (&Digest, &Invite)> {
+        self.invites.iter()
+    }
+
+    pub fn leader(&self) -> Option<Leader> {
+        self.leader
+    }
+
+    /// Returns the last event that a majority of `voters` has archived.
+    pub fn archived_by_majority(&self, voters: &[NodeId]) -> EventIndex {
+        let archived = |id| self.nodes.get(id).map_or(EventIndex(0), |node| node.archived_upto);
+        let mut upto: Vec<EventIndex> = voters.iter().map(archived).collect();
+        upto.sort_unstable_by(|a, b| b.cmp(a));
+        upto.get(upto.len() / 2).copied().unwrap_or_default()
+    }
+
+    /// Returns the log time at which a deadline passes, unless another outage extends it.
+    pub fn time_of(&self, deadline: Deadline) -> Timestamp {
+        Timestamp(deadline.0.saturating_add(self.extension_ms))
+    }
+
+    /// Returns the deadline that passes at `at`.
+    pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
+        Deadline(at.0.saturating_sub(self.extension_ms))
+    }
+
+    pub(crate) fn rooted_upto(&self) -> EventIndex {
+        self.rooted_upto
+    }
+
+    pub(crate) fn require_member(&self, id: NodeId) -> Result<&Node, Rejection> {
+        self.node(id).filter(|node| !node.removed).ok_or_else(|| Rejection::not_found(id))
+    }
+
+    /// Checks a fact about the cluster. `committed` is the number of events before the current batch.
+    pub(crate) fn admit(&self, event: &Event, at: Timestamp, committed: u64) -> Admitted {
+        match event {
+            Event::LeaderStarted(LeaderStarted { node, .. })
+            | Event::NodeMoved(NodeMoved { node, .. })
+            | Event::NodeLost(NodeLost { node, .. }) => self.require_member(*node).map(drop),
+            Event::NodeInvited(e) => ensure(!self.invites.contains(&e.token_digest) && e.expires_at > at, || {
+                Rejection::internal("an invite needs a new token and an expiry in the future")
+            }),
+            Event::NodeAdmitted(e) => self.admit_node(e, at),
+            Event::NodeRemoved(e) => {
+                self.require_member(e.node)?;
+                ensure(self.members().any(|(id, _)| id != e.node), || Rejection::QuorumAtRisk {
+                    detail: "the last voter cannot be removed".into(),
+                })
+            }
+            Event::SegmentArchived(e) => {
+                let is_next = e.first.0 == self.require_member(e.node)?.archived_upto.0 + 1;
+                ensure(is_next && e.first <= e.last && e.last.0 <= committed, || {
+                    Rejection::internal("archive segments must be contiguous")
+                })
+            }
+            other => unreachable!("{} is not a fact about the cluster", other.name()),
+        }
+    }
+
+    fn admit_node(&self, e: &NodeAdmitted, at: Timestamp) -> Admitted {
+        ensure(e.node == self.next_node(), || Rejection::internal("node ids must be consecutive"))?;
+        let is_new_key = self.members().all(|(_, node)| node.public_key != e.public_key);
+        ensure(is_new_key, || Rejection::internal("another node already has this public key"))?;
+        let Some(index) = e.invite else {
+            return ensure(self.nodes.is_empty(), || Rejection::internal("only the first node needs no invite"));
+        };
+        let invite = self.invites().find(|(_, invite)| invite.index == index && at < invite.expires_at);
+        ensure(invite.ok_or(Rejection::TokenUnknown)?.1.spent.is_none(), || Rejection::EnrolmentSpent)
+    }
+
+    /// Applies an event about the cluster.
+    pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
+        match event {
+            Event::LeaderStarted(e) => {
+                self.leader = Some(Leader { node: e.node, term: e.term, started: index });
+                self.extension_ms += e.extend_ms;
+                self.mark_reachable(e.node);
+            }
+            Event::NodeInvited(e) => {
+                self.invites.insert(e.token_digest, Invite { index, expires_at: e.expires_at, spent: None });
+            }
+            Event::NodeAdmitted(e) => self.add_node(e, index),
+            Event::NodeMoved(e) => self.node_mut(e.node).addresses = e.addresses.clone(),
+            Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
+            Event::NodeLost(e) => self.node_mut(e.node).lost = Some(index),
+            Event::SegmentArchived(e) => self.node_mut(e.node).archived_upto = e.last,
+            Event::StateRooted(e) => self.rooted_upto = e.upto,
+            other => unreachable!("{} is not an event about the cluster", other.name()),
+        }
+    }
+
+    pub(crate) fn mark_reachable(&mut self, id: NodeId) {
+        if self.node(id).is_some_and(|node| node.lost.is_some()) {
+            self.node_mut(id).lost = None;
+        }
+    }
+
+    fn add_node(&mut self, e: &NodeAdmitted, index: EventIndex) {
+        let node = Node {
+            admitted: index,
+            addresses: e.addresses.clone(),
+            public_key: e.public_key,
+            removed: false,
+            lost: None,
+            archived_upto: EventIndex(0),
+        };
+        self.nodes.insert(e.node, node);
+        let token = self.invites().find(|(_, invite)| Some(invite.index) == e.invite).map(|(token, _)| *token);
+        if let Some(invite) = token.and_then(|token| self.invites.get_mut(&token)) {
+            invite.spent = Some(e.node);
+        }
+    }
+
+    fn node_mut(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).expect("events refer only to admitted nodes")
+    }
+}

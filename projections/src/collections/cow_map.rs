@@ -1,0 +1,479 @@
+//! An ordered map in copy-on-write chunks.
+//!
+//! A clone shares all memory with the original. A write copies one chunk, and the first write after a clone also copies
+//! the list of chunks. This is how the leader's speculative state, the committed state and snapshots share memory.
+//!
+//! Chunk boundaries depend on the history of the map, so nothing observable depends on them.
+
+use crate::digest::digest_of;
+use crate::random::Random;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::sync::atomic::{AtomicU64, Ordering};
+use forge_event::Digest;
+use postcard::ser_flavors::Flavor;
+use serde::ser::SerializeSeq;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+const CHUNK_ITEMS_MAX: usize = 64;
+/// Adjacent chunks are merged when they hold at most this many items together.
+const CHUNK_ITEMS_MERGE: usize = 24;
+/// Mean number of items in a digest group. See [`CowMap::root`].
+const GROUP_ITEMS_MEAN: u32 = 16;
+
+/// Keys and values are stored apart, so that a search reads only keys.
+///
+/// Invariant: not empty, keys ascending, as many values as keys.
+#[derive(Clone, Debug)]
+struct Items<K, V> {
+    keys: Vec<K>,
+    values: Vec<V>,
+}
+
+#[derive(Clone, Debug)]
+struct Chunk<K, V> {
+    items: Arc<Items<K, V>>,
+    /// Cached digests of the groups that start in this chunk; `None` after a write.
+    groups: Option<Arc<[Digest]>>,
+}
+
+impl<K, V> Chunk<K, V> {
+    fn new(keys: Vec<K>, values: Vec<V>) -> Self {
+        Chunk { items: Arc::new(Items { keys, values }), groups: None }
+    }
+
+    fn len(&self) -> usize {
+        self.items.keys.len()
+    }
+
+    fn pairs(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.items.keys.iter().zip(&self.items.values)
+    }
+}
+
+/// An ordered map. Invariant: the chunks are ascending and none is empty.
+#[derive(Clone, Debug)]
+pub(crate) struct CowMap<K, V> {
+    /// The first key of each chunk.
+    firsts: Arc<Vec<K>>,
+    chunks: Arc<Vec<Chunk<K, V>>>,
+    len: u64,
+    last_found: Hint,
+}
+
+/// The chunk and item where the last search ended, because one event looks up the same few keys many times. It may be
+/// stale, so the key found there is always compared.
+#[derive(Default, Debug)]
+struct Hint(AtomicU64);
+
+impl Hint {
+    fn get(&self) -> (usize, usize) {
+        let hint = self.0.load(Ordering::Relaxed);
+        ((hint >> 32) as usize, (hint & u64::from(u32::MAX)) as usize)
+    }
+
+    fn set(&self, chunk: usize, item: usize) {
+        self.0.store((chunk as u64) << 32 | item as u64, Ordering::Relaxed);
+    }
+}
+
+impl Clone for Hint {
+    fn clone(&self) -> Self {
+        Hint::default()
+    }
+}
+
+impl<K, V> Default for CowMap<K, V> {
+    fn default() -> Self {
+        CowMap { firsts: Arc::default(), chunks: Arc::default(), len: 0, last_found: Hint::default() }
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
+    pub fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the chunk where `key` is or belongs.
+    fn chunk_of(&self, key: &K) -> usize {
+        match self.firsts.last() {
+            None => 0,
+            // Most inserts append.
+            Some(last) if last <= key => self.firsts.len() - 1,
+            Some(_) => self.firsts.partition_point(|first| first <= key).saturating_sub(1),
+        }
+    }
+
+    fn find_at_hint(&self, key: &K) -> Option<(usize, usize)> {
+        let (chunk, item) = self.last_found.get();
+        (self.chunks.get(chunk)?.items.keys.get(item)? == key).then_some((chunk, item))
+    }
+
+    fn find(&self, key: &K) -> Option<(usize, usize)> {
+        self.find_at_hint(key).or_else(|| {
+            let chunk = self.chunk_of(key);
+            let item = self.chunks.get(chunk)?.items.keys.binary_search(key).ok()?;
+            self.last_found.set(chunk, item);
+            Some((chunk, item))
+        })
+    }
+
+    fn items_mut(&mut self, chunk: usize) -> &mut Items<K, V> {
+        let chunk = &mut Arc::make_mut(&mut self.chunks)[chunk];
+        chunk.groups = None;
+        Arc::make_mut(&mut chunk.items)
+    }
+
+    pub fn get(&self, key: &K) -> Option<&V> {
+        self.find(key).map(|(chunk, item)| &self.chunks[chunk].items.values[item])
+    }
+
+    pub fn contains(&self, key: &K) -> bool {
+        self.find(key).is_some()
+    }
+
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        let (chunk, item) = self.find(key)?;
+        Some(&mut self.items_mut(chunk).values[item])
+    }
+
+    pub fn get_or_insert_with(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
+        if !self.contains(&key) {
+            self.insert(key.clone(), new());
+        }
+        self.get_mut(&key).expect("the key was just inserted")
+    }
+
+    pub fn get_or_default(&mut self, key: K) -> &mut V
+    where
+        V: Default,
+    {
+        self.get_or_insert_with(key, V::default)
+    }
+
+    /// Sets the value of a key, and returns the previous one.
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        if let Some((chunk, item)) = self.find_at_hint(&key) {
+            return Some(core::mem::replace(&mut self.items_mut(chunk).values[item], value));
+        }
+        let at = self.chunk_of(&key);
+        let half = CHUNK_ITEMS_MAX / 2;
+        match self.chunks.get(at).map(|chunk| (chunk.items.keys.binary_search(&key), chunk.len())) {
+            Some((Ok(item), _)) => return Some(core::mem::replace(&mut self.items_mut(at).values[item], value)),
+            None => self.insert_chunk(0, alloc::vec![key], alloc::vec![value]),
+            Some((Err(CHUNK_ITEMS_MAX), _)) if at + 1 == self.chunks.len() => {
+                self.insert_chunk(at + 1, alloc::vec![key], alloc::vec![value]);
+            }
+            Some((Err(item), CHUNK_ITEMS_MAX)) => {
+                let items = self.items_mut(at);
+                let (keys, values) = (items.keys.split_off(half), items.values.split_off(half));
+                self.insert_chunk(at + 1, keys, values);
+                match item > half {
+                    true => self.insert_item(at + 1, item - half, key, value),
+                    false => self.insert_item(at, item, key, value),
+                }
+            }
+            Some((Err(item), _)) => self.insert_item(at, item, key, value),
+        }
+        self.len += 1;
+        None
+    }
+
+    fn insert_chunk(&mut self, at: usize, keys: Vec<K>, values: Vec<V>) {
+        Arc::make_mut(&mut self.firsts).insert(at, keys[0].clone());
+        Arc::make_mut(&mut self.chunks).insert(at, Chunk::new(keys, values));
+    }
+
+    fn insert_item(&mut self, at: usize, item: usize, key: K, value: V) {
+        if item == 0 {
+            Arc::make_mut(&mut self.firsts)[at] = key.clone();
+        }
+        let items = self.items_mut(at);
+        items.keys.insert(item, key);
+        items.values.insert(item, value);
+    }
+
+    /// Removes a key, and returns its value.
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        let (at, item) = self.find(key)?;
+        self.len -= 1;
+        let items = self.items_mut(at);
+        items.keys.remove(item);
+        let value = items.values.remove(item);
+        let Some(first) = items.keys.first() else {
+            self.remove_chunk(at);
+            return Some(value);
+        };
+        if item == 0 {
+            Arc::make_mut(&mut self.firsts)[at] = first.clone();
+        }
+        if self.chunks.get(at + 1).is_some_and(|next| self.chunks[at].len() + next.len() <= CHUNK_ITEMS_MERGE) {
+            let next = self.remove_chunk(at + 1);
+            let items = self.items_mut(at);
+            items.keys.extend_from_slice(&next.items.keys);
+            items.values.extend_from_slice(&next.items.values);
+        }
+        Some(value)
+    }
+
+    fn remove_chunk(&mut self, at: usize) -> Chunk<K, V> {
+        Arc::make_mut(&mut self.firsts).remove(at);
+        let chunks = Arc::make_mut(&mut self.chunks);
+        let removed = chunks.remove(at);
+        // A group of the previous chunk may have reached into this one. If there is none, another key is first now.
+        if let Some(neighbour) = chunks.get_mut(at.saturating_sub(1)) {
+            neighbour.groups = None;
+        }
+        removed
+    }
+
+    /// Inserts or removes a key of a map that is used as a set. Nothing is written if nothing changes.
+    pub fn set_member(&mut self, key: K, is_member: bool)
+    where
+        V: Default,
+    {
+        if !is_member {
+            self.remove(&key);
+        } else if !self.contains(&key) {
+            self.insert(key, V::default());
+        }
+    }
+
+    /// Moves the value of `from`, if any, to the unused key `to`.
+    pub fn rekey(&mut self, from: &K, to: K) {
+        if self.len == 1 && self.firsts[0] == *from {
+            // Avoid freeing and reallocating the only chunk.
+            Arc::make_mut(&mut self.firsts)[0] = to.clone();
+            self.items_mut(0).keys[0] = to;
+        } else if let Some(value) = self.remove(from) {
+            self.insert(to, value);
+        }
+    }
+
+    pub fn retain(&mut self, keep: impl Fn(&K, &V) -> bool) {
+        let dropped: Vec<K> =
+            self.iter().filter(|(key, value)| !keep(key, value)).map(|(key, _)| key.clone()).collect();
+        for key in dropped {
+            self.remove(&key);
+        }
+    }
+
+    pub fn first_key(&self) -> Option<&K> {
+        self.firsts.first()
+    }
+
+    pub fn last(&self) -> Option<(&K, &V)> {
+        self.iter().next_back()
+    }
+
+    /// Returns the last item whose key is at most `key`.
+    pub fn floor(&self, key: &K) -> Option<(&K, &V)> {
+        let items = &self.chunks.get(self.chunk_of(key))?.items;
+        let at = items.keys.partition_point(|k| k <= key).checked_sub(1)?;
+        Some((&items.keys[at], &items.values[at]))
+    }
+
+    pub fn pop_first(&mut self) -> Option<(K, V)> {
+        let key = self.first_key()?.clone();
+        self.remove(&key).map(|value| (key, value))
+    }
+
+    /// Returns all items in ascending order.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+        self.chunks.iter().flat_map(Chunk::pairs)
+    }
+
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
+        self.chunks.iter().flat_map(|chunk| &chunk.items.keys)
+    }
+
+    /// Returns the keys starting at a uniformly random one. Takes time linear in the number of chunks.
+    pub fn keys_from_random(&self, mut random: Random) -> impl Iterator<Item = &K> {
+        let (pages, mut skip) = (self.len.div_ceil(64) as u32, u64::MAX);
+        while skip >= self.len && self.len > 0 {
+            skip = u64::from(random.below(pages)) * 64 + u64::from(random.below(64));
+        }
+        self.keys().skip(skip as usize)
+    }
+
+    /// Returns the items from `key` onwards, in ascending order.
+    pub fn range_from<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
+        let at = self.chunk_of(key);
+        let skip = self.chunks.get(at).map_or(0, |c| c.items.keys.partition_point(|k| k < key));
+        let (head, tail) = self.chunks[at..].split_at(usize::from(!self.chunks.is_empty()));
+        let head = head.iter().flat_map(move |c| c.items.keys[skip..].iter().zip(&c.items.values[skip..]));
+        head.chain(tail.iter().flat_map(Chunk::pairs))
+    }
+
+    /// Returns the items before `key`, in descending order.
+    pub fn before<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V> {
+        let (lower, upper) = self.chunks.split_at(self.chunk_of(key));
+        let end = upper.first().map_or(0, |c| c.items.keys.partition_point(|k| k < key));
+        let head = upper.first().into_iter();
+        let head = head.flat_map(move |c| c.items.keys[..end].iter().zip(&c.items.values[..end]).rev());
+        head.chain(lower.iter().rev().flat_map(|c| c.pairs().rev()))
+    }
+}
+
+impl<A: Ord + Copy, B: Ord + Clone + Default, V: Clone> CowMap<(A, B), V> {
+    /// Returns the items whose key starts with `prefix`, in ascending order. `B::default()` must be the least `B`.
+    pub fn of(&self, prefix: A) -> impl Iterator<Item = (&B, &V)> {
+        let items = self.range_from(&(prefix, B::default())).take_while(move |((a, _), _)| *a == prefix);
+        items.map(|((_, b), value)| (b, value))
+    }
+
+    /// Removes and returns the items whose key starts with `prefix`.
+    pub fn take_of(&mut self, prefix: A) -> Vec<(B, V)> {
+        let keys: Vec<B> = self.of(prefix).map(|(b, _)| b.clone()).collect();
+        keys.into_iter().filter_map(|b| self.remove(&(prefix, b.clone())).map(|value| (b, value))).collect()
+    }
+}
+
+impl<K: Ord + Clone + Serialize, V: Clone + Serialize> CowMap<K, V> {
+    /// Returns a digest of the contents, rehashing only the neighbourhood of what changed since the last call.
+    ///
+    /// The items are split into groups by content-defined chunking: a group starts at the first key, and at every key
+    /// whose hash is a multiple of [`GROUP_ITEMS_MEAN`]. The root is the BLAKE3 hash of the groups' digests.
+    pub fn root(&mut self) -> Digest {
+        let chunks = Arc::make_mut(&mut self.chunks);
+        // Whether the last group of the current chunk may reach into a chunk that changed.
+        let mut reaches_change = false;
+        for at in (0..chunks.len()).rev() {
+            let changed = chunks[at].groups.is_none();
+            let has_groups = chunks[at].groups.as_ref().is_some_and(|groups| !groups.is_empty());
+            if changed || (reaches_change && has_groups) {
+                chunks[at].groups = Some(hash_groups(&chunks[at..], at == 0));
+            }
+            reaches_change = changed || (reaches_change && !has_groups);
+        }
+        let mut hasher = blake3::Hasher::new();
+        for group in chunks.iter().flat_map(|chunk| chunk.groups.as_deref().unwrap_or_default()) {
+            hasher.update(&group.0);
+        }
+        Digest(*hasher.finalize().as_bytes())
+    }
+}
+
+/// Hashes the groups that start in the first of `chunks`.
+fn hash_groups<K: Serialize, V: Serialize>(chunks: &[Chunk<K, V>], is_first: bool) -> Arc<[Digest]> {
+    let own = chunks[0].pairs().skip_while(|(key, _)| !is_first && !starts_group(key));
+    let mut items: Vec<(&K, &V)> = own.collect();
+    if !items.is_empty() {
+        items.extend(chunks[1..].iter().flat_map(Chunk::pairs).take_while(|(key, _)| !starts_group(key)));
+    }
+    items.chunk_by(|_, (next, _)| !starts_group(next)).map(digest_of).collect()
+}
+
+fn starts_group(key: &impl Serialize) -> bool {
+    /// FNV-1a. It only decides where groups start, so it need not resist collisions.
+    struct Fnv(u64);
+    impl Flavor for Fnv {
+        type Output = u64;
+
+        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+            self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+            Ok(())
+        }
+
+        fn finalize(self) -> postcard::Result<u64> {
+            Ok(self.0)
+        }
+    }
+    let hash = postcard::serialize_with_flavor(key, Fnv(0xcbf2_9ce4_8422_2325)).expect("keys are always serializable");
+    Random(hash).below(GROUP_ITEMS_MEAN) == 0
+}
+
+/// A sequence of key-value pairs in ascending order.
+impl<K: Serialize, V: Serialize> Serialize for CowMap<K, V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut sequence = serializer.serialize_seq(Some(self.len as usize))?;
+        self.chunks.iter().flat_map(Chunk::pairs).try_for_each(|pair| sequence.serialize_element(&pair))?;
+        sequence.end()
+    }
+}
+
+impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deserialize<'de> for CowMap<K, V> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut map = CowMap::default();
+        for (key, value) in Vec::<(K, V)>::deserialize(deserializer)? {
+            map.insert(key, value);
+        }
+        Ok(map)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::collections::{BTreeMap, BTreeSet};
+
+    fn reloaded(map: &CowMap<u32, u32>) -> CowMap<u32, u32> {
+        postcard::from_bytes(&postcard::to_allocvec(map).expect("encodes")).expect("decodes")
+    }
+
+    #[test]
+    fn matches_a_btree_map() {
+        let (mut map, mut model, mut random) = (CowMap::default(), BTreeMap::new(), Random(7));
+        for step in 0..20_000 {
+            let key = random.below(700);
+            match random.below(5) {
+                0..3 => assert_eq!(map.insert(key, step), model.insert(key, step)),
+                _ => assert_eq!(map.remove(&key), model.remove(&key)),
+            }
+            assert_eq!((map.len(), map.get(&key)), (model.len() as u64, model.get(&key)));
+            if step % 97 == 0 {
+                assert!(map.iter().eq(model.iter()));
+                assert!(map.range_from(&key).eq(model.range(key..)));
+                assert!(map.before(&key).eq(model.range(..key).rev()));
+                assert_eq!(map.floor(&key), model.range(..=key).next_back());
+                assert_eq!((map.first_key(), map.last()), (model.keys().next(), model.last_key_value()));
+            }
+        }
+    }
+
+    #[test]
+    fn root_depends_on_the_contents_alone() {
+        // With only a few keys that start a group, groups span many chunks.
+        let sparse: Vec<u32> = (0..900).filter(|key| !starts_group(key) || key % 7 == 0).collect();
+        for keys in [(0..900).collect(), sparse] {
+            let (mut map, mut random, mut roots) = (CowMap::default(), Random(3), BTreeSet::new());
+            for step in 0..600 {
+                let first = random.below(keys.len() as u32) as usize;
+                let (count, inserts) = (if step % 5 == 0 { 150 } else { 1 }, random.below(2) == 0);
+                let before = map.len();
+                for key in keys[first.saturating_sub(100)..].iter().take(count) {
+                    _ = if inserts { map.insert(*key, step) } else { map.remove(key) };
+                }
+                assert_eq!(map.root(), reloaded(&map).root(), "at step {step}");
+                assert!(roots.insert(map.root()) || !inserts, "new values change the root of {before} items");
+            }
+        }
+    }
+
+    #[test]
+    fn clone_does_not_see_later_writes() {
+        let mut map = CowMap::default();
+        (0..1000).for_each(|n| _ = map.insert(n, n));
+        let mut before = map.clone();
+        (0..1000).for_each(|n| _ = map.insert(n, n + 1));
+        assert!(before.iter().all(|(key, value)| key == value));
+        assert_ne!(map.root(), before.root());
+    }
+
+    #[test]
+    fn random_start_is_uniform() {
+        let mut map: CowMap<u64, ()> = CowMap::default();
+        (0..1000).for_each(|n| map.set_member(n, true));
+        // Leaves chunks of very different lengths.
+        map.retain(|n, ()| n % 64 <= 2 || n % 128 >= 64);
+        let mut counts: BTreeMap<u64, u64> = map.keys().map(|n| (*n, 0)).collect();
+        for seed in 0..200 * map.len() {
+            *counts.entry(*map.keys_from_random(Random(seed)).next().expect("not empty")).or_default() += 1;
+        }
+        assert!(counts.values().all(|count| (130..280).contains(count)), "{counts:?}");
+    }
+}

@@ -1,0 +1,50 @@
+//! Reference-counted interning.
+
+use alloc::vec::Vec;
+use core::ops::Index;
+use serde::{Deserialize, Serialize};
+
+/// Numbers distinct values from 0. An unreferenced value is kept until a new one needs its slot, so the table is
+/// bounded by the number of values in use at one time.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub(crate) struct Interner<T>(Vec<(T, u64)>);
+
+impl<T> Default for Interner<T> {
+    fn default() -> Self {
+        Interner(Vec::new())
+    }
+}
+
+impl<T: PartialEq> Interner<T> {
+    /// Returns the number of `value` and adds a reference to it.
+    pub fn acquire(&mut self, value: T) -> u32 {
+        let known = self.0.iter().position(|(known, _)| *known == value);
+        let slot = known.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
+        match slot {
+            Some(slot) => self.0[slot] = (value, self.0[slot].1 + 1),
+            None => self.0.push((value, 1)),
+        }
+        slot.unwrap_or(self.0.len() - 1) as u32
+    }
+
+    pub fn release(&mut self, number: u32) {
+        self.0[number as usize].1 -= 1;
+    }
+
+    pub fn len(&self) -> u32 {
+        self.0.len() as u32
+    }
+
+    /// Returns all values with their numbers, including unreferenced ones.
+    pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
+        (0..).zip(self.0.iter().map(|(value, _)| value))
+    }
+}
+
+impl<T> Index<u32> for Interner<T> {
+    type Output = T;
+
+    fn index(&self, number: u32) -> &T {
+        &self.0[number as usize].0
+    }
+}

@@ -1,0 +1,9 @@
+//! Containers for the state. They are cheap to clone, and their encodings and digests depend only on their contents.
+
+mod cow_map;
+mod interner;
+mod shard_set;
+
+pub(crate) use cow_map::CowMap;
+pub(crate) use interner::Interner;
+pub(crate) use shard_set::ShardSet;

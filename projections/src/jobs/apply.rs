@@ -1,0 +1,287 @@
+//! State transitions of jobs.
+
+use super::{Failure, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RunningEffect, Stage};
+use crate::adapter::Adapter;
+use crate::cluster::Now;
+use alloc::sync::Arc;
+use forge_event::*;
+
+/// What happened to some shards or leases of a job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress {
+    /// Leases were granted. `is_first` is set if the shards have not been started before.
+    Leased { is_first: bool },
+    /// Leases ended without adding to the job, though not through failure.
+    Released,
+    /// Leases ended without a result.
+    Failed,
+    /// Results were accepted this long after their assignment.
+    Accepted { turnaround_ms: u64 },
+    /// Accepted results were not signed in time.
+    Voided,
+    /// Signed results were folded into an accumulator.
+    Folded,
+    /// Folded results were recalled.
+    Unfolded,
+    /// Shards with recalled results were queued again.
+    Requeued,
+    /// Started shards were given up without a result, because their stage will be discarded.
+    Skipped,
+}
+
+impl ProjectLoad {
+    fn of(job: &Job) -> ProjectLoad {
+        if job.ended.is_some() {
+            return ProjectLoad::default();
+        }
+        ProjectLoad {
+            open_count: 1,
+            unplanned_count: job.stages.is_empty().into(),
+            remaining_count: job.shard_count - job.accepted_count,
+            started_count: job.started_count,
+            accumulator_bytes: job.accumulator_bytes,
+            expected_accumulator_bytes: if job.hold.is_none() { job.expected_accumulator_bytes } else { 0 },
+        }
+    }
+
+    /// Replaces one job's contribution.
+    fn replace(&mut self, old: ProjectLoad, new: ProjectLoad) {
+        macro_rules! each {
+            ($($field:ident),*) => { *self = ProjectLoad { $($field: self.$field - old.$field + new.$field),* } };
+        }
+        each!(
+            open_count,
+            unplanned_count,
+            remaining_count,
+            started_count,
+            accumulator_bytes,
+            expected_accumulator_bytes
+        );
+    }
+}
+
+impl Jobs {
+    /// Changes a job, and keeps its project's load in step.
+    fn update(&mut self, id: JobId, change: impl FnOnce(&mut Job)) {
+        let job = self.jobs.get_mut(&id).expect("events refer only to existing jobs");
+        let old = ProjectLoad::of(job);
+        change(job);
+        let new = ProjectLoad::of(job);
+        if old != new {
+            self.loads.get_or_default(job.project()).replace(old, new);
+        }
+    }
+
+    /// Returns a job for a change that cannot affect its project's load.
+    fn job_mut(&mut self, id: JobId) -> &mut Job {
+        self.jobs.get_mut(&id).expect("events refer only to existing jobs")
+    }
+
+    pub(crate) fn submit(&mut self, e: &JobSubmitted, by: RequestOrigin, adapter: &dyn Adapter, now: Now) {
+        let id = JobId::from_event(now.index);
+        let job = Job {
+            submitted: Arc::new(e.clone()),
+            by,
+            is_reproducible: adapter.has_equal_results(),
+            created_at: now.at,
+            expected_accumulator_bytes: adapter.accumulator_bytes_expected(&e.spec),
+            ..Job::default()
+        };
+        self.loads.get_or_default(e.project).replace(ProjectLoad::default(), ProjectLoad::of(&job));
+        if let Some(deadline) = job.deadline() {
+            self.deadlines.insert((deadline, id), ());
+        }
+        self.jobs.insert(id, job);
+        self.by_project.insert((e.project, id), ());
+        self.effects.insert((e.project, id), ());
+    }
+
+    /// Records that the current event belongs to a job.
+    pub(crate) fn touch(&mut self, id: JobId, now: Now) {
+        let job = self.job_mut(id);
+        (job.updated, job.updated_at) = (now.index, now.at);
+    }
+
+    pub(crate) fn change(&mut self, e: &JobChanged, index: EventIndex) {
+        self.set_deadline_indexed(e.job, false);
+        let job = self.job_mut(e.job);
+        let submitted = Arc::make_mut(&mut job.submitted);
+        for change in &e.changes {
+            match change {
+                JobChange::Name(name) => submitted.name = name.clone(),
+                JobChange::Label(name, value) => {
+                    submitted.labels.retain(|(known, _)| known != name);
+                    submitted.labels.extend(value.clone().map(|value| (name.clone(), value)));
+                    submitted.labels.sort_unstable();
+                }
+                JobChange::Priority(priority) => submitted.priority = *priority,
+                JobChange::MaxCredits(credits) => submitted.limits.max_credits = *credits,
+                JobChange::Deadline(ms) => submitted.limits.deadline_ms = *ms,
+                JobChange::MaxAttempts(count) => submitted.limits.max_attempts = *count,
+                JobChange::Paused(is_paused) => job.paused = is_paused.then(|| job.paused.unwrap_or(index)),
+            }
+        }
+        self.set_deadline_indexed(e.job, true);
+    }
+
+    fn set_deadline_indexed(&mut self, id: JobId, is_indexed: bool) {
+        if let Some(deadline) = self[id].deadline() {
+            self.deadlines.set_member((deadline, id), is_indexed);
+        }
+    }
+
+    pub(crate) fn start_effect(&mut self, e: &EffectStarted, started: EventIndex) {
+        let EffectStarted { effect, try_number, node } = *e;
+        self.job_mut(effect.job()).running = Some(RunningEffect { effect, try_number, node, started });
+    }
+
+    /// Ends the effect that is due or running. An outcome that arrives later is rejected.
+    pub(crate) fn end_effect(&mut self, id: JobId) {
+        self.job_mut(id).running = None;
+        self.effects.remove(&(self[id].project(), id));
+    }
+
+    pub(crate) fn add_stage(&mut self, id: JobId, stage: Stage) {
+        self.end_effect(id);
+        self.update(id, |job| {
+            job.shard_count += stage.shards.count();
+            job.stages.push(stage);
+        });
+        self.set_unfunded(id, true);
+    }
+
+    fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
+        let job = &self[id];
+        self.unfunded.set_member((job.project(), (job.hold.is_none(), id)), is_unfunded);
+    }
+
+    /// Records whether a project can fund its first unfunded job now, or may be able to after midnight.
+    pub(crate) fn set_fundable(&mut self, project: ProjectId, now: bool, after_midnight: bool) {
+        self.fundable.set_member(project, now);
+        self.awaiting_midnight.set_member(project, after_midnight);
+    }
+
+    /// Records the reservation for the current stage. The first one fixes the job's price table.
+    pub(crate) fn fund_stage(&mut self, e: &CreditHeld, prices: u32, index: EventIndex) {
+        self.set_unfunded(e.job, false);
+        self.update(e.job, |job| {
+            let first = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index, prices };
+            job.hold.get_or_insert(first).amount.0 += e.amount.0;
+            job.accumulator_bytes += job.current_stage().1.accumulator_bytes;
+        });
+    }
+
+    pub(crate) fn admit(&mut self, id: JobId, index: EventIndex) {
+        let job = self.job_mut(id);
+        job.state = JobState::Queued;
+        job.hold.as_mut().expect("credit.held precedes job.admitted").admitted = index;
+    }
+
+    /// Adjusts what a job has been charged, in micro-credits.
+    pub(crate) fn charge(&mut self, id: JobId, amount: i128) {
+        let job = self.job_mut(id);
+        job.charged = job.charged.saturating_add_signed(amount);
+    }
+
+    /// Records the progress of `count` shards.
+    pub(crate) fn advance(&mut self, id: JobId, progress: Progress, count: u64) {
+        self.update(id, |job| match progress {
+            Progress::Leased { is_first } => {
+                job.in_flight_count += count;
+                job.started_count += if is_first { count } else { 0 };
+                if job.state == JobState::Queued {
+                    job.state = JobState::Running;
+                }
+            }
+            Progress::Released => job.in_flight_count -= count,
+            Progress::Failed => {
+                job.in_flight_count -= count;
+                job.failed_attempt_count += if job.ended.is_none() { count } else { 0 };
+            }
+            Progress::Accepted { turnaround_ms } => {
+                job.in_flight_count -= count;
+                job.started_count -= count;
+                job.accepted_count += count;
+                job.turnaround_16ms = track_median(job.turnaround_16ms, turnaround_ms * 16, job.accepted_count);
+            }
+            Progress::Voided => {
+                job.accepted_count -= count;
+                job.started_count += count;
+            }
+            Progress::Folded => job.folded_count += count,
+            Progress::Unfolded => {
+                job.folded_count -= count;
+                if matches!(job.state, JobState::Verifying | JobState::Reducing) {
+                    job.state = JobState::Running;
+                }
+            }
+            Progress::Requeued => job.accepted_count -= count,
+            Progress::Skipped => {
+                job.started_count -= count;
+                job.accepted_count += count;
+                job.folded_count += count;
+            }
+        });
+    }
+
+    pub(crate) fn set_evidence(&mut self, id: JobId, evidence: Digest) {
+        self.job_mut(id).evidence = evidence;
+    }
+
+    /// Holds back a job whose stage is complete until its spot checks are done.
+    pub(crate) fn await_verification(&mut self, id: JobId) {
+        self.end_effect(id);
+        self.job_mut(id).state = JobState::Verifying;
+    }
+
+    /// Makes the next plan, or the reduction, due.
+    pub(crate) fn finish_stage(&mut self, id: JobId) {
+        let job = self.job_mut(id);
+        job.state = if job.has_next_stage() { JobState::Running } else { JobState::Reducing };
+        self.effects.insert((self[id].project(), id), ());
+    }
+
+    /// Discards all stages after `last_valid`, and resets the reservation to what it was before them.
+    pub(crate) fn discard_stages_after(&mut self, id: JobId, last_valid: u16, held: Option<Credits>) {
+        self.update(id, |job| {
+            for stage in &mut job.stages[usize::from(last_valid) + 1..] {
+                // New stages will follow, even if this one was meant to be the last.
+                (stage.discarded, stage.last) = (true, false);
+                job.accumulator_bytes -= core::mem::take(&mut stage.accumulator_bytes);
+            }
+            if let (Some(hold), Some(held)) = (&mut job.hold, held) {
+                hold.amount = held;
+            }
+        });
+    }
+
+    pub(crate) fn set_result(&mut self, e: &JobReduced, reduced: EventIndex) {
+        self.end_effect(e.job);
+        let document = e.document.as_deref().map(Into::into);
+        self.job_mut(e.job).result =
+            Some(JobResult { version: e.version, digest: e.digest, bytes: e.bytes, document, reduced });
+    }
+
+    /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.
+    pub(crate) fn finish(&mut self, id: JobId, state: JobState, error: Option<Failure>, now: Now) {
+        self.end_effect(id);
+        self.set_unfunded(id, false);
+        self.set_deadline_indexed(id, false);
+        self.update(id, |job| {
+            (job.state, job.ended, job.ended_at) = (state, Some(now.index), Some(now.at));
+            (job.paused, job.started_count) = (None, 0);
+            job.result.take_if(|_| error.is_some());
+            job.error = error;
+        });
+    }
+}
+
+/// Moves a median estimate one step towards a sample. Unlike a mean, it barely moves when a few slow agents respond.
+fn track_median(median: u64, sample: u64, sample_count: u64) -> u64 {
+    let step = median / if sample_count < 128 { 16 } else { 64 } + 1;
+    match median {
+        0 => sample + 1,
+        _ if sample > median => median + step,
+        _ => median.saturating_sub(step).max(1),
+    }
+}

@@ -1,0 +1,280 @@
+//! The record of one job.
+
+use crate::adapter::{Accumulator, Adapter, Adapters};
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+named! {
+    /// A job's state.
+    #[derive(Default)]
+    pub enum JobState {
+        #[default]
+        Planning = "planning",
+        Queued = "queued",
+        Running = "running",
+        Reducing = "reducing",
+        Succeeded = "succeeded",
+        Failed = "failed",
+        Cancelled = "cancelled",
+        /// All results are in, and the job is waiting for spot checks.
+        Verifying = "verifying",
+        /// The client paused the job. Only [`Job::reported_state`] returns this.
+        Paused = "paused",
+    }
+}
+
+impl JobState {
+    pub fn is_final(self) -> bool {
+        matches!(self, JobState::Succeeded | JobState::Failed | JobState::Cancelled)
+    }
+}
+
+/// A planned stage.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Stage {
+    pub shards: Run,
+    pub plan_body: Arc<[u8]>,
+    /// The `stage.planned` event.
+    pub planned: EventIndex,
+    /// Whether this is the job's last stage.
+    pub last: bool,
+    /// Whether the stage was planned from results that turned out to be wrong. It then contributes nothing.
+    pub discarded: bool,
+    /// Upper bound on the size of the stage's accumulator, which counts against the project's quota.
+    pub accumulator_bytes: u64,
+    /// Run time of a typical shard, according to the adapter's cost model.
+    pub shard_cost_ns: u64,
+}
+
+impl Stage {
+    /// Returns a shard's zero-based position within the stage.
+    pub fn local(&self, shard: ShardIndex) -> ShardIndex {
+        shard - self.shards.first
+    }
+}
+
+/// The credits reserved for a job.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Hold {
+    /// The first `credit.held` event.
+    pub transfer: TransferId,
+    /// The total over all stages.
+    pub amount: Credits,
+    /// The `job.admitted` event.
+    pub admitted: EventIndex,
+    /// The version of the price table that applies to the job.
+    pub prices: u32,
+}
+
+/// An effect that has started and has no outcome yet.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RunningEffect {
+    pub effect: EffectId,
+    pub try_number: u8,
+    pub node: NodeId,
+    pub started: EventIndex,
+}
+
+/// A job's result document.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct JobResult {
+    pub version: u32,
+    pub digest: Digest,
+    pub bytes: u64,
+    pub document: Option<Arc<[u8]>>,
+    /// The `job.reduced` event.
+    pub reduced: EventIndex,
+}
+
+/// Why a job failed or was cancelled.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Failure {
+    /// A kebab-case code: one of the constants of this type, or one from an adapter.
+    pub code: String,
+    /// A message for the user. It is part of a recorded decision, so rewording it changes the rules.
+    pub detail: String,
+}
+
+impl Failure {
+    pub const DEADLINE: &str = "deadline-exceeded";
+    pub const ATTEMPTS: &str = "attempts-exhausted";
+    pub const EXCEPTIONS: &str = "too-many-exceptions";
+    pub const QUOTA: &str = "quota-exceeded";
+    pub const NO_PRICE: &str = "no-price";
+    pub const CRASHED: &str = "effect-crashed";
+    pub const ACCUMULATOR_TOO_LARGE: &str = "accumulator-budget-exceeded";
+    /// Never recorded: the job waits for other jobs to free the memory.
+    pub(crate) const ACCUMULATOR_BUDGET_IN_USE: &str = "accumulator-budget-in-use";
+
+    pub(crate) fn new(code: impl Into<String>, detail: impl Into<String>) -> Failure {
+        Failure { code: code.into(), detail: detail.into() }
+    }
+}
+
+/// A job, open or finished.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Job {
+    /// The submission, with the client's later changes applied.
+    pub submitted: Arc<JobSubmitted>,
+    pub by: RequestOrigin,
+    /// Whether all honest agents return identical bytes for a shard. See [`Adapter::has_equal_results`].
+    pub is_reproducible: bool,
+    pub created_at: Timestamp,
+    /// The job's last event, which may come after its end.
+    pub updated: EventIndex,
+    pub updated_at: Timestamp,
+    /// The event that finished the job.
+    pub ended: Option<EventIndex>,
+    pub ended_at: Option<Timestamp>,
+    pub state: JobState,
+    /// The event that paused the job, while it is open and paused.
+    pub paused: Option<EventIndex>,
+    pub stages: Vec<Stage>,
+    pub running: Option<RunningEffect>,
+    pub hold: Option<Hold>,
+    /// Shards planned so far, over all stages.
+    pub shard_count: u64,
+    /// Shards that have been assigned at least once and have no accepted result. 0 once the job has finished.
+    pub started_count: u64,
+    /// Shards with an accepted result.
+    pub accepted_count: u64,
+    /// Shards whose result has been signed and folded into an accumulator.
+    pub folded_count: u64,
+    /// Leases that agents hold, including those for spot checks and speculative attempts.
+    pub in_flight_count: u64,
+    pub failed_attempt_count: u64,
+    /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
+    pub(super) turnaround_16ms: u64,
+    pub error: Option<Failure>,
+    pub result: Option<JobResult>,
+    /// Hash chain over the events that accepted or voided results: BLAKE3(previous ‖ event), starting from zeros.
+    pub evidence: Digest,
+    /// Micro-credits charged so far.
+    pub charged: u128,
+    /// Sum of [`Stage::accumulator_bytes`] over the funded stages that have not been discarded.
+    pub accumulator_bytes: u64,
+    /// The adapter's estimate for the first stage, which counts until that stage is funded.
+    pub expected_accumulator_bytes: u64,
+}
+
+impl Job {
+    pub fn project(&self) -> ProjectId {
+        self.submitted.project
+    }
+
+    /// Returns the state that clients see. A paused job is reported as such while it still has shards to start.
+    pub fn reported_state(&self) -> JobState {
+        let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running);
+        if can_pause && self.paused.is_some() { JobState::Paused } else { self.state }
+    }
+
+    /// Returns whether the results of all shards planned so far have been folded.
+    pub fn is_complete(&self) -> bool {
+        self.hold.is_some() && self.folded_count == self.shard_count
+    }
+
+    /// Returns whether another stage has to be planned after the current one.
+    pub fn has_next_stage(&self) -> bool {
+        self.stages.last().is_none_or(|stage| !stage.last)
+    }
+
+    /// Returns the number of shards that agents are working on. Spot checks are excluded, since clients must not see them.
+    pub fn running_count(&self) -> u64 {
+        self.in_flight_count.min(self.started_count)
+    }
+
+    /// Returns the number of planned shards that have neither a result nor an agent. 0 once the job has finished.
+    pub fn queued_count(&self) -> u64 {
+        match self.state.is_final() {
+            true => 0,
+            false => self.shard_count.saturating_sub(self.accepted_count).saturating_sub(self.running_count()),
+        }
+    }
+
+    /// Estimates the time until all shards have results, by Little's law.
+    ///
+    /// Returns `None` before the first result and while later stages are still unplanned.
+    pub fn remaining_ms(&self) -> Option<u64> {
+        let left = self.shard_count.saturating_sub(self.accepted_count);
+        let is_known = self.running_count() > 0 && self.turnaround_16ms > 0 && !self.has_next_stage();
+        let total = u128::from(left) * u128::from(self.turnaround_16ms) / 16;
+        is_known.then(|| u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the typical time from assignment to acceptance, or 0 before the first result.
+    pub(crate) fn turnaround_ms(&self) -> u64 {
+        self.turnaround_16ms / 16
+    }
+
+    /// Returns the stages that have not been discarded, with their numbers. Later plans and the result derive from these.
+    pub fn valid_stages(&self) -> impl Iterator<Item = (u16, &Stage)> {
+        (0..).zip(&self.stages).filter(|(_, stage)| !stage.discarded)
+    }
+
+    pub fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
+        self.stages.get(usize::from(self.stage_number_of(shard)))
+    }
+
+    /// Returns the number of a shard's stage, or the number of stages if there is no such shard.
+    pub(crate) fn stage_number_of(&self, shard: ShardIndex) -> u16 {
+        self.stages.partition_point(|stage| stage.shards.last < shard) as u16
+    }
+
+    /// Returns the most recently planned stage and its number.
+    ///
+    /// # Panics
+    /// If no stage has been planned.
+    pub(crate) fn current_stage(&self) -> (u16, &Stage) {
+        let stage = self.stages.last().expect("the job has a plan");
+        (self.stages.len() as u16 - 1, stage)
+    }
+
+    /// Returns the cost model's run time for a typical shard of the current stage.
+    pub(crate) fn shard_cost_ns(&self) -> u64 {
+        self.stages.last().map_or(0, |stage| stage.shard_cost_ns)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.submitted.limits.deadline_ms.map(|ms| self.created_at.after(DurationMs(ms)))
+    }
+
+    /// Returns the adapter of an open job.
+    ///
+    /// # Panics
+    /// If this build lacks it, which [`World::check_open_jobs`](crate::World::check_open_jobs) and
+    /// [`World::fold`](crate::World::fold) rule out for open jobs. A finished job may outlive its adapter.
+    pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
+        adapters.adapter(&self.submitted.kind, self.submitted.adapter_version).expect("every open job has an adapter")
+    }
+
+    /// Binds a stage of an open job to its adapter.
+    pub(crate) fn bind<'a>(&'a self, stage: u16, adapters: &'a dyn Adapters) -> BoundStage<'a> {
+        BoundStage {
+            adapter: self.adapter(adapters),
+            spec: &self.submitted.spec,
+            stage: &self.stages[usize::from(stage)],
+        }
+    }
+}
+
+/// A stage together with everything that is needed to interpret its results.
+#[derive(Clone, Copy)]
+pub(crate) struct BoundStage<'a> {
+    pub adapter: &'a dyn Adapter,
+    pub spec: &'a [u8],
+    pub stage: &'a Stage,
+}
+
+impl BoundStage<'_> {
+    pub fn new_accumulator(&self) -> Box<dyn Accumulator> {
+        self.adapter.new_accumulator(self.spec, &self.stage.plan_body)
+    }
+
+    pub fn decode_accumulator(&self, bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
+        self.adapter.decode_accumulator(self.spec, &self.stage.plan_body, bytes)
+    }
+}

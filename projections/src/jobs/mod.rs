@@ -1,0 +1,146 @@
+//! The job registry: jobs, their stages, and the effects (planning and reduction) that the hub has to run for them.
+
+mod apply;
+mod job;
+
+pub(crate) use apply::Progress;
+pub(crate) use job::BoundStage;
+pub use job::{Failure, Hold, Job, JobResult, JobState, RunningEffect, Stage};
+
+use crate::cluster::Cluster;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use core::ops::Index;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// An effect that has been started this many times without an outcome is not started again.
+pub(crate) const EFFECT_TRIES_MAX: u8 = 2;
+
+/// Totals over a project's open jobs.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct ProjectLoad {
+    pub open_count: u64,
+    /// Jobs that have no plan yet.
+    pub unplanned_count: u64,
+    /// Planned shards without an accepted result.
+    pub remaining_count: u64,
+    /// Sum of [`Job::started_count`], which the `shards` quota limits.
+    pub started_count: u64,
+    /// Sum of [`Job::accumulator_bytes`].
+    pub accumulator_bytes: u64,
+    /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that have not been admitted yet.
+    pub expected_accumulator_bytes: u64,
+}
+
+/// All jobs, with indexes for the work that is due on them.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Jobs {
+    jobs: CowMap<JobId, Job>,
+    by_project: CowMap<(ProjectId, JobId), ()>,
+    loads: CowMap<ProjectId, ProjectLoad>,
+    /// Jobs whose next stage has to be planned, or whose result has to be reduced.
+    effects: CowMap<(ProjectId, JobId), ()>,
+    /// Jobs whose current stage is waiting for credits or accumulator memory, in the order in which they are funded.
+    /// New jobs (`true`) come after admitted ones, which free what they hold only by finishing.
+    unfunded: CowMap<(ProjectId, (bool, JobId)), ()>,
+    /// Projects that can fund their first unfunded job now.
+    fundable: CowMap<ProjectId, ()>,
+    /// Projects that cannot, and whose daily limit resets at midnight.
+    awaiting_midnight: CowMap<ProjectId, ()>,
+    deadlines: CowMap<(Timestamp, JobId), ()>,
+}
+
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, fundable, awaiting_midnight, deadlines });
+
+impl Index<JobId> for Jobs {
+    type Output = Job;
+
+    fn index(&self, id: JobId) -> &Job {
+        self.get(id).expect("events refer only to existing jobs")
+    }
+}
+
+impl Jobs {
+    pub fn get(&self, id: JobId) -> Option<&Job> {
+        self.jobs.get(&id)
+    }
+
+    /// Returns a job unless it has finished.
+    pub fn open(&self, id: JobId) -> Option<&Job> {
+        self.get(id).filter(|job| job.ended.is_none())
+    }
+
+    pub fn count(&self) -> u64 {
+        self.jobs.len()
+    }
+
+    /// Returns all jobs, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (JobId, &Job)> {
+        self.jobs.iter().map(|(id, job)| (*id, job))
+    }
+
+    /// Returns a project's jobs starting at `first`, oldest first.
+    pub fn of_project_from(&self, project: ProjectId, first: JobId) -> impl Iterator<Item = JobId> {
+        let keys = self.by_project.range_from(&(project, first));
+        keys.map_while(move |((of, id), ())| (*of == project).then_some(*id))
+    }
+
+    /// Returns a project's jobs before `end`, newest first.
+    pub fn of_project_before(&self, project: ProjectId, end: JobId) -> impl Iterator<Item = JobId> {
+        self.by_project.before(&(project, end)).map_while(move |((of, id), ())| (*of == project).then_some(*id))
+    }
+
+    pub fn load(&self, project: ProjectId) -> ProjectLoad {
+        self.loads.get(&project).copied().unwrap_or_default()
+    }
+
+    /// Returns the jobs that need an effect or are running one, in ascending order starting at `first`.
+    pub fn with_effects_from(&self, first: (ProjectId, JobId)) -> impl Iterator<Item = (ProjectId, JobId)> {
+        self.effects.range_from(&first).map(|(key, ())| *key)
+    }
+
+    /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
+    pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
+        let job = self.open(id).filter(|job| job.state != JobState::Verifying)?;
+        let effect = if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
+            EffectId::Plan { job: id, stage: job.stages.len() as u16 }
+        } else if job.is_complete() && job.result.is_none() {
+            EffectId::Reduce { job: id, version: 1 }
+        } else {
+            return None;
+        };
+        let Some(running) = job.running else { return Some((effect, 1)) };
+        // An effect dies with the leader that started it.
+        let was_interrupted = cluster.leader().is_some_and(|leader| running.started < leader.started);
+        (was_interrupted && running.try_number < EFFECT_TRIES_MAX).then_some((effect, running.try_number + 1))
+    }
+
+    /// Returns whether a job's current stage is waiting for credits or accumulator memory.
+    pub fn is_unfunded(&self, id: JobId) -> bool {
+        self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.hold.is_none(), id))))
+    }
+
+    /// Returns the job that a project funds next. The order is FIFO, so that small jobs cannot starve a large one.
+    pub(crate) fn first_unfunded(&self, project: ProjectId) -> Option<JobId> {
+        self.unfunded.of(project).next().map(|((_, id), ())| *id)
+    }
+
+    /// Returns the project of each unfunded job, in ascending order.
+    pub(crate) fn projects_with_unfunded_jobs(&self) -> impl Iterator<Item = ProjectId> {
+        self.unfunded.keys().map(|(project, _)| *project)
+    }
+
+    pub(crate) fn first_fundable_project(&self) -> Option<ProjectId> {
+        self.fundable.first_key().copied()
+    }
+
+    pub(crate) fn projects_awaiting_midnight(&self) -> impl Iterator<Item = ProjectId> {
+        self.awaiting_midnight.keys().copied()
+    }
+
+    /// Returns the earliest deadline of any open job.
+    pub(crate) fn next_deadline(&self) -> Option<(Timestamp, JobId)> {
+        self.deadlines.first_key().copied()
+    }
+}

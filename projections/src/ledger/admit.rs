@@ -1,0 +1,69 @@
+//! Admission of facts about prices, credits and payouts.
+
+use super::{Account, Ledger, Payout};
+use crate::adapter::Adapters;
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use alloc::format;
+use forge_event::limits::NAME_BYTES_MAX;
+use forge_event::unit::{CREDITS_MAX, signed};
+use forge_event::*;
+
+impl Ledger {
+    /// Checks a fact about prices, credits or payouts. The caller checks that its project or provider exists.
+    pub(crate) fn admit(&self, event: &Event, adapters: &dyn Adapters) -> Admitted {
+        match event {
+            Event::PricesChanged(e) => self.admit_prices(e, adapters),
+            Event::CreditsIssued(e) => {
+                ensure(e.amount.0 > 0 && e.amount <= CREDITS_MAX, || {
+                    Rejection::out_of_range("/amount", "must be positive and at most 2^100 micro-credits")
+                })?;
+                ensure(e.reference.len() <= NAME_BYTES_MAX, || {
+                    Rejection::out_of_range("/reference", "must be at most 255 bytes long")
+                })
+            }
+            Event::PayoutRequested(e) => self.admit_payout(e),
+            Event::PayoutConfirmed(e) => {
+                check_name("/reference", &e.reference)?;
+                self.require_payout(e.payout, |open| (open.provider, open.amount) == (e.provider, e.amount))
+            }
+            Event::PayoutReturned(e) => {
+                check_name("/reason", &e.reason)?;
+                self.require_payout(e.payout, |open| open.provider == e.provider)
+            }
+            other => unreachable!("{} is not a fact about the ledger", other.name()),
+        }
+    }
+
+    fn admit_prices(&self, e: &PricesChanged, adapters: &dyn Adapters) -> Admitted {
+        let next = self.prices().map_or(1, |table| table.version + 1);
+        ensure(e.version == next, || Rejection::internal("price table versions must be consecutive"))?;
+        let is_valid = |rate: &Rate| rate.den > 0 && rate.num < 1 << 27 && rate.den < 1 << 27;
+        let are_known = e.prices.iter().all(|(kind, rate)| adapters.newest(kind).is_some() && is_valid(rate));
+        ensure(are_known && e.prices.is_sorted_by(|a, b| a.0 < b.0), || {
+            let detail = "must list known kinds once each, with a numerator and denominator below 2^27";
+            Rejection::out_of_range("/prices", detail)
+        })?;
+        let (shares, whole) = ([e.payout, e.fee, e.verification], 1 << 100);
+        ensure(shares.iter().all(is_valid) && shares.iter().map(|share| share.of(whole)).sum::<u128>() <= whole, || {
+            Rejection::out_of_range("/payout", "payout, fee and verification must add up to at most 1")
+        })
+    }
+
+    fn admit_payout(&self, e: &PayoutRequested) -> Admitted {
+        let payable = self.payable(e.provider);
+        ensure(e.amount.0 > 0 && e.amount <= payable, || {
+            let mut detail = format!("provider {} can request up to {payable} credits", e.provider);
+            if let held @ 1.. = self.balance(Account::ProviderHeld(e.provider)) {
+                detail += &format!("; another {} are held until its agents' results are confirmed", signed(held));
+            }
+            Rejection::out_of_range("/amount", detail)
+        })?;
+        let Some((open, _)) = self.payouts().find(|(_, payout)| payout.provider == e.provider) else { return Ok(()) };
+        let reason = format!("payout {open} of provider {} is still waiting for an operator", e.provider);
+        Err(Rejection::invalid_transition("request another payout", reason))
+    }
+
+    fn require_payout(&self, id: TransferId, matches: impl Fn(&Payout) -> bool) -> Admitted {
+        ensure(self.payout(id).is_some_and(matches), || Rejection::not_found(id))
+    }
+}

@@ -1,0 +1,225 @@
+//! The double-entry ledger, in integer micro-credits: prices, escrow, payments to providers, holdback and payouts.
+//!
+//! Invariant: the balances sum to zero after every event.
+
+mod account;
+mod admit;
+mod apply;
+mod holdback;
+mod price;
+
+pub use account::{Account, Entry};
+pub use price::{Price, ShardCosts};
+
+use crate::agents::Agents;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::jobs::{Job, Jobs};
+use account::{Split, transfer};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::*;
+use holdback::Holdback;
+use serde::{Deserialize, Serialize};
+
+/// A payment that can still be voided, because not all of its results have been signed.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+struct Accrual {
+    job: JobId,
+    provider: ProviderId,
+    paid_by_hub: bool,
+    rate: Rate,
+    prices: u32,
+    /// Results that have not been voided.
+    count: u64,
+    unsigned_count: u64,
+}
+
+/// A provider's lifetime totals, in micro-credits.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct Earnings {
+    pub earned: u128,
+    pub clawed_back: u128,
+    pub paid: u128,
+}
+
+/// A payout request that is waiting for an operator.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Payout {
+    pub provider: ProviderId,
+    pub amount: Credits,
+    pub requested_at: Timestamp,
+}
+
+/// What a job had been charged and had reserved at some point.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub(crate) struct CostSoFar {
+    pub charged: Credits,
+    pub held: Credits,
+}
+
+/// All accounts, and what is needed to price and pay for results.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Ledger {
+    /// Every price table, by version. A job keeps the one it was admitted under.
+    prices: CowMap<u32, PricesChanged>,
+    /// Only non-zero balances are stored.
+    balances: CowMap<Account, i128>,
+    /// The escrow of each project's jobs, summed.
+    escrow: CowMap<ProjectId, u128>,
+    /// The planned stages of open jobs.
+    shard_costs: CowMap<(JobId, u16), ShardCosts>,
+    /// For each finished stage of an open job, the job's cost when the next stage was funded.
+    costs_so_far: CowMap<(JobId, u16), CostSoFar>,
+    /// The part of a job's escrow that is left for the spot checks that its client ordered.
+    spot_check_funds: CowMap<JobId, Credits>,
+    accruals: CowMap<TransferId, Accrual>,
+    earnings: CowMap<ProviderId, Earnings>,
+    holdback: Holdback,
+    payouts: CowMap<TransferId, Payout>,
+}
+
+impl_root!(Ledger {
+    prices,
+    balances,
+    escrow,
+    shard_costs,
+    costs_so_far,
+    spot_check_funds,
+    accruals,
+    earnings,
+    holdback,
+    payouts
+});
+
+impl Ledger {
+    /// Returns a balance in micro-credits.
+    pub fn balance(&self, account: Account) -> i128 {
+        self.balances.get(&account).copied().unwrap_or(0)
+    }
+
+    /// Returns all non-zero balances, in micro-credits.
+    pub fn balances(&self) -> impl Iterator<Item = (Account, i128)> {
+        self.balances.iter().map(|(account, balance)| (*account, *balance))
+    }
+
+    /// Returns the sum of all balances, which is zero unless there is a bug.
+    pub fn sum(&self) -> i128 {
+        self.balances().map(|(_, balance)| balance).sum()
+    }
+
+    /// Returns the credits that a project can spend.
+    pub fn available(&self, project: ProjectId) -> Credits {
+        Credits(self.balance(Account::ProjectAvailable(project)).unsigned_abs())
+    }
+
+    /// Returns the credits that are reserved for a project's open jobs.
+    pub fn escrow(&self, project: ProjectId) -> Credits {
+        Credits(self.escrow.get(&project).copied().unwrap_or(0))
+    }
+
+    pub fn earnings(&self, provider: ProviderId) -> Earnings {
+        self.earnings.get(&provider).copied().unwrap_or_default()
+    }
+
+    pub fn payout(&self, id: TransferId) -> Option<&Payout> {
+        self.payouts.get(&id)
+    }
+
+    /// Returns the open payout requests, oldest first.
+    pub fn payouts(&self) -> impl DoubleEndedIterator<Item = (TransferId, &Payout)> {
+        self.payouts.iter().map(|(id, payout)| (*id, payout))
+    }
+
+    /// Returns what a provider can request: its released earnings, less its open request.
+    pub fn payable(&self, provider: ProviderId) -> Credits {
+        let requested =
+            self.payouts().filter(|(_, payout)| payout.provider == provider).map(|(_, payout)| payout.amount.0);
+        Credits(self.balance(Account::ProviderPayable(provider)).unsigned_abs().saturating_sub(requested.sum()))
+    }
+
+    pub(crate) fn holdback(&self) -> &Holdback {
+        &self.holdback
+    }
+
+    /// Returns the current price table.
+    pub fn prices(&self) -> Option<&PricesChanged> {
+        self.prices.last().map(|(_, table)| table)
+    }
+
+    /// Returns a job's price and the version of its price table: the one it was admitted under, or else the current one.
+    pub(crate) fn price_of(&self, job: &Job) -> Option<(u32, Price)> {
+        let table = job.hold.map_or_else(|| self.prices(), |hold| self.prices.get(&hold.prices))?;
+        Some((table.version, Price::of(table, &job.submitted.kind)?))
+    }
+
+    /// Returns the charge for the results of an open job's current stage, without spot checks.
+    pub(crate) fn stage_charge(&self, id: JobId, job: &Job) -> Option<Credits> {
+        let costs = self.shard_costs.get(&(id, job.stages.len().checked_sub(1)? as u16))?;
+        Some(Credits(self.price_of(job)?.1.of_stage(costs)))
+    }
+
+    /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits.
+    pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
+        self.price_of(job).expect("an admitted job has a price").1.of_shard(job.shard_cost_ns()).num
+    }
+
+    /// Groups shards by the charge for each one. The map is empty if the job has no price.
+    pub(crate) fn group_by_charge(&self, id: JobId, job: &Job, shards: &Runs) -> BTreeMap<Rate, Runs> {
+        let (Some((_, price)), Some(first), Some(last)) = (self.price_of(job), shards.0.first(), shards.0.last())
+        else {
+            return BTreeMap::new();
+        };
+        let charge = |shard| {
+            let number = job.stage_number_of(shard);
+            let (stage, costs) = (&job.stages[usize::from(number)], self.shard_costs.get(&(id, number)));
+            price.of_shard(costs.map_or(stage.shard_cost_ns, |costs| costs.of(stage.local(shard))))
+        };
+        // Usually all shards are in one stage, and all shards of that stage cost the same.
+        let number = job.stage_number_of(first.first);
+        let is_uniform = self.shard_costs.get(&(id, number)).is_none_or(|costs| costs.runs().nth(1).is_none());
+        if is_uniform && number == job.stage_number_of(last.last) {
+            return BTreeMap::from([(charge(first.first), shards.clone())]);
+        }
+        let mut groups: BTreeMap<Rate, Runs> = BTreeMap::new();
+        shards.iter().for_each(|shard| groups.entry(charge(shard)).or_default().push(shard));
+        groups
+    }
+
+    /// Returns what an open job had cost when the stage after `stage` was funded.
+    pub(crate) fn cost_up_to(&self, id: JobId, stage: u16) -> Option<CostSoFar> {
+        self.costs_so_far.get(&(id, stage)).copied()
+    }
+
+    /// Returns the charge and the payout of an accrual, or `None` if its price table is unknown.
+    pub fn charge_of(&self, e: &CreditAccrued) -> Option<(Credits, Credits)> {
+        let split = Split::new(self.prices.get(&e.prices)?, e.rate, e.count);
+        Some((Credits(split.charge), Credits(split.payout)))
+    }
+
+    /// Returns the entries of a transfer, given any state from the event onwards.
+    ///
+    /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state before it.
+    pub(crate) fn entries_of(&self, event: &Event, jobs: &Jobs, agents: &Agents) -> Option<Vec<Entry>> {
+        use Account::*;
+        let available = |job| jobs.get(job).map(|job| ProjectAvailable(job.project()));
+        let provider = |agent| agents.get(agent).map(|agent| agent.provider);
+        Some(match event {
+            Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
+            Event::CreditHeld(e) => transfer(available(e.job)?, JobEscrow(e.job), e.amount),
+            Event::CreditAccrued(e) => {
+                let payer = if e.purpose == Purpose::Result { JobEscrow(e.job) } else { HubVerification };
+                Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)
+            }
+            Event::CreditReleased(e) => transfer(JobEscrow(e.job), available(e.job)?, e.amount),
+            Event::CreditRefunded(e) => transfer(HubVerification, available(e.job)?, e.amount),
+            Event::CreditPosted(e) => {
+                transfer(ProviderHeld(provider(e.agent)?), ProviderPayable(provider(e.agent)?), e.amount)
+            }
+            // Forfeits go to the hub, which paid to have the work redone.
+            Event::CreditForfeited(e) => transfer(ProviderHeld(provider(e.agent)?), HubVerification, e.amount),
+            Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,87 @@
+//! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
+
+use super::{jobs, results, verification};
+use crate::adapter::Adapters;
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use forge_event::*;
+
+pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
+    ensure(at >= world.at, || Rejection::TimeGoesBack)?;
+    world.tenants.authorise(fact, at)?;
+    let (event, by) = (&fact.event, fact.origin.as_ref());
+    let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
+    match event {
+        Event::LeaderStarted(_)
+        | Event::NodeInvited(_)
+        | Event::NodeAdmitted(_)
+        | Event::NodeMoved(_)
+        | Event::NodeRemoved(_)
+        | Event::NodeLost(_)
+        | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
+
+        Event::ProjectCreated(_) | Event::QuotaSet(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
+            world.tenants.admit(fact)
+        }
+        Event::BlobRecorded(e) => {
+            jobs::admit::intermediate_blob(world, e)?;
+            world.tenants.admit(fact)
+        }
+
+        Event::ProviderCreated(_)
+        | Event::EnrolmentCreated(_)
+        | Event::AgentEnrolled(_)
+        | Event::AgentDraining(_)
+        | Event::AgentLost(_) => world.agents.admit(event, at),
+        Event::AgentKeyReplaced(e) => {
+            not_removed(e.agent)?;
+            // Otherwise a signature by the old key could still be in flight.
+            let is_idle = world.agents.require(e.agent)?.session.is_none()
+                && world.aggregation.chains()[e.agent].unsigned_count() == 0;
+            ensure(is_idle, || {
+                Rejection::invalid_transition(
+                    "replace the agent's key",
+                    "the agent is connected or has unsigned results",
+                )
+            })?;
+            world.agents.admit(event, at)
+        }
+        Event::AgentJoined(e) => {
+            not_removed(e.agent)?;
+            world.cluster.require_member(e.node)?;
+            world.agents.admit(event, at)
+        }
+        Event::AgentsObserved(e) => world.cluster.require_member(e.node).and_then(|_| world.agents.admit(event, at)),
+
+        Event::JobSubmitted(e) => jobs::admit::submitted(world, by, e, adapters),
+        Event::JobChanged(e) => jobs::admit::changed(world, by, e, at),
+        Event::JobCancelRequested(e) => jobs::admit::open_job(world, by, e.job, "cancel the job").map(drop),
+        Event::EffectStarted(e) => jobs::admit::effect_started(world, e),
+        Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
+        Event::StagePlanned(e) => jobs::admit::planned(world, e),
+        Event::JobReduced(e) => jobs::admit::reduced(world, e),
+
+        Event::ResultReceived(e) => results::admit::received(world, e),
+        Event::ResultsSigned(e) => not_removed(e.agent).and_then(|()| results::admit::signed(world, e)),
+        Event::CheckpointReceived(e) => results::admit::checkpoint(world, e, adapters),
+        Event::ShardReportedFailed(e) => results::admit::failure(world, e),
+        Event::AttemptLogged(e) => results::admit::attempt_log(world, e),
+
+        Event::TrustLevelRequested(e) => verification::trust::admit_request(world, e),
+        Event::VerificationChanged(e) => {
+            let is_sorted = !e.settings.is_empty() && e.settings.is_sorted_by(|a, b| a.0 < b.0);
+            let are_in_range = e.settings.iter().all(|(setting, value)| setting.range().contains(value));
+            ensure(is_sorted && are_in_range, || Rejection::internal("settings must be sorted, unique and in range"))
+        }
+
+        Event::CreditsIssued(e) => world.tenants.require(e.project).and_then(|_| world.ledger.admit(event, adapters)),
+        Event::PayoutRequested(e) => {
+            world.agents.require_provider(e.provider).and_then(|()| world.ledger.admit(event, adapters))
+        }
+        Event::PricesChanged(_) | Event::PayoutConfirmed(_) | Event::PayoutReturned(_) => {
+            world.ledger.admit(event, adapters)
+        }
+
+        other => Err(Rejection::internal(alloc::format!("{} cannot be submitted as a fact", other.name()))),
+    }
+}

@@ -1,0 +1,121 @@
+//! Routes each event to the subsystems that it concerns.
+
+use super::verification::{recall, spot_checks, trust};
+use super::{agents, jobs, payments, results, scheduling};
+use crate::adapter::Adapters;
+use crate::world::{World, job_of};
+use forge_event::*;
+
+pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
+    let now = world.now();
+    match event {
+        Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
+            world.cluster.apply(event, now.index);
+        }
+        Event::LeaderStarted(_) => {
+            world.cluster.apply(event, now.index);
+            jobs::apply::fail_crashing_effects(world);
+        }
+        Event::NodeRemoved(NodeRemoved { node }) | Event::NodeLost(NodeLost { node, .. }) => {
+            world.cluster.apply(event, now.index);
+            agents::disconnect_all(world, *node);
+        }
+        Event::StateRooted(e) => {
+            // A replica that has diverged must not carry on.
+            assert!(world.roots() == e.roots, "this replica's state differs from the one recorded at index {}", e.upto);
+            world.cluster.apply(event, now.index);
+        }
+
+        Event::ProjectCreated(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) | Event::BlobRecorded(_) => {
+            world.tenants.apply(event, now.index);
+        }
+        Event::QuotaSet(e) => {
+            world.tenants.apply(event, now.index);
+            jobs::apply::enforce_shard_quota(world, e.project);
+            jobs::funding::refresh(world, e.project);
+        }
+
+        Event::ProviderCreated(_) | Event::EnrolmentCreated(_) | Event::AgentKeyReplaced(_) => {
+            world.agents.apply(event, now.index)
+        }
+        Event::AgentEnrolled(e) => {
+            world.agents.apply(event, now.index);
+            agents::enrolled(world, e);
+        }
+        Event::AgentJoined(e) => {
+            world.agents.apply(event, now.index);
+            world.scheduler.workers_mut().connect(e, now.index);
+            world.cluster.mark_reachable(e.node);
+        }
+        Event::AgentDraining(e) => {
+            world.agents.apply(event, now.index);
+            world.scheduler.workers_mut().drain(e.agent);
+        }
+        Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
+        Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
+
+        Event::JobSubmitted(e) => jobs::apply::submitted(world, by, e, adapters),
+        Event::JobChanged(e) => jobs::apply::changed(world, e),
+        Event::JobCancelRequested(e) => world.batch.cancel_requests.push_back((now.index, e.clone())),
+        Event::EffectStarted(e) => world.jobs.start_effect(e, now.index),
+        Event::EffectFailed(e) => jobs::apply::effect_failed(world, e),
+        Event::StagePlanned(e) => jobs::apply::planned(world, e, adapters),
+        Event::JobAdmitted(e) => jobs::apply::admitted(world, e),
+        Event::JobReduced(e) => jobs::apply::reduced(world, e),
+        Event::JobSucceeded(e) => jobs::apply::succeeded(world, e),
+        Event::JobFailed(e) => jobs::apply::failed(world, e),
+        Event::JobCancelled(e) => jobs::apply::cancelled(world, e),
+
+        Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
+        Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
+        Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
+        Event::AttemptLogged(e) => world.batch.attempt_log = Some((e.lease(), e.text.clone())),
+        Event::ShardReportedFailed(e) => scheduling::apply::reported_failed(world, e),
+        Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
+        Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
+
+        Event::ResultReceived(e) => results::apply::received(world, e),
+        Event::ResultAccepted(e) => results::apply::accepted(world, e),
+        Event::ResultRejected(e) => results::apply::rejected(world, e),
+        Event::ResultsSigned(e) => results::apply::signed(world, e, adapters),
+        Event::CheckpointReceived(e) => world.aggregation.partial_shards_mut().set_checkpoint(e, now.index),
+        Event::ShardResumed(e) => results::apply::resumed(world, e, adapters),
+
+        Event::VerificationChanged(e) => world.verification.change_settings(e),
+        Event::SpotCheckChosen(e) => spot_checks::chosen(world, e),
+        Event::SpotCheckAbandoned(e) => spot_checks::abandoned(world, e),
+        Event::ShardVerified(e) => spot_checks::verified(world, e),
+        Event::TrustLevelRequested(e) => world.batch.trust_requests.push((now.index, e.clone())),
+        Event::AgentProvenWrong(e) => trust::proven_wrong(world, e),
+        Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
+        Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
+        Event::AgentRemoved(e) => trust::removed(world, e, adapters),
+        Event::JobRecalled(e) => recall::job_recalled(world, e),
+        Event::ShardSkipped(e) => recall::skipped(world, e),
+        Event::StagesCompared(e) => recall::stages_compared(world, e),
+
+        Event::PricesChanged(_)
+        | Event::CreditsIssued(_)
+        | Event::CreditHeld(_)
+        | Event::CreditAccrued(_)
+        | Event::CreditVoided(_)
+        | Event::CreditReleased(_)
+        | Event::CreditRefunded(_)
+        | Event::CreditPosted(_)
+        | Event::CreditForfeited(_)
+        | Event::PayoutRequested(_)
+        | Event::PayoutConfirmed(_)
+        | Event::PayoutReturned(_) => payments::apply(world, event, adapters),
+    }
+
+    if let Some(job) = job_of(now.index, event) {
+        world.jobs.touch(job, now);
+    }
+    if let Some(project) = world.project_of(now.index, event) {
+        world.batch.metadata.project = Some(project);
+        world.batch.metadata.seq = world.tenants.count_event(project);
+    }
+    if let Some(by) = by {
+        world.tenants.remember(by, now);
+    }
+}

@@ -1,0 +1,128 @@
+//! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
+
+use super::verification::{assign, recall, spot_checks, trust, verdicts};
+use super::{jobs, payments, results, scheduling};
+use crate::adapter::Adapters;
+use crate::tenants::next_midnight;
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::limits::{BATCH_BYTES_MAX, SEGMENT_EVENTS};
+use forge_event::*;
+
+/// Maximum number of shards that one batch assigns.
+const ASSIGNED_SHARDS_MAX: u64 = 8192;
+/// Once its decisions take this much space, a batch defers everything that can wait. Facts may take up half a batch,
+/// and the decisions about them cannot wait.
+const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
+
+/// Collects the decisions of one batch.
+pub(super) struct Decider<'a> {
+    pub world: &'a mut World,
+    pub adapters: &'a dyn Adapters,
+    /// The number of shards that the batch may still assign.
+    pub assignable: u64,
+    decisions: Vec<Event>,
+    bytes: usize,
+}
+
+impl Decider<'_> {
+    /// Makes a decision and applies it.
+    pub fn emit(&mut self, event: impl Into<Event>) {
+        let event = event.into();
+        self.world.apply(None, &event, self.adapters);
+        self.bytes += self.world.applied_len();
+        self.decisions.push(event);
+    }
+
+    /// Returns whether work that can wait has to be left for the next batch, and if so makes sure that there is one.
+    pub fn is_full(&mut self) -> bool {
+        self.defer_if(self.bytes >= DECISION_BYTES_MAX)
+    }
+
+    /// Asks for another batch right away if `has_backlog`, and returns that.
+    pub fn defer_if(&mut self, has_backlog: bool) -> bool {
+        self.world.batch.has_backlog |= has_backlog;
+        has_backlog
+    }
+
+    /// Returns whether the batch may assign more shards.
+    pub fn may_assign(&mut self) -> bool {
+        !self.defer_if(self.assignable == 0) && !self.is_full()
+    }
+}
+
+pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
+    let d = &mut Decider { world, adapters, assignable: ASSIGNED_SHARDS_MAX, decisions: Vec::new(), bytes: 0 };
+    record_roots(d);
+
+    // Respond to the batch's facts.
+    results::decide::accept_or_reject(d);
+    scheduling::revoke::lost_races(d);
+    scheduling::retry::requeue_ended_leases(d);
+    verdicts::judge_answers(d);
+    trust::grant_requests(d);
+    trust::quarantine_failing_agents(d);
+    spot_checks::open_chosen(d);
+    jobs::decide::successes(d);
+    jobs::decide::cancellations(d);
+    jobs::decide::failures(d);
+
+    // Clean up what has timed out or lost its purpose.
+    results::decide::void_unsigned(d);
+    scheduling::revoke::leases_of_lost_agents(d);
+    scheduling::revoke::expired_leases(d);
+    scheduling::revoke::leases_of_finished_jobs(d);
+    recall::requeue_recalled(d);
+
+    // Move credits.
+    jobs::decide::admissions(d);
+    payments::pay(d, None);
+    payments::forfeit_holdback(d);
+    payments::release_holdback(d);
+
+    // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+    assign::assign_spot_checks(d);
+    recall::requeue_recalled(d);
+    scheduling::assign::assign_work(d);
+    payments::forfeit_holdback(d);
+
+    // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
+    d.defer_if(!d.world.batch.chosen.is_empty());
+    spot_checks::open_chosen(d);
+    // This comes last, because any step may close a job's last spot check.
+    recall::compare_stages(d);
+
+    d.world.batch.assert_settled();
+    core::mem::take(&mut d.decisions)
+}
+
+/// Records the state's digests once every [`SEGMENT_EVENTS`] events, so that replicas compare theirs.
+fn record_roots(d: &mut Decider<'_>) {
+    if d.world.head.events / SEGMENT_EVENTS > d.world.cluster.rooted_upto().0 / SEGMENT_EVENTS {
+        let rooted = StateRooted { upto: d.world.batch.index, roots: d.world.roots() };
+        d.emit(rooted);
+    }
+}
+
+/// A rule that acts at a certain time has to be listed here, because this is what wakes an idle leader.
+pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
+    let World { at, cluster, jobs, scheduler, .. } = world;
+    if world.batch.has_backlog || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
+        return Some(*at);
+    }
+    let deadlines = [
+        scheduler.leases().next_deadline(),
+        scheduler.workers().in_grace().next().map(|(end, _)| end),
+        scheduler.speculation().next_straggler(cluster.deadline(*at)),
+        world.aggregation.chains().deadlines().next().map(|(deadline, _)| deadline),
+    ];
+    let times = [
+        scheduler.next_retry_time(*at),
+        jobs.next_deadline().map(|(deadline, _)| deadline),
+        jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),
+        world.verification.spot_checks().next_ready(*at),
+        world.ledger.holdback().next_expiry(),
+    ];
+    let deadlines = deadlines.into_iter().flatten().map(|deadline| cluster.time_of(deadline));
+    deadlines.chain(times.into_iter().flatten()).min().map(|next| next.max(*at))
+}

@@ -1,0 +1,327 @@
+//! Admission of jobs, of changes to them, and of their effects.
+//!
+//! A job that could not run soon is rejected at submission, rather than accepted and failed later.
+
+use crate::adapter::Adapters;
+use crate::jobs::{Job, ProjectLoad};
+use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
+use crate::rules::results::admit::check_inline;
+use crate::verification::providers_needed;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::*;
+
+/// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
+pub const OPEN_JOBS_MIN: u64 = 100;
+/// Beyond [`OPEN_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
+/// number rather than their length, because the number determines the hub's own load.
+pub const REMAINING_SHARDS_MAX: u64 = 200_000;
+/// Maximum number of agents that compute each shard in `quorum` mode.
+pub const QUORUM_COPIES_MAX: u8 = 9;
+/// Maximum number of stages of a job, not counting discarded ones.
+const STAGES_MAX: usize = 1024;
+
+pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+    check_label_count(e.labels.len())?;
+    ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("labels must be sorted and unique"))?;
+    e.labels.iter().try_for_each(|(name, value)| check_label(name, value))?;
+    let is_valid = |names: &[String]| names.len() <= WORDS_MAX && names.iter().all(|name| name.len() <= NAME_BYTES_MAX);
+    ensure(is_valid(&e.requirements.regions) && is_valid(&e.requirements.software), || {
+        Rejection::out_of_range(
+            "/requirements",
+            "may list at most 64 regions and 64 software names, of up to 255 bytes each",
+        )
+    })?;
+    check_priority(e.priority)?;
+    check_max_attempts(e.limits.max_attempts)?;
+    check_verify(e.verify)?;
+
+    ensure(e.spec.len() <= INLINE_BYTES_MAX, || {
+        Rejection::invalid("/spec", "too-large-inline", "the spec exceeds 64 KiB")
+    })?;
+    let adapter = adapters.adapter(&e.kind, e.adapter_version).ok_or_else(|| {
+        Rejection::invalid(
+            "/kind",
+            "unknown-kind",
+            format!("the leader does not support version {} of kind `{}`", e.adapter_version, e.kind),
+        )
+    })?;
+    let spec = serde_json::from_slice(&e.spec)
+        .map_err(|_| Rejection::invalid("/spec", "invalid-request", "the spec is not valid JSON"))?;
+    let checked = adapter.check_spec(&spec, e.shard_cells);
+    let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
+    ensure(checked.spec == e.spec && checked.inputs == e.inputs, || {
+        Rejection::internal("the spec is not in canonical form")
+    })?;
+
+    check_inputs_exist(world, e)?;
+    check_verifiable(world, e, adapters)?;
+    check_project_limits(world, e.project, adapter.accumulator_bytes_expected(&e.spec), e.allow_wait)?;
+    check_schedulable(world, e)
+}
+
+fn check_label_count(count: usize) -> Admitted {
+    ensure(count <= LABELS_MAX, || Rejection::out_of_range("/labels", "a job can have at most 64 labels"))
+}
+
+fn check_label(name: &str, value: &str) -> Admitted {
+    ensure(!name.is_empty() && name.len().max(value.len()) <= NAME_BYTES_MAX, || {
+        Rejection::out_of_range(
+            "/labels",
+            "a label needs a name, and its name and value must be at most 255 bytes long",
+        )
+    })
+}
+
+fn check_priority(priority: u8) -> Admitted {
+    ensure(priority <= 9, || Rejection::out_of_range("/priority", "must be between 0 and 9"))
+}
+
+fn check_max_attempts(count: Option<u16>) -> Admitted {
+    ensure(count.is_none_or(|count| (1..=100).contains(&count)), || {
+        Rejection::out_of_range("/limits/max_attempts", "must be between 1 and 100")
+    })
+}
+
+fn check_verify(verify: Option<Verify>) -> Admitted {
+    match verify {
+        Some(Verify::Redundant { percent }) => ensure((1..=100).contains(&percent), || {
+            Rejection::out_of_range("/verify/percent", "must be between 1 and 100")
+        }),
+        Some(Verify::Quorum { copies, agree }) => {
+            ensure(copies <= QUORUM_COPIES_MAX && (2..=copies).contains(&agree), || {
+                Rejection::out_of_range(
+                    "/verify/copies",
+                    "a quorum needs 2 to 9 copies, of which at least 2 must agree",
+                )
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the project owns every blob that a submission refers to.
+///
+/// # Errors
+/// One fault per missing blob, at the field that refers to it.
+pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
+    let missing = e.inputs.iter().filter(|digest| world.tenants.blobs().get(e.project, digest).is_none());
+    let fault = |digest: &Digest| FieldFault {
+        pointer: format!(
+            "/spec{}",
+            pointer_to(&serde_json::from_slice(&e.spec).unwrap_or_default(), &digest.to_string()).unwrap_or_default()
+        ),
+        code: "blob-missing".into(),
+        detail: format!("blob {digest} does not exist in this project"),
+        fix: Some("upload it first with `forge blob put FILE` or PUT /v1/blobs/{digest}".into()),
+    };
+    let faults: Vec<FieldFault> = missing.map(fault).collect();
+    ensure(faults.is_empty(), || Rejection::Invalid(faults))
+}
+
+/// Returns the JSON pointer of the first string that equals `wanted`.
+fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
+    let within = |key: &str, value| {
+        pointer_to(value, wanted).map(|rest| format!("/{}{rest}", key.replace('~', "~0").replace('/', "~1")))
+    };
+    match value {
+        serde_json::Value::String(found) => (found == wanted).then(String::new),
+        serde_json::Value::Array(items) => {
+            items.iter().enumerate().find_map(|(at, item)| within(&at.to_string(), item))
+        }
+        serde_json::Value::Object(fields) => fields.iter().find_map(|(key, item)| within(key, item)),
+        _ => None,
+    }
+}
+
+/// Checks that the connected agents can verify a job in the way that its client asks for.
+///
+/// # Errors
+/// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
+pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
+    let is_reproducible =
+        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.has_equal_results());
+    ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
+        Rejection::out_of_range(
+            "/verify/mode",
+            "results of this kind can differ between honest agents; use mode `adaptive`",
+        )
+    })?;
+    let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
+    let mut providers = BTreeSet::new();
+    for agent in world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &e.requirements)) {
+        providers.insert(world.agents[agent].provider);
+        if providers.len() >= usize::from(needed) {
+            return Ok(());
+        }
+    }
+    Err(Rejection::Invalid(alloc::vec![FieldFault {
+        pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/assurance" }
+            .into(),
+        code: "out-of-range".into(),
+        detail: format!(
+            "this verification needs matching agents from {needed} providers, but those connected are from {}",
+            providers.len()
+        ),
+        fix: Some(
+            "connect agents from another provider, or use mode `redundant`, which any second agent can satisfy".into()
+        ),
+    }]))
+}
+
+/// Checks that a project may submit another job, whose first accumulator is expected to take `accumulator_bytes`.
+///
+/// A job that `may_wait` needs neither credits nor memory yet.
+///
+/// # Errors
+/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would not help.
+pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64, may_wait: bool) -> Admitted {
+    let (project, load) = (world.tenants.require(id)?, world.jobs.load(id));
+    let ProjectLoad { open_count, unplanned_count, remaining_count, .. } = load;
+    let too_many = |detail| Err(Rejection::TooManyJobs { detail });
+    let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
+    if open_count >= OPEN_JOBS_MIN && (unplanned_count >= OPEN_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX) {
+        return too_many(format!(
+            "project {id} has {open_count} open jobs, with {remaining_count} shards remaining and {unplanned_count} jobs \
+             not yet planned; retry when some have finished"
+        ));
+    }
+    if let Some(limit) =
+        project.quota.submissions_per_minute.filter(|limit| project.submissions_this_minute(world.at) >= *limit)
+    {
+        return too_many(format!(
+            "project {id} is limited to {limit} submissions per minute; retry in the next minute"
+        ));
+    }
+    if may_wait {
+        return Ok(());
+    }
+    if let Some(limit) = project.quota.credits_per_day.filter(|limit| project.spent_today(world.at) >= *limit) {
+        return over_quota(format!(
+            "project {id} has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
+        ));
+    }
+    let (quota, in_use) = (project.accumulator_bytes_max(), load.accumulator_bytes + load.expected_accumulator_bytes);
+    let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
+    if accumulator_bytes > quota {
+        return over_quota(format!("{}, which exceeds the quota of project {id} ({quota} bytes)", needs()));
+    }
+    if in_use + accumulator_bytes > quota {
+        return too_many(format!(
+            "{}, but other jobs have reserved {in_use} of the {quota} bytes of project {id}; retry when one has finished",
+            needs()
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects a job that no class of agents could run. A new cluster that has never seen an agent accepts any job.
+fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
+    let mut classes = world.scheduler.workers().classes().peekable();
+    ensure(e.allow_wait || classes.peek().is_none() || classes.any(|class| class.meets(&e.requirements)), || {
+        let detail = "no known agent meets `requirements`; relax them, or set allow_wait to queue the job anyway";
+        Rejection::Unschedulable { detail: detail.into() }
+    })
+}
+
+/// Returns the job that a client wants to act on, if it is open. `action` describes the request in the error.
+pub fn open_job<'w>(
+    world: &'w World,
+    by: Option<&RequestOrigin>,
+    id: JobId,
+    action: &str,
+) -> Result<&'w Job, Rejection> {
+    let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
+    let job = job.ok_or_else(|| Rejection::not_found(id))?;
+    let Some(ended) = job.ended else { return Ok(job) };
+    Err(Rejection::invalid_transition(
+        action,
+        format!("it has already finished ({}, at index {ended})", job.state.name()),
+    ))
+}
+
+pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
+    let job = open_job(world, by, e.job, "change the job")?;
+    let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
+    ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
+    let mut label_count = job.submitted.labels.len();
+    for change in &e.changes {
+        match change {
+            JobChange::Name(Some(name)) => check_name("/name", name)?,
+            JobChange::Label(name, value) => {
+                check_label(name, value.as_deref().unwrap_or_default())?;
+                label_count += usize::from(value.is_some());
+                label_count -= job.submitted.labels.iter().filter(|(known, _)| known == name).count();
+            }
+            JobChange::Priority(priority) => check_priority(*priority)?,
+            JobChange::MaxAttempts(count) => check_max_attempts(*count)?,
+            JobChange::MaxCredits(Some(max)) => ensure(job.hold.is_none_or(|hold| hold.amount <= *max), || {
+                Rejection::out_of_range("/limits/max_credits", "is less than the credits already reserved for the job")
+            })?,
+            JobChange::Deadline(Some(ms)) => ensure(job.created_at.after(DurationMs(*ms)) > at, || {
+                Rejection::out_of_range(
+                    "/limits/deadline",
+                    "counts from the job's submission, and would already have passed",
+                )
+            })?,
+            _ => {}
+        }
+    }
+    check_label_count(label_count)
+}
+
+pub fn intermediate_blob(world: &World, e: &BlobRecorded) -> Admitted {
+    let Some(id) = e.job else { return Ok(()) };
+    ensure(world.jobs.open(id).is_some_and(|job| job.project() == e.project), || {
+        Rejection::invalid_transition("record the blob", format!("{id} is not an open job of this project"))
+    })
+}
+
+pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
+    let is_due = world.jobs.effect_due(e.effect.job(), &world.cluster) == Some((e.effect, e.try_number));
+    ensure(is_due, || Rejection::EffectNotCurrent(e.effect))?;
+    world.cluster.require_member(e.node).map(drop)
+}
+
+/// Returns the job of an effect, if this try of the effect is the one that is running.
+fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Job, Rejection> {
+    let is_running =
+        |job: &&Job| job.running.is_some_and(|running| (running.effect, running.try_number) == (effect, try_number));
+    world.jobs.get(effect.job()).filter(is_running).ok_or(Rejection::EffectNotCurrent(effect))
+}
+
+pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
+    ensure(e.code.len() <= NAME_BYTES_MAX && e.detail.len() <= 4096, || {
+        Rejection::internal("the failure message is too long")
+    })?;
+    running_effect(world, e.effect, e.try_number).map(drop)
+}
+
+pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
+    let job = running_effect(world, EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
+    ensure(job.valid_stages().count() < STAGES_MAX && e.stage < u16::MAX - 1, || {
+        Rejection::internal("the job has too many stages")
+    })?;
+    let Run { first, last } = e.shards;
+    ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
+        Rejection::internal("a stage's shards must follow those of the previous stage")
+    })?;
+    ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
+        Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")
+    })
+}
+
+pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
+    let job = running_effect(world, EffectId::Reduce { job: e.job, version: e.version }, e.try_number)?;
+    check_inline(e.document.as_deref(), &e.digest, e.bytes)?;
+    let are_kept = e.outputs.iter().all(|digest| world.tenants.blobs().is_kept(job.project(), digest, e.job));
+    ensure(are_kept && e.outputs.is_sorted_by(|a, b| a < b), || {
+        Rejection::internal("outputs must be recorded blobs, sorted and unique")
+    })
+}

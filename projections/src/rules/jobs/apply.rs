@@ -1,0 +1,151 @@
+//! How the events of a job's life cycle affect the subsystems.
+
+use super::funding;
+use crate::adapter::{Adapters, Plan};
+use crate::jobs::{EFFECT_TRIES_MAX, Failure, JobState, Progress, Stage};
+use crate::world::{PendingFailure, World};
+use alloc::collections::BTreeSet;
+use forge_event::*;
+
+pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
+    let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
+    world.jobs.submit(e, by.copied().unwrap_or_default(), adapter, world.now());
+    world.tenants.count_submission(e.project, world.at);
+}
+
+pub fn changed(world: &mut World, e: &JobChanged) {
+    world.jobs.change(e, world.batch.index);
+    world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
+    // A higher credit limit may let a waiting job run.
+    funding::refresh(world, world.jobs[e.job].project());
+}
+
+/// Fails the jobs whose effect has now died with two leaders, because its input may crash every leader.
+pub fn fail_crashing_effects(world: &mut World) {
+    for (_, job) in world.jobs.with_effects_from(Default::default()) {
+        if let Some(running) = world.jobs[job].running.filter(|running| running.try_number >= EFFECT_TRIES_MAX) {
+            let detail =
+                alloc::format!("{} was started twice and never finished; its input may crash the hub", running.effect);
+            let failure = Failure::new(Failure::CRASHED, detail);
+            world.batch.pending_failures.push(PendingFailure { job, failure, cause: running.started });
+        }
+    }
+}
+
+pub fn effect_failed(world: &mut World, e: &EffectFailed) {
+    let job = e.effect.job();
+    world.jobs.end_effect(job);
+    let failure = Failure::new(&e.code, &e.detail);
+    world.batch.pending_failures.push(PendingFailure { job, failure, cause: world.batch.index });
+}
+
+pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
+    let job = &world.jobs[e.job];
+    let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
+    let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
+    let stage = Stage {
+        shards: e.shards,
+        plan_body: e.plan_body[..].into(),
+        planned: world.batch.index,
+        last: e.last,
+        discarded: false,
+        accumulator_bytes: adapter.accumulator_bytes_max(spec, &plan),
+        shard_cost_ns: adapter.shard_cost_ns(spec, &plan),
+    };
+    world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
+    world.jobs.add_stage(e.job, stage);
+    world.verification.recalls_mut().clear_shards(e.job);
+    // The job may now be first in its project's queue for credits.
+    funding::refresh(world, project);
+    world.batch.planned.push(e.job);
+}
+
+pub fn admitted(world: &mut World, e: &JobAdmitted) {
+    world.jobs.admit(e.job, world.batch.index);
+    let job = &world.jobs[e.job];
+    let inputs = job.submitted.inputs.iter().filter_map(|digest| world.tenants.blobs().get(job.project(), digest));
+    world.scheduler.add_job(e.job, job, inputs.map(|blob| blob.bytes).sum());
+    let (_, stage) = job.current_stage();
+    world.scheduler.queue_shards(e.job, &[stage.shards], world.batch.index);
+    world.batch.because(stage.planned);
+}
+
+/// Records the progress of a job's shards, and keeps its project within its quota of running shards.
+pub fn advance(world: &mut World, id: JobId, progress: Progress, count: u64) {
+    world.jobs.advance(id, progress, count);
+    enforce_shard_quota(world, world.jobs[id].project());
+}
+
+pub fn enforce_shard_quota(world: &mut World, project: ProjectId) {
+    world.scheduler.set_throttled(project, startable_shards(world, project) == 0);
+}
+
+/// Returns how many more shards a project's quota lets it start.
+pub fn startable_shards(world: &World, project: ProjectId) -> u64 {
+    world.tenants[project]
+        .quota
+        .shards
+        .map_or(u64::MAX, |max| max.saturating_sub(world.jobs.load(project).started_count))
+}
+
+/// Extends a job's evidence chain with the current event.
+pub fn add_evidence(world: &mut World, id: JobId) {
+    let evidence = world.batch.digest_after(&world.jobs[id].evidence);
+    world.jobs.set_evidence(id, evidence);
+}
+
+pub fn reduced(world: &mut World, e: &JobReduced) {
+    world.jobs.set_result(e, world.batch.index);
+    world.tenants.keep_blobs(world.jobs[e.job].project(), &e.outputs);
+    world.batch.reduced.push(e.job);
+}
+
+pub fn succeeded(world: &mut World, e: &JobSucceeded) {
+    let job = &world.jobs[e.job];
+    let agents =
+        job.valid_stages().flat_map(|(stage, _)| world.aggregation.accumulators().contributors((e.job, stage)));
+    let agents = agents.filter(|agent| !world.verification.trust().is_removed(*agent));
+    let providers: BTreeSet<ProviderId> = agents.map(|agent| world.agents[agent].provider).collect();
+    world.verification.job_succeeded(e.job, job, providers.len() as u32);
+    world.batch.because(job.result.as_ref().map(|result| result.reduced));
+    finish(world, e.job, JobState::Succeeded, None);
+}
+
+pub fn failed(world: &mut World, e: &JobFailed) {
+    // The cause follows from the log alone, so a follower reports the same one as the leader.
+    let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
+    let cause = pending.map(|pending| pending.cause).or_else(|| match e.code.as_str() {
+        Failure::DEADLINE => None,
+        Failure::QUOTA | Failure::NO_PRICE | Failure::ACCUMULATOR_TOO_LARGE => {
+            world.jobs[e.job].stages.last().map(|stage| stage.planned)
+        }
+        _ => world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended),
+    });
+    world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
+    finish(world, e.job, JobState::Failed, Some(Failure::new(&e.code, &e.detail)));
+}
+
+pub fn cancelled(world: &mut World, e: &JobCancelled) {
+    let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
+    world.batch.because(request.map(|(index, _)| *index));
+    finish(world, e.job, JobState::Cancelled, Some(Failure::new("cancelled", e.reason.clone().unwrap_or_default())));
+}
+
+/// Frees everything that a job holds except its leases and its escrow, which later decisions release.
+fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
+    let project = world.jobs[id].project();
+    if error.is_some() {
+        world.verification.remove_job(id);
+    }
+    world.jobs.finish(id, state, error, world.now());
+    for (stage, _) in world.jobs[id].valid_stages() {
+        world.aggregation.accumulators_mut().remove_stage(project, (id, stage));
+    }
+    world.aggregation.partial_shards_mut().remove_job(id);
+    world.ledger.remove_job(id);
+    world.tenants.remove_blobs_of(project, id);
+    world.scheduler.remove_job(id);
+    world.batch.chosen.retain(|chosen| chosen.result.lease.job != id);
+    enforce_shard_quota(world, project);
+    funding::refresh(world, project);
+}

@@ -1,0 +1,79 @@
+//! Decisions that admit jobs and finish them.
+
+use super::funding::reservation;
+use crate::jobs::Failure;
+use crate::rules::decide::Decider;
+use crate::rules::payments::release_escrow;
+use forge_event::*;
+
+/// Finishes the jobs whose result documents arrived in this batch.
+pub fn successes(d: &mut Decider<'_>) {
+    for id in core::mem::take(&mut d.world.batch.reduced) {
+        let Some((job, result)) = d.world.jobs.open(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
+            continue;
+        };
+        let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
+        let (version, digest, bytes, evidence) = (result.version, result.digest, result.bytes, job.evidence);
+        d.emit(JobSucceeded { job: id, version, digest, bytes, structural, evidence });
+        release_escrow(d, id);
+    }
+}
+
+pub fn cancellations(d: &mut Decider<'_>) {
+    while let Some((_, JobCancelRequested { job, reason })) = d.world.batch.cancel_requests.front().cloned() {
+        if d.world.jobs.open(job).is_some() {
+            d.emit(JobCancelled { job, reason });
+            release_escrow(d, job);
+        }
+        // Only now, because applying `job.cancelled` looks up its cause here.
+        d.world.batch.cancel_requests.pop_front();
+    }
+}
+
+/// Fails the jobs whose effect failed or whose deadline has passed.
+pub fn failures(d: &mut Decider<'_>) {
+    for pending in d.world.batch.pending_failures.clone() {
+        fail(d, pending.job, pending.failure);
+    }
+    while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at) {
+        let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms.unwrap_or(0);
+        let detail = alloc::format!("the job did not finish within {limit_ms} ms of its submission");
+        fail(d, job, Failure::new(Failure::DEADLINE, detail));
+    }
+}
+
+/// Fails a job unless it has already finished.
+pub fn fail(d: &mut Decider<'_>, job: JobId, Failure { code, detail }: Failure) {
+    if d.world.jobs.open(job).is_some() {
+        d.emit(JobFailed { job, code, detail });
+        release_escrow(d, job);
+    }
+}
+
+/// Funds the stages that were planned in this batch, and then waiting ones that their projects can now afford.
+pub fn admissions(d: &mut Decider<'_>) {
+    for id in core::mem::take(&mut d.world.batch.planned) {
+        let Some(job) = d.world.jobs.open(id) else { continue };
+        match reservation(d.world, id) {
+            Ok(amount) => fund(d, id, amount),
+            Err(failure) if failure.code == Failure::ACCUMULATOR_BUDGET_IN_USE => {}
+            Err(failure) if job.submitted.allow_wait && failure.code != Failure::NO_PRICE => {}
+            Err(failure) => fail(d, id, failure),
+        }
+    }
+    while let Some(project) = d.world.jobs.first_fundable_project()
+        && !d.is_full()
+    {
+        let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
+        let amount = reservation(d.world, job).expect("a fundable project can afford its first unfunded job");
+        fund(d, job, amount);
+    }
+}
+
+fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
+    let is_new = d.world.jobs[job].hold.is_none();
+    d.emit(CreditHeld { job, amount });
+    if is_new {
+        d.emit(JobAdmitted { job, max_cost: amount });
+    }
+}

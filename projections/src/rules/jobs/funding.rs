@@ -1,0 +1,110 @@
+//! What a stage costs, and whether its project can afford the credits and the accumulator memory.
+
+use crate::adapter::Adapters;
+use crate::jobs::{Failure, Job};
+use crate::verification::ordered_checks_percent;
+use crate::world::World;
+use alloc::format;
+use forge_event::*;
+
+/// Returns the charge for an open job's current stage, including the spot checks that its client ordered.
+///
+/// Returns `None` if the job has no plan or no price.
+pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
+    let job = &world.jobs[id];
+    let results = world.ledger.stage_charge(id, job)?.0;
+    Some(Credits(results + results * u128::from(ordered_checks_percent(job.submitted.verify)) / 100))
+}
+
+/// Returns the credits to reserve for a job's current stage.
+///
+/// # Errors
+/// Why the stage cannot be funded now.
+pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
+    let job = &world.jobs[id];
+    let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
+    let cost = stage_cost(world, id).ok_or_else(no_price)?;
+    let refuse = |cost: Credits, why| {
+        Err(Failure::new(Failure::QUOTA, format!("the job may cost up to {cost} credits, but {why}")))
+    };
+
+    let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + cost.0);
+    if let Some(max) = job.submitted.limits.max_credits.filter(|max| total > *max) {
+        return refuse(total, format!("limits.max_credits is {max}"));
+    }
+    check_accumulator_quota(world, job)?;
+    let (id, project) = (job.project(), &world.tenants[job.project()]);
+    let (available, escrow) = (world.ledger.available(id), world.ledger.escrow(id));
+    if cost > available {
+        return refuse(cost, format!("project {id} has only {available} available ({escrow} in escrow)"));
+    }
+    if let Some(limit) = project.quota.credits_per_day.filter(|limit| cost > *limit) {
+        return refuse(cost, format!("project {id} is limited to {limit} per day; ask an operator to raise the limit"));
+    }
+    if let Some(left) = project.credits_left_today(world.at).filter(|left| cost > *left) {
+        return refuse(cost, format!("project {id} may spend only {left} more today (UTC)"));
+    }
+    match project.quota.credits {
+        Some(quota) if escrow.0 + cost.0 > quota.0 => {
+            refuse(cost, format!("the project's quota is {quota} and {escrow} are in escrow"))
+        }
+        _ => Ok(cost),
+    }
+}
+
+/// Checks that the accumulator of a job's current stage fits into its project's quota.
+///
+/// A running job may exceed the quota as long as the *other* jobs are within it, since jobs could otherwise deadlock
+/// waiting for one another. All jobs together stay below twice the quota.
+fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
+    let id = job.project();
+    let quota = world.tenants[id].accumulator_bytes_max();
+    let own = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
+    let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
+    let refuse =
+        |code, why| Err(Failure::new(code, format!("the job needs up to {own} bytes of accumulator memory, {why}")));
+    if own > quota {
+        return refuse(
+            Failure::ACCUMULATOR_TOO_LARGE,
+            format!("which exceeds the quota of project {id} ({quota} bytes)"),
+        );
+    }
+    if others + if job.hold.is_none() { own } else { 0 } > quota {
+        return refuse(
+            Failure::ACCUMULATOR_BUDGET_IN_USE,
+            format!("but other jobs have reserved {others} of the {quota} bytes of project {id}"),
+        );
+    }
+    Ok(())
+}
+
+/// Re-evaluates whether a project can fund its first waiting job.
+///
+/// Call it whenever the project's credits, quota or prices change, or another job becomes the first to wait.
+pub fn refresh(world: &mut World, project: ProjectId) {
+    let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
+    let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
+    world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
+}
+
+/// Starts a job's current stage, for which credits have been reserved.
+pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
+    let (now, job) = (world.now(), &world.jobs[e.job]);
+    let (project, is_admitted) = (job.project(), job.hold.is_some());
+    let ((prices, _), results) =
+        world.ledger.price_of(job).zip(world.ledger.stage_charge(e.job, job)).expect("a funded job has a price");
+    world.ledger.fund_stage(e.job, job, Credits(e.amount.0 - results.0));
+    world.tenants.spend(project, e.amount, now);
+    world.jobs.fund_stage(e, prices, now.index);
+
+    let job = &world.jobs[e.job];
+    let (number, stage) = job.current_stage();
+    let free_bytes =
+        world.tenants[project].accumulator_bytes_max().saturating_sub(world.jobs.load(project).accumulator_bytes);
+    world.aggregation.accumulators_mut().add_stage(project, (e.job, number), job.bind(number, adapters), free_bytes);
+    // The first stage is queued by the `job.admitted` event that follows.
+    if is_admitted {
+        world.scheduler.queue_shards(e.job, &[stage.shards], stage.planned);
+    }
+    world.batch.because(stage.planned);
+}

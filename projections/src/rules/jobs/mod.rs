@@ -1,0 +1,6 @@
+//! Jobs from submission to their end.
+
+pub(super) mod admit;
+pub(super) mod apply;
+pub(super) mod decide;
+pub(super) mod funding;

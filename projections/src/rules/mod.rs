@@ -1,0 +1,228 @@
+//! The rules that span subsystems. They read any subsystem, and change one only through its methods.
+//!
+//! Every event goes through up to three phases, each of which has a router here:
+//!
+//! * `admit` checks a fact against the state.
+//! * `apply` folds an event, fact or decision, into the subsystems that it concerns.
+//! * `decide` derives decisions from the state, in a fixed order of steps.
+//!
+//! The rules themselves are grouped by subject. This file has the entry points: a leader begins a batch, admits and
+//! applies facts, decides and finishes the batch, while every other node folds what the log recorded.
+
+mod admit;
+mod agents;
+mod apply;
+mod decide;
+mod jobs;
+mod payments;
+mod results;
+mod scheduling;
+mod verification;
+
+pub use jobs::admit::{
+    OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
+};
+pub(crate) use jobs::funding::{reservation, stage_cost};
+pub use verification::recall::recall_results;
+
+use crate::adapter::Adapters;
+use crate::rejection::{Admitted, Rejection};
+use crate::tenants::next_midnight;
+use crate::world::{EventMetadata, World};
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::codec::EventSpans;
+use forge_event::*;
+
+/// The version of the rules, which every batch records.
+///
+/// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision, even
+/// to the text of a failure, or to the digest of the state. A build supports exactly one version.
+pub const RULES_VERSION: RulesVersion = RulesVersion(9);
+
+/// Why this build cannot continue a log.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Incompatible {
+    #[error(
+        "the log uses rules version {}, but this build supports only version {}; use the build that wrote the log",
+        .0.0,
+        RULES_VERSION.0
+    )]
+    Rules(RulesVersion),
+    #[error(
+        "job {job} needs version {version} of the `{kind}` adapter, which this build does not have; use the build that \
+         wrote the log"
+    )]
+    Adapter { job: JobId, kind: String, version: u16 },
+}
+
+fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+    let missing = || Incompatible::Adapter { job, kind: e.kind.clone(), version: e.adapter_version };
+    adapters.adapter(&e.kind, e.adapter_version).map(drop).ok_or_else(missing)
+}
+
+/// Checks that this build has the rules and the adapters that a batch needs.
+pub(crate) fn check_compatible(batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+    if batch.rules_version != RULES_VERSION {
+        return Err(Incompatible::Rules(batch.rules_version));
+    }
+    batch.events().take(batch.facts.len()).try_for_each(|(index, event)| match event {
+        Event::JobSubmitted(e) => require_adapter(JobId::from_event(index), e, adapters),
+        _ => Ok(()),
+    })
+}
+
+/// A batch that was read from the log.
+#[derive(Clone, Copy, Debug)]
+pub struct RecordedBatch<'a> {
+    pub batch: &'a EventBatch,
+    pub frame: &'a [u8],
+    /// The head of the log after the batch.
+    pub head: Head,
+    /// Where each event is in `frame`, which saves encoding it again.
+    pub spans: Option<&'a EventSpans>,
+}
+
+impl<'a> RecordedBatch<'a> {
+    /// Pairs a batch with the frame that it was decoded from.
+    pub fn new(batch: &'a EventBatch, frame: &'a [u8]) -> Self {
+        RecordedBatch { batch, frame, head: batch.expected.after(frame, batch.len()), spans: None }
+    }
+}
+
+impl World {
+    /// Checks that this build can run all open jobs. Call it on a state that was loaded from a snapshot.
+    ///
+    /// # Errors
+    /// If an open job needs an adapter version that this build lacks. Finished jobs need no adapter.
+    pub fn check_open_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+        let mut open = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
+        open.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
+    }
+
+    /// Folds a batch from the log: its facts, then its decisions as recorded.
+    ///
+    /// # Errors
+    /// If this build lacks the batch's rules or one of its adapters. The state is then unchanged.
+    ///
+    /// # Panics
+    /// If the batch does not follow this state's head, or as [`World::apply`] does.
+    pub fn fold(&mut self, recorded: RecordedBatch<'_>, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+        self.fold_observed(recorded, adapters, |_, _, _, _, _| ())
+    }
+
+    /// Like [`World::fold`], but calls `observe` with each event and the state right after it.
+    pub fn fold_observed(
+        &mut self,
+        recorded: RecordedBatch<'_>,
+        adapters: &dyn Adapters,
+        mut observe: impl FnMut(EventIndex, Option<&RequestOrigin>, &Event, &EventMetadata, &World),
+    ) -> Result<(), Incompatible> {
+        let RecordedBatch { batch, frame, head, spans } = recorded;
+        assert!(batch.expected == self.head, "a batch must follow the head that it expects");
+        check_compatible(batch, adapters)?;
+        self.begin_batch(batch.at, batch.salt);
+        let mut encoded = spans.map(|spans| spans.events(frame));
+        let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
+        for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
+            let metadata = self.apply_encoded(by, event, encoded.as_mut().and_then(Iterator::next), adapters);
+            observe(self.batch.index, by, event, &metadata, self);
+        }
+        self.end_batch(frame, head);
+        self.batch.has_backlog = true;
+        Ok(())
+    }
+
+    /// Admits and applies facts, and derives the decisions of their batch. Call [`World::finish_batch`] next.
+    ///
+    /// # Errors
+    /// The first rejection. The state must then be discarded.
+    pub fn derive_batch(
+        &mut self,
+        at: Timestamp,
+        salt: [u8; 32],
+        facts: Vec<Fact>,
+        adapters: &dyn Adapters,
+    ) -> Result<EventBatch, Rejection> {
+        self.begin_batch(at, salt);
+        for fact in &facts {
+            self.admit(fact, at, adapters)?;
+            self.apply(fact.origin.as_ref(), &fact.event, adapters);
+        }
+        let decisions = self.decide(adapters);
+        Ok(EventBatch { expected: self.head, at, salt, rules_version: RULES_VERSION, facts, decisions })
+    }
+
+    /// Begins a batch. `salt` seeds its random choices, and must be unpredictable to agents.
+    ///
+    /// # Panics
+    /// If log time would go backwards.
+    pub fn begin_batch(&mut self, at: Timestamp, salt: [u8; 32]) {
+        assert!(at >= self.at, "log time must not go backwards");
+        let is_new_day = at >= next_midnight(core::mem::replace(&mut self.at, at));
+        self.batch.begin(salt, EventIndex(self.head.events));
+        if is_new_day {
+            for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
+                jobs::funding::refresh(self, project);
+            }
+        }
+    }
+
+    /// Checks whether the log accepts a fact, given all earlier facts of the current batch.
+    ///
+    /// # Errors
+    /// The reason for rejecting it.
+    pub fn admit(&self, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
+        admit::admit(self, fact, at, adapters)
+    }
+
+    /// Applies one event of the current batch. This never fails for an admitted fact or a derived decision.
+    ///
+    /// # Panics
+    /// If the event is neither, which means a forged log or a bug.
+    pub fn apply(&mut self, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) -> EventMetadata {
+        self.apply_encoded(by, event, None, adapters)
+    }
+
+    pub(crate) fn apply_encoded(
+        &mut self,
+        by: Option<&RequestOrigin>,
+        event: &Event,
+        encoded: Option<&[u8]>,
+        adapters: &dyn Adapters,
+    ) -> EventMetadata {
+        self.batch.push(event, encoded);
+        apply::apply(self, by, event, adapters);
+        core::mem::take(&mut self.batch.metadata)
+    }
+
+    /// Returns the encoded size of the last applied event, in bytes.
+    pub fn applied_len(&self) -> usize {
+        self.batch.events().next_back().map_or(0, <[u8]>::len)
+    }
+
+    /// Derives and applies the decisions of the current batch.
+    pub fn decide(&mut self, adapters: &dyn Adapters) -> Vec<Event> {
+        decide::decide(self, adapters)
+    }
+
+    /// Returns when [`World::decide`] next has something to do in the absence of new facts, or `None` for never.
+    pub fn next_decision_time(&self) -> Option<Timestamp> {
+        decide::next_decision_time(self)
+    }
+
+    /// Ends the batch that this state derived, and returns its frame.
+    pub fn finish_batch(&mut self, batch: &EventBatch) -> Vec<u8> {
+        let frame = codec::assemble_batch(batch, self.batch.events());
+        self.end_batch(&frame, self.head.after(&frame, batch.len()));
+        frame
+    }
+
+    pub(crate) fn end_batch(&mut self, frame: &[u8], head: Head) {
+        if self.head.batches == 0 {
+            self.genesis = Digest::of(frame);
+        }
+        self.head = head;
+        self.batch.end();
+    }
+}

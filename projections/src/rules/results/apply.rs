@@ -1,0 +1,155 @@
+//! How events about results affect the subsystems.
+
+use crate::adapter::Adapters;
+use crate::aggregation::{Outcome, SIGNATURE_WAIT, UnsignedResult};
+use crate::jobs::Progress;
+use crate::rules::jobs::apply::{add_evidence, advance};
+use crate::rules::payments;
+use crate::rules::scheduling::apply::end_without_result;
+use crate::rules::verification::{recall, sampling, spot_checks, trust};
+use crate::scheduler::{Acceptance, LeaseEnd};
+use crate::verification::SignedResult;
+use crate::world::{LostRace, World};
+use alloc::vec::Vec;
+use forge_event::*;
+
+pub fn received(world: &mut World, e: &ResultReceived) {
+    let (deadline, now) = (world.cluster.deadline(world.at.after(SIGNATURE_WAIT)), world.now());
+    world.aggregation.chains_mut().append(e, deadline, now);
+    world.batch.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
+}
+
+/// Sets the outcome of the oldest undecided results, and returns the event that received them.
+fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
+    let (from, position) =
+        world.batch.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
+    let is_next =
+        from == agent && world.aggregation.chains()[agent].get(position).is_some_and(|result| result.lease == first);
+    assert!(is_next, "results must be decided in order of arrival");
+    let received = world.aggregation.chains_mut().decide(agent, position, count, outcome);
+    world.batch.because(received);
+    received
+}
+
+pub fn accepted(world: &mut World, e: &ResultAccepted) {
+    let (now, count, is_spot_check) = (world.now(), e.shards.count(), e.class == Class::Recomputed);
+    let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
+    let outcome = if is_spot_check { Outcome::AcceptedSpotCheck } else { Outcome::Accepted };
+    let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
+
+    // A dishonest agent is fast, so only a trusted one whose results are checked may set the pace of its class.
+    let job = &world.jobs[e.job];
+    let is_checked = job.submitted.verify != Some(Verify::None) || world.agents[e.agent].anchor;
+    let is_reference = is_checked && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
+    let acceptance = Acceptance { now, accepted_in_batch: world.batch.count_accepted(e.agent, count), is_reference };
+    let (turnaround_ms, losers) = world.scheduler.accept(e, received, job, acceptance);
+    world.batch.lost_races.extend(losers.into_iter().map(|(agent, lease)| LostRace { agent, lease, cause: now.index }));
+
+    if is_spot_check {
+        world.jobs.advance(e.job, Progress::Released, count);
+        // The answer counts once it is signed. Until that is overdue, no other agent gets the check.
+        for shard in e.shards.iter() {
+            world.verification.spot_checks_mut().reopen(lease(shard), SIGNATURE_WAIT, now);
+        }
+    } else {
+        advance(world, e.job, Progress::Accepted { turnaround_ms }, count);
+        add_evidence(world, e.job);
+        world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
+        world.verification.trust_mut().record_success(e.agent);
+    }
+    payments::bill(world, e);
+}
+
+pub fn rejected(world: &mut World, e: &ResultRejected) {
+    let ResultRejected { job, agent, attempt, ref shards, code } = *e;
+    let first = LeaseId { job, shard: shards.0[0].first, attempt };
+    let received = set_outcome(world, agent, first, shards.count(), Outcome::Rejected(code));
+    // With any other code, the agent's lease is not affected.
+    if code == ResultRejection::BadResult {
+        end_without_result(
+            world,
+            LeaseEnd { agent, job, attempt, shards, freed_by: received },
+            RequeueReason::Rejected,
+            None,
+        );
+    }
+}
+
+/// Voids the accepted results of requeued shards that were not signed in time, and returns their agent.
+pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
+    // The event does not name the agent, but only one has had these attempts, and it is usually the most overdue.
+    let chains = world.aggregation.chains();
+    let overdue = chains.deadlines().find_map(|(_, agent)| {
+        let is_voided = |result: &UnsignedResult| {
+            result.outcome == Outcome::Accepted
+                && (result.lease.job, result.lease.attempt) == (e.job, e.attempt)
+                && e.shards.contains(result.lease.shard)
+        };
+        let results = chains[agent].unsigned().filter(|(_, result)| is_voided(result));
+        let results: Vec<(u64, LeaseId)> = results.map(|(position, result)| (position, result.lease)).collect();
+        (results.len() as u64 == e.shards.count()).then_some((agent, results))
+    });
+    let (agent, results) = overdue.expect("only accepted, unsigned results are voided");
+    for (position, lease) in results {
+        world.batch.because(world.aggregation.chains_mut().void(agent, position));
+        world.batch.voided.insert((agent, lease), world.batch.index);
+    }
+    world.scheduler.unaccept(e.job, &e.shards);
+    advance(world, e.job, Progress::Voided, e.shards.count());
+    add_evidence(world, e.job);
+    agent
+}
+
+/// Settles the results that a signature covers: holds back their pay, samples them for spot checks and folds them.
+pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
+    let agent = e.agent;
+    let mut results = world.aggregation.chains_mut().sign(e);
+    results.retain(|result| result.outcome.is_accepted());
+    for paid in results.chunk_by(|a, b| a.accrual == b.accrual) {
+        if let Some(accrual) = paid[0].accrual {
+            payments::hold_back(world, agent, accrual, paid.len() as u64);
+        }
+    }
+
+    results.retain(|result| world.jobs.open(result.lease.job).is_some());
+    let of = |outcome| {
+        let results = results.iter().filter(move |result| result.outcome == outcome);
+        results.map(move |&UnsignedResult { lease, digest, received, ref inline, .. }| {
+            (SignedResult { agent, lease, digest, received }, inline.as_deref().unwrap_or_default())
+        })
+    };
+    let work: Vec<(SignedResult, &[u8])> = of(Outcome::Accepted).collect();
+    if world.agents[agent].anchor {
+        work.iter().for_each(|(result, _)| trust::resolve_probe(world, result.lease.job, result.lease.shard));
+    }
+    sampling::sample(world, &work, adapters);
+    of(Outcome::AcceptedSpotCheck).for_each(|(answer, _)| spot_checks::answered(world, answer));
+
+    // Consecutive identical results are folded in one step.
+    for group in work.chunk_by(|(a, a_bytes), (b, b_bytes)| a.lease.job == b.lease.job && a_bytes == b_bytes) {
+        let (job, bytes) = (group[0].0.lease.job, group[0].1);
+        let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
+        fold(world, job, agent, &shards, bytes, adapters);
+        for (result, _) in group {
+            world.aggregation.partial_shards_mut().remove(job, result.lease.shard);
+        }
+        world.jobs.advance(job, Progress::Folded, shards.len() as u64);
+        spot_checks::try_finish_stage(world, job);
+    }
+}
+
+/// Folds the checkpoint of a lost attempt, so that the next attempt starts after it.
+pub fn resumed(world: &mut World, e: &ShardResumed, adapters: &dyn Adapters) {
+    let checkpoint = world.aggregation.partial_shards_mut().resume(e);
+    fold(world, e.job, e.agent, &[e.shard], &checkpoint.inline, adapters);
+    world.batch.because(checkpoint.received);
+}
+
+fn fold(world: &mut World, id: JobId, agent: AgentId, shards: &[ShardIndex], result: &[u8], adapters: &dyn Adapters) {
+    let job = &world.jobs[id];
+    // Recalled shards may belong to earlier stages.
+    for group in shards.chunk_by(|a, b| job.stage_number_of(*a) == job.stage_number_of(*b)) {
+        let stage = job.stage_number_of(group[0]);
+        world.aggregation.fold((id, stage), job.bind(stage, adapters), agent, group, result);
+    }
+}

@@ -1,0 +1,73 @@
+//! Decisions about results: accepting, rejecting and voiding them.
+
+use crate::aggregation::{Outcome, UnsignedResult};
+use crate::rules::decide::Decider;
+use crate::rules::scheduling::retry::{requeue, requeue_ended_leases};
+use crate::world::World;
+use alloc::collections::BTreeMap;
+use forge_event::*;
+
+/// Accepts or rejects every result of this batch, in order of arrival.
+pub fn accept_or_reject(d: &mut Decider<'_>) {
+    while let Some((agent, position)) = d.world.batch.undecided.front().copied() {
+        let world = &*d.world;
+        let mut results = world.aggregation.chains()[agent].unsigned_from(position);
+        let first = results.next().expect("an undecided result is in its agent's chain");
+        let (LeaseId { job, shard, attempt }, verdict) = (first.lease, judge(world, agent, first));
+        // One event covers the following results of the same delivery that have the same verdict.
+        let mut shards = Runs::one(shard);
+        let alike = results.take_while(|next| next.received == first.received && judge(world, agent, next) == verdict);
+        alike.for_each(|next| shards.push(next.lease.shard));
+        match verdict {
+            Ok(class) => d.emit(ResultAccepted { job, agent, attempt, shards, class }),
+            Err(code) => {
+                d.emit(ResultRejected { job, agent, attempt, shards, code });
+                requeue_ended_leases(d);
+            }
+        }
+    }
+}
+
+/// A result counts only while its agent holds the lease.
+fn judge(world: &World, agent: AgentId, result: &UnsignedResult) -> Result<Class, ResultRejection> {
+    let lease = result.lease;
+    world.jobs.open(lease.job).ok_or(ResultRejection::Closed)?;
+    let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
+    match world.scheduler.leases().find(agent, lease).map(|grant| grant.role.is_work()) {
+        // With a lease, this means that another agent won the race earlier in this batch.
+        None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
+        None => Err(ResultRejection::NoLease),
+        Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
+        Some(true) => Ok(Class::Structural),
+        Some(false) => Ok(Class::Recomputed),
+    }
+}
+
+/// Voids accepted results that their agents did not sign in time, and reverses their payment.
+pub fn void_unsigned(d: &mut Decider<'_>) {
+    let now = d.world.cluster.deadline(d.world.at);
+    loop {
+        let overdue = d.world.aggregation.chains().deadlines().next().filter(|(deadline, _)| *deadline <= now);
+        let Some((_, agent)) = overdue.filter(|_| !d.is_full()) else { return };
+        let mut groups: BTreeMap<(JobId, AttemptNumber, bool), BTreeMap<ShardIndex, TransferId>> = BTreeMap::new();
+        for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
+            let LeaseId { job, shard, attempt } = result.lease;
+            let accrual = result.accrual.expect("a result is paid for in the batch that accepts it");
+            groups
+                .entry((job, attempt, result.outcome == Outcome::AcceptedSpotCheck))
+                .or_default()
+                .insert(shard, accrual);
+        }
+        for ((job, attempt, is_spot_check), accruals) in groups {
+            if !is_spot_check && d.world.jobs.open(job).is_some() {
+                let shards = Runs::ascending(accruals.keys().copied());
+                requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, None);
+            }
+            let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
+            accruals.into_iter().for_each(|(shard, accrual)| by_accrual.entry(accrual).or_default().push(shard));
+            for (of, shards) in by_accrual {
+                d.emit(CreditVoided { job, of, results: alloc::vec![PaidResults { agent, attempt, shards }] });
+            }
+        }
+    }
+}

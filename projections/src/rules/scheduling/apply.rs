@@ -1,0 +1,119 @@
+//! How events about leases affect the subsystems.
+
+use crate::jobs::Progress;
+use crate::rules::jobs::apply::advance;
+use crate::rules::results;
+use crate::rules::verification::trust;
+use crate::scheduler::LeaseEnd;
+use crate::world::{EndedLease, ReportedFailure, World};
+use forge_event::*;
+
+pub fn assigned(world: &mut World, e: &ShardAssigned) {
+    let (now, count, job) = (world.now(), e.shards.count(), &world.jobs[e.job]);
+    // The cause is whichever came later: the shard becoming available, or the agent becoming free.
+    let freed_by = world.scheduler.workers()[e.agent].freed_by;
+    let mut because = |available: EventIndex| world.batch.because(available.max(freed_by));
+    let is_first = world.scheduler.assign(e, job, &world.cluster, now, &mut because);
+    if !e.role.is_work() {
+        for shard in e.shards.iter() {
+            because(
+                world.verification.spot_checks_mut().assign(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }),
+            );
+        }
+    }
+    let work = u128::from(count) * u128::from(world.ledger.typical_charge(job).max(1));
+    world.scheduler.charge(e.job, work, world.tenants[job.project()].weight);
+    advance(world, e.job, Progress::Leased { is_first }, count);
+}
+
+/// Ends leases without a result, which are all for work or all for spot checks, and arranges for their retry.
+pub fn end_without_result(
+    world: &mut World,
+    end: LeaseEnd<'_>,
+    reason: RequeueReason,
+    reported: Option<ReportedFailure>,
+) {
+    let (now, LeaseEnd { agent, job, attempt, shards, .. }) = (world.now(), end);
+    // An agent is not to blame for leases that are revoked because their job has finished.
+    let blames_agent = reason != RequeueReason::Revoked || world.jobs[job].ended.is_none();
+    let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
+    match world.scheduler.fail(end, blames_agent, &world.jobs[job], &world.cluster, granted_by) {
+        Some(shards) if shards.is_empty() => {}
+        Some(shards) => {
+            let requeue = ShardRequeued { job, shards, reason, attempt };
+            world.batch.ended_leases.push_back(EndedLease { agent, requeue, reported, cause: now.index });
+        }
+        None => {
+            for shard in shards.iter() {
+                world.verification.spot_checks_mut().reopen(LeaseId { job, shard, attempt }, DurationMs(0), now);
+            }
+        }
+    }
+    world.jobs.advance(job, Progress::Failed, shards.count());
+}
+
+pub fn expired(world: &mut World, e: &LeaseExpired) {
+    let end =
+        LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    end_without_result(world, end, RequeueReason::Expired, None);
+}
+
+pub fn revoked(world: &mut World, e: &LeaseRevoked) {
+    let end =
+        LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    let cause = match e.reason {
+        RevokeReason::Raced => return lost_race(world, end),
+        RevokeReason::Cancelled => world.jobs[e.job].ended,
+        RevokeReason::Lost => world.agents[e.agent].lost.map(|lost| lost.index),
+    };
+    world.batch.because(cause.expect("the job has finished or the agent was lost"));
+    end_without_result(world, end, RequeueReason::Revoked, None);
+}
+
+fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
+    for lease in end.shards.iter().map(|shard| LeaseId { job: end.job, shard, attempt: end.attempt }) {
+        let at = world.batch.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
+        let lost =
+            at.and_then(|at| world.batch.lost_races.remove(at)).expect("another attempt was accepted in this batch");
+        world.batch.because(lost.cause);
+    }
+    let now = world.now();
+    world.scheduler.end_lost_race(end, &world.jobs[end.job], now);
+    world.jobs.advance(end.job, Progress::Released, end.shards.count());
+}
+
+pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
+    let is_own =
+        |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
+    let log = world.batch.attempt_log.take().filter(is_own).map(|(_, log)| log).unwrap_or_default();
+    let reason = if e.code == ShardReportedFailed::DISK_FULL { RequeueReason::DiskFull } else { RequeueReason::Failed };
+    let end =
+        LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    end_without_result(world, end, reason, Some(ReportedFailure { code: e.code.clone(), log }));
+}
+
+pub fn requeued(world: &mut World, e: &ShardRequeued) {
+    let agent = if e.reason == RequeueReason::Voided {
+        results::apply::void(world, e)
+    } else {
+        let at = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);
+        let ended =
+            at.and_then(|at| world.batch.ended_leases.remove(at)).expect("the shards' leases ended in this batch");
+        world.batch.because(ended.cause);
+        trust::count_failure(world, &ended);
+        ended.agent
+    };
+    world.batch.requeued = world.batch.metadata.cause.map(|cause| (e.job, cause));
+    // The checkpoints of an attempt that failed or was rejected may be wrong too.
+    if !e.reason.leaves_checkpoints() {
+        world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
+    }
+    // A shard whose first cells were recalled starts over.
+    for shard in e.shards.iter() {
+        if world.verification.recalls_mut().take_orphan(e.job, shard) {
+            world.aggregation.partial_shards_mut().remove(e.job, shard);
+        }
+    }
+    let now = world.now();
+    world.scheduler.requeue(e, agent, now);
+}

@@ -1,0 +1,6 @@
+//! Leases from assignment to their end, and shards that have to be retried.
+
+pub(super) mod apply;
+pub(super) mod assign;
+pub(super) mod retry;
+pub(super) mod revoke;

@@ -1,0 +1,141 @@
+//! Requeueing shards whose attempt ended without a result, and deciding when to give up on their job.
+
+use crate::jobs::Failure;
+use crate::rules::decide::Decider;
+use crate::rules::jobs::decide::fail;
+use crate::scheduler::{AVOID_COUNT_MAX, is_excused};
+use crate::world::{ReportedFailure, World};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// The default of `limits.max_attempts`.
+const ATTEMPTS_MAX: u16 = 5;
+/// A job fails when a shard reaches this attempt number for any reason. Higher numbers are left for spot checks.
+pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
+/// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
+const PERMANENT_ATTEMPTS: u16 = 2;
+/// Maximum number of agents that are searched for one of another provider.
+const AGENTS_SEEN_MAX: usize = 256;
+/// Maximum number of requeued shards that a job may have at a time.
+const RETRIES_MAX: u64 = 65_536;
+/// Maximum length of the attempt log that a job's error quotes.
+const QUOTED_BYTES_MAX: usize = 1024;
+
+/// Requeues the shards of all leases that ended without a result, unless their job has finished.
+pub fn requeue_ended_leases(d: &mut Decider<'_>) {
+    while let Some(ended) = d.world.batch.ended_leases.front().cloned() {
+        match d.world.jobs.open(ended.requeue.job) {
+            Some(_) => requeue(d, ended.requeue, ended.reported),
+            None => drop(d.world.batch.ended_leases.pop_front()),
+        }
+    }
+}
+
+/// Requeues shards, and fails their job if they have failed too often.
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedFailure>) {
+    let (id, reason, attempt, first) = (e.job, e.reason, e.attempt, e.shards.0[0].first);
+    let (attempts, resumed) = (counted_attempts(d.world, &e), resumable(d.world, &e));
+    d.emit(e.clone());
+    resumed.into_iter().for_each(|resumed| d.emit(resumed));
+
+    let (world, job) = (&*d.world, &d.world.jobs[id]);
+    let adapter = job.adapter(d.adapters);
+    let is_permanent = |reported: &&ReportedFailure| {
+        adapter.is_permanent(&reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
+    };
+    let permanent = reported.as_ref().filter(is_permanent);
+    let is_exhausted = !is_excused(reason)
+        && attempts >= job.submitted.limits.max_attempts.unwrap_or(ATTEMPTS_MAX)
+        && is_widely_tried(world, id, first);
+    let is_plan_in_doubt = world.verification.recalls().doubted_before(id, job.stage_number_of(first)).is_some();
+    let retry_count = world.scheduler.work(id).map_or(0, |work| work.retry_count());
+    let log = || reported.as_ref().map(quote_log).unwrap_or_default();
+
+    if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
+        d.emit(ShardSkipped { job: id, shards: e.shards });
+    } else if let Some(ReportedFailure { code, .. }) = permanent {
+        let detail =
+            format!("shard {id}.{first} failed {attempts} times with {code}: {}{}", adapter.advice(code), log());
+        fail(d, id, Failure::new(code, detail));
+    } else if is_exhausted || attempt >= LAST_ATTEMPT {
+        let plural = if attempts == 1 { "" } else { "s" };
+        let detail = format!(
+            "shard {id}.{first} has no result after {attempts} attempt{plural} (last outcome: {}){}",
+            reason.name(),
+            log()
+        );
+        fail(d, id, Failure::new(Failure::ATTEMPTS, detail));
+    } else if retry_count > RETRIES_MAX {
+        let detail = format!("{retry_count} shards are being retried, which exceeds the limit of {RETRIES_MAX}");
+        fail(d, id, Failure::new(Failure::EXCEPTIONS, detail));
+    }
+}
+
+/// Returns how many attempts count against the shards: not speculative ones, excused ones or those before a recall.
+fn counted_attempts(world: &World, e: &ShardRequeued) -> AttemptNumber {
+    let (first, work) =
+        (e.shards.0[0].first, world.scheduler.work(e.job).expect("only shards of open jobs are requeued"));
+    let excused = e.shards.iter().map(|shard| work.excused_count(shard)).min().unwrap_or(0);
+    let speculative = world.scheduler.speculation().speculative_count(e.job, first);
+    e.attempt.saturating_sub(world.verification.recalls().attempt_offset(e.job, first) + excused + speculative)
+}
+
+/// Returns the decisions that resume those shards whose interrupted attempt left a checkpoint.
+fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
+    let recall = world.verification.recalls().of_job(e.job);
+    let resume = |shard| {
+        let partial = world.aggregation.partial_shards().get(e.job, shard)?;
+        let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
+        let from = partial.cells_done + checkpoint.cells;
+        let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
+        is_usable.then_some(ShardResumed { job: e.job, shard, agent: checkpoint.agent, attempt: e.attempt, from })
+    };
+    e.shards.iter().filter_map(resume).collect()
+}
+
+/// Returns the agents that recently failed a shard.
+fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
+    world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
+}
+
+/// Returns the connected agents that can be given a job's shards, now or later.
+fn candidates(world: &World, job: JobId) -> impl Iterator<Item = AgentId> {
+    let required = &world.jobs[job].submitted.requirements;
+    world.agents.connected().filter(move |id| {
+        world.agents[*id].accepts_work()
+            && world.scheduler.workers().meets(*id, required)
+            && world.verification.trust()[*id].lease_limit() > 0
+    })
+}
+
+/// Returns whether agents of two providers have failed a shard, or no second provider is available. Otherwise one
+/// provider's agents could collude to fail other people's jobs.
+fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
+    let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
+    let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
+    failed.iter().any(|id| provider(*id) != first)
+        || candidates(world, job).take(AGENTS_SEEN_MAX).all(|id| provider(id) == first)
+}
+
+/// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.
+///
+/// One broken machine gets the same shard again and again while the others are busy, and must not fail everyone's jobs.
+/// A client that sets its own limit of attempts wants to hear about any failure.
+fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
+    let failed = failed_by(world, job, shard);
+    world.jobs[job].submitted.limits.max_attempts.is_some()
+        || is_corroborated(world, job, shard)
+            && (failed.len() >= AVOID_COUNT_MAX || candidates(world, job).all(|id| failed.contains(&id)))
+}
+
+/// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.
+fn quote_log(ReportedFailure { code, log }: &ReportedFailure) -> String {
+    let mut quoted = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
+    if quoted.len() > QUOTED_BYTES_MAX {
+        quoted.truncate(quoted.floor_char_boundary(QUOTED_BYTES_MAX));
+        quoted.push('…');
+    }
+    if quoted.is_empty() { quoted } else { format!(". The agent reported {code}: {quoted}") }
+}

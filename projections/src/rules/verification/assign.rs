@@ -1,0 +1,192 @@
+//! Choosing the agent that carries out a spot check.
+//!
+//! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get most
+//! of its checks.
+
+use super::verdicts::abandon;
+use crate::random::Random;
+use crate::rules::decide::Decider;
+use crate::rules::scheduling::assign::assign;
+use crate::verification::{SpotCheck, providers_needed};
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// One batch considers this many of the oldest waiting checks, and as many others.
+const CHECKS_SEEN_MAX: usize = 256;
+/// A check is abandoned after this many agents have taken it without answering.
+const UNANSWERED_MAX: usize = 3;
+/// Maximum number of jobs per batch for which all connected agents are searched.
+const FULL_SEARCHES_MAX: usize = 4;
+/// The size of the random sample of agents that is tried first.
+const AGENTS_SEEN_MAX: usize = 64;
+/// An agent may hold this many checks beyond its window, or an eighth of its window if that is more, so that checks do
+/// not have to wait for a free agent.
+const CHECKS_AHEAD_MIN: u32 = 4;
+
+/// Assignments that have been chosen but not emitted yet, so that those for one agent and job can share an event.
+#[derive(Default)]
+struct Pending {
+    shards: BTreeMap<(JobId, AgentId, AttemptNumber), Vec<ShardIndex>>,
+    counts: BTreeMap<AgentId, u32>,
+}
+
+impl Pending {
+    fn flush(&mut self, d: &mut Decider<'_>) {
+        for ((job, agent, attempt), shards) in core::mem::take(self).shards {
+            let role = if d.world.agents[agent].anchor { Role::Anchor } else { Role::SpotCheck };
+            assign(d, job, agent, Runs::unsorted(shards), attempt, role);
+        }
+    }
+}
+
+enum Checker {
+    Free(AgentId),
+    /// An agent may be able to take the check later.
+    Busy,
+    /// No connected agent can ever take it.
+    None,
+}
+
+/// Assigns waiting spot checks, and abandons those that no agent can carry out.
+pub fn assign_spot_checks(d: &mut Decider<'_>) {
+    let ready = d.world.verification.spot_checks().ready(d.world.at, CHECKS_SEEN_MAX, Random(d.world.batch.seed()));
+    let (mut busy_jobs, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), Pending::default());
+    for &(job, shard) in ready.iter().filter(|check| seen.insert(**check)) {
+        if !d.may_assign() {
+            break;
+        }
+        // A decision about another check may have closed this one.
+        let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
+        if check.ready_at.is_none() || busy_jobs.contains(&job) && !check.is_disputed() {
+            continue;
+        }
+        let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < UNANSWERED_MAX);
+        match attempt.map(|attempt| (attempt, choose(d.world, &check, busy_jobs.len() < FULL_SEARCHES_MAX, &pending))) {
+            Some((_, Checker::Busy)) => {
+                busy_jobs.insert(job);
+                continue;
+            }
+            Some((attempt, Checker::Free(agent))) => {
+                d.assignable -= 1;
+                pending.shards.entry((job, agent, attempt)).or_default().push(shard);
+                *pending.counts.entry(agent).or_default() += 1;
+                // Only the state counts GPUs, and the next search has to see this one as taken.
+                if d.world.jobs[job].submitted.requirements.gpu.is_some() {
+                    pending.flush(d);
+                }
+            }
+            no_agent => {
+                pending.flush(d);
+                abandon(d, &check, if no_agent.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered });
+            }
+        }
+        d.defer_if(ready.len() >= CHECKS_SEEN_MAX);
+    }
+    pending.flush(d);
+}
+
+/// Decides which agents may carry out a spot check.
+pub(super) struct Eligibility<'w> {
+    world: &'w World,
+    check: &'w SpotCheck,
+    required: Cow<'w, Requirements>,
+}
+
+impl<'w> Eligibility<'w> {
+    /// Where results depend on software builds, a checker needs the builds of the original agent. Returns `None` if that
+    /// agent reports none. Builds are ignored otherwise, or an agent could evade all checks by inventing one.
+    pub fn of(world: &'w World, check: &'w SpotCheck) -> Option<Self> {
+        let job = &world.jobs[check.result.lease.job];
+        let mut required = Cow::Borrowed(&job.submitted.requirements);
+        if !job.is_reproducible {
+            let mut builds = world.agents[check.result.agent].builds_for(&job.submitted.requirements).peekable();
+            builds.peek()?;
+            required.to_mut().software.extend(builds.cloned());
+        }
+        Some(Eligibility { world, check, required })
+    }
+
+    /// Returns whether an agent may take the check, given room for it.
+    pub fn allows(&self, id: AgentId) -> bool {
+        self.world.agents[id].accepts_work() && self.allows_once_connected(id)
+    }
+
+    fn allows_once_connected(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, required } = self;
+        let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
+            0 => true,
+            // Only an anchor can settle a dispute, so it gets a second chance, with a longer lease.
+            1 => {
+                world.agents[id].anchor && check.is_disputed() && check.answers.iter().all(|answer| answer.agent != id)
+            }
+            _ => false,
+        };
+        may_be_asked
+            && id != check.result.agent
+            && world.scheduler.workers().meets(id, required)
+            && !world.verification.trust()[id].is_suspect()
+    }
+}
+
+/// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
+fn choose(world: &World, check: &SpotCheck, search_all: bool, pending: &Pending) -> Checker {
+    let Some(eligibility) = Eligibility::of(world, check) else { return Checker::None };
+    let verify = world.jobs[check.result.lease.job].submitted.verify;
+    let find = |needs_new_provider| find(&eligibility, needs_new_provider, search_all, pending);
+    match verify {
+        Some(Verify::Quorum { .. }) => find(true),
+        // A critical job waits for another provider. If there is none, any check is better than no check.
+        _ if providers_needed(verify).is_some() && !check.is_disputed() => match find(true) {
+            Checker::None => find(false),
+            found => found,
+        },
+        _ => find(false),
+    }
+}
+
+/// Providers that have not computed the shard yet are preferred, or with `needs_new_provider` required.
+fn find(eligibility: &Eligibility<'_>, needs_new_provider: bool, search_all: bool, pending: &Pending) -> Checker {
+    let Eligibility { world, check, required } = eligibility;
+    let (workers, job) = (world.scheduler.workers(), check.result.lease.job);
+    let providers: Vec<ProviderId> = check.results().map(|result| world.agents[result.agent].provider).collect();
+    let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
+    let is_eligible = |id: &AgentId| eligibility.allows(*id) && (!needs_new_provider || is_new_provider(id));
+    let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
+    let has_room = |id: &AgentId| {
+        let worker = &workers[*id];
+        load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
+            && (required.gpu.is_none() || worker.room_for(required) > 0)
+    };
+
+    if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
+        let anchors = || world.agents.anchors().filter(is_eligible);
+        if let Some(anchor) = anchors().filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
+            return Checker::Free(anchor);
+        }
+        if check.is_disputed() && anchors().next().is_some() {
+            return Checker::Busy;
+        }
+    }
+    let seed = u64::from(check.seed) << 8 | check.asked.len() as u64;
+    let sample = || {
+        world
+            .agents
+            .connected_from_random(Random(seed))
+            .take(AGENTS_SEEN_MAX)
+            .filter(|id| has_room(id) && is_eligible(id))
+    };
+    let best = || world.scheduler.best_agent(job, &world.jobs[job], |id| is_eligible(&id) && has_room(&id));
+    if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
+        return Checker::Free(agent);
+    }
+    // A disconnected agent usually returns within seconds.
+    let may_return = || workers.in_grace().take(AGENTS_SEEN_MAX).any(|(_, id)| eligibility.allows_once_connected(id));
+    if !search_all || world.agents.connected().any(|id| is_eligible(&id)) || may_return() {
+        Checker::Busy
+    } else {
+        Checker::None
+    }
+}

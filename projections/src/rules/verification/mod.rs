@@ -1,0 +1,12 @@
+//! Spot checks from sampling to verdict, and their consequences. `hub/docs/verification.md` describes the scheme.
+//!
+//! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`] finds
+//! agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`] takes a
+//! discredited agent's results out of open jobs.
+
+pub(super) mod assign;
+pub(super) mod recall;
+pub(super) mod sampling;
+pub(super) mod spot_checks;
+pub(super) mod trust;
+pub(super) mod verdicts;

@@ -1,0 +1,222 @@
+//! Taking a discredited agent's results out of open jobs, and repairing the stages that were planned from them.
+
+use super::spot_checks;
+use crate::adapter::Adapters;
+use crate::aggregation::StageAccumulators;
+use crate::collections::ShardSet;
+use crate::jobs::{BoundStage, Failure, JobState, Progress};
+use crate::ledger::Account;
+use crate::rules::decide::Decider;
+use crate::rules::jobs::apply::{add_evidence, advance};
+use crate::rules::jobs::{decide::fail, funding};
+use crate::rules::payments::release_escrow;
+use crate::rules::scheduling::retry::LAST_ATTEMPT;
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// Maximum number of runs of recalled shards that one event requeues.
+const REQUEUED_RUNS_MAX: usize = 1024;
+
+/// Recalls what an agent has contributed to all open jobs: its results, and its confirmations of other results.
+pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
+    spot_checks::recheck_witnessed(world, agent);
+    for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
+        recall_results(world, agent, job, adapters);
+    }
+}
+
+/// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
+/// requeue their shards. Does nothing once the job has a result.
+///
+/// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
+pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
+    let Some(job) = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some()) else { return };
+    let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
+    for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
+        world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
+    }
+    for (at, &stage) in stages.iter().enumerate() {
+        if !world.aggregation.accumulators().has_results_of((id, stage), agent) {
+            continue;
+        }
+        // If the stage is already in doubt, its accumulators are no longer what the next stage was planned from.
+        let is_first_doubt = at + 1 < stages.len()
+            && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
+        let before = is_first_doubt.then(|| world.aggregation.accumulators().of_stage(id, stage)).flatten();
+        let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
+        let bound = world.jobs[id].bind(stage, adapters);
+        let dropped = world.aggregation.accumulators_mut().recall((id, stage), bound, agent, is_leaving);
+        let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound.stage.shards));
+        if let Some(before) = before.filter(|_| !dropped.is_empty()) {
+            world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound, &before)));
+        }
+        rerun(world, id, dropped);
+    }
+}
+
+/// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
+fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
+    let mut folded = world.scheduler.work(id).expect("the job is open and admitted").accepted().within(stage);
+    let unsigned = world.aggregation.chains().awaiting_signature(id).map(|result| one(result.lease.shard));
+    for run in unsigned.chain(world.verification.recalls().of_job(id).into_iter().flat_map(|recall| recall.unqueued()))
+    {
+        folded.remove(run);
+    }
+    for shard in
+        world.aggregation.partial_shards().resumed(id).filter(|shard| (stage.first..=stage.last).contains(shard))
+    {
+        folded.insert(one(shard));
+    }
+    folded
+}
+
+fn one(shard: ShardIndex) -> Run {
+    Run { first: shard, last: shard }
+}
+
+/// Returns the digest of all results of a stage, whichever agents delivered them.
+///
+/// It may depend on where checkpoints cut a shard, in which case later stages are rerun needlessly.
+fn digest_of_results(stage: BoundStage<'_>, results: &StageAccumulators) -> Digest {
+    let merged = results.merged(|bytes| stage.decode_accumulator(bytes));
+    Digest::of(&merged.expect("an adapter decodes the accumulators that it encoded").encode())
+}
+
+/// Arranges for shards whose results were dropped to be run again.
+fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
+    if dropped.is_empty() {
+        return;
+    }
+    // Shards of which only the first cells were dropped are still pending or running.
+    let work = world.scheduler.work(id).expect("the job is open and admitted");
+    for shard in
+        world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
+    {
+        dropped.remove(one(shard));
+        match work.retry(shard).is_some_and(|retry| retry.pending) {
+            true => world.aggregation.partial_shards_mut().remove(id, shard),
+            false => world.verification.recalls_mut().add_orphan(id, shard),
+        }
+    }
+    let shards = Runs(dropped.runs().collect());
+    mark_recalled(world, id, &shards);
+    if !shards.is_empty() {
+        world.jobs.end_effect(id);
+        world.jobs.advance(id, Progress::Unfolded, shards.count());
+    }
+}
+
+fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
+    let last_attempt = world.scheduler.work(id).expect("the job is open and admitted").last_attempt;
+    world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
+    spot_checks::forget(world, id, shards);
+}
+
+/// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the rest.
+pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>) -> Vec<ShardIndex> {
+    let orphans: Vec<ShardIndex> =
+        shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
+    if !orphans.is_empty() {
+        mark_recalled(world, id, &Runs::unsorted(orphans));
+    }
+    shards
+}
+
+/// Requeues recalled shards. A job gets the next portion once it has few unassigned runs left.
+pub fn requeue_recalled(d: &mut Decider<'_>) {
+    for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
+        while !d.is_full()
+            && d.world.scheduler.work(job).is_some_and(|work| work.unassigned.len() < REQUEUED_RUNS_MAX)
+            && let Some(recall) =
+                d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
+        {
+            let (shards, attempt) = (Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect()), recall.attempt);
+            d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
+            if attempt >= LAST_ATTEMPT {
+                fail(
+                    d,
+                    job,
+                    Failure::new(
+                        Failure::ATTEMPTS,
+                        "its shards were rerun too often because agents returned wrong results",
+                    ),
+                );
+            }
+        }
+    }
+}
+
+pub fn requeued(world: &mut World, e: &ShardRequeued) {
+    world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
+    world.scheduler.restart(e.job, &e.shards, world.batch.index);
+    world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
+    add_evidence(world, e.job);
+}
+
+/// Counts shards as done without a result, and makes sure that their stage will be discarded.
+pub fn skipped(world: &mut World, e: &ShardSkipped) {
+    let stage = world.jobs[e.job].stage_number_of(e.shards.0[0].first);
+    let doubted =
+        world.verification.recalls().doubted_before(e.job, stage).expect("only shards of a doubted plan are skipped");
+    world.verification.recalls_mut().doubt((e.job, doubted), None);
+    world.scheduler.skip(e, |requeued| world.batch.because(requeued));
+    e.shards.iter().for_each(|shard| world.aggregation.partial_shards_mut().remove(e.job, shard));
+    advance(world, e.job, Progress::Skipped, e.shards.count());
+    spot_checks::try_finish_stage(world, e.job);
+}
+
+/// Compares stages that were partly rerun with their earlier results, once their job has nothing else left to do.
+///
+/// If one has changed, the later stages are discarded and the project is refunded, so that it can pay for the new ones.
+pub fn compare_stages(d: &mut Decider<'_>) {
+    for id in d.world.verification.recalls().jobs_with_doubted_stages() {
+        if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(d.world, id) || d.is_full()
+        {
+            continue;
+        }
+        let world = &*d.world;
+        let has_changed = |&(stage, before): &(u16, Option<Digest>)| {
+            let results =
+                world.aggregation.accumulators().of_stage(id, stage).expect("a valid stage keeps its results");
+            before.is_none_or(|before| digest_of_results(world.jobs[id].bind(stage, d.adapters), &results) != before)
+        };
+        let changed = world.verification.recalls().doubted_stages(id).find(has_changed).map(|(stage, _)| stage);
+        d.emit(StagesCompared { job: id, changed });
+        let Some(changed) = changed else { continue };
+        let charged_before = d.world.ledger.cost_up_to(id, changed).map(|cost| cost.charged.0);
+        if let amount @ 1.. = charged_before.map_or(0, |before| d.world.jobs[id].charged.saturating_sub(before)) {
+            d.emit(CreditRefunded { job: id, amount: Credits(amount) });
+        }
+        if d.world.ledger.balance(Account::JobEscrow(id)) > 0 {
+            release_escrow(d, id);
+        }
+    }
+}
+
+pub fn stages_compared(world: &mut World, e: &StagesCompared) {
+    world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
+    world.verification.recalls_mut().clear_doubts(e.job);
+    if let Some(changed) = e.changed {
+        let (project, stages) = (world.jobs[e.job].project(), world.jobs[e.job].valid_stages());
+        let later: Vec<(u16, Run)> =
+            stages.filter(|(number, _)| *number > changed).map(|(number, stage)| (number, stage.shards)).collect();
+        for (number, shards) in later {
+            world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
+            world.ledger.discard_stage((e.job, number));
+            spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
+        }
+        // The stages that replace them have to fit within the job's credit limit.
+        let held = world.ledger.cost_up_to(e.job, changed).map(|cost| cost.held);
+        world.jobs.discard_stages_after(e.job, changed, held);
+        funding::refresh(world, project);
+    }
+    spot_checks::try_finish_stage(world, e.job);
+}
+
+/// Flags a succeeded job to which a discredited agent contributed.
+pub fn job_recalled(world: &mut World, e: &JobRecalled) {
+    world.verification.job_recalled(e.job, world.batch.index);
+    let verdict = world.batch.forfeits.iter().find(|(agent, _)| *agent == e.agent).map(|(_, verdict)| *verdict);
+    world.batch.because(verdict.expect("a job is recalled only after a verdict"));
+}

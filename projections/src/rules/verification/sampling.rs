@@ -1,0 +1,82 @@
+//! Choosing which signed results are checked.
+
+use crate::adapter::{Adapters, Estimate};
+use crate::random::Random;
+use crate::verification::{Candidate, SignedResult};
+use crate::world::World;
+use forge_event::*;
+
+/// A result is implausible if its mean is more than this many standard errors from that of other agents.
+const IMPLAUSIBLE_ERRORS: f64 = 6.0;
+
+/// Chooses among results of open jobs that one agent has just signed: a random sample, and those that look wrong.
+pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
+    let by_job = || signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
+    let mut random = world.batch.random();
+    by_job().for_each(|results| sample_at_random(world, results, &mut random));
+    for results in by_job() {
+        // This proves nothing by itself, because a rare honest result is implausible too.
+        let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
+        if let Some(found) = find_implausible(world, results, adapters).filter(is_new) {
+            world.batch.chosen.push_back(found.into());
+            world.verification.spot_checks_mut().exclude_from_sample(&found);
+        }
+    }
+}
+
+fn sample_at_random(world: &mut World, results: &[(SignedResult, &[u8])], random: &mut Random) {
+    let SignedResult { agent, lease: LeaseId { job, .. }, .. } = results[0].0;
+    let verification = &mut world.verification;
+    let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
+    // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
+    let mut needs_check = verification.trust()[agent].trust_level == TrustLevel::Probation
+        && verification.spot_checks().count_of(agent) == 0;
+    if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
+        return;
+    }
+    // A result that continues from a checkpoint covers only part of its shard, so no other result is comparable.
+    for (result, _) in
+        results.iter().filter(|(result, _)| world.aggregation.partial_shards().cells_done(job, result.lease.shard) == 0)
+    {
+        let chosen = if verification.trust().is_probe(job, result.lease.shard) {
+            Some(*result)
+        } else {
+            let percent = if core::mem::take(&mut needs_check) { 100 } else { percent };
+            verification.spot_checks_mut().sample(*result, percent, random)
+        };
+        world.batch.chosen.extend(chosen.map(Candidate::from));
+    }
+}
+
+/// Returns the first result whose estimate is far from that of another partition, or that repeats the previous one.
+fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: &dyn Adapters) -> Option<SignedResult> {
+    let SignedResult { agent, lease: LeaseId { job: id, .. }, .. } = results[0].0;
+    let job = &world.jobs[id];
+    let (number, stage) = job.current_stage();
+    let others = world.aggregation.accumulators().of_others((id, number), agent)?;
+    let bound = job.bind(number, adapters);
+    let decode = |bytes: &[u8]| bound.decode_accumulator(bytes);
+    let expected = others.estimate(decode)?;
+    let is_far = |shard, bytes| {
+        let mut alone = bound.new_accumulator();
+        alone.fold(stage.local(shard), bytes);
+        let Some(Estimate { value, error, .. }) = alone.estimate() else {
+            // A single sample says nothing, but an infinite one would ruin the estimate.
+            return others.decoded(decode).is_some_and(|mut merged| {
+                merged.merge(&alone.encode());
+                merged.estimate().is_none()
+            });
+        };
+        let (difference, variance) = (value - expected.value, error * error + expected.error * expected.error);
+        difference * difference > IMPLAUSIBLE_ERRORS * IMPLAUSIBLE_ERRORS * variance
+    };
+    let mut previous = None;
+    let found = results.iter().find(|(result, bytes)| {
+        // Shards of a stochastic job never have the same result.
+        let (is_repeat, shard) = (previous.replace(result.digest) == Some(result.digest), result.lease.shard);
+        let is_comparable =
+            shard >= stage.shards.first && world.aggregation.partial_shards().cells_done(id, shard) == 0;
+        is_comparable && (is_repeat || is_far(shard, bytes))
+    });
+    found.map(|(result, _)| *result)
+}

@@ -1,0 +1,149 @@
+//! Opening and closing spot checks, and holding a stage back until its checks are done.
+
+use super::trust;
+use crate::rules::decide::Decider;
+use crate::verification::{Candidate, SignedResult, SpotCheck};
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
+const INTERVAL_MS: u64 = 50;
+/// Maximum number of rechecks that one batch has room for. The rest count as missed, which the job's result shows.
+const RECHECKS_MAX: usize = 2048;
+
+/// Opens a spot check for each result that was chosen in this batch.
+pub fn open_chosen(d: &mut Decider<'_>) {
+    while let Some(first) = d.world.batch.chosen.front().map(|chosen| chosen.result) {
+        let (agent, LeaseId { job, shard, attempt }) = (first.agent, first.lease);
+        let (mut shards, mut last) = (Runs::one(shard), shard);
+        for Candidate { result: next, .. } in d.world.batch.chosen.iter().skip(1) {
+            if (next.agent, next.lease.job, next.lease.attempt) != (agent, job, attempt) || next.lease.shard <= last {
+                break;
+            }
+            last = next.lease.shard;
+            shards.push(last);
+        }
+        d.emit(SpotCheckChosen { job, agent, attempt, shards });
+    }
+}
+
+pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
+    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| !work.unassigned.is_empty());
+    let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
+    let ready_at = if can_wait { Timestamp((world.at.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { world.at };
+    let (mut random, anchor_percent) =
+        (world.batch.random(), world.verification.setting(VerificationSetting::AnchorPercent));
+    for shard in e.shards.iter() {
+        let Candidate { result, last_attempt } =
+            world.batch.chosen.pop_front().expect("only chosen results are checked");
+        let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
+        assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
+        world.batch.because(result.received);
+        let check = SpotCheck {
+            result,
+            answers: Vec::new(),
+            attempt: world.scheduler.speculation().last_attempt(e.job, shard, last_attempt),
+            asked: Vec::new(),
+            ready_at: Some(ready_at),
+            origin: world.batch.index,
+            by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
+            seed: random.below(u32::MAX),
+        };
+        world.verification.spot_checks_mut().add(check);
+    }
+}
+
+/// Records a signed answer to a spot check.
+pub fn answered(world: &mut World, answer: SignedResult) {
+    let now = world.now();
+    world.batch.trust_cause = Some(now.index);
+    if world.verification.spot_checks_mut().answer(answer, now) {
+        world.batch.answered.push_back((answer.lease.job, answer.lease.shard));
+    }
+}
+
+pub fn verified(world: &mut World, e: &ShardVerified) {
+    e.evidence.iter().for_each(|received| world.batch.because(*received));
+    world.batch.trust_cause = Some(world.batch.index);
+    for shard in e.shards.iter() {
+        let check = world.verification.spot_checks_mut().close(e.job, shard);
+        let agent = check.result.agent;
+        let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
+        if is_independent {
+            world.batch.confirmed.insert(agent);
+            trust::resolve_probe(world, e.job, shard);
+        }
+        world.verification.record_outcome(&check.result, false);
+        world.verification.spot_checks_mut().record_witness(&check);
+        world.verification.trust_mut().record_confirmation(agent, is_independent);
+        trust::sync_lease_limit(world, agent);
+    }
+    world.verification.tally(e.job, e.shards.count() as i64, 0);
+    try_finish_stage(world, e.job);
+}
+
+/// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
+/// one provider could otherwise release each other's holdback.
+fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    let (witness, agent) = (&world.agents[witness], &world.agents[agent]);
+    witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
+}
+
+pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
+    world.batch.trust_cause = Some(world.batch.index);
+    for shard in e.shards.iter() {
+        let check = world.verification.spot_checks_mut().close(e.job, shard);
+        world.batch.because(check.origin);
+        // If no agent can check this one, limiting its leases protects no one. That does not hold for kinds that are
+        // checked by build, where the agent could have invented a build that no one else has.
+        if e.reason == AbandonReason::NoAgent && world.jobs[e.job].is_reproducible {
+            world.verification.trust_mut().double_lease_limit(check.result.agent);
+            trust::sync_lease_limit(world, check.result.agent);
+        }
+    }
+    world.verification.tally(e.job, 0, e.shards.count());
+    try_finish_stage(world, e.job);
+}
+
+/// Returns whether a job has to wait for spot checks before it moves on.
+pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
+    world.jobs[id].submitted.verify != Some(Verify::None)
+        && (world.batch.chosen.iter().any(|chosen| chosen.result.lease.job == id)
+            || world.verification.spot_checks().of_job(id).next().is_some())
+}
+
+/// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
+pub fn try_finish_stage(world: &mut World, id: JobId) {
+    if !world.jobs.open(id).is_some_and(|job| job.is_complete()) {
+        return;
+    }
+    let last_sample = world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
+    world.batch.chosen.extend(last_sample.map(Candidate::from));
+    if is_awaiting_checks(world, id) || world.verification.recalls().doubted_stages(id).next().is_some() {
+        world.jobs.await_verification(id);
+    } else {
+        world.jobs.finish_stage(id);
+    }
+}
+
+/// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
+pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
+    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
+        if world.jobs[job].result.is_some() {
+            continue;
+        }
+        let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len());
+        world.batch.chosen.extend(results.iter().take(room));
+        world.verification.tally(job, -(results.len() as i64), results.len().saturating_sub(room) as u64);
+        if world.jobs[job].is_complete() && is_awaiting_checks(world, job) {
+            world.jobs.await_verification(job);
+        }
+    }
+}
+
+/// Forgets the samples and checks of results that have been recalled or discarded.
+pub fn forget(world: &mut World, job: JobId, shards: &Runs) {
+    world.verification.spot_checks_mut().forget(job, |shard| shards.contains(shard));
+    world.batch.chosen.retain(|chosen| chosen.result.lease.job != job || !shards.contains(chosen.result.lease.shard));
+}

@@ -1,0 +1,180 @@
+//! Promoting, quarantining and removing agents.
+
+use super::{recall, spot_checks};
+use crate::adapter::Adapters;
+use crate::agents::{Agent, Lost};
+use crate::rejection::{Admitted, Rejection, check_name};
+use crate::rules::agents::disconnect;
+use crate::rules::decide::Decider;
+use crate::verification::{Reputation, TrustLevelChange};
+use crate::world::{EndedLease, World};
+use alloc::vec::Vec;
+use forge_event::VerificationSetting::{QuarantinedAfter, ReleasedAfter, TrustedAfter};
+use forge_event::*;
+
+/// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong…
+const STRIKES_MAX: usize = 2;
+/// …plus one for every so many connected agents, because a large provider always has a few broken machines.
+const AGENTS_PER_STRIKE: usize = 50;
+/// Maximum number of a provider's connected agents that are quarantined at once, and likewise of its disconnected ones.
+const SUSPECTS_MAX: usize = 1024;
+/// An agent that left longer ago than this is not suspected. It may never return, and its holdback would stay frozen.
+const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
+
+pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
+    let reputation = world.verification.trust().get(e.agent).ok_or_else(|| Rejection::not_found(e.agent))?;
+    check_name("/reason", &e.reason)?;
+    let (action, reason) = match (reputation.trust_level, e.to) {
+        (TrustLevel::Removed, _) => ("change the agent's trust level", "it has been removed permanently"),
+        (TrustLevel::Quarantined, TrustLevel::Quarantined) => ("quarantine the agent", "it is already quarantined"),
+        (TrustLevel::Quarantined, _) | (_, TrustLevel::Quarantined | TrustLevel::Removed) => return Ok(()),
+        _ => ("release the agent", "it is not quarantined"),
+    };
+    Err(Rejection::invalid_transition(action, reason))
+}
+
+pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: TrustReason) {
+    let batch = &world.batch;
+    let request =
+        batch.trust_requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
+    let last_dispute = || world.verification.spot_checks().last_dispute(agent);
+    let cause = (request.map(|(index, _)| *index))
+        .or(batch.failing.get(&agent).copied().filter(|_| reason == TrustReason::Failing))
+        .or(batch.trust_cause)
+        .or_else(|| last_dispute().map(|last| last.received));
+    let evidence = match reason {
+        TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => batch.proof,
+        TrustReason::Outvoted | TrustReason::Refuted => {
+            last_dispute().map(|last| (last.received, ShardId { job: last.lease.job, shard: last.lease.shard }))
+        }
+        _ => None,
+    };
+    let note = request.map(|(_, request)| request.reason.clone());
+    let change = TrustLevelChange { index: batch.index, at: world.at, reason, note, evidence };
+    world.batch.because(cause);
+    world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
+    world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_suspect());
+    sync_lease_limit(world, agent);
+}
+
+/// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
+pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
+    world.scheduler.workers_mut().set_lease_limit(agent, world.verification.trust()[agent].lease_limit());
+}
+
+pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
+    let batch = &mut world.batch;
+    e.against.iter().chain([&e.result]).for_each(|received| batch.because(*received));
+    batch.trust_cause = Some(batch.index);
+    batch.proof = Some((batch.index, ShardId { job: e.job, shard: e.shard }));
+    batch.forfeits.push_back((e.agent, batch.index));
+    // Only the sampled result belongs to the random sample; a wrong answer to a check does not.
+    let sampled = world.verification.spot_checks().get(e.job, e.shard).map(|check| check.result);
+    if let Some(result) = sampled.filter(|result| result.received == e.result) {
+        world.verification.record_outcome(&result, true);
+    }
+    world.verification.trust_mut().set_strikes(world.agents[e.agent].provider, e.strike);
+    spot_checks::recheck_witnessed(world, e.agent);
+}
+
+pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapters) {
+    set_level(world, e.agent, TrustLevel::Quarantined, e.reason);
+    if e.reason.is_dispute() {
+        world.verification.record_lost_dispute();
+    }
+    if e.reason == TrustReason::Refuted {
+        // Otherwise its wrong results would be paid for once it is released.
+        world.batch.forfeits.push_back((e.agent, world.batch.index));
+    }
+    if e.reason.is_dispute() || e.reason == TrustReason::Suspended {
+        recall::recall_everything(world, e.agent, adapters);
+    }
+}
+
+pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
+    set_level(world, e.agent, TrustLevel::Removed, e.reason);
+    disconnect(world, e.agent, false);
+    recall::recall_everything(world, e.agent, adapters);
+}
+
+/// Counts an attempt without a result against its agent, unless the agent was lost or merely has another build.
+pub fn count_failure(world: &mut World, ended: &EndedLease) {
+    let (agent, ShardRequeued { job, shards, reason, .. }) = (&world.agents[ended.agent], &ended.requeue);
+    let has_other_build =
+        ended.reported.as_ref().is_some_and(|reported| reported.code == ShardReportedFailed::OTHER_BUILD)
+            && agent.builds_for(&world.jobs[*job].submitted.requirements).next().is_some();
+    // A quarantined anchor could no longer settle disputes.
+    let is_exempt = agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+    if *reason != RequeueReason::Revoked && !has_other_build && !is_exempt {
+        let probe_after = world.verification.setting(QuarantinedAfter);
+        world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);
+    }
+}
+
+/// Records that the current event shows a shard to be computable. If it was a probe, the agent that failed it is to blame.
+pub fn resolve_probe(world: &mut World, job: JobId, shard: ShardIndex) {
+    if let Some(agent) = world.verification.trust_mut().resolve_probe(job, shard) {
+        world.batch.failing.insert(agent, world.batch.index);
+    }
+}
+
+/// Carries out what operators have requested in this batch.
+pub fn grant_requests(d: &mut Decider<'_>) {
+    for (_, TrustLevelRequested { agent, to, .. }) in d.world.batch.trust_requests.clone() {
+        let reason = TrustReason::Requested;
+        match to {
+            // It was proven wrong earlier in this batch.
+            _ if d.world.verification.trust().is_removed(agent) => {}
+            TrustLevel::Removed => d.emit(AgentRemoved { agent, reason }),
+            TrustLevel::Quarantined => d.emit(AgentQuarantined { agent, reason }),
+            TrustLevel::Probation | TrustLevel::Trusted => d.emit(AgentReleased { agent, to, reason }),
+        }
+    }
+}
+
+/// Quarantines agents that keep failing where others succeed.
+pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
+    for agent in d.world.batch.failing.clone().into_keys() {
+        // The count has been reset if the agent has since delivered a result or changed its trust level.
+        if d.world.verification.trust()[agent].failures_in_row() >= d.world.verification.setting(QuarantinedAfter) {
+            d.emit(AgentQuarantined { agent, reason: TrustReason::Failing });
+        }
+    }
+}
+
+/// Promotes an agent if enough of its results in a row have been confirmed.
+pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
+    let verification = &d.world.verification;
+    let Reputation { trust_level, confirmed_in_row, is_suspended, .. } = verification.trust()[agent];
+    let to = match trust_level {
+        TrustLevel::Probation if confirmed_in_row >= verification.setting(TrustedAfter) => TrustLevel::Trusted,
+        TrustLevel::Quarantined if !is_suspended && confirmed_in_row >= verification.setting(ReleasedAfter) => {
+            TrustLevel::Probation
+        }
+        _ => return,
+    };
+    d.emit(AgentReleased { agent, to, reason: TrustReason::Verified });
+}
+
+/// Quarantines the other agents of the provider of one that was proven wrong, or suspends them after repeated strikes.
+pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u32) {
+    let world = &*d.world;
+    let is_sibling = |other: &Agent| other.provider == world.agents[culprit].provider && !other.anchor;
+    let mut siblings: Vec<AgentId> =
+        world.agents.connected().filter(|id| is_sibling(&world.agents[*id])).take(SUSPECTS_MAX).collect();
+    let is_repeat = strikes as usize >= STRIKES_MAX + siblings.len() / AGENTS_PER_STRIKE;
+    // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
+    let is_recent = |lost: Lost| world.cluster.time_of(lost.grace).after(ABSENT_MAX) > world.at;
+    let absent = world.agents.iter().filter(|(_, other)| is_sibling(other) && other.lost.is_some_and(is_recent));
+    siblings
+        .extend(absent.map(|(id, _)| id).filter(|id| !world.verification.trust().is_removed(*id)).take(SUSPECTS_MAX));
+    for agent in siblings {
+        let reputation = &d.world.verification.trust()[agent];
+        if !reputation.is_suspect() || is_repeat && reputation.lease_limit() > 0 {
+            d.emit(AgentQuarantined {
+                agent,
+                reason: if is_repeat { TrustReason::Suspended } else { TrustReason::Provider },
+            });
+        }
+    }
+}

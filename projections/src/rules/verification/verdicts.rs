@@ -1,0 +1,168 @@
+//! Comparing the results of a spot check.
+//!
+//! Peers can only raise a doubt. Proving a result wrong takes an anchor and a second agent or, in a cluster without
+//! anchors, three providers.
+
+use super::assign::Eligibility;
+use super::trust;
+use crate::rules::decide::Decider;
+use crate::verification::{SignedResult, SpotCheck};
+use crate::world::World;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
+const PROVIDERS_FOR_PROOF: usize = 3;
+
+enum Verdict {
+    /// Another agent has to compute the shard.
+    Open,
+    Confirmed,
+    /// A dispute is settled. Agents with another result are removed if it `is_proven`, and quarantined otherwise.
+    Settled {
+        correct: Digest,
+        is_proven: bool,
+    },
+}
+
+fn verdict(world: &World, check: &SpotCheck) -> Verdict {
+    let (copies, agree) = match world.jobs[check.result.lease.job].submitted.verify {
+        Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
+        _ => (2, 2),
+    };
+    if !check.is_disputed() {
+        // An agent that has been removed or suspended since it was asked confirms nothing.
+        let witnesses = check.results().filter(|result| world.verification.trust()[result.agent].lease_limit() > 0);
+        return if witnesses.count() < copies { Verdict::Open } else { Verdict::Confirmed };
+    }
+
+    let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
+    check.results().for_each(|result| votes.entry(result.digest).or_default().push(result.agent));
+    let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents[*id].anchor);
+    if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agree && has_anchor(voters)) {
+        return Verdict::Settled { correct: *correct, is_proven: true };
+    }
+    let can_ask_anchor = || {
+        Eligibility::of(world, check).is_some_and(|eligibility| world.agents.anchors().any(|id| eligibility.allows(id)))
+    };
+    if votes.values().any(has_anchor) || can_ask_anchor() {
+        return Verdict::Open;
+    }
+
+    let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
+    counts.sort_unstable();
+    match counts[..] {
+        [.., (second, _), (first, correct)] if first >= agree.max(second + 2) => {
+            // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
+            // that no anchor has, and have its accomplices outvote a rival.
+            let providers: BTreeSet<ProviderId> = votes[&correct].iter().map(|id| world.agents[*id].provider).collect();
+            Verdict::Settled {
+                correct,
+                is_proven: !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF,
+            }
+        }
+        _ => Verdict::Open,
+    }
+}
+
+/// Judges the spot checks that got a new answer in this batch.
+pub fn judge_answers(d: &mut Decider<'_>) {
+    let mut confirmed = Vec::new();
+    while let Some((job, shard)) = d.world.batch.answered.pop_front() {
+        let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
+        match verdict(d.world, &check) {
+            Verdict::Open => {}
+            Verdict::Confirmed => confirmed.push(check),
+            Verdict::Settled { correct, is_proven } => {
+                // First, because settling may remove an agent and recall results that these checks refer to.
+                confirm(d, core::mem::take(&mut confirmed));
+                settle(d, &check, correct, is_proven);
+            }
+        }
+    }
+    confirm(d, confirmed);
+}
+
+/// Returns the events that received some results, in ascending order and without duplicates.
+fn evidence<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<EventIndex> {
+    results.into_iter().map(|result| result.received).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Confirms results, with one event per job and attempt number.
+fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
+    let group = |check: &SpotCheck| (check.result.lease.job, check.result.lease.attempt);
+    checks.sort_unstable_by_key(|check| (group(check), check.result.lease.shard));
+    checks.dedup_by_key(|check| check.result.lease);
+    for alike in checks.chunk_by(|a, b| group(a) == group(b)) {
+        let (job, attempt) = group(&alike[0]);
+        let shards = Runs::ascending(alike.iter().map(|check| check.result.lease.shard));
+        d.emit(ShardVerified {
+            job,
+            attempt,
+            shards,
+            evidence: evidence(alike.iter().flat_map(|check| check.confirmations())),
+        });
+        for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
+            trust::promote(d, agent);
+        }
+    }
+}
+
+fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
+    let LeaseId { job, shard, .. } = check.result.lease;
+    let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
+        check.results().partition(|result| result.digest == correct);
+    let by_anchor = right.iter().any(|result| d.world.agents[result.agent].anchor);
+    // Builds with the same name may still differ in their libraries, so a differing result of such a kind proves nothing.
+    let is_reproducible = d.world.jobs[job].is_reproducible;
+    for &SignedResult { agent, received, .. } in wrong {
+        if d.world.verification.trust().is_removed(agent) {
+            continue;
+        }
+        if is_proven && is_reproducible {
+            let strike = d.world.verification.trust().strikes(d.world.agents[agent].provider) + 1;
+            d.emit(AgentProvenWrong {
+                agent,
+                job,
+                shard,
+                result: received,
+                against: evidence(right.iter().copied()),
+                strike,
+            });
+            d.emit(AgentRemoved { agent, reason: TrustReason::ProvenWrong });
+            // Only on an anchor's word, or three colluding providers could get rid of all their rivals.
+            if by_anchor {
+                trust::suspect_siblings(d, agent, strike);
+            }
+        } else {
+            let reason = if by_anchor && is_reproducible { TrustReason::Refuted } else { TrustReason::Outvoted };
+            d.emit(AgentQuarantined { agent, reason });
+        }
+    }
+    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
+    if d.world.verification.spot_checks().get(job, shard).is_none() {
+        return;
+    }
+    if check.result.digest == correct && check.confirmations().next().is_some() {
+        confirm(d, alloc::vec![check.clone()]);
+    } else {
+        // The result is an anchor's own and unconfirmed, or its agent had been removed before, so nothing recalled it.
+        d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+    }
+}
+
+/// Gives up on a check that no further agent can carry out. In a dispute an anchor is believed; without one, no one is.
+pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
+    let disputed = || check.results().filter(|_| check.is_disputed());
+    if let Some(anchor) = disputed().find(|result| d.world.agents[result.agent].anchor) {
+        return settle(d, check, anchor.digest, false);
+    }
+    d.emit(SpotCheckAbandoned { job: check.result.lease.job, shards: Runs::one(check.result.lease.shard), reason });
+    for &SignedResult { agent, .. } in disputed() {
+        if !d.world.verification.trust().is_removed(agent) {
+            d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
+        }
+    }
+}

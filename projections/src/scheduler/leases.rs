@@ -1,0 +1,132 @@
+//! The lease table.
+
+use crate::cluster::Deadline;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The leases from one `shard.assigned` event that their agent still holds. Invariant: `shards` is not empty.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Grant {
+    /// The `shard.assigned` event.
+    pub assigned: EventIndex,
+    pub assigned_at: Timestamp,
+    pub job: JobId,
+    pub attempt: AttemptNumber,
+    pub role: Role,
+    /// The number of leases that the agent held right after the assignment.
+    pub held: u32,
+    /// GPUs per lease.
+    pub gpus: u32,
+    pub deadline: Deadline,
+    pub shards: Runs,
+}
+
+impl Grant {
+    pub fn leases(&self) -> impl Iterator<Item = LeaseId> + '_ {
+        self.shards.iter().map(|shard| LeaseId { job: self.job, shard, attempt: self.attempt })
+    }
+}
+
+/// All live leases.
+///
+/// They are kept as one list of grants per agent, because every event that ends a lease names its agent. A map entry per
+/// lease would cost several searches per shard.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Leases {
+    /// Oldest first. An idle agent keeps its entry.
+    held: CowMap<AgentId, Arc<Vec<Grant>>>,
+    by_job: CowMap<(JobId, EventIndex), AgentId>,
+    by_deadline: CowMap<(Deadline, EventIndex), AgentId>,
+}
+
+impl_root!(Leases { held, by_job, by_deadline });
+
+impl Leases {
+    /// Returns an agent's grants, oldest first.
+    pub fn of(&self, agent: AgentId) -> &[Grant] {
+        self.held.get(&agent).map_or(&[], |grants| grants.as_slice())
+    }
+
+    /// Returns the grant under which an agent holds a lease.
+    pub fn find(&self, agent: AgentId, lease: LeaseId) -> Option<&Grant> {
+        let holds = |grant: &&Grant| {
+            (grant.job, grant.attempt) == (lease.job, lease.attempt) && grant.shards.contains(lease.shard)
+        };
+        self.of(agent).iter().find(holds)
+    }
+
+    pub fn holds(&self, agent: AgentId, lease: LeaseId) -> bool {
+        self.find(agent, lease).is_some()
+    }
+
+    /// Returns a job's grants with their agents, oldest first.
+    pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (AgentId, &Grant)> {
+        self.by_job.of(job).map(|(assigned, agent)| self.indexed(*agent, *assigned))
+    }
+
+    /// Returns all grants with their agents.
+    pub fn iter(&self) -> impl Iterator<Item = (AgentId, &Grant)> {
+        self.held.iter().flat_map(|(agent, grants)| grants.iter().map(|grant| (*agent, grant)))
+    }
+
+    /// Returns what is left of the grant that a `shard.assigned` event created.
+    pub(crate) fn granted(&self, agent: AgentId, assigned: EventIndex) -> Option<&Grant> {
+        let grants = self.of(agent);
+        grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok().map(|at| &grants[at])
+    }
+
+    /// Returns the grants whose deadline is at or before `now`.
+    pub(crate) fn expired(&self, now: Deadline) -> impl Iterator<Item = (AgentId, &Grant)> {
+        let expired = self.by_deadline.iter().take_while(move |((deadline, _), _)| *deadline <= now);
+        expired.map(|((_, assigned), agent)| self.indexed(*agent, *assigned))
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Deadline> {
+        self.by_deadline.first_key().map(|(deadline, _)| *deadline)
+    }
+
+    fn indexed(&self, agent: AgentId, assigned: EventIndex) -> (AgentId, &Grant) {
+        (agent, self.granted(agent, assigned).expect("the indexes refer only to live grants"))
+    }
+
+    pub(super) fn add(&mut self, agent: AgentId, grant: Grant) {
+        self.by_job.insert((grant.job, grant.assigned), agent);
+        self.by_deadline.insert((grant.deadline, grant.assigned), agent);
+        Arc::make_mut(self.held.get_or_default(agent)).push(grant);
+    }
+
+    /// Ends those of an agent's leases that match. Calls `each` with what is left of every affected grant, and with the
+    /// number of leases that it lost.
+    pub(super) fn end(
+        &mut self,
+        agent: AgentId,
+        attempt: (JobId, AttemptNumber),
+        shards: &Runs,
+        mut each: impl FnMut(&Grant, u64),
+    ) {
+        let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
+        let mut left = shards.count();
+        grants.retain_mut(|grant| {
+            if left > 0
+                && (grant.job, grant.attempt) == attempt
+                && let ended @ 1.. = grant.shards.subtract(shards)
+            {
+                left -= ended;
+                each(grant, ended);
+                if grant.shards.is_empty() {
+                    self.by_job.remove(&(grant.job, grant.assigned));
+                    self.by_deadline.remove(&(grant.deadline, grant.assigned));
+                }
+            }
+            !grant.shards.is_empty()
+        });
+        if grants.is_empty() {
+            // Free the allocation, because most agents are idle most of the time.
+            *grants = Vec::new();
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! The scheduler: which shards are waiting, who holds which lease, and who is served next.
+//!
+//! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
+//! [`leasing`] grants and ends leases, and [`speculation`] tracks duplicate attempts at stragglers.
+
+mod fair_share;
+mod leases;
+mod leasing;
+mod placement;
+mod speculation;
+mod timing;
+mod workers;
+
+pub use leases::{Grant, Leases};
+pub use leasing::LEASE_TIME_MAX;
+pub(crate) use leasing::{Acceptance, LeaseEnd};
+pub use timing::{TimingProfile, TimingProfileKey};
+pub use workers::{AgentClass, WINDOW_MAX, Worker, Workers};
+
+use crate::collections::{CowMap, Interner, ShardSet};
+use crate::digest::impl_root;
+use crate::jobs::Job;
+use alloc::vec::Vec;
+use fair_share::{FairShare, Queue};
+use forge_event::*;
+use placement::Locality;
+use serde::{Deserialize, Serialize};
+use speculation::Speculation;
+use timing::TimingProfiles;
+
+/// Maximum number of agents remembered as having failed a shard.
+pub(crate) const AVOID_COUNT_MAX: usize = 4;
+/// How long after its backoff a retry avoids the agents that failed it.
+const AVOID_TIME: DurationMs = DurationMs(5_000);
+/// Backoff after the first failed attempt. It doubles with each further one.
+const BACKOFF_MS: u64 = 250;
+const BACKOFF_MS_MAX: u64 = 30_000;
+
+/// A shard whose last attempt ended without a result.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Retry {
+    /// The number of the last attempt.
+    pub attempt: AttemptNumber,
+    /// When the next attempt may start.
+    pub ready_at: Timestamp,
+    /// The agents that failed the shard, most recent first.
+    pub avoid: Vec<AgentId>,
+    /// The `shard.requeued` event.
+    pub origin: EventIndex,
+    /// Whether the shard is waiting for an agent, as opposed to being leased again.
+    pub pending: bool,
+}
+
+impl Retry {
+    /// Returns the time from which the agents in `avoid` may get the shard again.
+    pub(crate) fn avoids_until(&self) -> Timestamp {
+        self.ready_at.after(AVOID_TIME)
+    }
+}
+
+/// Consecutive shards that are waiting for their first attempt.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct UnassignedRun {
+    pub next: ShardIndex,
+    pub last: ShardIndex,
+    /// The event that queued the shards.
+    pub origin: EventIndex,
+}
+
+impl UnassignedRun {
+    pub(crate) fn count(&self) -> u64 {
+        Run { first: self.next, last: self.last }.count()
+    }
+}
+
+/// The remaining work of an open, admitted job.
+///
+/// A job of 10⁸ shards has to stay small, so only retries are listed individually.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct JobWork {
+    pub project: ProjectId,
+    /// The number of the job's requirements. Jobs with the same shape compete for the same agents.
+    pub shape: u32,
+    pub priority: u8,
+    pub is_paused: bool,
+    pub unassigned: Vec<UnassignedRun>,
+    /// The highest attempt number of any shard.
+    pub last_attempt: AttemptNumber,
+    retries: CowMap<ShardIndex, Retry>,
+    /// Attempts that do not count as failures of the shard: the agent was lost, did not sign, or ran out of disk.
+    excused: CowMap<ShardIndex, AttemptNumber>,
+    accepted: ShardSet,
+}
+
+impl JobWork {
+    pub fn is_accepted(&self, shard: ShardIndex) -> bool {
+        self.accepted.contains(shard)
+    }
+
+    pub fn retry(&self, shard: ShardIndex) -> Option<&Retry> {
+        self.retries.get(&shard)
+    }
+
+    /// Returns the number of requeued shards that have no result yet.
+    pub fn retry_count(&self) -> u64 {
+        self.retries.len()
+    }
+
+    /// Returns the requeued shards that are waiting for an agent, in ascending order.
+    pub fn pending_retries(&self) -> impl Iterator<Item = (ShardIndex, &Retry)> {
+        self.retries.iter().filter(|(_, retry)| retry.pending).map(|(shard, retry)| (*shard, retry))
+    }
+
+    pub(crate) fn excused_count(&self, shard: ShardIndex) -> AttemptNumber {
+        self.excused.get(&shard).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn accepted(&self) -> &ShardSet {
+        &self.accepted
+    }
+
+    fn queue(&self) -> Queue {
+        (self.shape, self.project)
+    }
+}
+
+/// Queues, leases and the agents' capacity.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Scheduler {
+    work: CowMap<JobId, JobWork>,
+    /// The distinct requirements of the jobs in `work`.
+    shapes: Interner<Requirements>,
+    fair_share: FairShare,
+    /// The pending retries of jobs that are not paused, by the time at which they are ready.
+    backoff: CowMap<(Timestamp, JobId, ShardIndex), ()>,
+    leases: Leases,
+    /// Finished jobs that still have leases to revoke.
+    finished: CowMap<JobId, ()>,
+    workers: Workers,
+    speculation: Speculation,
+    locality: Locality,
+    timing: TimingProfiles,
+}
+
+impl_root!(Scheduler { work, fair_share, backoff, leases, finished, workers, speculation, locality, timing; shapes });
+
+impl Scheduler {
+    /// Returns the work of an open, admitted job.
+    pub fn work(&self, id: JobId) -> Option<&JobWork> {
+        self.work.get(&id)
+    }
+
+    /// Returns the work of all open, admitted jobs, oldest first.
+    pub fn all_work(&self) -> impl Iterator<Item = (JobId, &JobWork)> {
+        self.work.iter().map(|(id, work)| (*id, work))
+    }
+
+    pub fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    pub fn workers(&self) -> &Workers {
+        &self.workers
+    }
+
+    pub fn timing_profiles(&self) -> impl Iterator<Item = (&TimingProfileKey, &TimingProfile)> {
+        self.timing.iter()
+    }
+
+    /// Returns the size of the table of shapes, which is bounded by the number of jobs open at one time.
+    pub fn shape_count(&self) -> u32 {
+        self.shapes.len()
+    }
+
+    pub(crate) fn fair_share(&self) -> &FairShare {
+        &self.fair_share
+    }
+
+    pub(crate) fn speculation(&self) -> &Speculation {
+        &self.speculation
+    }
+
+    /// Returns the retries whose backoff is over, longest waiting first.
+    pub(crate) fn ready_retries(&self, at: Timestamp) -> impl Iterator<Item = (Timestamp, JobId, ShardIndex)> {
+        self.backoff.keys().copied().take_while(move |(ready_at, ..)| *ready_at <= at)
+    }
+
+    /// Returns the next time after `at` at which a retry becomes ready or stops avoiding agents.
+    pub(crate) fn next_retry_time(&self, at: Timestamp) -> Option<Timestamp> {
+        let after = |at: Timestamp| {
+            self.backoff.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|(key, ())| key.0)
+        };
+        let unavoided = after(Timestamp(at.0.saturating_sub(AVOID_TIME.0))).map(|ready_at| ready_at.after(AVOID_TIME));
+        after(at).into_iter().chain(unavoided).min()
+    }
+
+    /// Returns a finished job that still has leases.
+    pub(crate) fn first_finished_job(&self) -> Option<JobId> {
+        self.finished.first_key().copied()
+    }
+
+    /// Gives access to the agents' capacity, which changes independently of any job.
+    pub(crate) fn workers_mut(&mut self) -> &mut Workers {
+        &mut self.workers
+    }
+
+    /// Starts tracking an admitted job. `input_bytes` is the total size of its input blobs.
+    pub(crate) fn add_job(&mut self, id: JobId, job: &Job, input_bytes: u64) {
+        let work = JobWork {
+            project: job.project(),
+            shape: self.shapes.acquire(job.submitted.requirements.clone()),
+            priority: job.submitted.priority,
+            is_paused: job.paused.is_some(),
+            last_attempt: 1,
+            ..JobWork::default()
+        };
+        self.work.insert(id, work);
+        self.locality.add_job(id, &job.submitted.inputs, input_bytes);
+    }
+
+    /// Queues shards for a first attempt: those of a new stage, or those whose results were recalled.
+    pub(crate) fn queue_shards(&mut self, id: JobId, shards: &[Run], origin: EventIndex) {
+        let runs = shards.iter().map(|run| UnassignedRun { next: run.first, last: run.last, origin });
+        self.work_mut(id).unassigned.extend(runs);
+        self.enqueue(id);
+    }
+
+    /// Queues shards whose results were recalled. Their attempts are counted afresh.
+    pub(crate) fn restart(&mut self, id: JobId, shards: &Runs, origin: EventIndex) {
+        self.unaccept(id, shards);
+        self.work_mut(id).excused.retain(|shard, _| !shards.contains(*shard));
+        self.speculation.forget_shards(id, shards);
+        self.queue_shards(id, &shards.0, origin);
+    }
+
+    /// Withdraws the acceptance of results.
+    pub(crate) fn unaccept(&mut self, id: JobId, shards: &Runs) {
+        assert!(self.work_mut(id).accepted.remove_all(shards) == shards.count(), "the shards must have been accepted");
+    }
+
+    fn enqueue(&mut self, id: JobId) {
+        if let Some(work) = self.work.get(&id).filter(|work| !work.is_paused && !work.unassigned.is_empty()) {
+            self.fair_share.add(work.queue(), id, work.priority, self.shapes.len());
+        }
+    }
+
+    /// Schedules a retry of shards whose attempt by `agent` ended without a result.
+    pub(crate) fn requeue(&mut self, e: &ShardRequeued, agent: AgentId, now: crate::cluster::Now) {
+        let wait_ms = match e.reason {
+            // The shard is not at fault, so another agent may start at once.
+            RequeueReason::Revoked | RequeueReason::Voided => 0,
+            _ => (BACKOFF_MS << e.attempt.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX),
+        };
+        let ready_at = now.at.after(DurationMs(wait_ms));
+        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are requeued");
+        for shard in e.shards.iter() {
+            if is_excused(e.reason) {
+                *work.excused.get_or_default(shard) += 1;
+            }
+            let mut avoid = work.retry(shard).map(|retry| retry.avoid.clone()).unwrap_or_default();
+            // A lost agent may have the shard again when it returns.
+            if e.reason != RequeueReason::Revoked {
+                avoid.retain(|avoided| *avoided != agent);
+                avoid.insert(0, agent);
+                avoid.truncate(AVOID_COUNT_MAX);
+            }
+            let attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
+            work.retries.insert(shard, Retry { attempt, ready_at, avoid, origin: now.index, pending: true });
+            self.backoff.set_member((ready_at, e.job, shard), !work.is_paused);
+        }
+    }
+
+    /// Marks requeued shards as done without a result, and reports the events that requeued them.
+    pub(crate) fn skip(&mut self, e: &ShardSkipped, mut because: impl FnMut(EventIndex)) {
+        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are skipped");
+        for shard in e.shards.iter() {
+            let retry = work.retries.remove(&shard).expect("a skipped shard has just been requeued");
+            self.backoff.remove(&(retry.ready_at, e.job, shard));
+            because(retry.origin);
+        }
+        work.accepted.insert_all(&e.shards);
+        self.speculation.forget_shards(e.job, &e.shards);
+    }
+
+    /// Adopts a job's priority and whether it is paused. A paused job keeps its leases and gets no new ones.
+    pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &crate::cluster::Cluster) {
+        let Some(work) = self.work.get_mut(&id) else { return };
+        let is_paused = job.paused.is_some();
+        work.priority = job.submitted.priority;
+        if core::mem::replace(&mut work.is_paused, is_paused) == is_paused {
+            return;
+        }
+        for (shard, retry) in work.pending_retries() {
+            self.backoff.set_member((retry.ready_at, id, shard), !is_paused);
+        }
+        if is_paused {
+            self.fair_share.remove(work.queue(), id);
+            self.speculation.unwatch_job(id);
+        } else {
+            self.enqueue(id);
+            self.watch_stragglers(id, job, None, cluster);
+        }
+    }
+
+    /// Stops or resumes giving new shards to a project, for its quota of running shards.
+    pub(crate) fn set_throttled(&mut self, project: ProjectId, is_throttled: bool) {
+        self.fair_share.set_throttled(project, is_throttled, self.shapes.len());
+    }
+
+    /// Charges `work`, in micro-credits, to the fair shares of a job and of its project.
+    pub(crate) fn charge(&mut self, id: JobId, work: u128, project_weight: u16) {
+        let job = self.work.get(&id).expect("only shards of open jobs are assigned");
+        self.fair_share.charge(job.queue(), (id, job.priority), project_weight, work, self.shapes.len());
+    }
+
+    /// Drops a finished job's queues. Its leases remain until they are revoked.
+    pub(crate) fn remove_job(&mut self, id: JobId) {
+        let Some(work) = self.work.remove(&id) else { return };
+        self.shapes.release(work.shape);
+        self.fair_share.forget(work.queue(), id);
+        self.speculation.forget_job(id);
+        self.locality.forget_job(id);
+        for (shard, retry) in work.pending_retries() {
+            self.backoff.remove(&(retry.ready_at, id, shard));
+        }
+        self.finished.set_member(id, self.leases.of_job(id).next().is_some());
+    }
+
+    fn work_mut(&mut self, id: JobId) -> &mut JobWork {
+        self.work.get_mut(&id).expect("the job is open and admitted")
+    }
+}
+
+/// Returns whether an attempt that ended for this reason says nothing about the shard.
+pub(crate) fn is_excused(reason: RequeueReason) -> bool {
+    matches!(reason, RequeueReason::Revoked | RequeueReason::Voided | RequeueReason::DiskFull)
+}

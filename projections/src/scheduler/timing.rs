@@ -1,0 +1,139 @@
+//! Timing profiles: how fast each CPU class runs each kind, relative to the cost model. They are used for estimates and
+//! for detecting slow agents.
+//!
+//! A sample is the time from the assignment of a grant to the acceptance of its last result. While an agent holds
+//! `held` leases and runs `slots` of them at a time, one lease accounts for `slots / held` of that time (Little's law).
+
+use crate::collections::CowMap;
+use alloc::string::String;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Shorter shards are not sampled, because they measure the hub rather than the agent.
+const COST_US_MIN: u64 = 20_000;
+/// Samples are clamped to this factor around the cost model, so that an outage does not distort the mean.
+const RATIO_MAX: u64 = 64;
+/// The reciprocal of a new sample's weight in the moving sums.
+const MEMORY: u64 = 8;
+/// Agents report their own CPU class, so nothing else bounds the number of profiles.
+const TIMING_PROFILES_MAX: u64 = 1024;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct TimingProfileKey {
+    pub kind: String,
+    /// The cost model may change with the adapter's version.
+    pub adapter_version: u16,
+    pub cpu_class: String,
+}
+
+/// Measured time relative to the cost model. Invariant: both sums are at least 1.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TimingProfile {
+    /// Exponentially decaying sum of the measured time per shard.
+    took_us: u64,
+    /// The same for the cost model's time.
+    cost_us: u64,
+    /// Number of samples.
+    pub grants: u64,
+    /// The last sampled `result.accepted`.
+    pub updated: EventIndex,
+}
+
+impl TimingProfile {
+    /// Returns the profile after one more sample.
+    fn after(known: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
+        let took_us = took_us.clamp((cost_us / RATIO_MAX).max(1), cost_us.saturating_mul(RATIO_MAX));
+        // Decaying sums, unlike a mean of ratios, give long shards more weight than short ones.
+        let fade = |sum: u64, new: u64| (sum - sum / MEMORY).saturating_add(new);
+        TimingProfile {
+            took_us: fade(known.map_or(0, |p| p.took_us), took_us),
+            cost_us: fade(known.map_or(0, |p| p.cost_us), cost_us),
+            grants: known.map_or(0, |p| p.grants) + 1,
+            updated: index,
+        }
+    }
+
+    /// Returns the work units that one slot completes per second. A unit is a nanosecond of the cost model.
+    pub fn units_per_second(&self) -> u64 {
+        quotient(u128::from(self.cost_us) * 1_000_000_000, self.took_us)
+    }
+
+    /// Returns how long one slot takes for `units` work units.
+    pub fn estimate_ns(&self, units: u64) -> u64 {
+        quotient(u128::from(units) * u128::from(self.took_us), self.cost_us)
+    }
+}
+
+fn quotient(product: u128, by: u64) -> u64 {
+    u64::try_from(product / u128::from(by.max(1))).unwrap_or(u64::MAX)
+}
+
+pub(super) type TimingProfiles = CowMap<TimingProfileKey, TimingProfile>;
+
+/// The timing of one grant.
+pub(crate) struct Sample {
+    /// The time from assignment to acceptance.
+    pub turnaround_ms: u64,
+    /// Leases that the agent held after the assignment.
+    pub held: u32,
+    pub slots: u32,
+    /// The cost model's time for one shard.
+    pub shard_cost_ns: u64,
+}
+
+impl Sample {
+    pub fn is_useful(&self) -> bool {
+        self.shard_cost_ns / 1000 >= COST_US_MIN
+    }
+
+    /// Returns the time that one slot took per shard.
+    fn took_us(&self) -> u64 {
+        let slots = u64::from(self.slots.max(1));
+        let turnaround_us = u128::from(self.turnaround_ms) * 1000;
+        quotient(turnaround_us * u128::from(slots), slots.max(u64::from(self.held)))
+    }
+
+    /// Returns the time taken as a percentage of the average of the agent's class.
+    pub fn percent_of(&self, profile: &TimingProfile) -> u32 {
+        let usual_us = profile.estimate_ns(self.shard_cost_ns) / 1000;
+        u32::try_from(quotient(u128::from(self.took_us()) * 100, usual_us)).unwrap_or(u32::MAX)
+    }
+
+    pub fn add_to(&self, profiles: &mut TimingProfiles, key: TimingProfileKey, index: EventIndex) {
+        let took_us = self.took_us();
+        let known = profiles.get(&key);
+        if known.is_some() || profiles.len() < TIMING_PROFILES_MAX {
+            let profile = TimingProfile::after(known, took_us, self.shard_cost_ns / 1000, index);
+            profiles.insert(key, profile);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profile_weighs_samples_by_length() {
+        let mut profile = TimingProfile::after(None, 2_000_000, 1_000_000, EventIndex(9));
+        assert_eq!((profile.units_per_second(), profile.estimate_ns(3_000)), (500_000_000, 6_000));
+        for _ in 0..8 {
+            profile = TimingProfile::after(Some(&profile), 200_000, 20_000, EventIndex(10));
+        }
+        assert!((2_000..4_000).contains(&profile.estimate_ns(1_000)), "short shards have little weight: {profile:?}");
+        for _ in 0..40 {
+            profile = TimingProfile::after(Some(&profile), 1_000_000, 1_000_000, EventIndex(11));
+        }
+        assert!((990_000_000..1_010_000_000).contains(&profile.units_per_second()), "{profile:?}");
+        assert_eq!((profile.grants, profile.updated), (49, EventIndex(11)));
+    }
+
+    #[test]
+    fn outage_is_clamped() {
+        let usual = TimingProfile::after(None, 1_000_000, 1_000_000, EventIndex(1));
+        let outage = TimingProfile::after(Some(&usual), u64::MAX, 1_000_000, EventIndex(2));
+        assert!(outage.estimate_ns(1) <= RATIO_MAX, "{outage:?}");
+        let extreme = TimingProfile::after(Some(&outage), u64::MAX, u64::MAX, EventIndex(3));
+        assert!(extreme.estimate_ns(u64::MAX) > 0 && extreme.units_per_second() > 0, "{extreme:?}");
+    }
+}

@@ -1,0 +1,357 @@
+//! Agents as the scheduler sees them: their class, their window of leases, and their rank among those with room.
+
+use crate::cluster::Deadline;
+use crate::collections::{CowMap, Interner};
+use crate::digest::impl_root;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::ops::Index;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of leases that one agent holds at a time.
+pub const WINDOW_MAX: u32 = 128;
+/// The smallest window per slot, so that the next shard is always at hand.
+const LEASES_PER_SLOT: u32 = 2;
+/// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
+/// network. It shrinks above the second, because a long queue at one agent only delays its shards.
+const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
+/// The same for an agent that is limited by the hub, where its results queue up regardless.
+const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
+/// The smallest window of such an agent. It amortises the hub's cost per packet, batch and signature.
+const HUB_BOUND_WINDOW_MIN: u32 = 16;
+/// Caps a sample of the slowdown, so that an outage does not dominate the mean.
+const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
+/// The slowdown from which an agent counts as slow.
+const SLOW_PERCENT: u32 = 200;
+
+/// Agents with the same capabilities, with memory rounded down to a power of two.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct AgentClass {
+    pub cpu_class: String,
+    pub gpu: Option<String>,
+    pub region: String,
+    pub software: Vec<String>,
+    /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
+    pub mem_log2: u8,
+}
+
+impl AgentClass {
+    fn of(capabilities: &Capabilities) -> AgentClass {
+        let Capabilities { cpu_class, gpu, mem_bytes, region, software } = capabilities.clone();
+        AgentClass { cpu_class, gpu, region, software, mem_log2: mem_bytes.checked_ilog2().unwrap_or(0) as u8 }
+    }
+
+    fn without_gpus(&self, taken: u32) -> AgentClass {
+        let free = self.gpu.as_deref().map(Gpus::of).filter(|own| own.count > taken);
+        AgentClass { gpu: free.map(|own| Gpus { count: own.count - taken, ..own }.to_string()), ..self.clone() }
+    }
+
+    /// Returns whether agents of this class can meet the requirements. Memory is compared only to a power of two.
+    pub fn meets(&self, required: &Requirements) -> bool {
+        required.cpu_class.as_ref().is_none_or(|needed| runs_on(needed, &self.cpu_class))
+            && required
+                .gpu
+                .as_ref()
+                .is_none_or(|needed| self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&Gpus::of(needed))))
+            && (required.regions.is_empty() || required.regions.contains(&self.region))
+            && required.software.iter().all(|name| self.software.contains(name))
+            && u32::from(self.mem_log2) >= required.mem_bytes_min.checked_ilog2().unwrap_or(0)
+    }
+}
+
+/// Returns whether code for one CPU class runs on another. The x86 classes are ordered; any other matches only itself.
+fn runs_on(required: &str, offered: &str) -> bool {
+    let level = |name: &str| ["sse2", "avx2", "avx512"].iter().position(|class| *class == name);
+    level(required).zip(level(offered)).map_or(required == offered, |(required, offered)| required <= offered)
+}
+
+/// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
+pub(super) type Rank = (u8, u32, AgentId);
+
+/// The scheduler's record of an enrolled agent.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Worker {
+    /// The number of leases that the agent holds.
+    pub leases: u32,
+    /// The number of leases that it may hold.
+    pub window: u32,
+    /// The round-trip time that its node measured.
+    pub latency_us: u32,
+    pub load_permille: u16,
+    /// Moving share of its attempts that succeeded.
+    pub reliability_permille: u16,
+    /// Moving mean of its run times as a percentage of those of its class, or 0 while unknown.
+    pub slowdown_percent: u32,
+    pub accepted_count: u64,
+    pub failed_count: u64,
+    /// The last event that ended a lease or started a session, which is the cause of the next assignment.
+    pub freed_by: EventIndex,
+    /// The class of its last session, or `None` before the first.
+    class: Option<u32>,
+    mem_bytes: u64,
+    /// 0 while it is disconnected.
+    slots: u32,
+    is_draining: bool,
+    gpus: u32,
+    gpus_taken: u32,
+    /// The cap on `window` that its trust level imposes.
+    lease_limit: u32,
+    /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
+    turnaround_16ms: u32,
+    /// Its key in `Workers::ready`, while it has room.
+    ready: Option<(u32, Rank)>,
+    /// Its key in `Workers::graces`, while it is disconnected and holds leases.
+    grace: Option<Deadline>,
+}
+
+impl Worker {
+    /// Returns the number of leases that the agent can be given now.
+    pub fn free_leases(&self) -> u32 {
+        if self.slots > 0 && !self.is_draining { self.window.saturating_sub(self.leases) } else { 0 }
+    }
+
+    /// Returns the number of leases with these requirements that it can be given now, considering its free GPUs.
+    pub(crate) fn room_for(&self, required: &Requirements) -> u32 {
+        let free_gpus = self.gpus.saturating_sub(self.gpus_taken);
+        self.free_leases().min(free_gpus.checked_div(gpus_needed(required)).unwrap_or(u32::MAX))
+    }
+
+    /// Returns whether it is connected and takes much longer than the rest of its class.
+    pub fn is_slow(&self) -> bool {
+        self.slots > 0 && self.has_been_slow()
+    }
+
+    pub(crate) fn has_been_slow(&self) -> bool {
+        self.slowdown_percent >= SLOW_PERCENT
+    }
+
+    /// Returns its slots, or `None` while it is disconnected.
+    pub(super) fn slots(&self) -> Option<u32> {
+        Some(self.slots).filter(|slots| *slots > 0)
+    }
+
+    pub(super) fn assumed_slowdown_percent(&self) -> u64 {
+        if self.slowdown_percent == 0 { 100 } else { self.slowdown_percent.into() }
+    }
+
+    pub(super) fn rank(&self) -> Option<Rank> {
+        self.ready.map(|(_, rank)| rank)
+    }
+
+    fn window_min(&self) -> u32 {
+        self.slots.saturating_mul(LEASES_PER_SLOT).clamp(1, WINDOW_MAX)
+    }
+
+    fn compute_rank(&self, id: AgentId) -> Rank {
+        let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
+        let unreliability = u32::from(1000 - self.reliability_permille) / 16;
+        let penalty = unreliability * 64 + (self.latency_us / 1000).min(10_000) + u32::from(self.load_permille / 100);
+        (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
+    }
+
+    pub(super) fn take_leases(&mut self, count: u64, gpus: u32) {
+        self.leases += count as u32;
+        self.gpus_taken += count as u32 * gpus;
+    }
+
+    pub(super) fn free(&mut self, count: u64, gpus: u32, freed_by: EventIndex) {
+        self.leases -= count as u32;
+        self.gpus_taken -= count as u32 * gpus;
+        self.freed_by = freed_by;
+    }
+
+    /// Records accepted results, and adapts the window. Call it before their leases are freed.
+    ///
+    /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
+    /// agent computes shards faster than the hub commits batches.
+    pub(super) fn record_success(&mut self, count: u64, turnaround_ms: u64, accepted_in_batch: u64) {
+        let sample = turnaround_ms.saturating_mul(16).min(u64::from(u32::MAX / 2)) as u32;
+        self.turnaround_16ms = match self.turnaround_16ms {
+            0 => sample.max(1),
+            mean => (mean - mean / 8 + sample / 8).max(1),
+        };
+        let ((short_ms, long_ms), window_min) = match accepted_in_batch * 2 > u64::from(self.window) {
+            true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
+            false => (TURNAROUND_TARGET_MS, self.window_min()),
+        };
+        if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
+            self.window *= 2;
+        } else if self.turnaround_16ms > long_ms * 16 && self.window > window_min {
+            self.window = (self.window * 3 / 4).max(window_min);
+        }
+        self.accepted_count += count;
+        self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
+    }
+
+    pub(super) fn record_failure(&mut self, count: u64) {
+        self.failed_count += count;
+        self.reliability_permille -= self.reliability_permille / 8;
+    }
+
+    pub(super) fn record_slowdown(&mut self, percent: u32) {
+        let sample = percent.clamp(1, SLOWDOWN_PERCENT_MAX);
+        self.slowdown_percent =
+            if self.slowdown_percent == 0 { sample } else { (self.slowdown_percent * 3 + sample) / 4 };
+    }
+}
+
+pub(super) fn gpus_needed(required: &Requirements) -> u32 {
+    required.gpu.as_deref().map_or(0, |gpu| Gpus::of(gpu).count)
+}
+
+/// The capacity of all agents.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Workers {
+    workers: CowMap<AgentId, Worker>,
+    classes: Interner<AgentClass>,
+    /// Agents with room, by class and rank. One with GPUs in use is listed under the class that has only its free GPUs,
+    /// so that no search has to skip agents whose GPUs are taken.
+    ready: CowMap<(u32, Rank), ()>,
+    /// The number of entries of `ready` in each class.
+    ready_counts: Vec<u32>,
+    /// Disconnected agents that hold leases, by the end of their grace period.
+    graces: CowMap<(Deadline, AgentId), ()>,
+}
+
+impl_root!(Workers { workers, ready, graces; classes, ready_counts });
+
+impl Index<AgentId> for Workers {
+    type Output = Worker;
+
+    fn index(&self, id: AgentId) -> &Worker {
+        self.workers.get(&id).expect("every enrolled agent has a worker")
+    }
+}
+
+impl Workers {
+    /// Returns the classes of agents that have connected, including recent ones that no agent is in any more.
+    pub fn classes(&self) -> impl Iterator<Item = &AgentClass> {
+        self.classes.iter().map(|(_, class)| class)
+    }
+
+    /// Returns the class of an agent's current or last session.
+    pub fn class_of(&self, id: AgentId) -> Option<&AgentClass> {
+        self[id].class.map(|class| &self.classes[class])
+    }
+
+    /// Returns whether an agent meets the requirements, going by its current or last session.
+    pub fn meets(&self, id: AgentId, required: &Requirements) -> bool {
+        self[id].mem_bytes >= required.mem_bytes_min && self.class_of(id).is_some_and(|class| class.meets(required))
+    }
+
+    pub(crate) fn any_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the number of agents with room whose class meets the requirements.
+    pub(crate) fn ready_count(&self, required: &Requirements) -> u64 {
+        self.ready_classes(required).map(|class| u64::from(self.ready_counts[class as usize])).sum()
+    }
+
+    fn ready_classes(&self, required: &Requirements) -> impl Iterator<Item = u32> {
+        let ready = self.classes.iter().filter(|(number, _)| self.ready_counts[*number as usize] > 0);
+        ready.filter(|(_, class)| class.meets(required)).map(|(number, _)| number)
+    }
+
+    /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
+    pub(super) fn best_of_each_class(
+        &self,
+        required: &Requirements,
+        is_eligible: impl Fn(AgentId) -> bool,
+    ) -> Vec<Rank> {
+        let fits = |(.., id): &Rank| {
+            self[*id].mem_bytes >= required.mem_bytes_min && self[*id].room_for(required) > 0 && is_eligible(*id)
+        };
+        self.ready_classes(required)
+            .filter_map(|class| self.ready.of(class).map(|(rank, ())| *rank).find(fits))
+            .collect()
+    }
+
+    /// Identifies an agent's region by its first class. Returns `None` while all agents are in one region.
+    ///
+    /// If that number is reused, running jobs may mix up two regions, which only nudges their placement.
+    pub(super) fn region_of(&self, id: AgentId) -> Option<u32> {
+        let region = &self.class_of(id)?.region;
+        let first = self.classes.iter().find(|(_, class)| class.region == *region).map(|(number, _)| number);
+        first.filter(|_| self.classes().any(|class| class.region != *region))
+    }
+
+    /// Returns the disconnected agents that hold leases, by the end of their grace period.
+    pub(crate) fn in_grace(&self) -> impl Iterator<Item = (Deadline, AgentId)> {
+        self.graces.keys().copied()
+    }
+
+    pub(crate) fn enrol(&mut self, id: AgentId, lease_limit: u32, index: EventIndex) {
+        self.workers
+            .insert(id, Worker { reliability_permille: 1000, freed_by: index, lease_limit, ..Worker::default() });
+    }
+
+    pub(crate) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
+        self.disconnect(e.agent, None);
+        let class = self.classes.acquire(AgentClass::of(&e.capabilities));
+        self.ready_counts.resize(self.classes.len() as usize, 0);
+        if let Some(old) = self[e.agent].class {
+            self.classes.release(old);
+        }
+        self.update(e.agent, |worker| {
+            (worker.class, worker.slots, worker.is_draining, worker.freed_by) = (Some(class), e.slots, false, index);
+            worker.mem_bytes = e.capabilities.mem_bytes;
+            worker.gpus = e.capabilities.gpu.as_deref().map_or(0, |gpu| Gpus::of(gpu).count);
+            worker.window = worker.window.max(worker.window_min());
+        });
+    }
+
+    /// Stops giving an agent work. Its leases are due to be revoked at `grace`, if that is set.
+    pub(crate) fn disconnect(&mut self, id: AgentId, grace: Option<Deadline>) {
+        self.update(id, |worker| (worker.slots, worker.grace) = (0, grace));
+    }
+
+    pub(crate) fn drain(&mut self, id: AgentId) {
+        self.update(id, |worker| worker.is_draining = true);
+    }
+
+    pub(crate) fn observe(&mut self, seen: &Observation) {
+        self.update(seen.agent, |worker| {
+            (worker.latency_us, worker.load_permille) = (seen.latency_us, seen.load_permille)
+        });
+    }
+
+    pub(crate) fn set_lease_limit(&mut self, id: AgentId, limit: u32) {
+        self.update(id, |worker| (worker.lease_limit, worker.window) = (limit, worker.window.max(worker.window_min())));
+    }
+
+    /// Changes a worker, and keeps the indexes in step.
+    pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut Worker)) {
+        let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
+        let (old_grace, old_ready, old_class, old_gpus) = (worker.grace, worker.ready, worker.class, worker.gpus_taken);
+        change(worker);
+        worker.window = worker.window.min(worker.lease_limit).min(WINDOW_MAX);
+        worker.grace.take_if(|_| worker.leases == 0);
+        if worker.grace != old_grace {
+            old_grace.into_iter().for_each(|grace| self.graces.set_member((grace, id), false));
+            worker.grace.into_iter().for_each(|grace| self.graces.set_member((grace, id), true));
+        }
+        let rank = (worker.free_leases() > 0).then(|| worker.compute_rank(id));
+        if (rank, worker.class, worker.gpus_taken) == (old_ready.map(|(_, rank)| rank), old_class, old_gpus) {
+            return;
+        }
+        // An agent's own class is referenced by the agent, and a class with fewer GPUs by its entry in `ready`.
+        if let Some((class, rank)) = worker.ready.take() {
+            self.ready.remove(&(class, rank));
+            self.ready_counts[class as usize] -= 1;
+            if old_gpus > 0 {
+                self.classes.release(class);
+            }
+        }
+        if let (Some(rank), Some(mut class)) = (rank, worker.class) {
+            if worker.gpus_taken > 0 {
+                class = self.classes.acquire(self.classes[class].without_gpus(worker.gpus_taken));
+                self.ready_counts.resize(self.classes.len() as usize, 0);
+            }
+            worker.ready = Some((class, rank));
+            self.ready.insert((class, rank), ());
+            self.ready_counts[class as usize] += 1;
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Authorisation of facts, and admission of those about projects, keys and blobs.
+
+use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants};
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use forge_event::*;
+
+impl Tenants {
+    /// Checks that the API key behind a fact may cause it, and that its idempotency key is unused.
+    pub(crate) fn authorise(&self, fact: &Fact, at: Timestamp) -> Admitted {
+        let scope = match &fact.event {
+            // The hub itself records a job's intermediate blobs.
+            Event::BlobRecorded(e) if e.job.is_some() => None,
+            event => event.scope(),
+        };
+        let by = fact.origin.unwrap_or_default();
+        if let Some(id) = by.key {
+            let key = self.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
+            let scope = scope.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
+            ensure(key.has(scope), || Rejection::Forbidden { scope })?;
+        } else {
+            // The first batch creates the first key, and an agent may drain itself.
+            let is_exempt = self.keys.is_empty() || matches!(fact.event, Event::AgentDraining(_));
+            ensure(scope.is_none() || is_exempt, || Rejection::internal("this fact requires an API key"))?;
+        }
+        let Some(idempotency) = by.idempotency else { return Ok(()) };
+        let scope = self.idempotency_scope(by.key);
+        if let Some(prior) = self.prior_request(scope, idempotency, at) {
+            return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
+        }
+        let count = self.project(scope).map_or(0, |project| project.idempotency_key_count);
+        ensure(count < IDEMPOTENCY_COUNT_MAX, || Rejection::IdempotencyFull)
+    }
+
+    pub(crate) fn require(&self, id: ProjectId) -> Result<&Project, Rejection> {
+        self.project(id).ok_or_else(|| Rejection::not_found(id))
+    }
+
+    /// Returns a project if the request may act on it. Other projects are reported as not found.
+    pub(crate) fn require_access(&self, by: Option<&RequestOrigin>, id: ProjectId) -> Result<&Project, Rejection> {
+        let key = by.and_then(|by| self.key(by.key?));
+        ensure(key.is_none_or(|key| key.project == Some(id) || key.has(Scope::ClusterAdmin)), || {
+            Rejection::not_found(id)
+        })?;
+        self.require(id)
+    }
+
+    /// Checks a fact about projects, keys or blobs.
+    pub(crate) fn admit(&self, fact: &Fact) -> Admitted {
+        match &fact.event {
+            Event::ProjectCreated(e) => {
+                check_name("/name", &e.name)?;
+                ensure((1..=1000).contains(&e.weight), || {
+                    Rejection::out_of_range("/weight", "must be between 1 and 1000")
+                })
+            }
+            Event::QuotaSet(e) => {
+                let current = self.require(e.project)?.quota_set;
+                ensure(e.replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
+            }
+            Event::KeyCreated(e) => {
+                check_name("/label", &e.label)?;
+                ensure(!e.scopes.is_empty() && e.scopes.is_sorted_by(|a, b| a < b), || {
+                    Rejection::out_of_range("/scopes", "must list at least one scope, without duplicates")
+                })?;
+                e.project.map_or(Ok(()), |project| self.require(project).map(drop))
+            }
+            Event::KeyRevoked(e) => {
+                let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
+                ensure(key.revoked.is_none(), || {
+                    Rejection::invalid_transition("revoke the key", "it is already revoked")
+                })
+            }
+            Event::BlobRecorded(e) => self.admit_blob(self.require_access(fact.origin.as_ref(), e.project)?, e),
+            other => unreachable!("{} is not a fact about tenants", other.name()),
+        }
+    }
+
+    fn admit_blob(&self, project: &Project, e: &BlobRecorded) -> Admitted {
+        if let Some(known) = self.blobs.get(e.project, &e.digest) {
+            return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
+        }
+        let (bytes_max, count_max) = (project.blob_bytes_max(), project.blob_count_max());
+        let fits = e.bytes <= bytes_max.saturating_sub(project.blob_bytes) && project.blob_count < count_max;
+        ensure(fits, || Rejection::QuotaExceeded {
+            detail: alloc::format!(
+                "a blob of {} bytes would exceed the quota of project {}: {} of {bytes_max} bytes and {} of {count_max} \
+                 blobs are in use",
+                e.bytes,
+                e.project,
+                project.blob_bytes,
+                project.blob_count,
+            ),
+        })
+    }
+}

@@ -1,0 +1,200 @@
+//! Projects and what they own: quotas, API keys, idempotency keys and blobs.
+
+mod admit;
+mod blobs;
+mod project;
+
+pub use blobs::{Blob, Blobs};
+pub(crate) use project::next_midnight;
+pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project, UPLOADS_MAX};
+
+use crate::cluster::Now;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::ops::Index;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// How long an idempotency key is remembered.
+pub const IDEMPOTENCY_MS: DurationMs = DurationMs(24 * 3600 * 1000);
+/// Maximum number of idempotency keys remembered for one project.
+pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
+
+/// An API key. Only the digest of its secret is stored.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Key {
+    pub label: String,
+    pub scopes: Vec<Scope>,
+    /// `None` for a cluster-wide key.
+    pub project: Option<ProjectId>,
+    pub expires_at: Option<Timestamp>,
+    pub digest: Digest,
+    pub revoked: Option<EventIndex>,
+}
+
+impl Key {
+    pub fn is_live(&self, at: Timestamp) -> bool {
+        self.revoked.is_none() && self.expires_at.is_none_or(|end| at < end)
+    }
+
+    pub fn has(&self, scope: Scope) -> bool {
+        self.scopes.contains(&scope)
+    }
+}
+
+/// A committed request that carried an idempotency key.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct PriorRequest {
+    /// The request's fingerprint.
+    pub request: Option<Digest>,
+    /// The event that the request produced.
+    pub index: EventIndex,
+    pub expires_at: Timestamp,
+}
+
+/// All projects and API keys.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Tenants {
+    projects: CowMap<ProjectId, Project>,
+    keys: CowMap<KeyId, Key>,
+    /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
+    requests: CowMap<(ProjectId, Digest), PriorRequest>,
+    request_expiries: CowMap<(Timestamp, ProjectId, Digest), ()>,
+    blobs: Blobs,
+}
+
+impl_root!(Tenants { projects, keys, requests, request_expiries, blobs });
+
+impl Index<ProjectId> for Tenants {
+    type Output = Project;
+
+    fn index(&self, id: ProjectId) -> &Project {
+        self.project(id).expect("events refer only to existing projects")
+    }
+}
+
+impl Tenants {
+    pub fn project(&self, id: ProjectId) -> Option<&Project> {
+        self.projects.get(&id)
+    }
+
+    pub fn projects(&self) -> impl DoubleEndedIterator<Item = (ProjectId, &Project)> {
+        self.projects.iter().map(|(id, project)| (*id, project))
+    }
+
+    pub fn key(&self, id: KeyId) -> Option<&Key> {
+        self.keys.get(&id)
+    }
+
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = (KeyId, &Key)> {
+        self.keys.iter().map(|(id, key)| (*id, key))
+    }
+
+    pub fn blobs(&self) -> &Blobs {
+        &self.blobs
+    }
+
+    /// Returns the project within which an API key's idempotency keys are unique; `p0` for cluster-wide keys.
+    pub fn idempotency_scope(&self, key: Option<KeyId>) -> ProjectId {
+        key.and_then(|id| self.key(id)?.project).unwrap_or_default()
+    }
+
+    /// Returns the request that was committed with this idempotency key, unless the key has expired.
+    pub fn prior_request(&self, scope: ProjectId, idempotency: Digest, at: Timestamp) -> Option<&PriorRequest> {
+        self.requests.get(&(scope, idempotency)).filter(|prior| at < prior.expires_at)
+    }
+
+    /// Applies an event about projects, keys or blobs.
+    pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
+        match event {
+            Event::ProjectCreated(e) => drop(self.projects.insert(ProjectId::from_event(index), Project::of(e, index))),
+            // Lowering a quota does not reclaim anything that is already in use.
+            Event::QuotaSet(e) => {
+                let project = self.project_mut(e.project);
+                (project.quota, project.quota_set) = (e.quota, index);
+            }
+            Event::KeyCreated(e) => {
+                let KeyCreated { label, scopes, project, expires_at, digest } = e.clone();
+                let key = Key { label, scopes, project, expires_at, digest, revoked: None };
+                self.keys.insert(KeyId::from_event(index), key);
+            }
+            Event::KeyRevoked(e) => self.keys.get_mut(&e.key).expect("admitted with this key").revoked = Some(index),
+            Event::BlobRecorded(e) => {
+                if self.blobs.record(e, index) {
+                    let project = self.project_mut(e.project);
+                    project.blob_bytes += e.bytes;
+                    project.blob_count += 1;
+                }
+            }
+            other => unreachable!("{} is not an event about tenants", other.name()),
+        }
+    }
+
+    /// Counts an event of a project, and returns its sequence number within the project.
+    pub(crate) fn count_event(&mut self, id: ProjectId) -> u64 {
+        let project = self.project_mut(id);
+        project.seq += 1;
+        project.seq
+    }
+
+    pub(crate) fn count_submission(&mut self, id: ProjectId, at: Timestamp) {
+        self.project_mut(id).count_submission(at);
+    }
+
+    /// Counts reserved credits against the project's daily limit.
+    pub(crate) fn spend(&mut self, id: ProjectId, amount: Credits, now: Now) {
+        self.project_mut(id).spend(amount, now);
+    }
+
+    /// Takes credits that event `reserved` reserved off the daily total again, if that was today.
+    pub(crate) fn unspend(&mut self, id: ProjectId, amount: Credits, reserved: EventIndex) {
+        self.project_mut(id).unspend(amount, reserved);
+    }
+
+    /// Turns a job's output blobs into blobs of its project.
+    pub(crate) fn keep_blobs(&mut self, id: ProjectId, digests: &[Digest]) {
+        digests.iter().for_each(|digest| self.blobs.keep(id, *digest));
+    }
+
+    /// Removes a finished job's intermediate blobs.
+    pub(crate) fn remove_blobs_of(&mut self, id: ProjectId, job: JobId) {
+        for bytes in self.blobs.remove_of_job(job, id) {
+            let project = self.project_mut(id);
+            project.blob_bytes -= bytes;
+            project.blob_count -= 1;
+        }
+    }
+
+    /// Records the idempotency key of the request that produced the current event, if it had one.
+    pub(crate) fn remember(&mut self, by: &RequestOrigin, now: Now) {
+        let Some(idempotency) = by.idempotency else { return };
+        // Each new key evicts up to two expired ones, so no single event pays for a full sweep.
+        for _ in 0..2 {
+            if let Some((_, scope, key)) = self.request_expiries.first_key().copied().filter(|(end, ..)| *end <= now.at)
+            {
+                self.forget(scope, key);
+            }
+        }
+        let (scope, expires_at) = (self.idempotency_scope(by.key), now.at.after(IDEMPOTENCY_MS));
+        self.forget(scope, idempotency);
+        self.requests.insert((scope, idempotency), PriorRequest { request: by.request, index: now.index, expires_at });
+        self.request_expiries.insert((expires_at, scope, idempotency), ());
+        if let Some(project) = self.projects.get_mut(&scope) {
+            project.idempotency_key_count += 1;
+        }
+    }
+
+    fn forget(&mut self, scope: ProjectId, idempotency: Digest) {
+        let Some(prior) = self.requests.remove(&(scope, idempotency)) else { return };
+        self.request_expiries.remove(&(prior.expires_at, scope, idempotency));
+        if let Some(project) = self.projects.get_mut(&scope) {
+            project.idempotency_key_count -= 1;
+        }
+    }
+
+    fn project_mut(&mut self, id: ProjectId) -> &mut Project {
+        self.projects.get_mut(&id).expect("events refer only to existing projects")
+    }
+}

@@ -1,0 +1,105 @@
+//! A project: its quota, and its usage of the limits that apply per day and per minute.
+
+use crate::cluster::Now;
+use alloc::string::String;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Default quota for the total size of a project's blobs.
+pub const BLOB_BYTES_MAX: u64 = 256 << 30;
+/// Default quota for the number of a project's blobs.
+pub const BLOB_COUNT_MAX: u64 = 4_000_000;
+/// Default quota for a project's concurrent uploads to one node.
+pub const UPLOADS_MAX: u32 = 64;
+/// Default quota for the accumulators of a project's open jobs. Partitions may use as much again, but never keep a job
+/// from starting.
+pub const ACCUMULATOR_BYTES_MAX: u64 = 256 << 20;
+
+const MINUTE_MS: u64 = 60_000;
+const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+
+/// Returns the start of the UTC day after `at`.
+pub(crate) fn next_midnight(at: Timestamp) -> Timestamp {
+    Timestamp((at.0 / DAY_MS + 1) * DAY_MS)
+}
+
+/// A tenant of the hub.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Project {
+    pub name: String,
+    pub quota: Quota,
+    /// The event that set the quota.
+    pub quota_set: EventIndex,
+    /// The project's fair share of the agents, relative to the weights of other projects.
+    pub weight: u16,
+    /// The number of events that belong to the project.
+    pub seq: u64,
+    pub idempotency_key_count: u64,
+    pub blob_bytes: u64,
+    pub blob_count: u64,
+    /// The day of the last reservation, counted from 1970 in UTC.
+    day: u64,
+    /// The first `credit.held` event of that day.
+    day_started: EventIndex,
+    /// Credits reserved on that day, less those that finished jobs did not use.
+    day_credits: Credits,
+    /// The minute of the last submission, counted from 1970.
+    minute: u64,
+    minute_submissions: u32,
+}
+
+impl Project {
+    /// Returns the project as it is right after the event at `index` created it.
+    pub fn of(e: &ProjectCreated, index: EventIndex) -> Project {
+        let quota = Quota { credits: e.quota, ..Quota::default() };
+        Project { name: e.name.clone(), quota, quota_set: index, weight: e.weight, ..Project::default() }
+    }
+
+    pub fn blob_bytes_max(&self) -> u64 {
+        self.quota.blob_bytes.unwrap_or(BLOB_BYTES_MAX)
+    }
+
+    pub fn blob_count_max(&self) -> u64 {
+        self.quota.blob_count.unwrap_or(BLOB_COUNT_MAX)
+    }
+
+    pub fn accumulator_bytes_max(&self) -> u64 {
+        self.quota.vmem_bytes.unwrap_or(ACCUMULATOR_BYTES_MAX)
+    }
+
+    pub fn uploads_max(&self) -> u32 {
+        self.quota.uploads.unwrap_or(UPLOADS_MAX)
+    }
+
+    /// Returns the credits spent or reserved on the UTC day of `at`.
+    pub fn spent_today(&self, at: Timestamp) -> Credits {
+        if at.0 / DAY_MS == self.day { self.day_credits } else { Credits(0) }
+    }
+
+    /// Returns what is left of the daily limit on the UTC day of `at`, or `None` if there is no limit.
+    pub fn credits_left_today(&self, at: Timestamp) -> Option<Credits> {
+        Some(Credits(self.quota.credits_per_day?.0.saturating_sub(self.spent_today(at).0)))
+    }
+
+    /// Returns the number of jobs submitted in the minute of `at`.
+    pub fn submissions_this_minute(&self, at: Timestamp) -> u32 {
+        if at.0 / MINUTE_MS == self.minute { self.minute_submissions } else { 0 }
+    }
+
+    pub(super) fn count_submission(&mut self, at: Timestamp) {
+        (self.minute, self.minute_submissions) = (at.0 / MINUTE_MS, self.submissions_this_minute(at) + 1);
+    }
+
+    pub(super) fn spend(&mut self, amount: Credits, now: Now) {
+        if self.day != now.at.0 / DAY_MS {
+            (self.day, self.day_started, self.day_credits) = (now.at.0 / DAY_MS, now.index, Credits(0));
+        }
+        self.day_credits.0 += amount.0;
+    }
+
+    pub(super) fn unspend(&mut self, amount: Credits, reserved: EventIndex) {
+        if self.day_started <= reserved {
+            self.day_credits.0 = self.day_credits.0.saturating_sub(amount.0);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Verification: spot checks, trust levels and recalls. `hub/docs/verification.md` describes the scheme.
+//!
+//! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are in
+//! `rules/verification`.
+
+mod recalls;
+mod report;
+mod spot_checks;
+mod trust;
+
+pub use recalls::{Recall, Recalls};
+pub use report::{JobChecks, RecentChecks};
+pub(crate) use spot_checks::Candidate;
+pub use spot_checks::{SignedResult, SpotCheck, SpotChecks};
+pub use trust::{Reputation, Trust, TrustLevelChange};
+
+use crate::agents::Agent;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::jobs::Job;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.
+const HIGH_PERCENT: u32 = 20;
+/// After one of a provider's agents is proven wrong, its other agents are checked at this rate…
+const WATCHED_PERCENT: u32 = 50;
+/// …until this many consecutive results have been confirmed.
+const WATCHED_FOR: u32 = 40;
+
+/// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The hub pays for
+/// the standard ones.
+pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
+    match verify {
+        None | Some(Verify::None | Verify::Adaptive { assurance: Assurance::Standard }) => 0,
+        Some(Verify::Adaptive { assurance: Assurance::High }) => HIGH_PERCENT,
+        Some(Verify::Adaptive { assurance: Assurance::Critical }) => 100,
+        Some(Verify::Redundant { percent }) => percent.into(),
+        Some(Verify::Quorum { copies, .. }) => 100 * u32::from(copies - 1),
+    }
+}
+
+/// Returns how many different providers have to compute each shard, or `None` if any agents will do.
+pub(crate) fn providers_needed(verify: Option<Verify>) -> Option<u8> {
+    match verify? {
+        Verify::Quorum { copies, .. } => Some(copies),
+        Verify::Adaptive { assurance: Assurance::Critical } => Some(2),
+        _ => None,
+    }
+}
+
+/// The state of verification.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Verification {
+    /// Only the settings that an operator has changed.
+    settings: CowMap<VerificationSetting, u32>,
+    trust: Trust,
+    spot_checks: SpotChecks,
+    recalls: Recalls,
+    /// For open and succeeded jobs.
+    jobs: CowMap<JobId, JobChecks>,
+    recent: RecentChecks,
+}
+
+impl_root!(Verification { settings, trust, spot_checks, recalls, jobs; recent });
+
+impl Verification {
+    pub fn setting(&self, setting: VerificationSetting) -> u32 {
+        self.settings.get(&setting).copied().unwrap_or(setting.default_value())
+    }
+
+    pub fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
+    pub fn spot_checks(&self) -> &SpotChecks {
+        &self.spot_checks
+    }
+
+    pub fn recalls(&self) -> &Recalls {
+        &self.recalls
+    }
+
+    /// Returns the tally of an open or succeeded job.
+    pub fn of_job(&self, id: JobId) -> JobChecks {
+        self.jobs.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns the percentage of a trusted agent's results that are checked in such a job, whoever pays for it. It is
+    /// above 100 if several agents check each result.
+    pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
+        let setting = VerificationSetting::StandardPercent;
+        let (standard, ordered) = (self.setting(setting), ordered_checks_percent(verify));
+        match verify {
+            None | Some(Verify::Adaptive { assurance: Assurance::Standard }) => standard,
+            // A client that pays for more checks gets more, even if the operator has raised the standard rate.
+            Some(Verify::Adaptive { .. }) => (ordered + standard.saturating_sub(setting.default_value())).min(100),
+            Some(_) => ordered,
+        }
+    }
+
+    /// Returns the percentage of an agent's results in a job that are checked.
+    pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
+        let (verify, reputation) = (job.submitted.verify, &self.trust[id]);
+        let (ordered, wanted) = (ordered_checks_percent(verify), self.checks_percent(verify).min(100));
+        let is_adaptive = matches!(verify, None | Some(Verify::Adaptive { .. }));
+        // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of quarantine.
+        let is_watched =
+            !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
+        match reputation.trust_level {
+            TrustLevel::Quarantined | TrustLevel::Removed => 100,
+            // Anchors are the reference that others are compared with.
+            TrustLevel::Trusted if agent.anchor && is_adaptive && ordered < 100 => 0,
+            TrustLevel::Probation if ordered == HIGH_PERCENT => 100,
+            _ if is_watched && wanted > 0 => wanted.max(WATCHED_PERCENT),
+            _ => wanted,
+        }
+    }
+
+    // These three parts share no invariants, so each guards its own fields.
+    pub(crate) fn trust_mut(&mut self) -> &mut Trust {
+        &mut self.trust
+    }
+
+    pub(crate) fn spot_checks_mut(&mut self) -> &mut SpotChecks {
+        &mut self.spot_checks
+    }
+
+    pub(crate) fn recalls_mut(&mut self) -> &mut Recalls {
+        &mut self.recalls
+    }
+
+    pub(crate) fn change_settings(&mut self, e: &VerificationChanged) {
+        for (setting, value) in &e.settings {
+            self.settings.insert(*setting, *value);
+        }
+    }
+
+    /// Adds the outcome of a spot check to the sample that error bounds are computed from.
+    ///
+    /// A result from quarantine is left out: all of those are checked, so they would bias the sample.
+    pub(crate) fn record_outcome(&mut self, result: &SignedResult, is_wrong: bool) {
+        if !self.trust[result.agent].was_suspect_at(result.received) {
+            self.recent.add(is_wrong);
+        }
+    }
+
+    /// Counts a lost dispute as a wrong result although it was not proven, so that error bounds stay conservative.
+    pub(crate) fn record_lost_dispute(&mut self) {
+        self.recent.add(true);
+    }
+
+    /// Adjusts the number of a job's results that were confirmed, and adds to its missed checks.
+    pub(crate) fn tally(&mut self, id: JobId, confirmed: i64, missed: u64) {
+        let checks = self.jobs.get_or_default(id);
+        checks.confirmed_count = checks.confirmed_count.saturating_add_signed(confirmed);
+        checks.missed_count += missed;
+    }
+
+    /// Fixes the tally of a job that succeeded, and drops the rest of its state.
+    pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32) {
+        let mut checks = self.of_job(id);
+        checks.confirmed_count = checks.confirmed_count.min(job.shard_count);
+        checks.provider_count = provider_count;
+        // Checks elsewhere say nothing about a kind whose results may legitimately differ.
+        if job.is_reproducible || checks.confirmed_count + checks.missed_count > 0 {
+            checks.recent = self.recent;
+        }
+        self.remove_job(id);
+        self.jobs.insert(id, checks);
+    }
+
+    pub(crate) fn job_recalled(&mut self, id: JobId, index: EventIndex) {
+        self.jobs.get_or_default(id).recalled = Some(index);
+    }
+
+    pub(crate) fn remove_job(&mut self, id: JobId) {
+        self.jobs.remove(&id);
+        self.trust.forget_probes(id);
+        self.spot_checks.remove_job(id);
+        self.recalls.remove_job(id);
+    }
+}

@@ -1,0 +1,125 @@
+//! Recalls: results that were taken out of an open job because an agent that contributed to them was discredited.
+//!
+//! Recalled shards of finished stages are rerun alongside the current stage. Most of a dishonest agent's results are
+//! correct, so the stage usually adds up to the same bytes as before and the job carries on. Otherwise the later stages
+//! are discarded and planned again, under new stage and shard numbers so that no late result can pass for a new one.
+//!
+//! A wrong result can also make later shards impossible to compute. While a stage is in doubt, such shards are skipped
+//! instead of failing the job.
+
+use crate::collections::{CowMap, ShardSet};
+use crate::digest::impl_root;
+use alloc::collections::BTreeSet;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// What has been recalled from a job since its current stage was planned.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Recall {
+    /// The job's highest attempt number at the last recall. Reruns start after it, with a number no shard has had.
+    pub attempt: AttemptNumber,
+    /// The event that caused the last recall.
+    pub cause: EventIndex,
+    /// All shards that are being rerun or have been.
+    shards: ShardSet,
+    /// Those that have yet to be requeued. That happens in portions, because the size of a batch is limited.
+    unqueued: ShardSet,
+    /// Shards whose first cells were recalled while an agent was computing the rest. Its result is paid but not folded.
+    orphaned: ShardSet,
+}
+
+impl Recall {
+    pub fn contains(&self, shard: ShardIndex) -> bool {
+        self.shards.contains(shard)
+    }
+
+    pub(crate) fn unqueued(&self) -> impl Iterator<Item = Run> {
+        self.unqueued.runs()
+    }
+
+    pub(crate) fn is_orphaned(&self, shard: ShardIndex) -> bool {
+        self.orphaned.contains(shard)
+    }
+}
+
+/// The recalls of all open jobs. Most jobs have none.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Recalls {
+    recalls: CowMap<JobId, Recall>,
+    /// Finished stages that are being partly rerun, with the digest of the results that the next stage was planned from.
+    /// It is `None` once a later shard has been skipped, which forces the later stages to be planned again.
+    doubted: CowMap<(JobId, u16), Option<Digest>>,
+}
+
+impl_root!(Recalls { recalls, doubted });
+
+impl Recalls {
+    pub fn of_job(&self, job: JobId) -> Option<&Recall> {
+        self.recalls.get(&job)
+    }
+
+    /// Returns the attempt number after which a shard's attempts count: that of its recall, or else 0.
+    pub(crate) fn attempt_offset(&self, job: JobId, shard: ShardIndex) -> AttemptNumber {
+        self.of_job(job).filter(|recall| recall.contains(shard)).map_or(0, |recall| recall.attempt)
+    }
+
+    pub(crate) fn jobs_with_unqueued_shards(&self) -> impl Iterator<Item = JobId> {
+        self.recalls.iter().filter(|(_, recall)| !recall.unqueued.is_empty()).map(|(job, _)| *job)
+    }
+
+    /// Returns a job's doubted stages in order, each with the digest of its earlier results.
+    pub(crate) fn doubted_stages(&self, job: JobId) -> impl Iterator<Item = (u16, Option<Digest>)> {
+        self.doubted.of(job).map(|(stage, digest)| (*stage, *digest))
+    }
+
+    /// Returns the last doubted stage before `stage`, which puts the plan of `stage` in doubt too.
+    pub(crate) fn doubted_before(&self, job: JobId, stage: u16) -> Option<u16> {
+        self.doubted_stages(job).map(|(doubted, _)| doubted).take_while(|doubted| *doubted < stage).last()
+    }
+
+    pub(crate) fn jobs_with_doubted_stages(&self) -> BTreeSet<JobId> {
+        self.doubted.keys().map(|(job, _)| *job).collect()
+    }
+
+    pub(crate) fn add(&mut self, job: JobId, shards: &Runs, last_attempt: AttemptNumber, cause: EventIndex) {
+        let recall = self.recalls.get_or_default(job);
+        recall.shards.insert_all(shards);
+        recall.unqueued.insert_all(shards);
+        (recall.attempt, recall.cause) = (last_attempt, cause);
+    }
+
+    /// Marks recalled shards as queued, and returns the event that caused the recall.
+    pub(crate) fn mark_queued(&mut self, job: JobId, shards: &Runs) -> EventIndex {
+        let recall = self.recalls.get_mut(&job).expect("the job has a recall");
+        assert!(recall.unqueued.remove_all(shards) == shards.count(), "the shards must have been recalled");
+        recall.cause
+    }
+
+    pub(crate) fn add_orphan(&mut self, job: JobId, shard: ShardIndex) {
+        self.recalls.get_or_default(job).orphaned.insert(Run { first: shard, last: shard });
+    }
+
+    /// Forgets that a shard is orphaned, and returns whether it was.
+    pub(crate) fn take_orphan(&mut self, job: JobId, shard: ShardIndex) -> bool {
+        self.of_job(job).is_some_and(|recall| recall.is_orphaned(shard))
+            && self.recalls.get_or_default(job).orphaned.remove(Run { first: shard, last: shard }) > 0
+    }
+
+    pub(crate) fn doubt(&mut self, stage: (JobId, u16), earlier_results: Option<Digest>) {
+        self.doubted.insert(stage, earlier_results);
+    }
+
+    pub(crate) fn clear_doubts(&mut self, job: JobId) {
+        self.doubted.take_of(job);
+    }
+
+    /// Forgets a job's recalled shards, once its next stage has been planned.
+    pub(crate) fn clear_shards(&mut self, job: JobId) {
+        self.recalls.remove(&job);
+    }
+
+    pub(super) fn remove_job(&mut self, job: JobId) {
+        self.clear_shards(job);
+        self.clear_doubts(job);
+    }
+}

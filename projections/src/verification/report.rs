@@ -1,0 +1,77 @@
+//! What clients are told about the verification of a job.
+
+use crate::jobs::Job;
+use alloc::string::String;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Both counts are halved when they reach this many checks, so that old checks fade out.
+const RECENT_CHECKS_MAX: u64 = 16_384;
+
+/// The outcomes of recent random spot checks, across all jobs.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct RecentChecks {
+    pub count: u64,
+    pub wrong_count: u64,
+}
+
+impl RecentChecks {
+    pub(super) fn add(&mut self, is_wrong: bool) {
+        self.count += 1;
+        self.wrong_count += u64::from(is_wrong);
+        if self.count >= RECENT_CHECKS_MAX {
+            *self = RecentChecks { count: self.count / 2, wrong_count: self.wrong_count.div_ceil(2) };
+        }
+    }
+
+    /// Returns the 95% upper confidence bound on the rate of wrong results, in parts per million.
+    ///
+    /// The Poisson bound for k events is slightly below k + 1.7 + 1.645 √(k + 0.65).
+    pub fn wrong_ppm_max(&self) -> u64 {
+        let root = (1_645 * 1_645 * (1_000 * self.wrong_count + 650) / 1_000).isqrt();
+        let bound = 1_000 * self.wrong_count + 1_700 + root;
+        (bound * 1_000).div_ceil(self.count.max(1)).min(1_000_000)
+    }
+}
+
+/// The tally of a job's spot checks.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct JobChecks {
+    /// Results that another agent confirmed.
+    pub confirmed_count: u64,
+    /// Spot checks that were due and that no agent carried out.
+    pub missed_count: u64,
+    /// The cluster's recent checks at the time the job succeeded.
+    pub recent: RecentChecks,
+    /// The number of providers whose agents computed the result. Set when the job succeeds.
+    pub provider_count: u32,
+    /// The last `job.recalled` event.
+    pub recalled: Option<EventIndex>,
+}
+
+impl JobChecks {
+    /// Returns the assurance that a succeeded job actually got, and the 95% upper confidence bound on its share of wrong
+    /// results as a decimal. An unverified job has `none` and 1.
+    ///
+    /// The bound comes from all recent checks in the cluster, so it assumes that the job's agents are no worse than the
+    /// rest. Missed checks count as failed, because an agent may have evaded them.
+    pub fn assurance(&self, job: &Job) -> (&'static str, String) {
+        let verify = job.submitted.verify;
+        let all_missed = self.confirmed_count == 0 && self.missed_count > 0;
+        if verify == Some(Verify::None) || self.recent.count == 0 || all_missed || self.recalled.is_some() {
+            return ("none", "1".into());
+        }
+        let assurance = match verify {
+            _ if self.missed_count > 0 => Assurance::Standard,
+            Some(Verify::Adaptive { assurance }) => assurance,
+            Some(Verify::Quorum { .. }) => Assurance::Critical,
+            None | Some(Verify::None | Verify::Redundant { .. }) => Assurance::Standard,
+        };
+        let missed_ppm = (self.missed_count * 1_000_000).div_ceil((self.missed_count + self.confirmed_count).max(1));
+        let bound = match self.recent.wrong_ppm_max() + missed_ppm {
+            1_000_000.. => "1".into(),
+            ppm => alloc::format!("0.{ppm:06}").trim_end_matches('0').into(),
+        };
+        (assurance.name(), bound)
+    }
+}

@@ -1,0 +1,271 @@
+//! Spot checks: results that are sampled at random and recomputed by other agents.
+
+use crate::cluster::Now;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::random::Random;
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are forgotten.
+const WITNESSED_MAX: u64 = 1024;
+
+/// A result that its agent has signed.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct SignedResult {
+    pub agent: AgentId,
+    pub lease: LeaseId,
+    pub digest: Digest,
+    /// The `result.received` event.
+    pub received: EventIndex,
+}
+
+/// A result that is to be checked.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub(crate) struct Candidate {
+    pub result: SignedResult,
+    /// The shard's last attempt number. Numbers are never reused, so an old response cannot pass for a new one.
+    pub last_attempt: AttemptNumber,
+}
+
+impl From<SignedResult> for Candidate {
+    fn from(result: SignedResult) -> Candidate {
+        Candidate { result, last_attempt: result.lease.attempt }
+    }
+}
+
+/// Samples one agent's results in one job, by weighted reservoir sampling.
+///
+/// Each result adds its sampling percentage. When the sum reaches 100, the reservoir's result is chosen and the excess
+/// carries over.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+struct Sampler {
+    percent: u32,
+    reservoir: Option<SignedResult>,
+}
+
+/// An open spot check.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct SpotCheck {
+    /// The result that is being checked.
+    pub result: SignedResult,
+    /// The other agents' results, in the order in which they were signed.
+    pub answers: Vec<SignedResult>,
+    /// The shard's last attempt number.
+    pub attempt: AttemptNumber,
+    /// The agents that were assigned the check. Only an anchor that did not respond is asked twice.
+    pub asked: Vec<AgentId>,
+    /// When it can be assigned, or `None` while an agent is working on it.
+    pub ready_at: Option<Timestamp>,
+    /// The event that last made it ready.
+    pub origin: EventIndex,
+    /// Whether it should go to an anchor if one is available.
+    pub by_anchor: bool,
+    /// Seeds the choice of agents.
+    pub seed: u32,
+}
+
+impl SpotCheck {
+    /// Returns all results for the shard, starting with the one that is being checked.
+    pub fn results(&self) -> impl Iterator<Item = &SignedResult> {
+        core::iter::once(&self.result).chain(&self.answers)
+    }
+
+    /// Returns the number of agents that were asked and have not delivered a signed result.
+    pub fn unanswered(&self) -> usize {
+        self.asked.iter().collect::<BTreeSet<_>>().len() - self.answers.len()
+    }
+
+    /// Returns the answers that match the result.
+    pub fn confirmations(&self) -> impl Iterator<Item = &SignedResult> {
+        self.answers.iter().filter(|answer| answer.digest == self.result.digest)
+    }
+
+    pub fn is_disputed(&self) -> bool {
+        self.answers.iter().any(|answer| answer.digest != self.result.digest)
+    }
+}
+
+/// The samplers and open spot checks of all open jobs.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct SpotChecks {
+    samplers: CowMap<(JobId, AgentId), Sampler>,
+    open: CowMap<(JobId, ShardIndex), Arc<SpotCheck>>,
+    /// The number of each agent's results in `open`.
+    open_counts: CowMap<AgentId, u32>,
+    /// The open checks that no agent is working on, by the time at which they are ready.
+    waiting: CowMap<(Timestamp, JobId, ShardIndex), ()>,
+    /// Results that a single agent confirmed, by that witness and in the order of confirmation.
+    witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
+}
+
+impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed });
+
+impl SpotChecks {
+    pub fn get(&self, job: JobId, shard: ShardIndex) -> Option<&Arc<SpotCheck>> {
+        self.open.get(&(job, shard))
+    }
+
+    pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &SpotCheck)> {
+        self.open.of(job).map(|(shard, check)| (*shard, &**check))
+    }
+
+    pub fn count(&self) -> u64 {
+        self.open.len()
+    }
+
+    /// Returns the number of an agent's results that are being checked.
+    pub fn count_of(&self, agent: AgentId) -> u32 {
+        self.open_counts.get(&agent).copied().unwrap_or(0)
+    }
+
+    /// Returns the most recent result in any open dispute that involves an agent.
+    pub(crate) fn last_dispute(&self, agent: AgentId) -> Option<SignedResult> {
+        let disputes = self
+            .open
+            .iter()
+            .filter(|(_, check)| check.is_disputed() && check.results().any(|result| result.agent == agent));
+        disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
+    }
+
+    /// Returns checks that are ready to be assigned: the `count` oldest, and as many from a random one onwards, so that a
+    /// job whose agents are all busy does not block the rest. The list may have duplicates.
+    pub(crate) fn ready(&self, at: Timestamp, count: usize, random: Random) -> Vec<(JobId, ShardIndex)> {
+        let is_ready = |(ready_at, ..): &&(Timestamp, JobId, ShardIndex)| *ready_at <= at;
+        let oldest = self.waiting.keys().take_while(is_ready).take(count);
+        let others = self.waiting.keys_from_random(random).take_while(is_ready).take(count);
+        oldest.chain(others).map(|(_, job, shard)| (*job, *shard)).collect()
+    }
+
+    /// Returns the next time after `at` at which a check becomes ready.
+    pub(crate) fn next_ready(&self, at: Timestamp) -> Option<Timestamp> {
+        self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|((at, ..), ())| *at)
+    }
+
+    /// Offers a result to its sampler with a weight of `percent`. Returns the result that is chosen, if any.
+    pub(crate) fn sample(&mut self, result: SignedResult, percent: u32, random: &mut Random) -> Option<SignedResult> {
+        let sampler = self.samplers.get_or_default((result.lease.job, result.agent));
+        sampler.percent += percent;
+        if sampler.reservoir.is_none() || random.below(sampler.percent) < percent {
+            sampler.reservoir = Some(result);
+        }
+        sampler.percent = sampler.percent.checked_sub(100)?;
+        sampler.reservoir.take()
+    }
+
+    /// Keeps a result that was chosen for another reason from being sampled as well.
+    pub(crate) fn exclude_from_sample(&mut self, result: &SignedResult) {
+        if let Some(sampler) = self.samplers.get_mut(&(result.lease.job, result.agent)) {
+            sampler.reservoir.take_if(|held| held == result);
+        }
+    }
+
+    /// Empties a job's samplers at the end of a stage, choosing each reservoir with the probability accumulated so far.
+    pub(crate) fn flush_samplers(
+        &mut self,
+        job: JobId,
+        mut random: Random,
+    ) -> impl Iterator<Item = SignedResult> + use<> {
+        let samplers = self.samplers.take_of(job).into_iter();
+        samplers
+            .filter(move |(_, sampler)| random.below(100) < sampler.percent)
+            .filter_map(|(_, sampler)| sampler.reservoir)
+    }
+
+    /// Adds a check. Its `ready_at` must be set.
+    pub(crate) fn add(&mut self, check: SpotCheck) {
+        let LeaseId { job, shard, .. } = check.result.lease;
+        *self.open_counts.get_or_default(check.result.agent) += 1;
+        self.waiting.insert((check.ready_at.expect("a new check is waiting"), job, shard), ());
+        self.open.insert((job, shard), Arc::new(check));
+    }
+
+    /// Assigns a waiting check, and returns the event that made it ready.
+    pub(crate) fn assign(&mut self, agent: AgentId, LeaseId { job, shard, attempt }: LeaseId) -> EventIndex {
+        let check = Arc::make_mut(self.open.get_mut(&(job, shard)).expect("only open checks are assigned"));
+        self.waiting.remove(&(check.ready_at.take().expect("only waiting checks are assigned"), job, shard));
+        check.attempt = attempt;
+        check.asked.push(agent);
+        check.origin
+    }
+
+    /// Lets another agent take over a check after `delay`. Returns the check, unless the attempt has been superseded.
+    pub(crate) fn reopen(
+        &mut self,
+        LeaseId { job, shard, attempt }: LeaseId,
+        delay: DurationMs,
+        now: Now,
+    ) -> Option<&SpotCheck> {
+        let check = Arc::make_mut(self.open.get_mut(&(job, shard)).filter(|check| check.attempt == attempt)?);
+        if let Some(old) = check.ready_at.replace(now.at.after(delay)) {
+            self.waiting.remove(&(old, job, shard));
+        }
+        self.waiting.insert((now.at.after(delay), job, shard), ());
+        check.origin = now.index;
+        Some(check)
+    }
+
+    /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
+    pub(crate) fn answer(&mut self, answer: SignedResult, now: Now) -> bool {
+        let is_current = self.reopen(answer.lease, DurationMs(0), now).is_some();
+        if let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)).filter(|_| is_current) {
+            Arc::make_mut(check).answers.push(answer);
+        }
+        is_current
+    }
+
+    pub(crate) fn close(&mut self, job: JobId, shard: ShardIndex) -> Arc<SpotCheck> {
+        let check = self.open.remove(&(job, shard)).expect("only open checks are closed");
+        if let Some(ready_at) = check.ready_at {
+            self.waiting.remove(&(ready_at, job, shard));
+        }
+        *self.open_counts.get_or_default(check.result.agent) -= 1;
+        check
+    }
+
+    /// Remembers a confirmed result that rests on a single witness, in case that witness is discredited later.
+    pub(crate) fn record_witness(&mut self, check: &SpotCheck) {
+        let mut witnesses = check.confirmations();
+        let (Some(witness), None) = (witnesses.next(), witnesses.next()) else { return };
+        let results = self.witnessed.get_or_default((check.result.lease.job, witness.agent));
+        let next = results.last().map_or(0, |(last, _)| last + 1);
+        results.insert(next, Candidate { result: check.result, last_attempt: check.attempt });
+        if results.len() > WITNESSED_MAX {
+            results.pop_first();
+        }
+    }
+
+    /// Removes and returns the results that rest on `witness` alone, by job.
+    pub(crate) fn take_witnessed_by(&mut self, witness: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
+        let jobs: Vec<JobId> = self.witnessed.keys().filter(|(_, by)| *by == witness).map(|(job, _)| *job).collect();
+        let mut take = |job| {
+            self.witnessed.remove(&(job, witness)).unwrap_or_default().iter().map(|(_, result)| *result).collect()
+        };
+        jobs.into_iter().map(|job| (job, take(job))).collect()
+    }
+
+    /// Forgets everything about the results of some shards.
+    pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
+        for shard in self.of_job(job).map(|(shard, _)| shard).filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
+            self.close(job, shard);
+        }
+        for (agent, sampler) in self.samplers.take_of(job) {
+            if sampler.reservoir.is_none_or(|result| !is_forgotten(result.lease.shard)) {
+                self.samplers.insert((job, agent), sampler);
+            }
+        }
+        for (witness, mut results) in self.witnessed.take_of(job) {
+            results.retain(|_, candidate| !is_forgotten(candidate.result.lease.shard));
+            self.witnessed.insert((job, witness), results);
+        }
+    }
+
+    pub(super) fn remove_job(&mut self, job: JobId) {
+        self.samplers.take_of(job);
+        self.witnessed.take_of(job);
+        self.forget(job, |_| true);
+    }
+}

@@ -1,0 +1,204 @@
+//! How far each agent is trusted.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::string::String;
+use alloc::sync::Arc;
+use core::ops::Index;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// An agent's track record.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Reputation {
+    pub trust_level: TrustLevel,
+    /// Whether a quarantined agent gets no work at all until an operator releases it.
+    pub is_suspended: bool,
+    /// The last change of its trust level.
+    pub changed: Option<Arc<TrustLevelChange>>,
+    /// Results confirmed since then.
+    pub confirmed_in_row: u32,
+    /// All results that were confirmed.
+    pub confirmed_count: u64,
+    /// Those confirmed by an anchor or, if there are no anchors, by another provider. They release its holdback.
+    pub independent_count: u64,
+    /// On probation, the agent may hold 2 to this power leases.
+    doublings: u8,
+    /// Failures since its last accepted result. Shards that fail together count once.
+    failures_in_row: u32,
+}
+
+/// When and why an agent's trust level changed.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct TrustLevelChange {
+    /// The `agent.quarantined`, `agent.released` or `agent.removed` event.
+    pub index: EventIndex,
+    pub at: Timestamp,
+    pub reason: TrustReason,
+    /// The operator's note, if an operator requested the change.
+    pub note: Option<String>,
+    /// The event that shows a wrong result, and the shard concerned.
+    pub evidence: Option<(EventIndex, ShardId)>,
+}
+
+impl Reputation {
+    /// Returns whether the agent is quarantined or removed. Its holdback is then frozen.
+    pub fn is_suspect(&self) -> bool {
+        matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.trust_level == TrustLevel::Removed
+    }
+
+    /// Returns the cap that the trust level puts on the agent's leases; `u32::MAX` if there is none.
+    pub fn lease_limit(&self) -> u32 {
+        match self.trust_level {
+            TrustLevel::Trusted => u32::MAX,
+            TrustLevel::Probation => 1 << self.doublings.min(7),
+            TrustLevel::Quarantined => u32::from(!self.is_suspended),
+            TrustLevel::Removed => 0,
+        }
+    }
+
+    pub(crate) fn failures_in_row(&self) -> u32 {
+        self.failures_in_row
+    }
+
+    pub(super) fn was_suspect_at(&self, index: EventIndex) -> bool {
+        self.is_suspect() && self.changed.as_ref().is_some_and(|change| change.index < index)
+    }
+}
+
+/// The reputations of all agents and providers.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Trust {
+    reputations: CowMap<AgentId, Reputation>,
+    /// The number of each provider's agents that were proven wrong.
+    strikes: CowMap<ProviderId, u32>,
+    /// Shards that decide whether an agent with many failures is to blame, mapped to that agent.
+    ///
+    /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
+    /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
+    probes: CowMap<(JobId, ShardIndex), AgentId>,
+}
+
+impl_root!(Trust { reputations, strikes, probes });
+
+impl Index<AgentId> for Trust {
+    type Output = Reputation;
+
+    fn index(&self, id: AgentId) -> &Reputation {
+        self.get(id).expect("every enrolled agent has a reputation")
+    }
+}
+
+impl Trust {
+    pub fn get(&self, id: AgentId) -> Option<&Reputation> {
+        self.reputations.get(&id)
+    }
+
+    /// Returns whether an agent has been removed for good.
+    pub fn is_removed(&self, id: AgentId) -> bool {
+        self.get(id).is_some_and(Reputation::is_removed)
+    }
+
+    /// Returns how many of a provider's agents have been proven wrong.
+    pub fn strikes(&self, provider: ProviderId) -> u32 {
+        self.strikes.get(&provider).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn is_probe(&self, job: JobId, shard: ShardIndex) -> bool {
+        self.probes.contains(&(job, shard))
+    }
+
+    pub(crate) fn has_probes(&self, job: JobId) -> bool {
+        self.probes.of(job).next().is_some()
+    }
+
+    /// Adds an agent. Anchors start out trusted, and all others on probation.
+    pub(crate) fn enrol(&mut self, id: AgentId, is_anchor: bool) {
+        let trust_level = if is_anchor { TrustLevel::Trusted } else { TrustLevel::Probation };
+        self.reputations.insert(id, Reputation { trust_level, ..Reputation::default() });
+    }
+
+    pub(crate) fn set_level(
+        &mut self,
+        id: AgentId,
+        provider: ProviderId,
+        trust_level: TrustLevel,
+        change: TrustLevelChange,
+    ) {
+        let old = self[id].clone();
+        let is_suspended = match change.reason {
+            TrustReason::Suspended => true,
+            // Otherwise it would get the same shard again and again, and the job would never finish.
+            TrustReason::Outvoted | TrustReason::Refuted => old.trust_level == TrustLevel::Quarantined,
+            _ => trust_level == TrustLevel::Quarantined && old.is_suspended,
+        };
+        let is_release = matches!(trust_level, TrustLevel::Probation | TrustLevel::Trusted);
+        if is_release
+            && old.is_suspended
+            && old.changed.as_ref().is_some_and(|old| old.reason == TrustReason::Suspended)
+        {
+            // An operator has looked into the provider, so it starts with a clean record.
+            self.strikes.remove(&provider);
+        }
+        let changed = Some(Arc::new(change));
+        let new = Reputation {
+            trust_level,
+            is_suspended,
+            changed,
+            confirmed_in_row: 0,
+            doublings: 0,
+            failures_in_row: 0,
+            ..old
+        };
+        self.reputations.insert(id, new);
+    }
+
+    pub(crate) fn set_strikes(&mut self, provider: ProviderId, strikes: u32) {
+        self.strikes.insert(provider, strikes);
+    }
+
+    pub(crate) fn record_confirmation(&mut self, id: AgentId, is_independent: bool) {
+        self.double_lease_limit(id);
+        let reputation = self.reputation_mut(id);
+        reputation.confirmed_in_row += 1;
+        reputation.confirmed_count += 1;
+        reputation.independent_count += u64::from(is_independent);
+    }
+
+    pub(crate) fn double_lease_limit(&mut self, id: AgentId) {
+        let reputation = self.reputation_mut(id);
+        reputation.doublings = reputation.doublings.saturating_add(1);
+    }
+
+    /// Counts a failure. Every `probe_after` consecutive ones, the failed shard becomes a probe.
+    pub(crate) fn record_failure(&mut self, id: AgentId, shard: (JobId, ShardIndex), probe_after: u32) {
+        let reputation = self.reputation_mut(id);
+        reputation.failures_in_row = reputation.failures_in_row.saturating_add(1);
+        if reputation.failures_in_row.is_multiple_of(probe_after) {
+            self.probes.insert(shard, id);
+        }
+    }
+
+    pub(crate) fn record_success(&mut self, id: AgentId) {
+        if self[id].failures_in_row > 0 {
+            self.reputation_mut(id).failures_in_row = 0;
+        }
+    }
+
+    /// Records that a shard can be computed. If it was a probe, returns the agent that failed it.
+    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex) -> Option<AgentId> {
+        self.probes.remove(&(job, shard))
+    }
+
+    pub(super) fn forget_probes(&mut self, job: JobId) {
+        self.probes.take_of(job);
+    }
+
+    fn reputation_mut(&mut self, id: AgentId) -> &mut Reputation {
+        self.reputations.get_mut(&id).expect("every enrolled agent has a reputation")
+    }
+}

@@ -1,0 +1,214 @@
+//! Scratch state of the batch that is being applied: the follow-ups that its events leave for its decisions.
+
+use crate::jobs::Failure;
+use crate::ledger::Entry;
+use crate::random::Random;
+use crate::verification::Candidate;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::*;
+
+/// Leases that ended without a result, whose shards have to be requeued.
+#[derive(Clone, Debug)]
+pub(crate) struct EndedLease {
+    pub agent: AgentId,
+    /// The decision that has to follow.
+    pub requeue: ShardRequeued,
+    pub reported: Option<ReportedFailure>,
+    /// The event that ended the leases.
+    pub cause: EventIndex,
+}
+
+/// An agent's account of why an attempt failed.
+#[derive(Clone, Debug)]
+pub(crate) struct ReportedFailure {
+    pub code: String,
+    pub log: String,
+}
+
+/// A running attempt at a shard for which another agent's result has been accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LostRace {
+    pub agent: AgentId,
+    pub lease: LeaseId,
+    /// The winner's `result.accepted` event.
+    pub cause: EventIndex,
+}
+
+/// A job that has to fail.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingFailure {
+    pub job: JobId,
+    pub failure: Failure,
+    pub cause: EventIndex,
+}
+
+/// Accepted results that have to be paid for.
+#[derive(Clone, Debug)]
+pub(crate) struct UnpaidResults {
+    pub job: JobId,
+    pub results: PaidResults,
+    pub purpose: Purpose,
+    /// The charge per result.
+    pub rate: Rate,
+    /// The `result.accepted` event.
+    pub cause: EventIndex,
+}
+
+/// What applying an event reveals beyond its bytes. Exports include it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EventMetadata {
+    pub project: Option<ProjectId>,
+    /// The event's sequence number within its project.
+    pub seq: u64,
+    /// The last event without which this decision would not have been made.
+    pub cause: Option<EventIndex>,
+    /// All such events in ascending order, if there are several.
+    pub causes: Vec<EventIndex>,
+    /// The ledger entries that the event posted.
+    pub entries: Vec<Entry>,
+}
+
+/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BatchContext {
+    salt: [u8; 32],
+    /// The position of the current event.
+    pub index: EventIndex,
+    pub metadata: EventMetadata,
+    /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
+    pub has_backlog: bool,
+
+    /// Results that have no outcome yet, as agent and chain position, in order of arrival.
+    pub undecided: VecDeque<(AgentId, u64)>,
+    /// The agent whose results were accepted last, and how many of them this batch has accepted.
+    accepted: (AgentId, u64),
+    pub unpaid: VecDeque<UnpaidResults>,
+    /// Voided results whose payment has to be reversed, with the events that voided them.
+    pub voided: BTreeMap<(AgentId, LeaseId), EventIndex>,
+
+    pub ended_leases: VecDeque<EndedLease>,
+    pub lost_races: VecDeque<LostRace>,
+    /// The last `attempt.logged` event, until the failure that it belongs to arrives.
+    pub attempt_log: Option<(LeaseId, String)>,
+    /// The last job that had shards requeued, and the event that ended their leases.
+    pub requeued: Option<(JobId, EventIndex)>,
+
+    pub planned: Vec<JobId>,
+    pub reduced: Vec<JobId>,
+    pub cancel_requests: VecDeque<(EventIndex, JobCancelRequested)>,
+    pub pending_failures: Vec<PendingFailure>,
+
+    /// Results that have been chosen for a spot check.
+    pub chosen: VecDeque<Candidate>,
+    /// Spot checks that have a new answer.
+    pub answered: VecDeque<(JobId, ShardIndex)>,
+    /// Agents that had a result confirmed independently, which may release some of their holdback.
+    pub confirmed: BTreeSet<AgentId>,
+    /// Agents that forfeit their holdback, with the verdicts.
+    pub forfeits: VecDeque<(AgentId, EventIndex)>,
+    /// Agents that failed a probe, with the events that showed that the shard can be computed.
+    pub failing: BTreeMap<AgentId, EventIndex>,
+    pub trust_requests: Vec<(EventIndex, TrustLevelRequested)>,
+    /// The last event that bears on any agent's trust level.
+    pub trust_cause: Option<EventIndex>,
+    /// The last `agent.proven_wrong` event and its shard.
+    pub proof: Option<(EventIndex, ShardId)>,
+
+    /// The events so far, each encoded after 32 spare bytes.
+    bytes: Vec<u8>,
+    /// Where each event is in `bytes`.
+    spans: Vec<Range<usize>>,
+}
+
+const DIGEST_BYTES: usize = 32;
+
+impl BatchContext {
+    pub fn after_snapshot() -> Self {
+        BatchContext { has_backlog: true, ..BatchContext::default() }
+    }
+
+    /// Starts a new batch after event `index`, reusing the buffers that every batch needs.
+    pub fn begin(&mut self, salt: [u8; 32], index: EventIndex) {
+        self.end();
+        let BatchContext { bytes, spans, mut undecided, mut unpaid, .. } = core::mem::take(self);
+        undecided.clear();
+        unpaid.clear();
+        *self = BatchContext { salt, index, bytes, spans, undecided, unpaid, ..BatchContext::default() };
+    }
+
+    /// Drops the encoded events, so that clones of the state do not copy them.
+    pub fn end(&mut self) {
+        self.bytes.clear();
+        self.spans.clear();
+    }
+
+    /// Moves on to the next event. `encoded` is its canonical encoding, if the caller has it.
+    pub fn push(&mut self, event: &Event, encoded: Option<&[u8]>) {
+        self.index = EventIndex(self.index.0 + 1);
+        self.bytes.extend_from_slice(&[0; DIGEST_BYTES]);
+        let start = self.bytes.len();
+        match encoded {
+            Some(bytes) => self.bytes.extend_from_slice(bytes),
+            None => codec::append(event, &mut self.bytes),
+        }
+        self.spans.push(start..self.bytes.len());
+    }
+
+    /// Returns the encoding of each event so far.
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.spans.iter().map(|span| &self.bytes[span.clone()])
+    }
+
+    /// Returns BLAKE3(`previous` ‖ the current event). The spare bytes before the event avoid a copy.
+    pub fn digest_after(&mut self, previous: &Digest) -> Digest {
+        let span = self.spans.last().expect("an event is pushed before it is applied");
+        let start = span.start - DIGEST_BYTES;
+        self.bytes[start..span.start].copy_from_slice(&previous.0);
+        Digest::of(&self.bytes[start..span.end])
+    }
+
+    /// Returns a random number that is fixed for the batch.
+    pub fn seed(&self) -> u64 {
+        u64::from_le_bytes(*self.salt.first_chunk().expect("the salt has 32 bytes"))
+    }
+
+    /// Returns random numbers for the current event. They derive from the leader's salt, which no agent knows when it signs.
+    pub fn random(&self) -> Random {
+        let seed = blake3::keyed_hash(&self.salt, &self.index.0.to_le_bytes());
+        Random(u64::from_le_bytes(*seed.as_bytes().first_chunk().expect("a hash has 32 bytes")))
+    }
+
+    /// Counts accepted results, and returns the agent's total in this batch. Each agent's results are decided together.
+    pub fn count_accepted(&mut self, agent: AgentId, count: u64) -> u64 {
+        let before = if self.accepted.0 == agent { self.accepted.1 } else { 0 };
+        self.accepted = (agent, before + count);
+        self.accepted.1
+    }
+
+    /// Records a cause of the current decision.
+    pub fn because(&mut self, cause: impl Into<Option<EventIndex>>) {
+        let (Some(new), EventMetadata { cause, causes, .. }) = (cause.into(), &mut self.metadata) else { return };
+        if let Some(first) = cause.filter(|first| *first != new && causes.is_empty()) {
+            causes.push(first);
+        }
+        if let (false, Err(at)) = (causes.is_empty(), causes.binary_search(&new)) {
+            causes.insert(at, new);
+        }
+        *cause = (*cause).max(Some(new));
+    }
+
+    /// # Panics
+    /// If the decisions left a follow-up undone that cannot wait for the next batch.
+    pub fn assert_settled(&self) {
+        assert!(self.undecided.is_empty(), "a result must be decided in the batch that received it");
+        assert!(self.unpaid.is_empty(), "an accepted result must be paid in the same batch");
+        assert!(self.voided.is_empty(), "a voided result must lose its payment in the same batch");
+        assert!(self.ended_leases.is_empty(), "a shard that lost its lease must be requeued in the same batch");
+        assert!(self.lost_races.is_empty(), "an attempt that lost a race must be revoked in the same batch");
+        assert!(self.chosen.is_empty(), "a chosen result must get its spot check in the same batch");
+        assert!(self.forfeits.is_empty(), "an agent must forfeit its holdback in the batch of the verdict");
+    }
+}

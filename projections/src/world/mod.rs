@@ -1,0 +1,112 @@
+//! The whole state: the subsystems side by side.
+
+mod batch;
+mod queries;
+
+pub use batch::EventMetadata;
+pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, ReportedFailure, UnpaidResults};
+pub use queries::{AccumulatorUsage, ShardPart, job_of};
+
+use crate::agents::Agents;
+use crate::aggregation::Aggregation;
+use crate::cluster::{Cluster, Now};
+use crate::jobs::Jobs;
+use crate::ledger::Ledger;
+use crate::scheduler::Scheduler;
+use crate::tenants::Tenants;
+use crate::verification::Verification;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// The state after a prefix of the log.
+///
+/// It is a function of that prefix alone, so it is the same on every node and in every replay. Cloning it is cheap.
+///
+/// # Examples
+/// A leader derives a batch from facts, and a follower that folds the batch reaches the same state:
+/// ```
+/// use forge_event::{ProviderCreated, Timestamp};
+/// use forge_projections::{RecordedBatch, World};
+/// # use forge_projections::adapter::{Adapter, Adapters};
+/// # struct NoAdapters;
+/// # impl Adapters for NoAdapters {
+/// #     fn newest(&self, _: &str) -> Option<&dyn Adapter> { None }
+/// #     fn kinds(&self) -> Vec<&'static str> { Vec::new() }
+/// # }
+///
+/// let (mut leader, mut follower) = (World::default(), World::default());
+/// let facts = vec![ProviderCreated { name: "acme".into() }.into()];
+/// let batch = leader.derive_batch(Timestamp(1_000), [7; 32], facts, &NoAdapters)?;
+/// let frame = leader.finish_batch(&batch);
+///
+/// follower.fold(RecordedBatch::new(&batch, &frame), &NoAdapters)?;
+/// assert_eq!(follower.agents.providers().count(), 1);
+/// assert_eq!(follower.state_digest(), leader.state_digest());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct World {
+    pub head: Head,
+    /// The log time of the last batch.
+    pub at: Timestamp,
+    /// The digest of the first batch's frame, which identifies the cluster.
+    pub genesis: Digest,
+    pub cluster: Cluster,
+    pub tenants: Tenants,
+    pub agents: Agents,
+    pub jobs: Jobs,
+    pub scheduler: Scheduler,
+    pub aggregation: Aggregation,
+    pub ledger: Ledger,
+    pub verification: Verification,
+    #[serde(skip, default = "BatchContext::after_snapshot")]
+    pub(crate) batch: BatchContext,
+}
+
+/// The digest of the state, and the body of `GET /v1/state/digest`. Nodes that are at the same index must agree on it.
+///
+/// `digest` is BLAKE3(`"forge state v1\0"` ‖ LE64(index) ‖ digest of the log's head ‖ the roots in the order of
+/// [`Part::ALL`]).
+#[derive(Clone, PartialEq, Eq, Serialize, Debug)]
+pub struct StateDigest {
+    pub index: EventIndex,
+    pub digest: Digest,
+    pub parts: BTreeMap<Part, Digest>,
+}
+
+impl World {
+    /// Returns each subsystem's digest in the order of [`Part::ALL`], rehashing only what changed since the last call.
+    pub fn roots(&mut self) -> Vec<Digest> {
+        let root = |part| match part {
+            Part::Cluster => self.cluster.root(),
+            Part::Tenants => self.tenants.root(),
+            Part::Agents => self.agents.root(),
+            Part::Jobs => self.jobs.root(),
+            Part::Scheduler => self.scheduler.root(),
+            Part::Aggregation => self.aggregation.root(),
+            Part::Ledger => self.ledger.root(),
+            Part::Verification => self.verification.root(),
+        };
+        Part::ALL.map(root).into()
+    }
+
+    pub fn state_digest(&self) -> StateDigest {
+        let roots = self.clone().roots();
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(b"forge state v1\0").update(&self.head.events.to_le_bytes()).update(&self.head.digest.0);
+        for root in &roots {
+            hasher.update(&root.0);
+        }
+        StateDigest {
+            index: EventIndex(self.head.events),
+            digest: Digest(*hasher.finalize().as_bytes()),
+            parts: Part::ALL.into_iter().zip(roots).collect(),
+        }
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        Now { index: self.batch.index, at: self.at }
+    }
+}

@@ -1,0 +1,174 @@
+//! Queries that need several subsystems.
+
+use super::World;
+use crate::adapter::Adapters;
+use crate::agents::AgentState;
+use crate::jobs::BoundStage;
+use crate::scheduler::TimingProfileKey;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::*;
+
+/// The memory of all projects' accumulators.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AccumulatorUsage {
+    pub accumulator_count: u64,
+    /// Actual use on this node, which may differ from that on others.
+    pub used_bytes: u64,
+    /// The sum of the upper bounds, which count against quotas.
+    pub charged_bytes: u64,
+    /// The largest such sum of any one project.
+    pub charged_bytes_max: u64,
+}
+
+/// A range of cells of a shard: those of a checkpoint, or those that remain after one.
+pub struct ShardPart<'w> {
+    stage: BoundStage<'w>,
+    /// A plan whose shard 0 consists of these cells.
+    pub plan: Vec<u8>,
+}
+
+impl<'w> ShardPart<'w> {
+    fn new(stage: BoundStage<'w>, shard: ShardIndex, cells: Range<u64>) -> Self {
+        let plan = stage.adapter.plan_of_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard), cells);
+        ShardPart { stage, plan }
+    }
+
+    /// Checks a result for these cells.
+    pub fn check(&self, result: &[u8]) -> Checks {
+        Checks { bits: self.stage.adapter.check_result(self.stage.spec, &self.plan, 0, result) }
+    }
+}
+
+/// Returns the job that the event at `index` belongs to.
+pub fn job_of(index: EventIndex, event: &Event) -> Option<JobId> {
+    match event {
+        Event::JobSubmitted(_) => Some(JobId::from_event(index)),
+        Event::EffectStarted(e) => Some(e.effect.job()),
+        Event::EffectFailed(e) => Some(e.effect.job()),
+        other => other.job(),
+    }
+}
+
+impl World {
+    /// Returns the project that the event at `index` belongs to, given any state from that event onwards.
+    pub fn project_of(&self, index: EventIndex, event: &Event) -> Option<ProjectId> {
+        match event {
+            Event::ProjectCreated(_) => Some(ProjectId::from_event(index)),
+            Event::KeyCreated(e) => e.project,
+            Event::KeyRevoked(e) => self.tenants.key(e.key)?.project,
+            Event::CreditsIssued(e) => Some(e.project),
+            Event::QuotaSet(e) => Some(e.project),
+            Event::JobSubmitted(e) => Some(e.project),
+            Event::BlobRecorded(e) => Some(e.project),
+            other => Some(self.jobs.get(job_of(index, other)?)?.project()),
+        }
+    }
+
+    /// Returns the state of an enrolled agent.
+    pub fn agent_state(&self, id: AgentId) -> AgentState {
+        match self.agents[id].session {
+            None => AgentState::Offline,
+            Some(session) if session.draining => AgentState::Draining,
+            Some(_) if self.scheduler.workers()[id].leases > 0 => AgentState::Busy,
+            Some(_) => AgentState::Ready,
+        }
+    }
+
+    /// Returns the connected agents whose class meets the requirements.
+    pub fn agents_for(&self, required: &Requirements) -> impl Iterator<Item = AgentId> {
+        self.agents
+            .connected()
+            .filter(|id| self.scheduler.workers().class_of(*id).is_some_and(|class| class.meets(required)))
+    }
+
+    /// Returns the total slots of [`World::agents_for`].
+    pub fn slots_for(&self, required: &Requirements) -> u32 {
+        self.agents_for(required)
+            .filter_map(|id| self.agents[id].session)
+            .fold(0, |sum, session| sum.saturating_add(session.slots))
+    }
+
+    /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents' slots.
+    ///
+    /// A CPU class without a timing profile counts at the cost model's time. Returns `None` if no class has a profile.
+    pub fn estimated_shard_ns(
+        &self,
+        kind: &str,
+        adapter_version: u16,
+        required: &Requirements,
+        cost_ns: u64,
+    ) -> Option<u64> {
+        let mut slots_by_class: BTreeMap<&str, u128> = BTreeMap::new();
+        for agent in self.agents_for(required).map(|id| &self.agents[id]) {
+            *slots_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.slots);
+        }
+        let (mut sum, mut all, mut has_profile) = (0, 0, false);
+        for (cpu_class, slots) in slots_by_class {
+            let key = TimingProfileKey { kind: kind.into(), adapter_version, cpu_class: cpu_class.into() };
+            let profile = self.scheduler.timing_profile(&key);
+            has_profile |= profile.is_some();
+            sum += u128::from(profile.map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))) * slots;
+            all += slots;
+        }
+        has_profile.then(|| u64::try_from(sum / all).unwrap_or(u64::MAX))
+    }
+
+    /// Sums up accumulator memory, in a pass over all accumulators and projects.
+    pub fn accumulator_usage(&self) -> AccumulatorUsage {
+        let accumulators = self.aggregation.accumulators();
+        let charged = || self.tenants.projects().map(|(id, _)| self.jobs.load(id).accumulator_bytes);
+        AccumulatorUsage {
+            accumulator_count: accumulators.stage_count(),
+            used_bytes: accumulators.sizes().map(|(_, bytes)| bytes).sum(),
+            charged_bytes: charged().fold(0, u64::saturating_add),
+            charged_bytes_max: charged().max().unwrap_or(0),
+        }
+    }
+
+    /// Returns the bytes that each project's accumulators use on this node, in a pass over all accumulators.
+    pub fn accumulator_bytes_by_project(&self) -> BTreeMap<ProjectId, u64> {
+        let mut used = BTreeMap::new();
+        for (job, bytes) in self.aggregation.accumulators().sizes() {
+            *used.entry(self.jobs[job].project()).or_default() += bytes;
+        }
+        used
+    }
+
+    /// Returns a shard's stage and its remaining cells, if its job is open and it can be resumed from a checkpoint.
+    pub(crate) fn remaining_cells<'w>(
+        &'w self,
+        id: JobId,
+        shard: ShardIndex,
+        adapters: &'w dyn Adapters,
+    ) -> Option<(BoundStage<'w>, Range<u64>)> {
+        let job = self.jobs.open(id).filter(|job| u64::from(shard) < job.shard_count)?;
+        let stage = job.bind(job.stage_number_of(shard), adapters);
+        let cells = stage.adapter.resumable_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard))?;
+        Some((stage, self.aggregation.partial_shards().cells_done(id, shard)..cells))
+    }
+
+    /// Returns the rest of a shard that is partly done, or `None` if none of it is done or its job has finished.
+    pub fn remaining_part<'w>(
+        &'w self,
+        job: JobId,
+        shard: ShardIndex,
+        adapters: &'w dyn Adapters,
+    ) -> Option<ShardPart<'w>> {
+        self.aggregation.partial_shards().get(job, shard).filter(|partial| partial.cells_done > 0)?;
+        self.remaining_cells(job, shard, adapters).map(|(stage, cells)| ShardPart::new(stage, shard, cells))
+    }
+
+    /// Returns the part of a shard that a checkpoint of `cells` cells covers, or `None` if there can be no such checkpoint.
+    pub fn checkpoint_part<'w>(
+        &'w self,
+        lease: LeaseId,
+        cells: u64,
+        adapters: &'w dyn Adapters,
+    ) -> Option<ShardPart<'w>> {
+        let (stage, remaining) = self.remaining_cells(lease.job, lease.shard, adapters)?;
+        let end = remaining.start.checked_add(cells).filter(|end| cells > 0 && *end < remaining.end)?;
+        Some(ShardPart::new(stage, lease.shard, remaining.start..end))
+    }
+}
