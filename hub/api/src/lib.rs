@@ -41,11 +41,11 @@ pub mod plan;
 pub mod problem;
 pub mod project;
 pub mod readable;
+pub mod report;
 pub mod requests;
 mod schema;
 pub mod shard;
 pub mod submit;
-pub mod summary;
 pub mod text;
 pub mod verification;
 

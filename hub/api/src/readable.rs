@@ -1,8 +1,9 @@
 //! Human-readable formatting of durations, amounts and values for the CLI and the dashboard.
 
-use crate::summary::{grouped, rounded};
 use forge_event::Credits;
 use serde_json::Value;
+
+pub use forge_adapters::results::format::{counted, grouped, rounded, rounded_to};
 
 /// Formats a duration using its two largest units: `600 ms`, `44 s`, `3 min 30 s`, `2 h 50 min`.
 pub fn span(ms: u64) -> String {
@@ -83,11 +84,6 @@ pub fn bytes(count: u64) -> String {
         Some((scale, unit)) => format!("{:.0} {unit}", size / scale),
         None => format!("{count} B"),
     }
-}
-
-/// Formats a count with its noun: `1 shard`, `2,560 shards`.
-pub fn counted(count: u64, what: &str) -> String {
-    format!("{} {what}{}", grouped(count), if count == 1 { "" } else { "s" })
 }
 
 /// Formats a JSON value from a spec or an event on one line.

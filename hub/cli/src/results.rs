@@ -17,7 +17,7 @@ type Lines = Vec<(String, String)>;
 /// Returns the report for `document`, the result of job `id`.
 pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<Report, Failure> {
     let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    forge_api::summary::report(&job, document).ok_or_else(|| {
+    forge_api::report::of(&job, document).ok_or_else(|| {
         Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
             .with_fix("use the same version as the hub, or print the raw result with `-o json`")
     })

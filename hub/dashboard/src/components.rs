@@ -2,8 +2,7 @@
 
 use crate::session::Session;
 use forge_api::job::Job;
-use forge_api::readable::counted;
-use forge_api::summary::grouped;
+use forge_api::readable::{counted, grouped};
 use forge_event::Scope;
 use maud::{Markup, Render, html};
 

@@ -2,7 +2,7 @@
 
 use crate::clock::Clock;
 use axum::http::Uri;
-use forge_api::summary::grouped;
+use forge_api::readable::grouped;
 use forge_event::Timestamp;
 use maud::{Markup, PreEscaped, html};
 

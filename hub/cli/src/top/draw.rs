@@ -3,8 +3,7 @@
 use super::view::View;
 use crate::output::table_lines;
 use forge_api::job::{Job, JobState};
-use forge_api::readable::{about, counted, latency};
-use forge_api::summary::{grouped, rounded_to};
+use forge_api::readable::{about, counted, grouped, latency, rounded_to};
 
 /// Width of a job's progress bar, in characters.
 const BAR: u64 = 12;

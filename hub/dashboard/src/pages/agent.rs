@@ -10,9 +10,8 @@ use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
-use forge_api::readable::bytes;
+use forge_api::readable::{bytes, grouped, rounded_to};
 use forge_api::requests::TrustLevelRequest;
-use forge_api::summary::{grouped, rounded_to};
 use maud::{Markup, html};
 use serde_json::json;
 

@@ -13,7 +13,7 @@ use crate::session::Session;
 use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, Provider, TrustLevel};
 use forge_api::page;
-use forge_api::summary::grouped;
+use forge_api::readable::grouped;
 use forge_api::verification::{Setting, Settings};
 use forge_event::Scope;
 use maud::{Markup, html};

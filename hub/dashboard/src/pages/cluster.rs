@@ -8,9 +8,8 @@ use crate::security::PageResult;
 use crate::session::Session;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Member, MemberRole, MemberState};
-use forge_api::readable::{bytes, counted};
+use forge_api::readable::{bytes, counted, grouped};
 use forge_api::requests::{InviteRequest, TransferRequest};
-use forge_api::summary::grouped;
 use forge_event::Scope;
 use maud::{Markup, html};
 

@@ -5,8 +5,7 @@ use crate::components::{MISSING, id_link, label, table};
 use crate::session::Session;
 use forge_api::Problem;
 use forge_api::diff::{Change, Diff};
-use forge_api::readable::{counted, credits};
-use forge_api::summary::grouped;
+use forge_api::readable::{counted, credits, grouped};
 use maud::{Markup, html};
 use serde::Deserialize;
 

@@ -3,8 +3,7 @@
 use crate::components::{self, capitalize, label};
 use crate::session::Session;
 use forge_api::event::{CloudEvent, EventData};
-use forge_api::readable::{counted, credits, value};
-use forge_api::summary::grouped;
+use forge_api::readable::{counted, credits, grouped, value};
 use forge_event::{Role, Runs, TrustReason};
 use maud::{Markup, html};
 use serde_json::Value;

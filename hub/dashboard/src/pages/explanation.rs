@@ -3,8 +3,7 @@
 use crate::charts::bar;
 use crate::components::sentence;
 use forge_api::explain::Explanation;
-use forge_api::readable::counted;
-use forge_api::summary::grouped;
+use forge_api::readable::{counted, grouped};
 use maud::{Markup, html};
 
 /// Renders the reason for the current state, the candidates left after each filter, and any suggestions.

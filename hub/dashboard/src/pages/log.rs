@@ -10,7 +10,7 @@ use axum::extract::Query;
 use forge_api::cluster::Cluster;
 use forge_api::event::CloudEvent;
 use forge_api::page;
-use forge_api::summary::grouped;
+use forge_api::readable::grouped;
 use forge_event::Scope;
 use maud::{Markup, html};
 use serde::Deserialize;

@@ -77,7 +77,7 @@ pub async fn report(session: &Session, job: &Job) -> Result<Option<Report>, Prob
         return Ok(None);
     }
     match download(session, &format!("/v1/jobs/{}/result", job.id)).await {
-        Ok(document) => Ok(forge_api::summary::report(job, &document)),
+        Ok(document) => Ok(forge_api::report::of(job, &document)),
         Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::PointInTimeUnsupported => Ok(None),
         Err(problem) => Err(problem),
     }
