@@ -1,4 +1,4 @@
-//! Applies committed turns to the state, builds snapshots and installs them.
+//! Applies committed batches to the state machine, and builds and installs snapshots.
 
 use crate::files::Files;
 use crate::log::Fault;
@@ -18,29 +18,29 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
-/// Turns are applied in slices of this size, a few milliseconds each. Other tasks run in between. Units: bytes.
+/// Batches are applied in slices of at most this many bytes (a few milliseconds of work), yielding in between.
 const SLICE_BYTES_MAX: usize = 256 * 1024;
-/// Most entries of a slice.
+/// Maximum number of entries per slice.
 const SLICE_ENTRIES_MAX: usize = 512;
 
 type Freeze = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
-/// The last applied entry, and the head of the hash chain there.
+/// The last applied entry and the chain head at that point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppliedPosition {
     pub log_id: Option<LogId>,
     pub head: Head,
 }
 
-/// Publishes how far the log is applied.
+/// Publishes how far the log has been applied.
 #[derive(Clone)]
 pub struct AppliedProgress {
     pub applied: watch::Sender<AppliedPosition>,
-    /// The position once the state machine has applied the slice that it was given last.
+    /// The position that the state machine will reach once it has applied the current slice.
     next: watch::Sender<AppliedPosition>,
-    /// The Raft index alone.
+    /// The applied Raft index on its own.
     pub index: watch::Sender<u64>,
-    /// Changes when the archive has something to do: a segment is complete, or a snapshot was installed.
+    /// Wakes the archive task when a segment is complete or a snapshot has been installed.
     pub due: watch::Sender<u64>,
     pub segment_events: u64,
 }
@@ -52,10 +52,10 @@ impl AppliedProgress {
         AppliedProgress { applied, next, index, due: watch::Sender::new(0), segment_events }
     }
 
-    /// The end of the log for readers. It includes every turn that the state shows.
+    /// Returns the end of the log as readers should see it, covering every batch visible in the state.
     ///
-    /// The state machine shows its new state before `applied` is published. A reader that has seen the new state must find
-    /// its turns in the log. `next` must be read before the state, and the state before `applied`.
+    /// The state machine exposes its new state before `applied` is published, and a reader that has seen that state
+    /// must find its batches in the log. The read order matters: `next`, then the state, then `applied`.
     pub fn readable(&self, machine: &dyn Machine) -> AppliedPosition {
         let next = *self.next.borrow();
         if machine.head() == next.head { next } else { *self.applied.borrow() }
@@ -71,7 +71,7 @@ impl AppliedProgress {
     }
 }
 
-/// Applies committed entries, for openraft.
+/// The openraft state machine: applies committed entries to a [`Machine`].
 pub struct Applier {
     pub machine: Arc<dyn Machine>,
     pub store: LogStore,
@@ -84,11 +84,11 @@ pub struct Applier {
     head: Head,
 }
 
-/// Turns that are not applied yet, and whom to answer afterwards.
+/// Batches waiting to be applied, and the responses to send afterwards.
 #[derive(Default)]
 struct Slice {
     batches: Vec<Arc<CommittedBatch>>,
-    answers: Vec<(ApplyResponder<Types>, ApplyOutcome)>,
+    responses: Vec<(ApplyResponder<Types>, ApplyOutcome)>,
     entries: usize,
     bytes: usize,
 }
@@ -107,12 +107,12 @@ impl Applier {
         Applier { machine, store, files, executor, progress, fault, last: None, members, head }
     }
 
-    /// Accepts a turn if it names the present head as its predecessor. Every node ignores any other turn.
+    /// Accepts a batch if it extends the current head. Every node ignores any other batch.
     fn decide(&mut self, id: &LogId, frame: &Bytes, slice: &mut Slice) -> io::Result<ApplyOutcome> {
         let (batch, spans, length) = decode_with_spans(frame)
-            .map_err(|error| self.halt(format!("entry {} holds no turn this program reads: {error}", id.index())))?;
+            .map_err(|error| self.halt(format!("cannot decode the batch in entry {}: {error}", id.index())))?;
         if length != frame.len() {
-            return Err(self.halt(format!("entry {} holds more than its turn", id.index())));
+            return Err(self.halt(format!("entry {} has trailing bytes after its batch", id.index())));
         }
         if batch.expected != self.head {
             return Ok(ApplyOutcome::Ignored(self.head));
@@ -130,22 +130,22 @@ impl Applier {
         Ok(ApplyOutcome::Accepted(self.head))
     }
 
-    /// Applies a slice, then answers those who appended its turns.
+    /// Applies a slice, then responds to the pending appends.
     fn fold(&mut self, slice: &mut Slice) -> io::Result<()> {
         let batches = std::mem::take(&mut slice.batches);
         self.progress.next.send_replace(self.applied());
         if !batches.is_empty() {
             let machine = &self.machine;
             catch_unwind(AssertUnwindSafe(|| machine.fold(&batches)))
-                .unwrap_or_else(|_| Err("applying an accepted batch panicked".into()))
+                .unwrap_or_else(|_| Err("the state machine panicked while applying a batch".into()))
                 .map_err(|reason| self.halt(reason))?;
             if self.machine.head() != self.head {
-                return Err(self.halt("the head of the state is not the head of the turns applied to it".into()));
+                return Err(self.halt("the state machine's head does not match the log".into()));
             }
         }
         self.publish();
-        for (responder, answer) in slice.answers.drain(..) {
-            responder.send(answer);
+        for (responder, response) in slice.responses.drain(..) {
+            responder.send(response);
         }
         (slice.entries, slice.bytes) = (0, 0);
         Ok(())
@@ -159,9 +159,9 @@ impl Applier {
         self.progress.publish(self.applied());
     }
 
-    /// Stops the node, but does not mark its store as failed: this is a bug, and the bytes on disk are good.
+    /// Halts the node without poisoning the store: the cause is a bug, and the data on disk is intact.
     fn halt(&self, what: String) -> io::Error {
-        tracing::error!(what, "a turn cannot be applied: the node stops");
+        tracing::error!(what, "failed to apply a batch; halting the node");
         self.fault.send_if_modified(|fault| {
             let first = fault.is_none();
             fault.get_or_insert_with(|| Fault { what: what.clone() });
@@ -170,7 +170,7 @@ impl Applier {
         io::Error::other(what)
     }
 
-    /// Stops the node and marks its store as failed: the disk returned wrong bytes.
+    /// Halts the node and poisons the store, because the disk returned corrupt data.
     fn fail_store(&self, error: io::Error) -> io::Error {
         self.store.fail(&error.to_string());
         error
@@ -184,8 +184,8 @@ impl Applier {
         let files = self.files.clone();
         let work = move || {
             let (head, state) = file.read()?;
-            // A received snapshot joins this node's snapshots only here: a restart must not load one that Raft did not
-            // install.
+            // Only now is a received snapshot moved into the snapshot directory, so that a restart never loads one
+            // that Raft did not install.
             let ours = std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(&files)) && file.is_kept();
             let file = if ours { file } else { SnapshotFile::write(files, &head, &state)? };
             Ok((file, head, state))
@@ -194,10 +194,10 @@ impl Applier {
             self.executor.offload("forge-snapshot-read", work).await.map_err(|error| self.fail_store(error))?;
         let machine = &self.machine;
         let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&state)))
-            .unwrap_or_else(|_| Err("restoring it panicked".into()));
-        restored.map_err(|why| self.halt(format!("the state of {} cannot be restored: {why}", file.name)))?;
+            .unwrap_or_else(|_| Err("the state machine panicked".into()));
+        restored.map_err(|reason| self.halt(format!("cannot restore {}: {reason}", file.name)))?;
         if self.machine.head() != head.head {
-            return Err(self.halt(format!("{} restores to another head than it says", file.name)));
+            return Err(self.halt(format!("the state in {} does not match its header", file.name)));
         }
         if let Some(id) = head.log_id {
             self.store.installed(id.index);
@@ -226,7 +226,7 @@ impl RaftStateMachine<Types> for Applier {
         let mut slice = Slice::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            let answer = match &entry.payload {
+            let response = match &entry.payload {
                 EntryPayload::Normal(Payload(frame)) => self.decide(&entry.log_id, frame, &mut slice)?,
                 EntryPayload::Membership(members) => {
                     self.members = StoredMembership::new(Some(entry.log_id), members.clone());
@@ -236,7 +236,7 @@ impl RaftStateMachine<Types> for Applier {
             };
             self.last = Some(entry.log_id);
             slice.entries += 1;
-            slice.answers.extend(responder.map(|r| (r, answer)));
+            slice.responses.extend(responder.map(|r| (r, response)));
             if slice.bytes >= SLICE_BYTES_MAX || slice.entries >= SLICE_ENTRIES_MAX {
                 self.fold(&mut slice)?;
                 tokio::task::yield_now().await;
@@ -267,15 +267,15 @@ impl RaftStateMachine<Types> for Applier {
     }
 }
 
-/// The snapshot in openraft's type.
+/// Converts a snapshot file to openraft's type.
 pub fn as_snapshot(file: SnapshotFile, head: SnapshotHead) -> openraft::alias::SnapshotOf<Types, SnapshotFile> {
     let meta = SnapshotMeta { last_log_id: head.log_id, last_membership: head.members };
     Snapshot { meta, snapshot: file }
 }
 
-/// Writes a snapshot of the state at one moment, while later turns are applied.
+/// Writes a point-in-time snapshot while later batches continue to be applied.
 pub struct Builder {
-    /// In a mutex only because openraft requires `Sync`.
+    /// The mutex exists only because openraft requires `Sync`.
     freeze: Mutex<Option<Freeze>>,
     meta: SnapshotMeta,
     head: Head,
@@ -289,7 +289,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<openraft::alias::SnapshotOf<Types, SnapshotFile>> {
         let freeze = self.freeze.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        let freeze = freeze.ok_or_else(|| io::Error::other("a snapshot is built once"))?;
+        let freeze = freeze.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
         let (head, files, space) = (self.head, self.files.clone(), self.store.space());
         let work = move || {

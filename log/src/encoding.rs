@@ -1,5 +1,6 @@
-//! Encodings of entries and votes, for disk and network. Log ids and members are written as openraft declares them: a test
-//! notices if an update changes that.
+//! Disk and wire encodings of entries and votes.
+//!
+//! Log IDs and memberships use openraft's own serde representation. A test detects if an upgrade changes it.
 
 use crate::types::{Entry, LogId, Membership, Payload, Vote};
 use bytes::Bytes;
@@ -11,9 +12,9 @@ use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Bytes that do not decode.
+/// The bytes are not a valid encoding of the named type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the bytes do not hold {0}")]
+#[error("cannot decode {0}")]
 pub struct EncodingError(pub &'static str);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,7 +36,7 @@ impl From<EncodedVote> for Vote {
     }
 }
 
-/// The bytes before an entry's payload.
+/// The header that precedes an entry's payload.
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {
     id: LogId,
@@ -45,12 +46,12 @@ struct EntryHeader {
 #[derive(Serialize, Deserialize)]
 enum EntryKind {
     Blank,
-    /// The rest of the entry is the turn's frame.
+    /// The rest of the entry is the batch's frame.
     EventBatch,
     Membership(Membership),
 }
 
-/// An entry's bytes in two pieces, so that the frame of its turn is not copied.
+/// Encodes an entry as header and payload, to avoid copying the batch's frame.
 pub fn entry_pieces(entry: &Entry) -> (Vec<u8>, &[u8]) {
     let (kind, rest): (EntryKind, &[u8]) = match &entry.payload {
         EntryPayload::Blank => (EntryKind::Blank, &[]),
@@ -60,7 +61,7 @@ pub fn entry_pieces(entry: &Entry) -> (Vec<u8>, &[u8]) {
     (to_bytes(&EntryHeader { id: entry.log_id, kind }), rest)
 }
 
-/// Decodes an entry. The frame of a turn shares the memory of `bytes`.
+/// Decodes an entry. A batch's frame shares memory with `bytes`.
 ///
 /// # Errors
 /// If the bytes are not exactly one entry.
@@ -90,11 +91,11 @@ pub fn check_format(name: &str, found: u8, supported: u8) -> io::Result<()> {
 }
 
 pub fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("these types hold nothing that postcard cannot encode")
+    postcard::to_stdvec(value).expect("the type is serializable")
 }
 
 /// # Errors
-/// If `bytes` are not exactly one value of the type; `what` names it.
+/// If `bytes` is not exactly one value. `what` names the type in the error.
 pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &'static str) -> Result<T, EncodingError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
@@ -110,14 +111,14 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn the_bytes_of_entries_and_votes_are_frozen() {
+    fn entry_and_vote_encodings_are_unchanged() {
         let nodes = BTreeMap::from([(1, BasicNode::new("a:1")), (300, BasicNode::new("b"))]);
         let members = Membership::new(vec![[1].into(), [1, 300].into()], nodes).expect("all voters are nodes");
         let entry = Entry::new(log_id(3, 200), EntryPayload::Membership(members));
         let (bytes, rest) = entry_pieces(&entry);
         // Term and index, kind, two sets of voters, then the nodes with their addresses.
-        let frozen = [&[3, 200, 1, 2, 2, 1, 1, 2, 1, 172, 2, 2, 1, 3], &b"a:1"[..], &[172, 2, 1], b"b"].concat();
-        assert_eq!((bytes.as_slice(), rest), (frozen.as_slice(), &[][..]));
+        let golden = [&[3, 200, 1, 2, 2, 1, 1, 2, 1, 172, 2, 2, 1, 3], &b"a:1"[..], &[172, 2, 1], b"b"].concat();
+        assert_eq!((bytes.as_slice(), rest), (golden.as_slice(), &[][..]));
         assert_eq!(decode_entry(&bytes.into()), Ok(entry));
         let vote = Vote { leader_id: leader_id_std::LeaderId::new(3, 300), committed: true };
         assert_eq!(to_bytes(&EncodedVote::from(&vote)), [3, 172, 2, 1]);

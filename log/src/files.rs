@@ -1,6 +1,6 @@
-//! Files beside the Raft log (snapshots, archive, markers), and helpers for durable files.
+//! Durable file storage for snapshots, segments and marker files.
 
-use crate::shortage::retry_while_short;
+use crate::shortage::retry_on_shortage;
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -8,47 +8,47 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-/// Suffix of a file that is not complete yet.
+/// Suffix of a file that is still being written.
 const UNFINISHED: &str = ".tmp";
 const RESERVE_FILE: &str = "reserve";
-/// Damaged files are moved to this folder.
+/// Damaged files are moved to this directory.
 const QUARANTINE: &str = "quarantine";
-/// See [`GrowingFile`]. Units: bytes.
+/// See [`GrowingFile`].
 const UNSYNCED_BYTES_MAX: usize = 512 << 10;
 
-/// A folder of immutable files. Names are relative paths. Calls may block.
+/// A directory of immutable files, named by relative path. Methods may block.
 pub trait Files: Send + Sync + 'static {
-    /// Starts a new file. It gets its name in [`FileWriter::finish`].
+    /// Starts a new file, which becomes visible in [`FileWriter::finish`].
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>>;
 
-    /// Up to `length` bytes from `offset`; fewer only at the end of the file.
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file.
     fn read_at(&self, name: &str, offset: u64, length: usize) -> io::Result<Vec<u8>>;
 
-    /// Length of a file; `NotFound` if there is none. Units: bytes.
+    /// Returns a file's size in bytes, or `NotFound`.
     fn length(&self, name: &str) -> io::Result<u64>;
 
-    /// Names of the files in a folder, sorted. Empty if the folder does not exist.
+    /// Returns the sorted file names in a directory, or an empty list if it does not exist.
     fn list(&self, folder: &str) -> io::Result<Vec<String>>;
 
     /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Moves a damaged file out of the way, if it exists. Its bytes are kept for analysis.
+    /// Moves a damaged file aside, if it exists, and keeps it for analysis.
     fn quarantine(&self, name: &str) -> io::Result<()>;
 
-    /// Removes the quarantined copies of a file, once there is an intact one.
+    /// Removes a file's quarantined copies once it has been repaired.
     fn remove_quarantined(&self, name: &str) -> io::Result<()>;
 
-    /// Free space of the disk. Units: bytes.
+    /// Returns the free disk space in bytes.
     ///
     /// # Errors
-    /// `Unsupported` if the file system does not tell.
+    /// `Unsupported` if the file system does not report it.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Preallocates `bytes` of disk space for emergencies; 0 frees them.
+    /// Preallocates an emergency reserve of `bytes`, or releases the reserve if `bytes` is 0.
     ///
     /// # Errors
-    /// [`is_disk_full`] if there is not enough space; any other if the file system cannot preallocate.
+    /// [`is_disk_full`] if the reserve does not fit. Any other error means that preallocation is unsupported.
     fn reserve(&self, bytes: u64) -> io::Result<()>;
 }
 
@@ -56,17 +56,17 @@ pub trait Files: Send + Sync + 'static {
 pub trait FileWriter: Send {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Completes the file: fsync, rename to its name, fsync of the folder. After a crash it is there whole or not at all.
+    /// Commits the file atomically: fsync, rename, then fsync the directory.
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// A folder on a real disk.
+/// [`Files`] on the local file system.
 pub struct RealFiles {
     root: PathBuf,
 }
 
 impl RealFiles {
-    /// The folder is created with the first file.
+    /// The directory is created on first use.
     pub fn new(root: PathBuf) -> Self {
         RealFiles { root }
     }
@@ -81,7 +81,7 @@ impl Files for RealFiles {
         let path = self.path(name);
         let temporary = self.path(&format!("{name}{UNFINISHED}"));
         make_folder(parent(&path))?;
-        let file = GrowingFile::new(retry_while_short(|| File::create(&temporary))?);
+        let file = GrowingFile::new(retry_on_shortage(|| File::create(&temporary))?);
         Ok(Box::new(RealWriter { file, temporary, path, finished: false }))
     }
 
@@ -98,7 +98,7 @@ impl Files for RealFiles {
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let entries = match retry_while_short(|| fs::read_dir(self.path(folder))) {
+        let entries = match retry_on_shortage(|| fs::read_dir(self.path(folder))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -128,10 +128,10 @@ impl Files for RealFiles {
     fn quarantine(&self, name: &str) -> io::Result<()> {
         let folder = self.path(QUARANTINE);
         make_folder(&folder)?;
-        // Earlier copies are not overwritten.
-        let place = (0..).map(|n| folder.join(format!("{}.{n}", quarantine_name(name)))).find(|place| !place.exists());
-        let place = place.ok_or(io::ErrorKind::AlreadyExists)?;
-        match fs::rename(self.path(name), place) {
+        // Never overwrite an earlier copy.
+        let target = (0..).map(|n| folder.join(format!("{}.{n}", quarantine_name(name)))).find(|path| !path.exists());
+        let target = target.ok_or(io::ErrorKind::AlreadyExists)?;
+        match fs::rename(self.path(name), target) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
             Ok(()) => sync_folder(&folder).and_then(|()| sync_folder(parent(&self.path(name)))),
@@ -149,7 +149,7 @@ impl Files for RealFiles {
     fn free_bytes(&self) -> io::Result<u64> {
         make_folder(&self.root)?;
         let disk = rustix::fs::statvfs(&self.root)?;
-        // Some FUSE and network file systems say 0 of everything.
+        // Some FUSE and network file systems report zero for every field.
         if disk.f_blocks == 0 {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -162,26 +162,26 @@ impl Files for RealFiles {
         }
         make_folder(&self.root)?;
         let reserve = || File::options().create(true).truncate(false).write(true).open(self.path(RESERVE_FILE));
-        let file = retry_while_short(reserve)?;
+        let file = retry_on_shortage(reserve)?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
         file.sync_all()
     }
 }
 
-/// The name of a file in quarantine, without its number.
+/// A file's name in the quarantine directory, without the numeric suffix.
 fn quarantine_name(name: &str) -> String {
     name.replace('/', "-")
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    retry_while_short(|| File::open(path))
+    retry_on_shortage(|| File::open(path))
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().expect("a file of a folder has a parent")
+    path.parent().expect("file paths have a parent")
 }
 
-/// Creates a folder and its parents, durably.
+/// Durably creates a directory and its parents.
 fn make_folder(folder: &Path) -> io::Result<()> {
     if folder.as_os_str().is_empty() || folder.is_dir() {
         return Ok(());
@@ -196,38 +196,37 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     folder.parent().map_or(Ok(()), sync_folder)
 }
 
-/// Whether the disk or the user's quota is full.
+/// Whether the disk is full or the user's quota is exceeded.
 pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Makes new, renamed and removed names in a folder durable. Some network and FUSE file systems cannot do this: there it
-/// logs one warning.
+/// Makes a directory's entries durable. On network and FUSE file systems that do not support this, logs a warning once.
 ///
 /// # Errors
-/// If the disk fails.
+/// On I/O errors.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     static WARNED: Once = Once::new();
     // The parent of a relative path may be empty.
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     let Err(error) = open(folder)?.sync_all() else { return Ok(()) };
-    let refused = [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::BADF];
-    if !Errno::from_io_error(&error).is_some_and(|errno| refused.contains(&errno)) {
+    let unsupported = [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::BADF];
+    if !Errno::from_io_error(&error).is_some_and(|errno| unsupported.contains(&errno)) {
         return Err(error);
     }
     WARNED.call_once(|| {
-        tracing::warn!(folder = %folder.display(), %error, "this file system does not sync folders: after a power cut, new files may be missing");
+        tracing::warn!(directory = %folder.display(), %error, "file system does not support directory fsync; new files may be lost on power failure");
     });
     Ok(())
 }
 
-/// Replaces a file by a new copy of its contents. After a failed fsync the kernel may treat pages as written that never
-/// reached the disk, and another fsync would not write them.
+/// Replaces a file with a fresh copy of itself. After a failed fsync the kernel may mark pages clean that never
+/// reached the disk, so retrying the fsync is not enough.
 ///
 /// # Errors
-/// If the disk fails.
+/// On I/O errors.
 pub fn rewrite(path: &Path) -> io::Result<()> {
-    let temporary = path.with_extension("anew");
+    let temporary = path.with_extension("copy");
     let mut copy = GrowingFile::new(File::create(&temporary)?);
     io::copy(&mut File::open(path)?, &mut copy)?;
     copy.sync_all()?;
@@ -235,10 +234,10 @@ pub fn rewrite(path: &Path) -> io::Result<()> {
     sync_folder(parent(path))
 }
 
-/// Creates a folder that only its owner can access, or removes the access of others from an existing one.
+/// Creates a directory with mode 0700, or restricts an existing one to its owner.
 ///
 /// # Errors
-/// If it cannot be created. If permissions cannot be changed, it logs a warning.
+/// If the directory cannot be created. A failure to change permissions is only logged.
 pub fn private_folder(folder: &Path) -> io::Result<()> {
     let Ok(known) = fs::metadata(folder) else {
         if let Some(above) = folder.parent() {
@@ -250,23 +249,25 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
         };
     };
     let mode = known.permissions().mode();
-    // Folders with the sticky bit, such as /tmp, are shared on purpose.
+    // Directories with the sticky bit, such as /tmp, are shared on purpose.
     if mode & 0o077 == 0 || mode & 0o1000 != 0 {
         return Ok(());
     }
     match fs::set_permissions(folder, Permissions::from_mode(mode & 0o700)) {
         Ok(()) => {
-            tracing::info!(folder = %folder.display(), "other users could read this folder; now only its owner can")
+            tracing::info!(directory = %folder.display(), "restricted the directory to its owner")
         }
-        Err(error) => tracing::warn!(folder = %folder.display(), %error, "other users may be able to read this folder"),
+        Err(error) => {
+            tracing::warn!(directory = %folder.display(), %error, "failed to restrict permissions; other users may be able to read the directory")
+        }
     }
     Ok(())
 }
 
-/// A file that is synced every 512 KiB while it grows.
+/// A file that is synced after every 512 KiB written.
 ///
-/// If a large file were synced only at its end, every fsync of the Raft log would wait for it. This halved the slowest
-/// appends.
+/// Syncing a large file only at the end would stall every fsync of the Raft log behind it. Incremental syncs halve the
+/// tail latency of appends.
 #[derive(Debug)]
 pub struct GrowingFile {
     file: File,
@@ -279,10 +280,10 @@ impl GrowingFile {
         GrowingFile { file, unsynced: 0, left_bytes_min: 0 }
     }
 
-    /// A file whose writes fail when less than `left_bytes_min` of its disk is free.
+    /// Wraps `file` so that writes fail once the disk has less than `left_bytes_min` free.
     ///
     /// # Errors
-    /// `StorageFull` if the disk has less already.
+    /// `StorageFull` if that is already the case.
     pub fn leaving(file: File, left_bytes_min: u64) -> io::Result<GrowingFile> {
         let file = GrowingFile { file, unsynced: 0, left_bytes_min };
         file.leaves_enough().map(|()| file)
@@ -300,10 +301,10 @@ impl GrowingFile {
         }
     }
 
-    /// Makes everything written durable.
+    /// Makes all writes durable.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// On I/O errors.
     pub fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -350,7 +351,7 @@ impl FileWriter for RealWriter {
 impl Drop for RealWriter {
     fn drop(&mut self) {
         if !self.finished {
-            // An error does no harm: unfinished files are never listed, and later ones overwrite them.
+            // Safe to ignore: temporary files are never listed, and the next attempt overwrites them.
             let _ = fs::remove_file(&self.temporary);
         }
     }
@@ -361,35 +362,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_seen_when_it_is_finished_and_not_before() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn file_becomes_visible_only_when_finished() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let files = RealFiles::new(folder.path().join("deep/er"));
-        let mut writer = files.create("a/one").expect("created");
-        writer.write(b"bytes").expect("written");
-        assert!(files.list("a").expect("listed").is_empty());
+        let mut writer = files.create("a/one").expect("create");
+        writer.write(b"bytes").expect("write");
+        assert!(files.list("a").expect("list").is_empty());
         assert!(files.length("a/one").is_err());
-        writer.finish().expect("finished");
-        assert_eq!(files.list("a").expect("listed"), ["one"]);
+        writer.finish().expect("finish");
+        assert_eq!(files.list("a").expect("list"), ["one"]);
         assert_eq!(files.read_at("a/one", 2, 99).expect("read"), b"tes");
-        files.remove("a/one").expect("removed");
-        files.remove("a/one").expect("removed twice");
-        assert!(files.list("a").expect("listed").is_empty());
-        assert!(files.free_bytes().expect("asked") > 0);
+        files.remove("a/one").expect("remove");
+        files.remove("a/one").expect("removing is idempotent");
+        assert!(files.list("a").expect("list").is_empty());
+        assert!(files.free_bytes().expect("query free space") > 0);
     }
 
     #[test]
-    fn a_file_that_is_synced_while_it_grows_has_every_byte() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn growing_file_keeps_every_byte() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let path = folder.path().join("large");
         let bytes: Vec<u8> = (0..3 * UNSYNCED_BYTES_MAX + 7).map(|n| (n % 251) as u8).collect();
-        let mut file = GrowingFile::new(File::create(&path).expect("created"));
+        let mut file = GrowingFile::new(File::create(&path).expect("create"));
         for part in bytes.chunks(UNSYNCED_BYTES_MAX / 3 + 1) {
-            file.write_all(part).expect("written");
+            file.write_all(part).expect("write");
         }
-        file.sync_all().expect("synced");
+        file.sync_all().expect("sync");
         assert!(fs::read(&path).expect("read") == bytes);
-        rewrite(&path).expect("written anew");
+        rewrite(&path).expect("rewrite");
         assert!(fs::read(&path).expect("read") == bytes);
-        assert_eq!(fs::read_dir(folder.path()).expect("listed").count(), 1);
+        assert_eq!(fs::read_dir(folder.path()).expect("list").count(), 1);
     }
 }

@@ -1,7 +1,23 @@
-//! The replicated log: turns go in by [`Log::append`], are replicated by Raft, and come out at [`Machine::fold`] on every
-//! node, in the same order.
+//! The replicated log. Batches passed to [`Log::append`] are replicated by Raft and delivered to [`Machine::fold`] on
+//! every node, in the same order.
 //!
-//! openraft and redb are not part of the API, except redb's `StorageBackend`, by which a simulation supplies a disk.
+//! openraft and redb are not part of the public API, except for redb's `StorageBackend`, through which simulations
+//! supply a virtual disk.
+//!
+//! # Examples
+//!
+//! Create a node's log. Pass the options to [`RaftLog::start`] to open it.
+//!
+//! ```
+//! use forge_event::NodeId;
+//! use forge_log::{Disk, Options};
+//!
+//! let data = tempfile::tempdir()?;
+//! forge_log::create(data.path(), NodeId(1), None)?;
+//! let options = Options::production(NodeId(1), data.path().into());
+//! assert!(matches!(options.disk, Disk::File(path) if path.exists()));
+//! # std::io::Result::Ok(())
+//! ```
 
 mod apply;
 pub mod archive;
@@ -34,10 +50,10 @@ pub use crate::runtime::seed_this_thread;
 pub use crate::shortage::is_shortage;
 pub use crate::store::POISON_FILE;
 
-/// Creates the empty log of a new node in `folder`.
+/// Creates an empty log for a new node in `folder`.
 ///
 /// # Errors
-/// If the disk fails.
+/// On I/O errors.
 pub fn create(
     folder: &std::path::Path,
     node: forge_event::NodeId,

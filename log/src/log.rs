@@ -1,4 +1,4 @@
-//! The interface of the log.
+//! The [`Log`] trait and its result and error types.
 
 use crate::role::{Role, Status};
 use bytes::Bytes;
@@ -18,144 +18,146 @@ use tokio::sync::watch;
 /// The outcome of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Appended {
-    /// A majority has the turn on disk, and this node has applied it.
+    /// The batch is durable on a majority, and this node has applied it.
     Committed { head: Head, raft_index: u64 },
-    /// The turn is not in the log, and never will be.
+    /// The batch was not appended and never will be.
     Rejected(AppendRejection),
-    /// The turn may be in the log, now or later. Only the committed state can tell.
+    /// The batch may or may not be committed, now or later. Only the committed state can tell.
     Unknown,
 }
 
-/// Why a turn is not in the log.
+/// Why an append was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendRejection {
-    /// This node does not lead in that term.
+    /// This node is not the leader in the given term.
     NotLeader { leader: Option<NodeId> },
-    /// This node leads but cannot append at the moment: it has not heard a majority yet, or hands leadership over.
+    /// This node is the leader, but has not heard from a majority recently or is transferring leadership.
     RetryHere,
-    /// Every node ignored the turn, because it did not follow this head.
+    /// Every node ignored the batch because it did not extend `head`.
     Ignored { head: Head },
     /// The disk is almost full.
     StorageDegraded,
-    /// The turn is longer than `BATCH_BYTES_MAX`.
+    /// The batch exceeds `BATCH_BYTES_MAX`.
     TooLong,
-    /// The log was shut down before the turn was queued.
+    /// The log shut down before the batch was queued.
     Stopped,
 }
 
-/// The log cannot do this now.
+/// The log cannot serve the request right now.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
-    #[error("no leader is known; retry")]
+    #[error("no leader is known; try again")]
     NoLeader,
-    #[error("it was not done within its deadline; retry")]
+    #[error("the operation timed out; try again")]
     Deadline,
-    #[error("the log of this node has stopped")]
+    #[error("this node's log has stopped")]
     Stopped,
 }
 
-/// A change of members failed, or its outcome is unknown.
+/// A membership change failed, or its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    #[error("this node does not lead; the leader is {leader:?}")]
+    #[error("this node is not the leader{}", leader.map(|leader| format!("; the leader is {leader}")).unwrap_or_default())]
     NotLeader { leader: Option<NodeId> },
-    #[error("another change of members is under way; retry when it is done")]
+    #[error("another membership change is in progress; try again when it has finished")]
     Busy,
-    #[error("{node} is not a member that can take part in this change")]
+    #[error("{node} is not an eligible member for this change")]
     UnknownNode { node: NodeId },
-    #[error("the cluster is formed already")]
+    #[error("the cluster is already initialized")]
     Formed,
-    #[error("the change did not finish within its deadline; read the status")]
+    #[error("the membership change timed out; check the cluster status")]
     Deadline,
-    #[error("the log of this node has stopped")]
+    #[error("this node's log has stopped")]
     Stopped,
-    #[error("the change of members was refused: {why}")]
-    Refused { why: String },
+    #[error("membership change rejected: {reason}")]
+    Rejected { reason: String },
 }
 
-/// Older turns cannot be read.
+/// Why history cannot be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("this node does not hold event {from} yet: it pulls older segments from its peers")]
+    #[error("event {from} is not available yet: this node is still fetching segments from its peers")]
     Incomplete { from: EventIndex },
-    #[error("event {asked} is behind the end of the log, {last}")]
+    #[error("event {asked} is past the end of the log (last event: {last})")]
     BeyondEnd { asked: EventIndex, last: EventIndex },
-    #[error("events {first} to {last} cannot be read on this node: their file is damaged or missing; ask another node")]
+    #[error(
+        "events {first} to {last} are unavailable on this node: their segment is damaged or missing; try another node"
+    )]
     Damaged { first: EventIndex, last: EventIndex },
     #[error("{reason}")]
     Unsupported { reason: String },
-    #[error("{what} does not verify")]
+    #[error("{what} is corrupt")]
     Corrupt { what: String },
     #[error("cannot read {what}")]
     Io { what: String, source: Arc<io::Error> },
 }
 
-/// A turn that was read from the log.
+/// A batch read from the log.
 #[derive(Clone, Debug)]
 pub struct ReadBatch {
     pub batch: EventBatch,
     pub frame: Bytes,
-    /// The position of each event in the frame.
+    /// The byte range of each event in the frame.
     pub spans: EventSpans,
-    /// The head of the hash chain after this turn.
+    /// The chain head after this batch.
     pub head: Head,
 }
 
-/// An archive file of turns that follow each other. A `.note` file beside it holds this.
+/// Metadata of an archive segment, as stored in its `.note` sidecar file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SealedSegment {
-    /// Id of the cluster: the digest of its first turn.
+    /// The cluster ID: the digest of the log's first batch.
     pub cluster: Digest,
-    /// The heads before its first turn and after its last.
+    /// The chain head before the first batch; `head` is the one after the last.
     pub before: Head,
     pub head: Head,
-    /// The Raft index of its last turn.
+    /// The Raft index of the last batch.
     pub raft_index: u64,
     /// BLAKE3 of the file.
     pub digest: Digest,
-    /// Length of the file.
+    /// Size of the file.
     pub bytes: u64,
 }
 
 impl SealedSegment {
-    /// Its first event.
+    /// The index of the segment's first event.
     pub fn first(&self) -> EventIndex {
         EventIndex(self.before.events + 1)
     }
 
-    /// Its last event.
+    /// The index of the segment's last event.
     pub fn last(&self) -> EventIndex {
         EventIndex(self.head.events)
     }
 }
 
-/// A fatal error of this node's log. The process exits with code 74.
+/// A fatal error in this node's log. The process exits with code 74.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the log failed and must not go on: {what}")]
+#[error("fatal log error: {what}")]
 pub struct Fault {
     pub what: String,
 }
 
-/// A replicated log of turns.
+/// A replicated log of event batches.
 ///
-/// Futures may be dropped at any time.
+/// All returned futures are cancel safe.
 pub trait Log: Send + Sync + 'static {
-    /// Appends the frame of a turn, as leader of `term`. Turns are queued in the order of the calls. Dropping the future
-    /// does not withdraw the turn.
+    /// Appends an encoded batch as the leader of `term`. Batches are queued in call order, and dropping the future
+    /// does not withdraw the batch.
     fn append(&self, term: Term, frame: Vec<u8>) -> BoxFuture<'static, Appended>;
 
     fn role(&self) -> watch::Receiver<Role>;
 
-    /// The last applied Raft index; 0 before the first.
+    /// Watches the last applied Raft index, which starts at 0.
     fn applied(&self) -> watch::Receiver<u64>;
 
-    /// Waits until `index` is applied; false if the log stops before.
+    /// Waits until `index` is applied. Returns `false` if the log stops first.
     fn wait_applied(&self, index: u64) -> BoxFuture<'static, bool> {
         let mut applied = self.applied();
         Box::pin(async move { applied.wait_for(|at| *at >= index).await.is_ok() })
     }
 
-    /// Waits until this node has applied everything that any node had committed at the time of the call.
+    /// Waits until this node has applied everything that was committed at the time of the call.
     fn read_barrier(&self, deadline: Duration) -> BoxFuture<'static, Result<(), NotReady>>;
 
     /// Forms a new cluster with this node as its only member.
@@ -164,47 +166,48 @@ pub trait Log: Send + Sync + 'static {
     /// Adds a non-voting member, or changes a member's address. Idempotent.
     fn add_learner(&self, node: NodeId, address: String) -> BoxFuture<'static, Result<(), MembershipError>>;
 
-    /// Makes exactly these members the voters; the others stay without vote. Idempotent. Also completes a change that an
-    /// earlier leader left unfinished.
+    /// Makes exactly these members voters, and the rest learners. Idempotent, and completes any change that a previous
+    /// leader left unfinished.
     fn set_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'static, Result<(), MembershipError>>;
 
     /// Removes a member. Idempotent.
     fn remove(&self, node: NodeId) -> BoxFuture<'static, Result<(), MembershipError>>;
 
-    /// Asks `node` to take over leadership. [`Log::role`] shows whether it did.
+    /// Starts transferring leadership to `node`. Watch [`Log::role`] for the outcome.
     fn transfer(&self, node: NodeId) -> BoxFuture<'static, Result<(), MembershipError>>;
 
     fn status(&self) -> Status;
 
-    /// Writes a snapshot; gives its Raft index.
+    /// Takes a snapshot and returns its Raft index.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, NotReady>>;
 
-    /// The state of the latest snapshot on this node's disk that ends after event `after`, and at `upto` at the latest. May block.
+    /// Returns the state from the newest local snapshot whose last event is after `after` and at most `upto`. May
+    /// block.
     ///
     /// # Errors
-    /// If the disk fails, or the snapshot is damaged.
+    /// On I/O errors, or if the snapshot is corrupt.
     fn state_between(&self, _after: EventIndex, _upto: EventIndex) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
 
-    /// Removes the entries from the Raft log that a snapshot covers and that are archived. `archived` is the last event that
-    /// a majority of voters archived.
+    /// Purges Raft entries that are both covered by a snapshot and archived. `archived` is the last event that a
+    /// majority of voters has archived.
     fn purge(&self, archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>>;
 
-    /// The archive files on this node's disk that end after event `after`, in order.
+    /// Returns the local segments that end after event `after`, in order.
     fn segments(&self, after: EventIndex) -> Vec<SealedSegment>;
 
-    /// The number of archive files on this node's disk.
+    /// Watches the number of local segments.
     fn segment_count(&self) -> watch::Receiver<u64>;
 
-    /// Whether disk space is short.
+    /// Watches whether disk space is low.
     fn storage_degraded(&self) -> watch::Receiver<bool>;
 
-    /// The turns from the one with event `from` to the present end of the log.
+    /// Streams batches from the one that contains event `from` to the current end of the log.
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>>;
 
-    /// An archive file of the turns with events `from..=to`, of which at least one is in the log. Its bytes are equal on every
-    /// node. If the log ends before `to`, the file has no trailer.
+    /// Streams an archive file of the batches that contain events `from..=to`; `from` must exist. The bytes are
+    /// identical on every node. If the log ends before `to`, the file has no trailer.
     fn export(
         &self,
         cluster: Digest,
@@ -228,7 +231,7 @@ pub trait Log: Send + Sync + 'static {
         parts.map_ok(|(parts, _)| stream::iter(parts.map(Ok))).try_flatten().boxed()
     }
 
-    /// Resolves if the log fails. It cannot recover then.
+    /// Resolves if the log fails irrecoverably.
     fn fatal(&self) -> BoxFuture<'static, Fault>;
 
     /// Stops the log. Queued appends resolve to [`Appended::Unknown`].

@@ -1,43 +1,43 @@
-//! The state machine that turns are applied to.
+//! The state machine that batches are applied to.
 
 use bytes::Bytes;
 use forge_event::codec::EventSpans;
 use forge_event::{EventBatch, Head, Term};
 use std::sync::Arc;
 
-/// A committed turn that was accepted.
+/// A batch that was committed and extends the hash chain.
 #[derive(Clone, Debug)]
 pub struct CommittedBatch {
     pub batch: EventBatch,
-    /// The bytes as they were appended.
+    /// The encoded batch, exactly as appended.
     pub frame: Bytes,
-    /// The position of each event in the frame.
+    /// The byte range of each event in the frame.
     pub spans: EventSpans,
-    /// The head of the hash chain after this turn.
+    /// The chain head after this batch.
     pub head: Head,
     pub raft_index: u64,
     pub term: Term,
 }
 
-/// The replicated state; the hub implements it.
+/// The replicated state, implemented by the hub.
 ///
-/// Applying a turn must always succeed. If it panics the node stops, because a turn can never be skipped.
+/// An error or panic while applying a batch halts the node, because a batch can never be skipped.
 pub trait Machine: Send + Sync + 'static {
-    /// The head after the last applied turn.
+    /// The chain head after the last applied batch.
     fn head(&self) -> Head;
 
-    /// Applies turns in order. Each turn follows the one before it; the log has checked this.
+    /// Applies batches in order. The log has already checked that each one extends its predecessor.
     ///
     /// # Errors
-    /// If this build cannot interpret a batch. The node stops.
+    /// If this build cannot interpret a batch. The node then halts.
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String>;
 
-    /// Takes a cheap immutable copy of the state. The closure serialises it on another thread.
+    /// Takes a cheap immutable copy of the state and returns a closure that serializes it on another thread.
     fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;
 
-    /// Replaces the state by one that [`Machine::freeze`] serialised.
+    /// Replaces the state with one serialized by [`Machine::freeze`].
     ///
     /// # Errors
-    /// If this program cannot read the bytes. The node stops.
+    /// If the bytes cannot be decoded. The node then halts.
     fn restore(&self, bytes: &[u8]) -> Result<(), String>;
 }

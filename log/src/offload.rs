@@ -1,4 +1,4 @@
-//! Runs blocking work: on a thread, or in place in a simulation.
+//! Runs blocking work on a thread, or inline in simulations.
 
 use crate::options::Executor;
 use crate::shortage::{RETRY_PAUSE, is_shortage};
@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::oneshot;
 
 impl Executor {
-    /// Runs `work` on a new thread and waits for its result. Waits too while the system has no threads left.
+    /// Runs `work` on a new thread and waits for its result, retrying the spawn while the system is out of threads.
     ///
     /// # Errors
-    /// If the thread cannot be started, or `work` panics there.
+    /// If the thread cannot be spawned, or `work` fails or panics.
     pub async fn offload<T: Send + 'static>(
         &self,
         name: &str,
@@ -20,14 +20,14 @@ impl Executor {
             Executor::Inline { .. } => work(),
             Executor::Threads => {
                 let (done, result) = oneshot::channel();
-                // Shared with the thread: if it cannot be started, its closure is dropped, and the work is still here.
+                // A failed spawn drops its closure, so the work is shared to survive for the retry.
                 let job = Arc::new(Mutex::new(Some((work, done))));
                 loop {
                     let job = job.clone();
                     let run = move || {
                         let job = job.lock().unwrap_or_else(PoisonError::into_inner).take();
-                        let (work, done) = job.expect("one thread is started");
-                        // The caller may have given up; the work is done all the same.
+                        let (work, done) = job.expect("only one thread takes the work");
+                        // The caller may have stopped waiting.
                         let _ = done.send(work());
                     };
                     match std::thread::Builder::new().name(name.into()).spawn(run) {

@@ -7,40 +7,41 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Entries before the snapshot that stay in the Raft log. Other nodes catch up from them, and openraft must not purge entries
-/// that it is still applying.
+/// How many entries before the snapshot are retained in the Raft log. Lagging peers catch up from them, and openraft
+/// must not purge entries that it is still applying.
 pub const PURGE_KEEP_ENTRIES: u64 = 10_000;
 
-/// The database of the Raft log; its journal lies beside it.
+/// File name of the Raft log's database. The journal is stored next to it.
 pub const STORE_FILE: &str = "raft.redb";
 
 /// Where the Raft log is stored.
 pub enum Disk {
-    /// A file that [`create`](crate::create) made. It is never created implicitly: a node that lost its log must not vote.
+    /// A file made by [`create`](crate::create). It is never created implicitly: a node that lost its log must not
+    /// vote.
     File(PathBuf),
-    /// A disk that the caller supplies, for simulations.
+    /// A virtual disk, for simulations.
     Backend(Arc<dyn redb::StorageBackend>),
 }
 
 /// Where blocking work runs.
 #[derive(Clone)]
 pub enum Executor {
-    /// On threads of its own: writing the log, snapshots, the archive.
+    /// On dedicated threads for the log writer, snapshots and the archive.
     Threads,
     /// On the caller's runtime, for simulations. A commit takes `commit_latency` of virtual time.
     Inline { commit_latency: Arc<dyn Fn() -> Duration + Send + Sync> },
 }
 
-/// Called after each fsync of the log with its duration and the number of entries that it made durable.
+/// Called after each fsync of the log, with its duration and the number of entries it made durable.
 pub type FsyncObserver = Arc<dyn Fn(Duration, usize) + Send + Sync>;
 
-/// Raft's time-outs.
+/// Raft timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat_ms: u64,
     pub election_ms_min: u64,
     pub election_ms_max: u64,
-    /// Deadline of a snapshot transfer.
+    /// Timeout for a snapshot transfer.
     pub snapshot_ms_max: u64,
 }
 
@@ -50,28 +51,28 @@ impl Default for Timing {
     }
 }
 
-/// Everything that opening a log needs, except the state machine and the network.
+/// Configuration for opening a log.
 pub struct Options {
     pub node: NodeId,
-    /// The node's public key. A store remembers it and opens with no other. `None` skips the check.
+    /// The node's public key. The store records it and later opens only with the same key. `None` skips the check.
     pub public_key: Option<PublicKey>,
     pub disk: Disk,
-    /// Snapshots, archive and markers.
+    /// Storage for snapshots, segments and marker files.
     pub files: Arc<dyn Files>,
     pub executor: Executor,
     pub timing: Timing,
     pub on_fsync: Option<FsyncObserver>,
-    /// Below this much free space, appends are refused. As much is preallocated, so that votes can still be written on a
-    /// full disk. 0 turns both off.
+    /// Appends are rejected when free space falls below this. The same amount is preallocated so that votes can still
+    /// be written on a full disk. 0 disables both.
     pub reserve_bytes: u64,
-    /// Events of an archive segment; `SEGMENT_EVENTS` except in tests.
+    /// Events per archive segment; `SEGMENT_EVENTS` except in tests.
     pub segment_events: u64,
     /// [`PURGE_KEEP_ENTRIES`] except in tests.
     pub purge_keep_entries: u64,
 }
 
 impl Options {
-    /// The options of a real node with all its data in `folder`.
+    /// Production defaults for a node that stores its log in `folder`.
     pub fn production(node: NodeId, folder: PathBuf) -> Options {
         Options {
             node,

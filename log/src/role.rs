@@ -1,20 +1,20 @@
-//! The roles of nodes, and the status of the cluster as one node sees it.
+//! Node roles, and the cluster status as seen from one node.
 
 use forge_event::{EventIndex, NodeId, Term};
 use tokio::time::Instant;
 
-/// A node's role in the present term.
+/// A node's role in the current term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Role {
     pub term: Term,
-    /// The leader as far as this node knows.
+    /// The leader, if this node knows of one.
     pub leader: Option<NodeId>,
     pub state: RoleState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleState {
-    /// This node leads. Its state is up to date once `last_index_at_election` is applied.
+    /// This node is the leader. Its state is up to date once `last_index_at_election` has been applied.
     Leader {
         last_index_at_election: u64,
         since: Instant,
@@ -22,12 +22,12 @@ pub enum RoleState {
     Follower,
     Learner,
     Candidate,
-    /// The log was shut down, or failed.
+    /// The log shut down or failed.
     Stopped,
 }
 
 impl Role {
-    /// `last_index_at_election` if this node leads.
+    /// Returns `last_index_at_election` if this node is the leader.
     pub fn leads(&self) -> Option<u64> {
         match self.state {
             RoleState::Leader { last_index_at_election, .. } => Some(last_index_at_election),
@@ -35,7 +35,7 @@ impl Role {
         }
     }
 
-    /// How long this node has been leading. Units: milliseconds.
+    /// Returns how long this node has been the leader.
     pub fn leads_ms(&self) -> Option<u64> {
         match self.state {
             RoleState::Leader { since, .. } => Some(u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),
@@ -44,7 +44,7 @@ impl Role {
     }
 }
 
-/// The cluster as one node sees it. Positions are Raft indices, `None` before the first entry.
+/// The cluster as seen from one node. Positions are Raft indices, or `None` before the first entry.
 #[derive(Clone, Debug)]
 pub struct Status {
     pub node: NodeId,
@@ -54,35 +54,35 @@ pub struct Status {
     pub applied: Option<u64>,
     pub snapshot: Option<u64>,
     pub purged: Option<u64>,
-    /// All members including this node, by id.
+    /// All members including this node, ordered by ID.
     pub members: Vec<PeerStatus>,
-    /// A change of voters is not finished (joint consensus).
+    /// A change of voters is in progress (joint consensus).
     pub changing: bool,
-    /// A snapshot was installed, and older archive segments are not here yet.
+    /// A snapshot was installed, and the segments before it have not been fetched yet.
     pub incomplete: bool,
-    /// Free space is short: appends are refused or delayed.
+    /// Disk space is low, so appends are rejected or delayed.
     pub storage_degraded: bool,
-    /// Ranges of events that cannot be read here, because their file is damaged or missing.
+    /// Event ranges that are unavailable on this node because their segment is damaged or missing.
     pub damaged: Vec<(EventIndex, EventIndex)>,
 }
 
-/// A member as this node sees it.
+/// A member as seen from this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerStatus {
     pub node: NodeId,
     pub address: String,
     pub voter: bool,
-    /// The last entry that is on its disk. Only the leader knows this and the fields below.
+    /// The last entry known to be durable on the member. This and the fields below are set only on the leader.
     pub matched: Option<u64>,
-    /// Entries that it is behind the leader.
+    /// How many entries the member lags behind the leader.
     pub lag: Option<u64>,
-    /// Milliseconds since it last answered a heartbeat; `None` if it never answered this leader.
+    /// Time since the member's last heartbeat response, or `None` if it has never responded to this leader.
     pub heard_ms: Option<u64>,
 }
 
 impl PeerStatus {
-    /// Time since this node was last heard, or since the leader's election if it never was. `None` unless `role` leads.
-    /// Units: milliseconds.
+    /// Returns the time since the member last responded, or since the election if it never has. `None` unless `role`
+    /// is the leader's.
     pub fn silent_ms(&self, role: &Role) -> Option<u64> {
         role.leads_ms().map(|leads_ms| self.heard_ms.unwrap_or(leads_ms))
     }

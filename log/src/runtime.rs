@@ -1,4 +1,4 @@
-//! openraft's runtime: tokio, but with random numbers that a simulation can seed.
+//! The async runtime for openraft: Tokio, with a random number generator that simulations can seed.
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
@@ -12,12 +12,12 @@ thread_local! {
     static SEEDED: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Seeds the election time-outs of all nodes on this thread, for simulations. `None` returns to the system's randomness.
+/// Seeds the election timeouts of all nodes on this thread, for simulations. `None` restores system randomness.
 pub fn seed_this_thread(seed: Option<u64>) {
     SEEDED.with_borrow_mut(|rng| *rng = seed.map(StdRng::seed_from_u64));
 }
 
-/// Passes everything to tokio, except [`AsyncRuntime::thread_rng`].
+/// Delegates everything except [`AsyncRuntime::thread_rng`] to Tokio.
 #[derive(Debug)]
 pub struct ForgeRuntime(TokioRuntime);
 
@@ -63,7 +63,7 @@ impl AsyncRuntime for ForgeRuntime {
     }
 
     fn thread_rng() -> StdRng {
-        // A new generator each time, because openraft may keep it.
+        // Return a fresh generator each time, because openraft may hold on to it.
         SEEDED.with_borrow_mut(|seeded| match seeded {
             Some(rng) => StdRng::from_rng(rng),
             None => StdRng::from_rng(&mut rand::rng()),

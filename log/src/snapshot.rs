@@ -1,8 +1,8 @@
-//! Snapshot files: a state, and its place in the log.
+//! Snapshot files: a serialized state and its position in the log.
 //!
 //! ```text
 //! frame, version 2   SnapshotHead
-//! state              the serialised state, `state_bytes` long
+//! state              the serialized state, `state_bytes` long
 //! 32 bytes           BLAKE3 of everything before
 //! ```
 
@@ -20,12 +20,12 @@ const VERSION: u8 = 2;
 const MAGIC: [u8; 8] = *b"FORGESNP";
 const HEAD_BYTES_MAX: usize = 1 << 20;
 const DIGEST_BYTES: usize = 32;
-/// Snapshots that are kept for questions about the past, and the space that they may take.
+/// Limits on the number and total size of the snapshots retained for historical queries.
 const HISTORY_MAX: usize = 16;
 const HISTORY_BYTES_MAX: u64 = 1 << 30;
-/// None of them are kept while less disk space is free.
+/// Historical snapshots are deleted when free disk space falls below this.
 const HISTORY_FREE_BYTES_MIN: u64 = 4 << 30;
-/// Bytes per read of a file.
+/// Bytes per read call.
 const READ_BYTES: usize = 1 << 20;
 
 /// The header of a snapshot file.
@@ -35,7 +35,7 @@ pub struct SnapshotHead {
     /// The last entry that was applied to the state.
     pub log_id: Option<LogId>,
     pub members: StoredMembership,
-    /// The head of the hash chain over turns.
+    /// The chain head after the last applied batch.
     pub head: Head,
     pub state_bytes: u64,
 }
@@ -56,7 +56,7 @@ impl SnapshotHead {
 impl SnapshotFile {
     /// Writes a snapshot durably.
     pub fn write(files: Arc<dyn Files>, head: &SnapshotHead, state: &[u8]) -> io::Result<SnapshotFile> {
-        assert_eq!(head.state_bytes, state.len() as u64, "a snapshot's head says how long its state is");
+        assert_eq!(head.state_bytes, state.len() as u64, "the header must record the state's size");
         let (term, index) = head.log_id.map_or((0, 0), |id| (term_of(&id), id.index));
         let name = format!("{FOLDER}/{index:020}-{term:020}.snapshot");
         let head = frame(VERSION, &to_bytes(head));
@@ -70,7 +70,7 @@ impl SnapshotFile {
         Ok(SnapshotFile { files, name })
     }
 
-    /// Whether this is one of the node's snapshots, not one that is being received.
+    /// Whether the file is in the snapshot directory, as opposed to still being received.
     pub fn is_kept(&self) -> bool {
         self.name.starts_with(FOLDER)
     }
@@ -78,24 +78,24 @@ impl SnapshotFile {
     /// Reads and verifies the whole snapshot.
     ///
     /// # Errors
-    /// `InvalidData` if the file is damaged.
+    /// `InvalidData` if the file is corrupt, or `Unsupported` if it has a different format version.
     pub fn read(&self) -> io::Result<(SnapshotHead, Vec<u8>)> {
         let length = self.files.length(&self.name)?;
         let mut bytes = Vec::with_capacity(usize::try_from(length).map_err(io::Error::other)?);
         while (bytes.len() as u64) < length {
             let part = self.files.read_at(&self.name, bytes.len() as u64, READ_BYTES)?;
             if part.is_empty() {
-                return Err(self.bad("it is cut short"));
+                return Err(self.bad("file is truncated"));
             }
             bytes.extend_from_slice(&part);
         }
-        let body = bytes.len().checked_sub(DIGEST_BYTES).ok_or_else(|| self.bad("it is cut short"))?;
+        let body = bytes.len().checked_sub(DIGEST_BYTES).ok_or_else(|| self.bad("file is truncated"))?;
         if blake3::hash(&bytes[..body]).as_bytes().as_slice() != &bytes[body..] {
-            return Err(self.bad("its digest does not fit its bytes"));
+            return Err(self.bad("checksum mismatch"));
         }
         let (head, head_bytes) = self.parse(&bytes[..body])?;
         if (body - head_bytes) as u64 != head.state_bytes {
-            return Err(self.bad("its state has another length than its head says"));
+            return Err(self.bad("state size does not match the header"));
         }
         bytes.truncate(body);
         bytes.drain(..head_bytes);
@@ -105,7 +105,7 @@ impl SnapshotFile {
     /// Reads and verifies only the header.
     ///
     /// # Errors
-    /// As [`SnapshotFile::read`].
+    /// See [`SnapshotFile::read`].
     pub fn head(&self) -> io::Result<SnapshotHead> {
         let start = self.files.read_at(&self.name, 0, HEAD_BYTES_MAX + FRAME_HEADER_BYTES)?;
         self.parse(&start).map(|(head, _)| head)
@@ -114,15 +114,16 @@ impl SnapshotFile {
     fn parse(&self, bytes: &[u8]) -> io::Result<(SnapshotHead, usize)> {
         let (version, payload, rest) = unframe(bytes, HEAD_BYTES_MAX).map_err(|error| self.bad(&error.to_string()))?;
         check_format(&self.name, version, VERSION)?;
-        let head: SnapshotHead = from_bytes(payload, "a head").map_err(|error| self.bad(&error.to_string()))?;
+        let head: SnapshotHead =
+            from_bytes(payload, "a snapshot header").map_err(|error| self.bad(&error.to_string()))?;
         if head.magic != MAGIC {
-            return Err(self.bad("it is no snapshot"));
+            return Err(self.bad("invalid magic number"));
         }
         Ok((head, bytes.len() - rest.len()))
     }
 
-    fn bad(&self, why: &str) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, format!("snapshot {} does not verify: {why}", self.name))
+    fn bad(&self, reason: &str) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, format!("snapshot {} is corrupt: {reason}", self.name))
     }
 }
 
@@ -133,19 +134,18 @@ pub fn newest(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>> {
     Ok(name.map(|name| SnapshotFile { files: files.clone(), name: format!("{FOLDER}/{name}") }))
 }
 
-/// Moves damaged snapshots to quarantine until the newest one is intact. `purged` is the last entry that was removed from the
-/// Raft log.
+/// Quarantines corrupt snapshots until the newest one is intact. `purged` is the last entry purged from the Raft log.
 ///
 /// # Errors
-/// `InvalidData` if no intact snapshot reaches up to `purged`. The state cannot be restored on this node.
+/// `InvalidData` if no intact snapshot covers `purged`, in which case this node cannot restore its state.
 pub fn check(files: &Arc<dyn Files>, purged: Option<u64>) -> io::Result<()> {
-    let mut last_fault = format!("{FOLDER}/ holds no snapshot");
+    let mut last_fault = format!("{FOLDER}/ contains no usable snapshot");
     while let Some(file) = newest(files)? {
         match file.read() {
             Ok((head, _)) if head.log_id.map(|id| id.index) >= purged => return Ok(()),
             Ok(_) => break,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::error!(%error, "a damaged snapshot is moved to quarantine; an older one is tried");
+                tracing::error!(%error, "quarantining a corrupt snapshot and falling back to the previous one");
                 files.quarantine(&file.name)?;
                 last_fault = error.to_string();
             }
@@ -153,11 +153,12 @@ pub fn check(files: &Arc<dyn Files>, purged: Option<u64>) -> io::Result<()> {
         }
     }
     let Some(purged) = purged else { return Ok(()) };
-    let text = format!("{last_fault}: the log begins behind entry {purged}, and no snapshot here reaches that far");
+    let text =
+        format!("{last_fault}: the log was purged up to entry {purged}, and no local snapshot covers that entry");
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
-/// The snapshots before `keep`, except the last of them, which may still be sent to another node.
+/// Lists the snapshots before `keep`, except the most recent one, which may still be in transfer to a peer.
 fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>> {
     let mut names: Vec<String> = files.list(FOLDER)?.into_iter().map(|name| format!("{FOLDER}/{name}")).collect();
     names.retain(|name| name < &keep.name);
@@ -165,22 +166,22 @@ fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>>
     Ok(names)
 }
 
-/// Removes older snapshots than `keep` until the others take little space. These are spread over the whole log: the state at any
-/// moment can be replayed from one of them.
+/// Thins out the snapshots before `keep` to fit the history limits. The survivors are spread across the log, so that
+/// any past state can be replayed from a nearby one.
 pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<()> {
     let mut names = older(files, keep)?;
     let lengths: io::Result<Vec<u64>> = names.iter().map(|name| files.length(name)).collect();
     let mut lengths = lengths?;
     while names.len() > HISTORY_MAX || lengths.iter().sum::<u64>() > HISTORY_BYTES_MAX {
-        let least = least_missed(&names);
+        let least = most_redundant(&names);
         files.remove(&names.remove(least))?;
         lengths.remove(least);
     }
     Ok(())
 }
 
-/// The snapshot whose neighbours are nearest to each other.
-fn least_missed(names: &[String]) -> usize {
+/// Returns the snapshot whose removal leaves the smallest gap.
+fn most_redundant(names: &[String]) -> usize {
     let index =
         |name: &String| name[FOLDER.len() + 1..].split('-').next().and_then(|digits| digits.parse::<u64>().ok());
     let places: Vec<u64> = std::iter::once(0).chain(names.iter().map(|name| index(name).unwrap_or(0))).collect();
@@ -188,7 +189,7 @@ fn least_missed(names: &[String]) -> usize {
     gaps.min_by_key(|(_, gap)| *gap).map_or(0, |(at, _)| at)
 }
 
-/// Removes what is kept for questions about the past if a snapshot of `bytes` may not fit beside it.
+/// Deletes the historical snapshots if disk space would be low after writing another `bytes`.
 pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
     let free = files.free_bytes().unwrap_or(u64::MAX);
     match newest(files)? {
@@ -199,7 +200,7 @@ pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// The state of the latest snapshot that ends after event `after`, and at `upto` at the latest.
+/// Returns the state from the newest snapshot whose last event is after `after` and at most `upto`.
 pub fn state_between(files: &Arc<dyn Files>, after: EventIndex, upto: EventIndex) -> io::Result<Option<Vec<u8>>> {
     for name in files.list(FOLDER)?.into_iter().rev().filter(|name| name.ends_with(".snapshot")) {
         let file = SnapshotFile { files: files.clone(), name: format!("{FOLDER}/{name}") };
@@ -231,27 +232,27 @@ mod tests {
         StoredMembership::new(log_id, Membership::new(vec![voters], nodes).expect("all voters are nodes"))
     }
 
-    /// `UPDATE_GOLDEN=1` writes it anew: until the first release, in one deliberate commit.
+    /// After a format change, raise `VERSION` and regenerate the file with `UPDATE_GOLDEN=1`.
     #[test]
-    fn the_bytes_of_a_snapshot_file_are_frozen() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn snapshot_matches_the_golden_file() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
         let members = members(Some(log_id(1, 4)), &[(1, "a:1"), (2, "b:2")]);
         let head = Head { batches: 5, events: 9, digest: forge_event::Digest([3; 32]) };
         let head = SnapshotHead::new(Some(log_id(3, 9)), members, head, 5);
-        let file = SnapshotFile::write(files.clone(), &head, b"state").expect("written");
-        let bytes = files.read_at(&file.name, 0, 1 << 20).expect("readable");
+        let file = SnapshotFile::write(files.clone(), &head, b"state").expect("write");
+        let bytes = files.read_at(&file.name, 0, 1 << 20).expect("read");
         let line = format!("snapshot {}\n", forge_event::digest::hex(&bytes));
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot.txt");
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(golden, &line).expect("the golden folder is there");
+            std::fs::write(golden, &line).expect("write the golden file");
         }
-        assert_eq!(std::fs::read_to_string(golden).expect("it is checked in"), line);
+        assert_eq!(std::fs::read_to_string(golden).expect("read the golden file"), line);
     }
 
     #[test]
-    fn no_flipped_bit_and_no_cut_of_a_snapshot_is_read() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn bit_flips_and_truncation_are_detected() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
         let members = members(None, &[(1, "a"), (2, "b")]);
         let mut rng = StdRng::seed_from_u64(1);
@@ -259,10 +260,10 @@ mod tests {
         rng.fill(&mut state[..]);
         let id = log_id(3, 9);
         let head = SnapshotHead::new(Some(id), members, Head::default(), state.len() as u64);
-        let file = SnapshotFile::write(files.clone(), &head, &state).expect("written");
-        assert_eq!(file.read().expect("as written"), (head.clone(), state));
-        assert_eq!(file.head().expect("as written"), head);
-        let good = files.read_at(&file.name, 0, 1 << 20).expect("readable");
+        let file = SnapshotFile::write(files.clone(), &head, &state).expect("write");
+        assert_eq!(file.read().expect("read back"), (head.clone(), state));
+        assert_eq!(file.head().expect("read back"), head);
+        let good = files.read_at(&file.name, 0, 1 << 20).expect("read");
         let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
         for round in 0..if full { 10_000 } else { 1_000 } {
             let mut bad = good.clone();
@@ -271,22 +272,22 @@ mod tests {
             } else {
                 bad[rng.random_range(0..good.len())] ^= 1 << rng.random_range(0..8);
             }
-            std::fs::write(folder.path().join(&file.name), &bad).expect("overwritten");
+            std::fs::write(folder.path().join(&file.name), &bad).expect("overwrite");
             assert!(file.read().is_err(), "round {round}");
         }
     }
 
     #[test]
-    fn snapshots_for_the_past_are_few_and_spread_over_the_log() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn historical_snapshots_are_bounded_and_evenly_spread() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
         for n in 1..=100 {
             let events = Head { events: n * 10, ..Head::default() };
             let head = SnapshotHead::new(Some(log_id(1, n)), members(None, &[(1, "a")]), events, 1);
-            let file = SnapshotFile::write(files.clone(), &head, &[n as u8]).expect("written");
-            remove_older(&files, &file).expect("removed");
+            let file = SnapshotFile::write(files.clone(), &head, &[n as u8]).expect("write");
+            remove_older(&files, &file).expect("remove");
         }
-        assert_eq!(files.list(FOLDER).expect("listed").len(), HISTORY_MAX + 2);
+        assert_eq!(files.list(FOLDER).expect("list").len(), HISTORY_MAX + 2);
         let state = |after, upto| state_between(&files, EventIndex(after), EventIndex(upto)).expect("read");
         assert_eq!(state(0, 5000), Some(vec![100]));
         for upto in (200..=1000).step_by(100) {
@@ -294,27 +295,31 @@ mod tests {
             assert!(found.is_some_and(|events| events <= upto && events + 200 > upto), "{upto}: {found:?}");
         }
         assert_eq!(state(1000, 2000), None);
-        make_room(&files, u64::MAX).expect("removed");
-        assert_eq!(files.list(FOLDER).expect("listed").len(), 2, "a full disk keeps what the log needs");
+        make_room(&files, u64::MAX).expect("remove");
+        assert_eq!(
+            files.list(FOLDER).expect("list").len(),
+            2,
+            "only the two newest snapshots should survive a full disk"
+        );
     }
 
     #[test]
-    fn an_older_snapshot_serves_where_the_newest_is_damaged_and_the_log_goes_back_to_it() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn corrupt_snapshot_falls_back_to_the_previous_one() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
-        check(&files, None).expect("a new node has none");
-        assert!(check(&files, Some(3)).is_err(), "the log does not begin at its beginning");
+        check(&files, None).expect("a new node needs no snapshot");
+        assert!(check(&files, Some(3)).is_err(), "a purged log requires a snapshot");
         let write = |index| {
             let head = SnapshotHead::new(Some(log_id(1, index)), members(None, &[(1, "a")]), Head::default(), 5);
-            SnapshotFile::write(files.clone(), &head, b"state").expect("written")
+            SnapshotFile::write(files.clone(), &head, b"state").expect("write")
         };
         let (older, newer) = (write(10), write(20));
-        std::fs::write(folder.path().join(&newer.name), b"damaged").expect("overwritten");
-        check(&files, Some(10)).expect("the older one reaches that far");
-        assert_eq!(newest(&files).expect("listed").map(|file| file.name), Some(older.name));
-        assert_eq!(files.list("quarantine").expect("listed").len(), 1, "its bytes are kept");
-        let refused = check(&files, Some(11)).expect_err("entry 11 is in no snapshot");
-        assert!(refused.to_string().contains("entry 11"), "{refused}");
+        std::fs::write(folder.path().join(&newer.name), b"damaged").expect("overwrite");
+        check(&files, Some(10)).expect("the previous snapshot covers entry 10");
+        assert_eq!(newest(&files).expect("list").map(|file| file.name), Some(older.name));
+        assert_eq!(files.list("quarantine").expect("list").len(), 1, "the corrupt file should be quarantined");
+        let rejected = check(&files, Some(11)).expect_err("no snapshot covers entry 11");
+        assert!(rejected.to_string().contains("entry 11"), "{rejected}");
     }
 
     #[test]

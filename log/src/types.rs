@@ -1,4 +1,4 @@
-//! openraft's types with the type parameters of this crate. They are not part of its API.
+//! openraft's types, instantiated for this crate. None of them are public API.
 
 use crate::runtime::ForgeRuntime;
 use bytes::Bytes;
@@ -43,13 +43,13 @@ pub type Membership = openraft::Membership<u64, BasicNode>;
 pub type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 
-/// The frame of a turn.
+/// An encoded batch.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload(pub Bytes);
 
 impl fmt::Debug for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "turn of {} bytes", self.0.len())
+        write!(f, "batch of {} bytes", self.0.len())
     }
 }
 
@@ -62,11 +62,11 @@ impl fmt::Display for Payload {
 /// The outcome of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyOutcome {
-    /// The turn was applied. Holds the head after it.
+    /// The batch was applied, producing this head.
     Accepted(Head),
-    /// The turn did not follow the head, which is still this one.
+    /// The batch did not extend this head and was ignored.
     Ignored(Head),
-    /// The entry was not a turn.
+    /// The entry was not a batch.
     Nothing,
 }
 
@@ -76,7 +76,7 @@ impl fmt::Display for ApplyOutcome {
     }
 }
 
-/// Receives the result of a write. It is dropped without a result if the outcome is unknown.
+/// Receives the result of a write. Dropped without being called if the outcome is unknown.
 pub struct WriteResponder<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> WriteResponder<T> {

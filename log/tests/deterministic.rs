@@ -1,6 +1,6 @@
-//! Nodes on one thread in virtual time, with the real store and Raft. The same seed gives the same run.
+//! Runs the real store and Raft on one thread in virtual time, so that a seed determines the whole run.
 
-#[allow(dead_code, reason = "one disk for several tests; not all of them cut the power")]
+#[allow(dead_code, reason = "shared with the store tests, which use the rest")]
 #[path = "support/disk.rs"]
 mod disk;
 #[path = "support/machine.rs"]
@@ -49,7 +49,7 @@ impl Transport for Wire {
     }
 }
 
-/// The ends of a link in memory.
+/// The two ends of an in-memory link.
 struct Sending(mpsc::Sender<Bytes>);
 struct Receiving(mpsc::Receiver<Bytes>);
 
@@ -107,28 +107,28 @@ async fn start_with(
 async fn lead(nodes: &[Node]) -> usize {
     loop {
         let leads = |node: &Node| node.log.role().borrow().leads().is_some();
-        if let Some(place) = nodes.iter().position(leads) {
-            return place;
+        if let Some(index) = nodes.iter().position(leads) {
+            return index;
         }
         sleep(Duration::from_millis(7)).await;
     }
 }
 
-/// Runs a cluster through a failover; gives a trace with times.
+/// Runs a cluster through a failover and returns a timestamped trace.
 async fn scenario(folder: &Path) -> Vec<String> {
     let begun = Instant::now();
     let mut trace = Vec::new();
     let switch = Switch::default();
     let mut nodes =
         vec![start(1, folder, &switch).await, start(2, folder, &switch).await, start(3, folder, &switch).await];
-    nodes[0].log.bootstrap("n1".into()).await.expect("formed");
-    let place = lead(&nodes[..1]).await;
-    let first = nodes[place].log.role().borrow().leads().unwrap_or(0);
-    assert!(nodes[place].log.wait_applied(first).await);
+    nodes[0].log.bootstrap("n1".into()).await.expect("bootstrap");
+    let index = lead(&nodes[..1]).await;
+    let first = nodes[index].log.role().borrow().leads().unwrap_or(0);
+    assert!(nodes[index].log.wait_applied(first).await);
     for id in [2, 3] {
-        nodes[0].log.add_learner(NodeId(id), format!("n{id}")).await.expect("added");
+        nodes[0].log.add_learner(NodeId(id), format!("n{id}")).await.expect("add a learner");
     }
-    nodes[0].log.set_voters([1, 2, 3].map(NodeId).into()).await.expect("all vote");
+    nodes[0].log.set_voters([1, 2, 3].map(NodeId).into()).await.expect("promote the voters");
     let mut head = Head::default();
     for round in 0..120u8 {
         if round == 60 {
@@ -136,16 +136,16 @@ async fn scenario(folder: &Path) -> Vec<String> {
             trace.push(format!("{:?} the leader is down", begun.elapsed()));
         }
         loop {
-            let place = lead(&nodes).await;
-            let term = nodes[place].log.role().borrow().term;
-            match nodes[place].log.append(term, frame(head, 2, 100, round)).await {
+            let index = lead(&nodes).await;
+            let term = nodes[index].log.role().borrow().term;
+            match nodes[index].log.append(term, frame(head, 2, 100, round)).await {
                 Appended::Committed { head: after, raft_index } => {
                     head = after;
                     trace.push(format!("{:?} {raft_index} {term} {}", begun.elapsed(), head.digest));
                     break;
                 }
                 Appended::Rejected(AppendRejection::RetryHere) => sleep(Duration::from_millis(5)).await,
-                other => panic!("the leader takes the turn: {other:?}"),
+                other => panic!("the leader did not commit the batch: {other:?}"),
             }
         }
     }
@@ -153,7 +153,7 @@ async fn scenario(folder: &Path) -> Vec<String> {
         node.log.read_barrier(Duration::from_secs(10)).await.expect("a barrier passes");
         assert_eq!(node.machine.counted().head, head);
         let mut count = node.log.segment_count();
-        count.wait_for(|count| *count == head.events / 32).await.expect("the log lives");
+        count.wait_for(|count| *count == head.events / 32).await.expect("the log is running");
     }
     for node in &nodes {
         node.log.shutdown().await;
@@ -163,29 +163,29 @@ async fn scenario(folder: &Path) -> Vec<String> {
 }
 
 fn run(seed: u64) -> Vec<String> {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     seed_this_thread(Some(seed));
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true).rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-    let runtime = builder.build().expect("a runtime");
+    let runtime = builder.build().expect("build a runtime");
     let trace = runtime.block_on(scenario(folder.path()));
     seed_this_thread(None);
     trace
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn runs_with_the_same_seed_are_identical() {
     for seed in [1, 2] {
         let (one, two) = (run(seed), run(seed));
-        if let Some(place) = one.iter().zip(&two).position(|(a, b)| a != b) {
-            panic!("seed {seed} differs at {place}: {:?} and {:?}", one[place], two[place]);
+        if let Some(index) = one.iter().zip(&two).position(|(a, b)| a != b) {
+            panic!("seed {seed} differs at {index}: {:?} and {:?}", one[index], two[index]);
         }
         assert_eq!(one.len(), two.len());
         assert!(one.len() > 120, "the run ended early: {} steps", one.len());
     }
 }
 
-/// Real files on a disk whose free space the test sets.
+/// Real files, with free disk space controlled by the test.
 struct SmallDisk {
     files: RealFiles,
     free: AtomicU64,
@@ -229,57 +229,57 @@ fn small_disk(folder: &Path, has_fallocate: bool) -> Arc<SmallDisk> {
 }
 
 async fn one(node: &Node) -> u64 {
-    node.log.bootstrap("n1".into()).await.expect("formed");
+    node.log.bootstrap("n1".into()).await.expect("bootstrap");
     let mut role = node.log.role();
-    let role = *role.wait_for(|role| role.leads().is_some()).await.expect("the log lives");
+    let role = *role.wait_for(|role| role.leads().is_some()).await.expect("the log is running");
     assert!(node.log.wait_applied(role.leads().unwrap_or(0)).await);
     role.term
 }
 
 #[tokio::test(start_paused = true)]
-async fn appends_are_refused_before_the_disk_is_full() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn appends_are_rejected_before_the_disk_is_full() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files = small_disk(folder.path(), true);
     let (disk, switch) = (VirtualDisk::new(1), Switch::default());
     let node = start_with(1, files.clone(), 1 << 20, Arc::new(Tally::default()), disk, &switch).await;
     let term = one(&node).await;
     let head = match node.log.append(term, frame(Head::default(), 1, 64, 0)).await {
         Appended::Committed { head, .. } => head,
-        other => panic!("there is space: {other:?}"),
+        other => panic!("append failed despite free space: {other:?}"),
     };
     let mut degraded = node.log.storage_degraded();
     files.free.store(1 << 10, Ordering::Relaxed);
-    degraded.wait_for(|degraded| *degraded).await.expect("the log lives");
-    let refused = node.log.append(term, frame(head, 1, 64, 0)).await;
-    assert_eq!(refused, Appended::Rejected(AppendRejection::StorageDegraded));
+    degraded.wait_for(|degraded| *degraded).await.expect("the log is running");
+    let rejected = node.log.append(term, frame(head, 1, 64, 0)).await;
+    assert_eq!(rejected, Appended::Rejected(AppendRejection::StorageDegraded));
     files.free.store(1 << 30, Ordering::Relaxed);
-    degraded.wait_for(|degraded| !degraded).await.expect("the log lives");
+    degraded.wait_for(|degraded| !degraded).await.expect("the log is running");
     let taken = node.log.append(term, frame(head, 1, 64, 0)).await;
     assert!(matches!(taken, Appended::Committed { .. }), "{taken:?}");
     node.log.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_file_system_without_preallocation_does_not_count_as_full() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn file_system_without_preallocation_does_not_count_as_full() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files = small_disk(folder.path(), false);
     let (disk, switch) = (VirtualDisk::new(1), Switch::default());
     let node = start_with(1, files.clone(), 1 << 20, Arc::new(Tally::default()), disk, &switch).await;
     let term = one(&node).await;
     let taken = node.log.append(term, frame(Head::default(), 1, 64, 0)).await;
-    let Appended::Committed { head, .. } = taken else { panic!("there is space: {taken:?}") };
+    let Appended::Committed { head, .. } = taken else { panic!("append failed despite free space: {taken:?}") };
     let mut degraded = node.log.storage_degraded();
     files.free.store(1 << 10, Ordering::Relaxed);
-    degraded.wait_for(|degraded| *degraded).await.expect("a full disk is noticed all the same");
+    degraded.wait_for(|degraded| *degraded).await.expect("low disk space is still detected");
     files.free.store(1 << 30, Ordering::Relaxed);
-    degraded.wait_for(|degraded| !degraded).await.expect("the log lives");
+    degraded.wait_for(|degraded| !degraded).await.expect("the log is running");
     assert!(matches!(node.log.append(term, frame(head, 1, 64, 0)).await, Appended::Committed { .. }));
     node.log.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_error_stops_the_node_for_good() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn write_error_poisons_the_store() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let (disk, switch) = (VirtualDisk::new(1), Switch::default());
     let node = start_with(1, files.clone(), 0, Arc::new(Tally::default()), disk.clone(), &switch).await;
@@ -289,15 +289,15 @@ async fn a_write_error_stops_the_node_for_good() {
     assert_eq!(lost, Appended::Unknown);
     let fault = node.log.fatal().await;
     assert!(fault.what.contains("cannot write the log"), "{fault}");
-    assert!(files.length("poisoned").is_ok(), "the next start finds the mark");
+    assert!(files.length("poisoned").is_ok(), "the poison marker is missing");
     let mut role = node.log.role();
-    role.wait_for(|role| role.state == RoleState::Stopped).await.expect("the log is there");
+    role.wait_for(|role| role.state == RoleState::Stopped).await.expect("the log is running");
     node.log.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_node_finds_its_batches_again_after_a_restart() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn single_node_recovers_its_batches_after_a_restart() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let (disk, switch) = (VirtualDisk::new(1), Switch::default());
     let node = start_with(1, files.clone(), 0, Arc::new(Tally::default()), disk.clone(), &switch).await;
@@ -306,13 +306,13 @@ async fn a_single_node_finds_its_batches_again_after_a_restart() {
     for round in 0..40 {
         match node.log.append(term, frame(head, 2, 64, round)).await {
             Appended::Committed { head: after, .. } => head = after,
-            other => panic!("the leader takes the turn: {other:?}"),
+            other => panic!("the leader did not commit the batch: {other:?}"),
         }
     }
     node.log.shutdown().await;
     let node = start_with(1, files, 0, Arc::new(Tally::default()), disk, &switch).await;
-    node.log.read_barrier(Duration::from_secs(10)).await.expect("it leads again");
+    node.log.read_barrier(Duration::from_secs(10)).await.expect("the node is re-elected");
     assert_eq!(node.machine.counted().head, head);
-    assert!(node.log.role().borrow().term > term, "it does not resume its old term");
+    assert!(node.log.role().borrow().term > term, "the node resumed its previous term");
     node.log.shutdown().await;
 }

@@ -88,7 +88,10 @@ async fn a_stopped_agent_replaces_its_key_and_stays_who_it_is() {
     assert_eq!(kept.agent, stored.agent);
     let thief = fleet.start(AgentConfig::new(&stolen)).await.expect("it dials");
     assert_eq!(thief.ended().await, Stopped::Unknown, "the old key opens nothing");
-    assert!(matches!(fleet.replace_key(&stolen).await, Err(ReplaceKeyError::Refused(_))), "nor does it sign a new one");
+    assert!(
+        matches!(fleet.replace_key(&stolen).await, Err(ReplaceKeyError::Rejected(_))),
+        "nor does it sign a new one"
+    );
 
     let again = fleet.start(AgentConfig::new(&folder)).await.expect("it starts");
     again.ready().await.expect("its session is up");

@@ -1,4 +1,4 @@
-//! A running agent: connects to a hub, serves the session, and connects again until it is drained or stopped.
+//! The agent's main loop: connect to a hub, serve the session, and reconnect until drained or stopped.
 
 use crate::blobs::Blobs;
 use crate::capabilities;
@@ -18,26 +18,26 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// First and longest limit of the pause before the next attempt to connect. The pause is random below the limit.
+/// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// A draining agent gives up if it reaches no hub for this long.
+/// A draining agent gives up if it cannot reach a hub for this long.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Why an agent ended.
+/// Why an agent terminated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stopped {
     #[error("drained")]
     Drained,
     #[error("stopped")]
     Stopped,
-    #[error("drained without a hub: what was not delivered is given to other agents")]
+    #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
     Undelivered,
-    #[error("the agent is not enrolled any longer: enrol it anew")]
+    #[error("the agent is no longer enrolled; enrol it again")]
     Unknown,
-    #[error("the hub removed this agent for good: {0}")]
+    #[error("the hub permanently removed this agent: {0}")]
     Removed(String),
-    #[error("another process runs as the same agent; it took over the session")]
+    #[error("another process with the same agent identity took over the session")]
     Superseded,
     #[error("{0}")]
     Chain(ChainFault),
@@ -45,7 +45,7 @@ pub enum Stopped {
     Panicked,
 }
 
-/// State of the agent, for its handle.
+/// The agent's lifecycle state, as observed by its handle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     Connecting,
@@ -70,17 +70,17 @@ impl AgentHandle {
     /// Waits until the agent is connected.
     ///
     /// # Errors
-    /// [`Stopped`] if the agent ends before.
+    /// [`Stopped`] if the agent terminates first.
     pub async fn ready(&self) -> Result<(), Stopped> {
         let mut phase = self.phase.clone();
         match phase.wait_for(|p| *p != Phase::Connecting).await.as_deref() {
-            Ok(Phase::Ended(why)) => Err(why.clone()),
+            Ok(Phase::Ended(reason)) => Err(reason.clone()),
             Ok(_) => Ok(()),
             Err(_) => Err(Stopped::Panicked),
         }
     }
 
-    /// Accepts no more shards, finishes and delivers those it has, and leaves.
+    /// Stops accepting shards, finishes and delivers the current ones, and disconnects.
     pub async fn drain(&self) -> Stopped {
         self.orders.send_if_modified(|order| {
             let modified = *order == Order::Run;
@@ -92,27 +92,27 @@ impl AgentHandle {
         self.ended().await
     }
 
-    /// Ends the agent at once. After a grace period, the hub gives its shards to other agents.
+    /// Stops the agent immediately. The hub reassigns its shards after a grace period.
     pub fn stop(&self) {
         self.orders.send_replace(Order::Stop);
     }
 
-    /// Waits until the agent ends.
+    /// Waits until the agent terminates.
     pub async fn ended(&self) -> Stopped {
         let mut phase = self.phase.clone();
         match phase.wait_for(|p| matches!(p, Phase::Ended(_))).await.as_deref() {
-            Ok(Phase::Ended(why)) => why.clone(),
+            Ok(Phase::Ended(reason)) => reason.clone(),
             _ => Stopped::Panicked,
         }
     }
 
-    /// Ends the agent without closing its connection, like a crash. For tests.
+    /// Kills the agent without closing its connection, to simulate a crash in tests.
     pub fn abort(&self) {
         self.task.abort();
     }
 }
 
-/// Runs an agent's shards on this machine, and keeps its files.
+/// Runs an agent's shards on this machine and persists its state.
 struct LocalHost {
     work: Work,
     stored: Stored,
@@ -121,10 +121,10 @@ struct LocalHost {
 }
 
 impl LocalHost {
-    /// Saves the agent's file. A failure is only logged.
+    /// Saves `agent.toml`. Failures are logged and otherwise ignored.
     fn save(&self) {
         if let Err(error) = self.stored.save(&self.folder) {
-            tracing::warn!(agent = %self.stored.agent, %error, "cannot save the agent's folder");
+            tracing::warn!(agent = %self.stored.agent, %error, "failed to save the agent's state");
         }
     }
 }
@@ -181,11 +181,11 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
 }
 
 async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {
-    let why = serve_sessions(&fleet, &mut agent, &mut order).await;
+    let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
     agent.host.work.cancel_all();
     agent.host.save_chain(agent.machine.chain());
-    tracing::info!(agent = %agent.host.stored.agent, %why, "agent ended");
-    agent.host.phase.send_replace(Phase::Ended(why));
+    tracing::info!(agent = %agent.host.stored.agent, %reason, "agent stopped");
+    agent.host.phase.send_replace(Phase::Ended(reason));
 }
 
 async fn serve_sessions(
@@ -222,15 +222,15 @@ async fn serve_sessions(
             End::Left => return Stopped::Drained,
             End::Stopped => return Stopped::Stopped,
             End::Chain(fault) => return Stopped::Chain(*fault),
-            End::Removed(why) => return Stopped::Removed(why.clone()),
+            End::Removed(reason) => return Stopped::Removed(reason.clone()),
             End::Closed { code: CloseCode::Unknown, .. } => return Stopped::Unknown,
             End::Closed { code: CloseCode::Superseded, .. } => return Stopped::Superseded,
-            // The same node accepts the agent again.
+            // Reconnect to the same node.
             End::Closed { code: CloseCode::Rejoin, .. } => {}
             _ => next += 1,
         }
-        tracing::debug!(agent = %agent.host.stored.agent, hub = hub.address, %end, "session ended, connecting again");
-        // A random part of the pause, so that the agents of a lost node do not all reconnect at once.
+        tracing::debug!(agent = %agent.host.stored.agent, hub = hub.address, %end, "session ended; reconnecting");
+        // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
         pause = (pause * 2).min(PAUSE_MAX);
         tokio::select! {

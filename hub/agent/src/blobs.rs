@@ -1,8 +1,8 @@
-//! Downloads and uploads blobs with signed URLs, and caches downloads on disk.
+//! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
 //!
-//! A hub may redirect a download to its object store. If that is not reachable, the hub sends the blob itself.
+//! A hub may redirect a download to its object store. If the store is unreachable, the agent falls back to the hub.
 //!
-//! Blocking: called by compute threads.
+//! All calls block and are meant for compute threads.
 
 use crate::disk;
 use bytes::Bytes;
@@ -17,22 +17,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::runtime::Handle;
 
-/// Folder of the cache in the agent's data folder.
+/// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
-/// Size of the cache. The least recently downloaded blobs are removed first. Units: bytes.
+/// Maximum size of the cache. The oldest downloads are evicted first.
 const CACHE_BYTES_MAX: u64 = 8 << 30;
-/// The cache shrinks to leave this much space to other users of the disk. Units: bytes.
+/// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Ending of incomplete downloads.
+/// File name suffix of incomplete downloads.
 const PARTIAL: &str = ".part";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a response, or for the next part of its body.
+/// Timeout for a response's headers, and for each chunk of its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// An upload that is slower fails. Units: bytes per second.
+/// The slowest acceptable upload rate, in bytes per second.
 const UPLOAD_RATE_MIN: u64 = 64 << 10;
-/// Header by which the agent accepts redirects to an object store.
+/// The request header that opts in to redirects to an object store.
 const ACCEPTS_REDIRECT: &str = "forge-direct";
-/// Attempts with all hubs before the shard fails, and the first pause between them. Each pause doubles.
+/// How many times every hub is tried before the shard fails. The delay between rounds doubles from `PAUSE_MIN`.
 const ATTEMPTS: u32 = 5;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -44,19 +44,19 @@ pub struct Blobs {
     clients: Mutex<BTreeMap<Trust, reqwest::Client>>,
 }
 
-/// Whose certificates an HTTP client accepts.
+/// Which certificates an HTTP client trusts.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Trust {
-    /// Object stores: those that the system's root certificates confirm.
+    /// The system's root certificates, for object stores.
     System,
-    /// Hubs: those of the cluster's CA only.
+    /// Only the cluster's CA, for hubs.
     Cluster(Option<String>),
 }
 
 impl Blobs {
-    /// Opens the cache in `folder`. `runtime` runs the HTTP clients.
+    /// Opens the cache in `folder`. HTTP requests run on `runtime`.
     pub fn new(folder: PathBuf, runtime: Handle) -> Blobs {
-        // Remove incomplete downloads of an agent that was killed.
+        // Remove incomplete downloads left behind by a killed agent.
         for file in fs::read_dir(&folder).into_iter().flatten().flatten().filter(|file| !is_complete(&file.path())) {
             let _ = fs::remove_file(file.path());
         }
@@ -68,14 +68,14 @@ impl Blobs {
         if let Some(client) = clients.get(&trust) {
             return Ok(client.clone());
         }
-        // Fails if the embedding program has already installed a provider, which is fine.
+        // Fails if the embedding application has already installed a provider, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // reqwest's own read timeout would also end uploads that take longer.
+        // reqwest's own read timeout is not used, because it would also abort long uploads.
         let mut builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).tls_backend_rustls();
         if let Trust::Cluster(ca) = &trust {
             let trusted = ca.iter().map(|pem| reqwest::Certificate::from_pem_bundle(pem.as_bytes()));
             let trusted = trusted.collect::<Result<Vec<_>, _>>().map_err(http_error)?.concat();
-            // Redirects lead to an object store, which has another certificate.
+            // Redirects are followed manually, because the object store needs different root certificates.
             builder = builder.redirect(reqwest::redirect::Policy::none()).tls_certs_only(trusted);
         }
         let client = builder.build().map_err(http_error)?;
@@ -83,7 +83,7 @@ impl Blobs {
         Ok(client)
     }
 
-    /// Downloads a blob from a hub, or from where the hub redirects to.
+    /// Downloads a blob from a hub, following its redirect if there is one.
     async fn fetch(&self, hub: &reqwest::Client, url: &str, digest: &Digest, path: &Path) -> Result<(), FetchError> {
         let response = next_part(hub.get(url).header(ACCEPTS_REDIRECT, "1").send()).await?;
         let location = response.headers().get("location").filter(|_| response.status().is_redirection());
@@ -92,21 +92,21 @@ impl Blobs {
             let location = location.to_str().map_err(|e| e.to_string())?;
             let store = self.client(Trust::System).map_err(|fault| fault.detail)?;
             let response = next_part(store.get(location).send()).await?;
-            // Do not report the body: it may contain parts of the signature.
+            // Do not report the body, which may echo parts of the URL's signature.
             if !response.status().is_success() {
                 return Err(FetchError::Failed(response.status().to_string()));
             }
             save(response, digest, path).await
         };
-        let why = match from_store.await {
-            Err(FetchError::Failed(why)) => why,
+        let reason = match from_store.await {
+            Err(FetchError::Failed(reason)) => reason,
             done => return done,
         };
-        tracing::debug!(%digest, why, "the object store did not send a blob; trying the hub");
+        tracing::debug!(%digest, reason, "object store download failed; falling back to the hub");
         let response = next_part(hub.get(url).send()).await?;
         save(response, digest, path).await.map_err(|error| match error {
-            FetchError::Failed(error) => FetchError::Failed(format!("{error}; and from the object store: {why}")),
-            no_room => no_room,
+            FetchError::Failed(error) => FetchError::Failed(format!("{error} (object store: {reason})")),
+            disk_full => disk_full,
         })
     }
 
@@ -114,7 +114,7 @@ impl Blobs {
         self.folder.join(digest.hex())
     }
 
-    /// Path of a blob in the cache. Downloads it if necessary.
+    /// Returns the path of a cached blob, downloading it first if necessary.
     fn fetch_to_cache(&self, access: &BlobAccess, grant: &BlobGrant) -> Result<PathBuf, Fault> {
         let path = self.path(&grant.digest);
         if fs::metadata(&path).is_ok_and(|meta| meta.len() == grant.bytes) {
@@ -129,11 +129,11 @@ impl Blobs {
         };
         match self.try_hubs(access, download) {
             Ok(()) => Ok(path),
-            Err(FetchError::Failed(why)) => {
-                Err(Fault::new("blob-unreachable", format!("blob {}: {why}", grant.digest)))
+            Err(FetchError::Failed(reason)) => {
+                Err(Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest)))
             }
-            Err(FetchError::DiskFull(why)) => {
-                Err(disk::no_room(&format!("blob {} of {} bytes: {why}", grant.digest, grant.bytes)))
+            Err(FetchError::DiskFull(reason)) => {
+                Err(disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes)))
             }
         }
     }
@@ -149,33 +149,33 @@ impl Blobs {
             expect_success(response).await.map(|_| digest)
         };
         self.try_hubs(access, upload).map_err(|error| {
-            let (FetchError::Failed(why) | FetchError::DiskFull(why)) = error;
-            Fault::new("blob-unreachable", format!("keeping {} bytes: {why}", bytes.len()))
+            let (FetchError::Failed(reason) | FetchError::DiskFull(reason)) = error;
+            Fault::new("blob-unreachable", format!("cannot upload {} bytes: {reason}", bytes.len()))
         })
     }
 
-    /// Calls `request` with the URL of each hub until one succeeds, or the agent's disk is full.
+    /// Calls `request` with each hub's base URL until one succeeds or the local disk is full.
     fn try_hubs<T>(
         &self,
         access: &BlobAccess,
         request: impl AsyncFn(&str) -> Result<T, FetchError>,
     ) -> Result<T, FetchError> {
-        let mut why = String::from("no hub is known");
+        let mut reason = String::from("no hub address is known");
         for round in 0..ATTEMPTS {
             if round > 0 {
                 std::thread::sleep(PAUSE_MIN * (1 << (round - 1)));
             }
             for base in &access.bases {
                 match self.runtime.block_on(request(base)) {
-                    Err(FetchError::Failed(error)) => why = error,
+                    Err(FetchError::Failed(error)) => reason = error,
                     done => return done,
                 }
             }
         }
-        Err(FetchError::Failed(why))
+        Err(FetchError::Failed(reason))
     }
 
-    /// Removes the oldest blobs until `bytes` more fit.
+    /// Evicts the oldest blobs until another `bytes` fit.
     fn make_room(&self, bytes: u64) {
         let Ok(files) = fs::read_dir(&self.folder) else { return };
         let mut known: Vec<(SystemTime, u64, PathBuf)> = files
@@ -201,7 +201,7 @@ impl Blobs {
     }
 }
 
-/// False for an incomplete download.
+/// Whether `path` is a finished download.
 fn is_complete(path: &Path) -> bool {
     !path.to_string_lossy().ends_with(PARTIAL)
 }
@@ -209,20 +209,20 @@ fn is_complete(path: &Path) -> bool {
 /// Why a download failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum FetchError {
-    /// The agent's disk is full. Trying another hub does not help.
+    /// The local disk is full, so trying another hub will not help.
     DiskFull(String),
     Failed(String),
 }
 
 impl From<String> for FetchError {
-    fn from(why: String) -> FetchError {
-        FetchError::Failed(why)
+    fn from(reason: String) -> FetchError {
+        FetchError::Failed(reason)
     }
 }
 
 impl From<io::Error> for FetchError {
     fn from(error: io::Error) -> FetchError {
-        if disk::is_no_room(&error) {
+        if disk::is_disk_full(&error) {
             FetchError::DiskFull(error.to_string())
         } else {
             FetchError::Failed(error.to_string())
@@ -230,7 +230,7 @@ impl From<io::Error> for FetchError {
     }
 }
 
-/// The error with all its causes, without the URL, because that contains a signature and the text may be logged.
+/// Formats an error and its causes. The URL is omitted because it contains a signature and the result may be logged.
 fn describe(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut text = error.to_string();
@@ -243,22 +243,22 @@ fn describe(error: reqwest::Error) -> String {
 }
 
 fn disk_error(error: &io::Error) -> Fault {
-    disk::fault("agent-disk", "the cache of blobs", error)
+    disk::fault("agent-disk", "blob cache", error)
 }
 
 fn http_error(error: reqwest::Error) -> Fault {
     Fault::new("blob-unreachable", describe(error))
 }
 
-/// Waits for the next part of a response, at most for [`READ_TIMEOUT`].
+/// Waits up to [`READ_TIMEOUT`] for the next part of a response.
 async fn next_part<T>(part: impl Future<Output = reqwest::Result<T>>) -> Result<T, String> {
     match tokio::time::timeout(READ_TIMEOUT, part).await {
         Ok(part) => part.map_err(describe),
-        Err(_) => Err(format!("no answer within {READ_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {READ_TIMEOUT:?}")),
     }
 }
 
-/// Fails with the status and the body of a response that reports an error.
+/// Converts an unsuccessful response into an error containing its status and body.
 async fn expect_success(response: reqwest::Response) -> Result<reqwest::Response, FetchError> {
     let status = response.status();
     if status.is_success() {
@@ -267,10 +267,10 @@ async fn expect_success(response: reqwest::Response) -> Result<reqwest::Response
     Err(FetchError::Failed(format!("{status}: {}", next_part(response.text()).await.unwrap_or_default())))
 }
 
-/// Writes a response body to a temporary file, and renames it to `path` if its hash is right.
+/// Writes a response body to a temporary file, then renames it to `path` if its digest matches.
 async fn save(response: reqwest::Response, digest: &Digest, path: &Path) -> Result<(), FetchError> {
     let mut response = expect_success(response).await?;
-    let folder = path.parent().expect("a file of the cache");
+    let folder = path.parent().expect("cache paths have a parent");
     let mut file = tempfile::Builder::new().suffix(PARTIAL).tempfile_in(folder)?;
     let mut hasher = blake3::Hasher::new();
     while let Some(chunk) = next_part(response.chunk()).await? {
@@ -278,7 +278,7 @@ async fn save(response: reqwest::Response, digest: &Digest, path: &Path) -> Resu
         file.write_all(&chunk)?;
     }
     if hasher.finalize().as_bytes() != &digest.0 {
-        return Err(FetchError::Failed("other bytes came".into()));
+        return Err(FetchError::Failed("checksum mismatch".into()));
     }
     file.persist(path).map_err(|e| e.error)?;
     Ok(())
@@ -300,7 +300,7 @@ impl ShardBlobs {
 
     fn grant(&self, digest: &Digest) -> Result<&BlobGrant, Fault> {
         let grant = self.access.read.iter().find(|grant| grant.digest == *digest);
-        grant.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard may not read {digest}")))
+        grant.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard has no access to {digest}")))
     }
 }
 
@@ -323,7 +323,7 @@ impl adapter::Blobs for ShardBlobs {
         let mut bytes = Vec::new();
         for part in parts {
             let mut part = part?;
-            // Most blobs come in one part, which may have gigabytes.
+            // Most blobs arrive as a single part, possibly gigabytes in size, so avoid copying it.
             if bytes.is_empty() { bytes = part } else { bytes.append(&mut part) }
         }
         let length = bytes.len() as u64;
@@ -337,16 +337,16 @@ mod tests {
     use std::io::{BufRead, BufReader};
     use std::net::{SocketAddr, TcpListener};
 
-    /// Serves HTTP requests: `answer` gets the request's head and returns the whole response.
-    fn serve(answer: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address");
+    /// Serves HTTP requests. `response` maps a request's head to the complete response.
+    fn serve(response: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a socket");
+        let address = listener.local_addr().expect("valid address");
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
                 // The client may have disconnected.
-                let _ = (&stream).write_all(answer(&head.join("\n")).as_bytes());
+                let _ = (&stream).write_all(response(&head.join("\n")).as_bytes());
             }
         });
         address
@@ -356,7 +356,7 @@ mod tests {
         format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{bytes}", bytes.len())
     }
 
-    /// A hub that stores `bytes`, and redirects clients that accept it to `store`.
+    /// A hub that serves `bytes`, but redirects clients to `store` if they opt in.
     fn hub(bytes: &'static str, store: SocketAddr) -> SocketAddr {
         serve(move |head| {
             let redirect = "HTTP/1.1 307 Temporary Redirect\r\ncontent-length: 0\r\nconnection: close\r\n";
@@ -370,8 +370,8 @@ mod tests {
 
     #[test]
     fn downloads_fall_back_to_the_hub_and_are_verified() {
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let folder = tempfile::tempdir().expect("a folder");
+        let runtime = tokio::runtime::Runtime::new().expect("build a runtime");
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let blobs = Blobs::new(folder.path().into(), runtime.handle().clone());
         let client = blobs.client(Trust::Cluster(None)).expect("a client");
         let (good, path) = (Digest::of(b"bytes"), folder.path().join("blob"));
@@ -380,17 +380,21 @@ mod tests {
             let fetched = runtime.block_on(blobs.fetch(&client, &url, &good, &path));
             fetched.map(|()| fs::read(&path).expect("the download was renamed"))
         };
-        let closed = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a port that nobody serves");
+        let closed = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("find a closed port");
         let store = serve(|head| if head.contains("forge-direct") { "not for stores".into() } else { body("bytes") });
-        let refuses = serve(|_| "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".into());
+        let forbidden = serve(|_| "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".into());
         let wrong = serve(|_| body("bites"));
-        assert_eq!(fetch(hub("bites", store)), Ok(b"bytes".to_vec()), "only the store gets a request");
-        for store in [closed, refuses, wrong] {
+        assert_eq!(fetch(hub("bites", store)), Ok(b"bytes".to_vec()), "the blob should come from the store");
+        for store in [closed, forbidden, wrong] {
             assert_eq!(fetch(hub("bytes", store)), Ok(b"bytes".to_vec()));
         }
-        fs::remove_file(&path).expect("it is there");
-        let Err(FetchError::Failed(why)) = fetch(hub("bites", closed)) else { panic!("no server has the blob") };
-        assert!(why.contains("other bytes") && !why.contains("secret"), "{why}");
-        assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 0, "incomplete files are removed");
+        fs::remove_file(&path).expect("it exists");
+        let Err(FetchError::Failed(reason)) = fetch(hub("bites", closed)) else { panic!("no server has the blob") };
+        assert!(reason.contains("checksum mismatch") && !reason.contains("secret"), "{reason}");
+        assert_eq!(
+            fs::read_dir(folder.path()).expect("create a temporary directory").count(),
+            0,
+            "an incomplete download was left behind"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Capabilities of this machine, which the hub compares with the requirements of jobs.
+//! Detects this machine's capabilities, which the hub matches against job requirements.
 
 use crate::executors::ffmpeg;
 use forge_event::{Capabilities, Gpus};
@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// Time for `nvidia-smi` to answer.
+/// Timeout for `nvidia-smi`.
 const GPU_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Detects the capabilities, and adds those that only the owner knows.
+/// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(region: &str, gpu: Option<String>, software: &[String]) -> Capabilities {
     let mut software = software.to_vec();
     software.extend(installed());
@@ -40,14 +40,14 @@ pub(crate) fn cpu_class() -> &'static str {
     "scalar"
 }
 
-/// The GPUs that `nvidia-smi` lists; of several models, those of which there are most.
+/// Returns the GPUs listed by `nvidia-smi`. If there are several models, returns the most common one.
 pub fn nvidia_gpus() -> Option<String> {
     let query = ["--query-gpu=name,memory.total", "--format=csv,noheader,nounits"];
     let mut tool = Command::new("nvidia-smi");
     let mut running =
         tool.args(query).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     let began = Instant::now();
-    // A driver that hangs must not keep the agent from starting.
+    // A hung driver must not prevent the agent from starting.
     while running.try_wait().ok()?.is_none() {
         if began.elapsed() > GPU_DEADLINE {
             running.kill().ok()?;
@@ -58,7 +58,7 @@ pub fn nvidia_gpus() -> Option<String> {
     output.status.success().then(|| gpus_in(&String::from_utf8_lossy(&output.stdout)))?
 }
 
-/// Reads lines such as `NVIDIA A100-SXM4-80GB, 81920`, with the memory in MiB.
+/// Parses lines such as `NVIDIA A100-SXM4-80GB, 81920`, where the memory is in MiB.
 fn gpus_in(text: &str) -> Option<String> {
     let mut counts: BTreeMap<(String, u32), u32> = BTreeMap::new();
     for line in text.lines() {
@@ -71,17 +71,17 @@ fn gpus_in(text: &str) -> Option<String> {
     Some(Gpus { model: &model, count, memory_gib }.to_string())
 }
 
-/// Installed tools that built-in workloads use: `ffmpeg`, its version, such as `ffmpeg-5.1`, and its build, such as
-/// `ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`.
+/// Lists the installed tools that built-in executors use: `ffmpeg`, its version (`ffmpeg-5.1`) and its build
+/// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
 fn installed() -> Vec<String> {
     let Some(text) = ffmpeg_version_text() else { return Vec::new() };
     let version = version_in(&String::from_utf8_lossy(text)).map(|version| format!("ffmpeg-{version}"));
-    // Agents with the same build check each other's videos.
+    // Only agents with the same build spot-check each other's videos.
     let build = ffmpeg::agent_class().and_then(|class| Some(format!("ffmpeg/{}", class.strip_prefix("ffmpeg-")?)));
     std::iter::once("ffmpeg".to_string()).chain(version).chain(build).collect()
 }
 
-/// Output of `ffmpeg -version`; `None` unless both `ffmpeg` and `ffprobe` are installed.
+/// Returns the output of `ffmpeg -version`, or `None` unless both `ffmpeg` and `ffprobe` are installed.
 pub(crate) fn ffmpeg_version_text() -> Option<&'static [u8]> {
     static TEXT: OnceLock<Option<Vec<u8>>> = OnceLock::new();
     let version_text = |tool: &str| {
@@ -91,7 +91,7 @@ pub(crate) fn ffmpeg_version_text() -> Option<&'static [u8]> {
     TEXT.get_or_init(|| version_text("ffprobe").and_then(|_| version_text("ffmpeg"))).as_deref()
 }
 
-/// Finds `5.1` in `ffmpeg version 5.1.9-0+deb12u1 Copyright …`.
+/// Extracts `5.1` from `ffmpeg version 5.1.9-0+deb12u1 Copyright …`.
 fn version_in(text: &str) -> Option<String> {
     let word = text.strip_prefix("ffmpeg version ")?.split_whitespace().next()?.trim_start_matches('n');
     let mut numbers = word.split(['.', '-']);
@@ -99,7 +99,7 @@ fn version_in(text: &str) -> Option<String> {
     Some(format!("{major}.{minor}"))
 }
 
-/// Memory of the machine; 0 if unknown. Units: bytes.
+/// Returns the machine's total memory, or 0 if it is unknown.
 fn mem_bytes() -> u64 {
     std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| mem_total(&text)).unwrap_or(0)
 }

@@ -1,15 +1,15 @@
-//! Configuration of an agent.
+//! Agent configuration.
 
 use crate::executor::Registry;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Configuration of an agent.
+/// The settings for [`crate::Fleet::start`].
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
-    /// Data folder, created by [`crate::enrol`].
+    /// The data directory, created by [`crate::Fleet::enrol`].
     pub data: PathBuf,
-    /// Number of shards computed at the same time; at least 1.
+    /// Number of shards to compute concurrently; at least 1.
     pub slots: u32,
     /// Region that jobs can require; may be empty.
     pub region: String,
@@ -17,14 +17,14 @@ pub struct AgentConfig {
     /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
     pub software: Vec<String>,
     pub registry: Registry,
-    /// Interval of checkpoints. If the agent is lost, another one continues from the last checkpoint.
+    /// Minimum time between checkpoints. If the agent is lost, another one resumes from the last checkpoint.
     pub checkpoint_interval: Duration,
 }
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AgentConfig {
-    /// Default configuration: built-in workloads, one slot per core.
+    /// The default configuration: built-in executors and one slot per core.
     pub fn new(data: impl Into<PathBuf>) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         AgentConfig {

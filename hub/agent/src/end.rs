@@ -1,4 +1,4 @@
-//! Why a session ended.
+//! The ways in which a session can end.
 
 use forge_network::{Connection, ConnectionEnd};
 use forge_protocol::{ChainFault, CloseCode};
@@ -6,20 +6,20 @@ use forge_protocol::{ChainFault, CloseCode};
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
-    #[error("no session came up: {0}")]
+    #[error("could not establish a session: {0}")]
     Unreached(String),
     #[error("the hub closed the connection: {}", .code.phrase())]
     Closed { code: CloseCode, was_up: bool },
     /// The agent was removed from the cluster, for this reason.
     #[error("the hub removed the agent: {0}")]
     Removed(String),
-    #[error("the connection broke: {0}")]
+    #[error("connection lost: {0}")]
     Broken(String),
     #[error("the hub violated the protocol: {0}")]
     Protocol(String),
     #[error("{0}")]
     Chain(ChainFault),
-    /// The agent finished all its work and left.
+    /// The agent drained and disconnected cleanly.
     #[error("the agent left")]
     Left,
     #[error("the agent was stopped")]
@@ -31,16 +31,16 @@ impl End {
         !matches!(self, End::Unreached(_) | End::Closed { was_up: false, .. })
     }
 
-    /// How the connection ended. `was_up`: whether the session had started.
+    /// Classifies how `connection` ended. `was_up` says whether the session had been established.
     pub(crate) fn of(connection: &impl Connection, was_up: bool) -> End {
         match connection.end() {
-            Some(ConnectionEnd::Closed(code, why)) => match CloseCode::from_number(code) {
-                Some(CloseCode::Removed) => End::Removed(why),
+            Some(ConnectionEnd::Closed(code, reason)) => match CloseCode::from_number(code) {
+                Some(CloseCode::Removed) => End::Removed(reason),
                 code => End::Closed { code: code.unwrap_or(CloseCode::Unavailable), was_up },
             },
-            Some(ConnectionEnd::Lost(why)) if was_up => End::Broken(why),
-            Some(ConnectionEnd::Lost(why)) => End::Unreached(why),
-            None => End::Protocol("the hub ended a stream too early".into()),
+            Some(ConnectionEnd::Lost(reason)) if was_up => End::Broken(reason),
+            Some(ConnectionEnd::Lost(reason)) => End::Unreached(reason),
+            None => End::Protocol("the hub closed a stream prematurely".into()),
         }
     }
 }

@@ -13,13 +13,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time for a hub to answer. It must commit the enrolment first.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(15);
-/// Attempts with all hubs of the token, and the pause between them.
+/// Timeout for the hub's response, which includes committing the enrolment.
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(15);
+/// How many times every hub in the token is tried.
 const ROUNDS: u32 = 5;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
-/// A new agent.
+/// The identity of a newly enrolled agent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Enrolled {
     pub agent: AgentId,
@@ -30,17 +30,17 @@ pub struct Enrolled {
 pub enum EnrolError {
     #[error(transparent)]
     Token(#[from] TokenError),
-    #[error("this token admits a hub node (`forge hub init --join`), not an agent")]
+    #[error("this token is for a hub node (`forge hub init --join`), not an agent")]
     NodeToken,
-    #[error("{folder} belongs to {agent} already: choose another folder")]
+    #[error("{folder} already belongs to {agent}; choose another directory")]
     Enrolled { folder: PathBuf, agent: AgentId },
-    #[error("the hub refused the token: {}", .0.code())]
-    Refused(EnrolRejection),
-    #[error("no hub answered; the last one")]
+    #[error("the hub rejected the token: {}", .0.code())]
+    Rejected(EnrolRejection),
+    #[error("no hub is reachable")]
     Unreachable(#[source] DialError),
-    #[error("the hub at {address} broke off; run the same command again")]
-    BrokenOff { address: String },
-    #[error("cannot make {path}")]
+    #[error("the hub at {address} did not respond; run the same command again")]
+    NoResponse { address: String },
+    #[error("cannot create {path}")]
     Folder { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Key(#[from] IdentityError),
@@ -49,20 +49,20 @@ pub enum EnrolError {
 }
 
 impl EnrolError {
-    /// The code of the hub's refusal.
+    /// The problem code, if the hub rejected the request.
     pub fn code(&self) -> Option<&'static str> {
         match self {
-            EnrolError::Refused(refusal) => Some(refusal.code()),
+            EnrolError::Rejected(rejection) => Some(rejection.code()),
             _ => None,
         }
     }
 }
 
 impl Fleet {
-    /// Creates a key pair in `data`, and enrols it with `token`.
+    /// Generates a key pair in `data` and enrols it with `token`.
     ///
-    /// If the hub refuses, the key is removed. If the answer is lost, it is kept: a retry with the same key gets the same
-    /// agent.
+    /// If the hub rejects the token, the key is deleted. If the response is lost, the key is kept, so that a retry
+    /// returns the same agent.
     ///
     /// # Errors
     /// [`EnrolError`].
@@ -86,23 +86,23 @@ impl Fleet {
         let key = Identity::load(&path)?;
         let mut may_be_enrolled = false;
         let request = AgentToHub::Enrol { secret: token.secret };
-        let answer = try_hubs(self, &key, &request, &token.hubs, &mut may_be_enrolled).await;
-        // If an answer was lost, the key may already be enrolled, and a retry must use it again.
-        if answer.is_err() && !may_be_enrolled && is_new_key {
+        let response = try_hubs(self, &key, &request, &token.hubs, &mut may_be_enrolled).await;
+        // If a response was lost, the key may already be enrolled and a retry must reuse it.
+        if response.is_err() && !may_be_enrolled && is_new_key {
             let _ = fs::remove_file(&path);
             if is_new_folder {
                 let _ = fs::remove_dir(data);
             }
         }
-        let answer = answer?;
-        let forge_protocol::Enrolled { agent, provider, cluster, hubs } = answer;
+        let response = response?;
+        let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
         let hubs = if hubs.is_empty() { token.hubs } else { hubs };
         Stored { agent, provider, cluster, hubs, position: 0, chain: signing::START }.save(data)?;
         Ok(Enrolled { agent, provider })
     }
 }
 
-/// Sends a request about `key`. Sets `may_be_enrolled` if a hub may have enrolled the key although no answer came.
+/// Sends `request` to each hub in turn. Sets `may_be_enrolled` if a hub may have enrolled `key` without confirming it.
 pub(crate) async fn try_hubs(
     fleet: &Fleet,
     key: &Identity,
@@ -110,7 +110,7 @@ pub(crate) async fn try_hubs(
     hubs: &[HubAddress],
     may_be_enrolled: &mut bool,
 ) -> Result<forge_protocol::Enrolled, EnrolError> {
-    let mut last = EnrolError::Refused(EnrolRejection::Unavailable);
+    let mut last = EnrolError::Rejected(EnrolRejection::Unavailable);
     for round in 0..ROUNDS {
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
@@ -118,11 +118,11 @@ pub(crate) async fn try_hubs(
         for hub in hubs {
             match try_hub(fleet, key, request, hub).await {
                 Ok(enrolled) => return Ok(enrolled),
-                Err(error @ EnrolError::Refused(refusal)) if refusal != EnrolRejection::Unavailable => {
+                Err(error @ EnrolError::Rejected(rejection)) if rejection != EnrolRejection::Unavailable => {
                     return Err(error);
                 }
                 Err(error) => {
-                    *may_be_enrolled |= matches!(error, EnrolError::BrokenOff { .. } | EnrolError::Refused(_));
+                    *may_be_enrolled |= matches!(error, EnrolError::NoResponse { .. } | EnrolError::Rejected(_));
                     last = error;
                 }
             }
@@ -147,11 +147,11 @@ async fn try_hub(
         assembler.push(&bytes);
         assembler.next::<HubToAgent>().ok()?
     };
-    let answer = tokio::time::timeout(ANSWER_DEADLINE, exchange).await.ok().flatten();
+    let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
     connection.close(forge_protocol::CloseCode::Done.number().into(), b"done");
-    match answer {
+    match response {
         Some(HubToAgent::Enrolled(enrolled)) => Ok(enrolled),
-        Some(HubToAgent::EnrolRejected(refusal)) => Err(EnrolError::Refused(refusal)),
-        _ => Err(EnrolError::BrokenOff { address: hub.address.clone() }),
+        Some(HubToAgent::EnrolRejected(rejection)) => Err(EnrolError::Rejected(rejection)),
+        _ => Err(EnrolError::NoResponse { address: hub.address.clone() }),
     }
 }

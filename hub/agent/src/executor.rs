@@ -1,4 +1,4 @@
-//! The interface between the agent and the workloads that it runs.
+//! The interface between the agent and the code that runs each kind of shard.
 
 use crate::blobs::ShardBlobs;
 use crate::executors::{BUILT_IN, Kernel};
@@ -15,27 +15,54 @@ use tokio::sync::mpsc;
 
 /// Runs shards of one kind and version.
 ///
-/// Invariant: the result depends only on the payload, and is the same on every machine.
+/// Invariant: the result depends only on the payload and is identical on every machine.
+///
+/// # Examples
+///
+/// ```
+/// use forge_agent::host::{Host, Stop};
+/// use forge_agent::{Executor, Registry};
+///
+/// struct Echo;
+///
+/// impl Executor for Echo {
+///     fn kind(&self) -> &str {
+///         "echo"
+///     }
+///
+///     fn version(&self) -> u16 {
+///         1
+///     }
+///
+///     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+///         host.progress(0)?;
+///         Ok(payload.to_vec())
+///     }
+/// }
+///
+/// let registry = Registry::standard().with(Echo);
+/// assert!(registry.find("echo", 1).is_some());
+/// ```
 pub trait Executor: Send + Sync + 'static {
-    /// The job's `kind`.
+    /// The job kind that this executor handles.
     fn kind(&self) -> &str;
 
-    /// Version of the payloads.
+    /// The adapter version whose payloads this executor understands.
     fn version(&self) -> u16;
 
-    /// Whether this payload takes only microseconds. It then runs on the session's task, without a compute thread.
+    /// Whether this payload takes only microseconds, in which case it runs inline on the session's task.
     fn is_instant(&self, _payload: &[u8]) -> bool {
         false
     }
 
-    /// Runs one shard. This call may block, but must call [`Host::progress`] every few milliseconds.
+    /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
     ///
     /// # Errors
-    /// [`Stop`]: the hub then gives the shard to another agent.
+    /// [`Stop`], after which the hub reassigns the shard.
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop>;
 }
 
-/// The host of a running shard. Clones share the cancellation.
+/// The [`Host`] of a running shard. Clones share the cancellation flag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardHost {
     cancelled: Arc<AtomicBool>,
@@ -50,7 +77,7 @@ pub(crate) struct Checkpoints {
     reports: mpsc::Sender<ShardEvent>,
     interval: Duration,
     next: Instant,
-    /// Cells done at the last checkpoint.
+    /// Cells completed as of the last checkpoint.
     cells: u64,
 }
 
@@ -83,7 +110,7 @@ impl Host for ShardHost {
         self.blobs.as_ref().map_or(&NoBlobs, |blobs| blobs)
     }
 
-    /// True if the interval has passed, and enough cells are done for the hub to accept another checkpoint.
+    /// True once the interval has elapsed and enough cells are complete for the hub to accept another checkpoint.
     fn wants_checkpoint(&mut self, cells_done: u64, cells: u64) -> bool {
         let Some(last) = &self.checkpoints else { return false };
         let step = cells.div_ceil(CHECKPOINT_STEPS_MAX);
@@ -100,12 +127,12 @@ impl Host for ShardHost {
     }
 }
 
-/// Executors of an agent.
+/// The executors available to an agent.
 #[derive(Clone, Default)]
 pub struct Registry(Vec<Arc<dyn Executor>>);
 
 impl Registry {
-    /// All built-in workloads.
+    /// Returns a registry of all built-in executors.
     pub fn standard() -> Self {
         BUILT_IN.into_iter().fold(Registry::default(), |registry, (kind, run)| registry.with(BuiltIn(kind, run)))
     }
@@ -127,7 +154,7 @@ impl fmt::Debug for Registry {
     }
 }
 
-/// A workload as in [`BUILT_IN`]: its kind, and the function that runs a shard.
+/// An entry of [`BUILT_IN`]: a job kind and the function that runs its shards.
 pub(crate) struct BuiltIn(pub &'static str, pub Kernel);
 
 impl Executor for BuiltIn {
@@ -172,7 +199,7 @@ mod tests {
     #[test]
     fn added_executors_take_precedence() {
         let registry = Registry::standard().with(Echo);
-        let executor = registry.find("null", 1).expect("two are there");
+        let executor = registry.find("null", 1).expect("the executor is registered");
         assert_eq!(executor.run(b"abc", &mut ShardHost::default()), Ok(b"abc".to_vec()));
         assert!(registry.find("null", 2).is_none());
     }

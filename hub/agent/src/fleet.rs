@@ -1,4 +1,4 @@
-//! Sockets and compute threads, shared by all agents of a process.
+//! Sockets and compute threads, shared by all agents in a process.
 
 use crate::agent::{self, AgentHandle};
 use crate::config::AgentConfig;
@@ -16,8 +16,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 const DIAL_DEADLINE: Duration = Duration::from_secs(5);
-/// Connections that a process opens at once. If thousands of agents share it, each of them would otherwise take longer than
-/// the deadline.
+/// Maximum concurrent connection attempts per process. Without a limit, thousands of agents starting together would all
+/// time out.
 const DIALS_MAX: usize = 64;
 const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: ATTEMPT_STREAMS_MAX,
@@ -33,7 +33,7 @@ pub enum StartError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Key(#[from] IdentityError),
-    #[error("{agent} knows no hub: enrol it again")]
+    #[error("{agent} has no hub addresses; enrol it again")]
     NoHubs { agent: forge_event::AgentId },
 }
 
@@ -42,9 +42,9 @@ pub enum StartError {
 pub enum DialError {
     #[error("cannot open a UDP socket")]
     Socket(#[source] io::Error),
-    #[error("cannot find {address}")]
+    #[error("cannot resolve {address}")]
     Resolve { address: String, source: io::Error },
-    #[error("{address} did not answer within {DIAL_DEADLINE:?}")]
+    #[error("{address} did not respond within {DIAL_DEADLINE:?}")]
     Deadline { address: String },
     #[error("cannot connect to {address}")]
     Connect { address: String, source: quinn::ConnectError },
@@ -52,7 +52,23 @@ pub enum DialError {
     Connection { address: String, source: quinn::ConnectionError },
 }
 
-/// The agents of a process. They share sockets and compute threads, which are opened and started when needed.
+/// The agents in a process. They share sockets and compute threads, which are created on demand.
+///
+/// # Examples
+///
+/// ```no_run
+/// use forge_agent::{AgentConfig, Fleet};
+/// use std::path::Path;
+///
+/// # async fn run(token: &str) -> Result<(), Box<dyn std::error::Error>> {
+/// let (fleet, data) = (Fleet::default(), Path::new("agent-data"));
+/// fleet.enrol(token, data).await?; // only once
+/// let agent = fleet.start(AgentConfig::new(data)).await?;
+/// agent.ready().await?;
+/// agent.drain().await;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Fleet(Arc<Shared>);
 
@@ -72,7 +88,7 @@ impl Default for Shared {
 }
 
 impl Fleet {
-    /// Starts the agent in `config.data`. It reconnects until it is drained or stopped.
+    /// Starts the agent enrolled in `config.data`. It keeps reconnecting until it is drained or stopped.
     ///
     /// # Errors
     /// [`StartError`], before any connection is opened.
@@ -90,10 +106,10 @@ impl Fleet {
         self.0.pool.clone()
     }
 
-    /// Connects to a hub, which must have the expected public key. Tries all addresses of its name.
+    /// Connects to a hub, which must present the expected public key. Tries every address that its name resolves to.
     ///
     /// # Errors
-    /// [`DialError`], at most five seconds after the process has room for one more attempt.
+    /// [`DialError`]. The attempt times out after five seconds, not counting the wait for a connection slot.
     pub async fn connect(&self, key: &Identity, alpn: &[u8], hub: &HubAddress) -> Result<Connection, DialError> {
         let address = || hub.address.clone();
         let mut config = key.client_config(alpn, hub.public_key);

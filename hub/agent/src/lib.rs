@@ -1,20 +1,21 @@
-//! The agent: it connects to a hub, runs shards and returns their results. The built-in workloads are in
-//! [`executors`]; others can be added by implementing [`Executor`].
+//! The agent, which connects to a hub, runs shards and returns their results.
 //!
-//! An agent only opens outgoing connections. The protocol's rules about leases, results and the agent's hash chain
-//! are in `forge_protocol::AgentSession`; this crate does the I/O and runs the compute threads.
+//! Start with [`Fleet`]. The built-in job kinds are in [`executors`]; add your own by implementing [`Executor`].
+//!
+//! An agent only opens outgoing connections. The protocol logic for leases, results and signatures is in
+//! `forge_protocol::AgentSession`; this crate performs the I/O and runs the compute threads.
 
 mod agent;
 pub mod blobs;
 pub mod capabilities;
 mod config;
+mod dishonest;
 mod disk;
 mod end;
 mod enrol;
 pub mod executor;
 pub mod executors;
 mod fleet;
-mod liar;
 mod pool;
 mod replace_key;
 pub mod session;

@@ -1,4 +1,4 @@
-//! Compute threads, shared by all agents of a process.
+//! Compute threads, shared by all agents in a process.
 
 use crate::executor::{Executor, ShardHost};
 use crate::session::ShardEvent;
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-/// Most compute threads of a process.
+/// Maximum number of compute threads per process.
 const THREADS_MAX: usize = 64;
-/// Interval of checks whether the shard was cancelled.
+/// How often a delayed failure report checks for cancellation.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Longest delay, as a power of two. Units: seconds.
+/// A failure report is delayed by at most 2 to this power, in seconds.
 const DELAY_LOG2_MAX: u32 = 3;
 
 /// A shard to run.
@@ -25,11 +25,11 @@ pub(crate) struct Task {
     pub executor: Arc<dyn Executor>,
     pub payload: Vec<u8>,
     pub host: ShardHost,
-    /// Capacity: the most leases that an agent can hold.
+    /// Has capacity for the maximum number of leases that an agent can hold.
     pub reports: mpsc::Sender<ShardEvent>,
 }
 
-/// Threads that take tasks from one queue. An agent submits no more tasks than it has slots.
+/// A thread pool with a single queue. An agent never submits more tasks than it has slots.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     threads: Arc<Threads>,
@@ -37,8 +37,8 @@ pub(crate) struct Pool {
     disk_full_count: Arc<AtomicU32>,
 }
 
-/// The blocking threads of a runtime that does nothing else. A runtime waits for these threads when it is dropped, but
-/// nobody should wait for the shards of a stopped agent. `None` only while this is dropped.
+/// A runtime used only for its blocking pool. Dropping a runtime normally waits for those threads; this wrapper does
+/// not, because nobody needs the shards of a stopped agent. `None` only during drop.
 #[derive(Debug)]
 struct Threads(Option<Runtime>);
 
@@ -49,11 +49,11 @@ impl Drop for Threads {
 }
 
 impl Default for Pool {
-    /// Starts no thread yet.
+    /// Threads are spawned on demand.
     fn default() -> Pool {
         let mut builder = Builder::new_current_thread();
         let runtime = builder.thread_name("forge-compute").max_blocking_threads(THREADS_MAX).build();
-        let runtime = runtime.expect("a runtime without I/O needs nothing that could be missing");
+        let runtime = runtime.expect("building a runtime without I/O cannot fail");
         Pool { threads: Arc::new(Threads(Some(runtime))), disk_full_count: Arc::default() }
     }
 }
@@ -61,7 +61,7 @@ impl Default for Pool {
 impl Pool {
     pub(crate) fn submit(&self, task: Task) {
         let disk_full_count = self.disk_full_count.clone();
-        let runtime = self.threads.0.as_ref().expect("it is not being dropped");
+        let runtime = self.threads.0.as_ref().expect("the runtime is only taken on drop");
         runtime.spawn_blocking(move || {
             let result = run(&task);
             delay_if_disk_full(&task, &result, &disk_full_count);
@@ -71,8 +71,8 @@ impl Pool {
     }
 }
 
-/// Delays the failure report if the disk was full several times in a row. Otherwise the hub would send one shard after the
-/// other to this agent, because it always has a free slot.
+/// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free slot, and
+/// the hub would keep sending it shards.
 fn delay_if_disk_full(task: &Task, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
     if !matches!(result, Err(Stop::Failed { code: ShardReportedFailed::DISK_FULL, .. })) {
         return disk_full_count.store(0, Ordering::Relaxed);
@@ -84,7 +84,7 @@ fn delay_if_disk_full(task: &Task, result: &Result<Vec<u8>, Stop>, disk_full_cou
     }
 }
 
-/// Runs a task. If the executor panics, tries once more before the shard fails.
+/// Runs a task, retrying once if the executor panics.
 fn run(task: &Task) -> Result<Vec<u8>, Stop> {
     for _ in 0..2 {
         let mut host = task.host.clone();

@@ -1,4 +1,4 @@
-//! Gives an agent a new key pair. The old key signs the new one, so it needs no token, and the agent stays who it is.
+//! Key rotation. The current key signs the new one, so no token is needed and the agent keeps its identity.
 
 use crate::enrol::{EnrolError, Enrolled, try_hubs};
 use crate::fleet::{Fleet, StartError};
@@ -9,10 +9,10 @@ use forge_protocol::{AgentToHub, EnrolRejection};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The new key until the hub knows it.
+/// Holds the new key until the hub has confirmed it.
 const NEW_KEY_FILE: &str = "agent.key.new";
 
-/// Why an agent keeps its key. Nothing is lost: the same command continues.
+/// Why a key could not be replaced. It is always safe to retry.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceKeyError {
     #[error(transparent)]
@@ -20,11 +20,11 @@ pub enum ReplaceKeyError {
     #[error(transparent)]
     Key(#[from] IdentityError),
     #[error(
-        "the agent is running, or ended without signing its last results: start it, stop it with Ctrl-C, and try again"
+        "the agent is running, or exited without signing its last results: start it, stop it with Ctrl-C, and try again"
     )]
     Running,
-    #[error("the hub refused the new key: {}", .0.code())]
-    Refused(EnrolRejection),
+    #[error("the hub rejected the new key: {}", .0.code())]
+    Rejected(EnrolRejection),
     #[error(transparent)]
     Hub(EnrolError),
     #[error("cannot replace {path}")]
@@ -32,7 +32,7 @@ pub enum ReplaceKeyError {
 }
 
 impl Fleet {
-    /// Replaces the key in the agent's folder `data`. The agent must not be running.
+    /// Replaces the key of the agent in the directory `data`. The agent must not be running.
     ///
     /// # Errors
     /// [`ReplaceKeyError`].
@@ -40,17 +40,17 @@ impl Fleet {
         let stored = Stored::load(data).map_err(StartError::from)?;
         let (path, new_path) = (data.join(KEY_FILE), data.join(NEW_KEY_FILE));
         let old = Identity::load(&path).map_err(StartError::from)?;
-        // An earlier try may have reached the hub, which then knows this key already.
+        // Reuse the key from an earlier attempt, which may have reached the hub.
         if !new_path.exists() {
             Identity::generate().save(&new_path)?;
         }
         let new = Identity::load(&new_path)?;
         let signature = old.sign(&signing::key_message(stored.agent, &new.public_key()));
         let request = AgentToHub::ReplaceKey { agent: stored.agent, signature };
-        let answer = try_hubs(self, &new, &request, &stored.hubs, &mut false).await;
-        let known = answer.map_err(|failure| match failure {
-            EnrolError::Refused(EnrolRejection::Connected) => ReplaceKeyError::Running,
-            EnrolError::Refused(refusal) => ReplaceKeyError::Refused(refusal),
+        let response = try_hubs(self, &new, &request, &stored.hubs, &mut false).await;
+        let known = response.map_err(|failure| match failure {
+            EnrolError::Rejected(EnrolRejection::Connected) => ReplaceKeyError::Running,
+            EnrolError::Rejected(rejection) => ReplaceKeyError::Rejected(rejection),
             other => ReplaceKeyError::Hub(other),
         })?;
         std::fs::rename(&new_path, &path).map_err(|source| ReplaceKeyError::File { path, source })?;

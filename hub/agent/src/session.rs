@@ -1,4 +1,4 @@
-//! An agent's side of one connection to a hub: passes messages between the streams, the state machine and the host.
+//! Drives one connection to a hub, passing messages between the streams, the state machine and the host.
 
 pub use crate::end::End;
 
@@ -18,31 +18,31 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-/// Time for the hub to answer `Hello`. It must commit an event first.
+/// Timeout for the response to `Hello`, which includes committing an event.
 const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
-/// The hub must accept a control message within this time, or the connection is closed.
+/// The connection is closed if a control message cannot be written within this time.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
-/// Time for the hub to close the connection after `Leaving`.
+/// How long to wait for the hub to close the connection after `Leaving`.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
-/// How often the load is checked, and the chain saved.
+/// How often the load is sampled.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Smaller changes of the load are not reported. Units: permille.
+/// Load changes smaller than this are not reported.
 const REPORT_PERMILLE: u16 = 100;
 
-/// What the agent's owner wants.
+/// A command from the agent's handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
     Run,
-    /// Finish and deliver all shards, then leave.
+    /// Finish and deliver all shards, then disconnect.
     Drain,
     Stop,
 }
 
-/// Something that happened to a running shard.
+/// An event from a running shard.
 #[derive(Debug)]
 pub enum ShardEvent {
-    /// The result of its first `cells` cells.
+    /// The partial result of the first `cells` cells.
     Checkpoint {
         lease: LeaseId,
         cells: u64,
@@ -51,31 +51,31 @@ pub enum ShardEvent {
     Ended(LeaseId, AttemptOutcome),
 }
 
-/// Runs the shards of a session and keeps what outlives the process. Simulations have their own.
+/// Runs a session's shards and persists the agent's state. Simulations provide their own implementation.
 pub trait Host: Send {
-    /// Takes an assignment; gives the outcome if the shard ended at once.
+    /// Accepts an assignment. Returns the outcome if the shard finished immediately.
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome>;
 
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);
 
-    /// The next event of any shard. Cancel safe.
+    /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 
-    /// The part of all slots that is in use. Units: permille.
+    /// The share of slots in use.
     fn load_permille(&self) -> u16;
 
-    /// A session has started, on a hub with these addresses.
+    /// Called when a session starts, with the current hub addresses.
     fn connected(&mut self, hubs: &[HubAddress]);
 
-    /// The addresses of the hub nodes changed.
+    /// Called when the hub addresses change.
     fn hubs_changed(&mut self, hubs: &[HubAddress]);
 
-    /// Saves position and hash of the agent's chain, if they changed.
+    /// Persists the position and hash of the agent's chain, if they have changed.
     fn save_chain(&mut self, chain: (u64, [u8; 32]));
 }
 
-/// An agent with everything that outlives its connections.
+/// The agent state that outlives individual connections.
 pub struct AgentState<H> {
     pub machine: AgentSession,
     pub host: H,
@@ -90,13 +90,13 @@ impl<H: Host> AgentState<H> {
         AgentState { machine, host, key, slots, capabilities, started: Instant::now() }
     }
 
-    /// The time on the state machine's clock.
+    /// The current time on the state machine's clock.
     fn now(&self) -> Now {
         Now(self.started.elapsed().as_millis() as u64)
     }
 }
 
-/// Runs a session on the connection until it ends, and closes the connection.
+/// Runs a session until it ends, then closes the connection.
 pub async fn run<C: Connection, H: Host>(
     connection: &C,
     agent: &mut AgentState<H>,
@@ -129,16 +129,16 @@ async fn open<'a, C: Connection, H: Host>(
         let first = control.next_control(connection, false).await?;
         Ok((send, control, first))
     };
-    let answer = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
+    let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
     let (send, control, first) =
-        answer.unwrap_or_else(|_| Err(End::Unreached("the hub did not answer in time".into())))?;
-    let HubToAgent::Welcome(welcome) = first else { return Err(End::Protocol("no welcome after hello".into())) };
+        response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())))?;
+    let HubToAgent::Welcome(welcome) = first else { return Err(End::Protocol("expected Welcome".into())) };
     let now = agent.now();
     for lease in agent.machine.handle_welcome(&welcome, now).map_err(End::Chain)? {
         agent.host.cancel(lease);
     }
     agent.host.connected(&welcome.hubs);
-    tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session up");
+    tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session established");
     let report_at = Instant::now() + REPORT_INTERVAL;
     Ok(Session {
         connection,
@@ -155,13 +155,13 @@ async fn open<'a, C: Connection, H: Host>(
     })
 }
 
-/// How far the agent is with leaving.
+/// The progress of a graceful shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leaving {
     No,
-    /// The hub knows that the agent accepts no more shards.
+    /// `Draining` has been sent.
     Draining,
-    /// The hub knows that the agent has finished, and closes the connection by this time.
+    /// `Leaving` has been sent, and the hub should close the connection by this time.
     Left(Instant),
 }
 
@@ -171,12 +171,12 @@ struct Session<'a, C: Connection, H> {
     send: C::Sender,
     control: MessageReader<C::Receiver>,
     tasks: FuturesUnordered<BoxFuture<'static, StreamResult<C>>>,
-    /// The sending sides of attempts without an outcome.
+    /// The sending halves of attempts that have no outcome yet.
     streams: BTreeMap<LeaseId, C::Sender>,
     timer: Pin<Box<Sleep>>,
     report_at: Instant,
     save_at: Instant,
-    /// The load in the last report.
+    /// The most recently reported load.
     reported: Option<u16>,
     leaving: Leaving,
 }
@@ -190,7 +190,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             }
             let handled = tokio::select! {
                 biased;
-                // This fails once the agent's handle is dropped. Then there are no more orders.
+                // Fails once the agent's handle is dropped, which disables this branch.
                 Ok(()) = order.changed() => {
                     let wanted = *order.borrow_and_update();
                     match wanted {
@@ -205,7 +205,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 stream = self.connection.accept_stream() => match stream {
                     Ok((send, recv)) => {
                         self.tasks.push(streams::read_assign(send, recv).boxed());
-                        // A packet holds the assignments of several shards.
+                        // One packet can carry several assignments.
                         while let Some(Ok((send, recv))) = self.connection.accept_stream().now_or_never() {
                             self.tasks.push(streams::read_assign(send, recv).boxed());
                         }
@@ -235,12 +235,12 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
     }
 
-    /// How the connection ended. After `Leaving` this is what the agent wanted.
+    /// Classifies how the connection ended. After `Leaving`, any closure counts as clean.
     fn ended(&self) -> End {
         if matches!(self.leaving, Leaving::Left(_)) { End::Left } else { End::of(self.connection, true) }
     }
 
-    /// Sends the control messages that are due, and sets the timer for the next ones.
+    /// Sends any control messages that are due, and arms the timer for the next ones.
     async fn send_due(&mut self) -> Result<(), End> {
         let now = self.agent.now();
         if let Some(due) = self.agent.machine.poll_signature(now) {
@@ -257,13 +257,13 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             self.send_control(&AgentToHub::Leaving).await?;
             self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
         }
-        let seal_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
+        let sign_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
         let due = match self.leaving {
             Leaving::Left(until) => self.report_at.min(until),
             Leaving::No | Leaving::Draining => self.report_at,
         };
-        let due = seal_at.map_or(due, |at| at.min(due));
-        // A timer that fires early costs less than setting it again for each shard.
+        let due = sign_at.map_or(due, |at| at.min(due));
+        // An early wake-up is cheaper than resetting the timer for every shard.
         if due < self.timer.deadline() || self.timer.is_elapsed() {
             self.timer.as_mut().reset(due);
         }
@@ -309,18 +309,18 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 self.agent.host.hubs_changed(&hubs);
                 Ok(())
             }
-            // The node shuts down. The agent continues on another, with all its leases.
+            // The node is shutting down. The agent keeps its leases and moves to another node.
             HubToAgent::Drain => Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
-            // The next `Welcome` shows whether the chains differ.
+            // The next `Welcome` reveals whether the chains differ.
             HubToAgent::SignatureRejected { position } => {
-                tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a seal");
+                tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature");
                 Err(End::Closed { code: CloseCode::Rejoin, was_up: true })
             }
-            other => Err(End::Protocol(format!("{other:?} on the control stream"))),
+            other => Err(End::Protocol(format!("unexpected {other:?} on the control stream"))),
         }
     }
 
-    /// Handles the result of a task, and those of all others that are ready.
+    /// Handles one task's result, then those of all other tasks that are ready.
     fn handle_tasks(&mut self, first: StreamResult<C>) -> Result<(), End> {
         self.handle_task(first)?;
         while let Some(Some(next)) = self.tasks.next().now_or_never() {
@@ -349,7 +349,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 }
             }
             StreamResult::Written { lease, send } => {
-                // The shard may have ended while `AlreadyRunning` was being sent.
+                // The shard may have finished while `AlreadyRunning` was being sent.
                 if self.agent.machine.outcome(lease).is_some() {
                     self.send_outcome(lease, send);
                 } else {
@@ -357,7 +357,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 }
             }
             StreamResult::Reply { lease, reply } => return self.handle_reply(lease, reply),
-            // A reset means the same as `Cancel`. A lost connection is reported by the control stream.
+            // A reset is equivalent to `Cancel`. A lost connection is reported by the control stream.
             StreamResult::Ended { lease: Some(lease) } if self.connection.end().is_none() => {
                 return self.handle_reply(lease, HubToAgent::Cancel { reason: CancelReason::Ended });
             }
@@ -371,7 +371,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         match reply {
             HubToAgent::Ack { position, outcome } => {
                 if let ResultOutcome::Rejected(code) = outcome {
-                    tracing::debug!(%lease, code = code.name(), "result refused");
+                    tracing::debug!(%lease, code = code.name(), "result rejected");
                 }
                 let now = self.agent.now();
                 self.agent.machine.handle_ack(lease, position, now).map_err(End::Chain)
@@ -387,11 +387,11 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 }
                 Ok(())
             }
-            other => Err(End::Protocol(format!("{other:?} on an attempt's stream"))),
+            other => Err(End::Protocol(format!("unexpected {other:?} on an attempt stream"))),
         }
     }
 
-    /// Sends the result or failure of an attempt, and ends the stream.
+    /// Sends an attempt's result or failure, and finishes the stream.
     fn send_outcome(&mut self, lease: LeaseId, send: C::Sender) {
         let bytes = match self.agent.machine.outcome(lease) {
             Some(AttemptOutcome::Result { digest, bytes }) => {
@@ -406,7 +406,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         self.write(lease, send, bytes, true);
     }
 
-    /// Writes as much as possible now, and the rest beside other events.
+    /// Writes as much as possible immediately, and the rest in the background.
     fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, finish: bool) {
         let written = match send.write(&bytes).now_or_never() {
             Some(Ok(count)) => count,
@@ -435,7 +435,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         match tokio::time::timeout(WRITE_DEADLINE, self.send.write_all(&bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.ended()),
-            Err(_) => Err(End::Protocol("the hub reads no control messages".into())),
+            Err(_) => Err(End::Protocol("timed out writing to the control stream".into())),
         }
     }
 }

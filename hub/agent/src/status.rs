@@ -1,4 +1,4 @@
-//! What the hub says about an agent: for its provider, who has no API key.
+//! Queries the hub for an agent's status. It authenticates with the agent's key, because providers have no API key.
 
 use crate::fleet::{DialError, Fleet, StartError};
 use crate::store::{KEY_FILE, Stored};
@@ -7,23 +7,22 @@ use forge_protocol::{ALPN_STATUS, CloseCode, HubAddress};
 use std::path::Path;
 use std::time::Duration;
 
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
-/// Units: bytes.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Why there is no status.
+/// Why the status could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum StatusError {
     #[error(transparent)]
     Start(#[from] StartError),
-    #[error("no hub answered; the last one")]
+    #[error("no hub is reachable")]
     Unreachable(#[source] DialError),
-    #[error("the hub at {address} gave no status: {why}")]
-    BrokenOff { address: String, why: String },
+    #[error("the hub at {address} returned no status: {reason}")]
+    NoResponse { address: String, reason: String },
 }
 
 impl Fleet {
-    /// Asks the hub about the agent in the folder `data`; gives its JSON document.
+    /// Returns the hub's JSON status document for the agent in the directory `data`.
     ///
     /// # Errors
     /// [`StatusError`].
@@ -45,12 +44,12 @@ async fn ask(fleet: &Fleet, key: &Identity, hub: &HubAddress) -> Result<String, 
     let connection = fleet.connect(key, ALPN_STATUS, hub).await.map_err(StatusError::Unreachable)?;
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
-        // The hub sees the stream once something arrives on it: here, its end.
+        // The hub only sees a stream once something is sent on it, so finish it right away.
         send.finish().ok()?;
-        String::from_utf8(recv.read_to_end(ANSWER_BYTES_MAX).await.ok()?).ok()
+        String::from_utf8(recv.read_to_end(RESPONSE_BYTES_MAX).await.ok()?).ok()
     };
-    let answer = tokio::time::timeout(ANSWER_DEADLINE, exchange).await.ok().flatten();
-    let why = connection.close_reason().map_or_else(|| "it did not answer in time".into(), |end| end.to_string());
+    let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
+    let reason = connection.close_reason().map_or_else(|| "timed out".into(), |end| end.to_string());
     connection.close(CloseCode::Done.number().into(), b"done");
-    answer.ok_or_else(|| StatusError::BrokenOff { address: hub.address.clone(), why })
+    response.ok_or_else(|| StatusError::NoResponse { address: hub.address.clone(), reason })
 }

@@ -1,4 +1,4 @@
-//! The agent's data folder: `agent.key` and `agent.toml`.
+//! The agent's data directory, which contains `agent.key` and `agent.toml`.
 
 use forge_event::digest::{hex, unhex};
 use forge_event::{AgentId, Digest, ProviderId};
@@ -9,18 +9,18 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// File with the key pair.
+/// The file that holds the agent's key pair.
 pub(crate) const KEY_FILE: &str = "agent.key";
 const FILE: &str = "agent.toml";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("{path} is not an enrolled agent's folder: run `forge agent enrol TOKEN --data {path}` first")]
+    #[error("{path} does not contain an enrolled agent; run `forge agent enrol TOKEN --data {path}` first")]
     NotEnrolled { path: PathBuf },
     #[error("cannot read or write {path}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("{path} is damaged: {why}")]
-    Damaged { path: PathBuf, why: String },
+    #[error("{path} is invalid: {reason}")]
+    Damaged { path: PathBuf, reason: String },
 }
 
 /// Contents of `agent.toml`.
@@ -28,11 +28,11 @@ pub enum StoreError {
 pub struct Stored {
     pub agent: AgentId,
     pub provider: ProviderId,
-    /// Id of the cluster.
+    /// The cluster ID.
     pub cluster: Digest,
     /// Known hubs.
     pub hubs: Vec<HubAddress>,
-    /// Length and hash of the chain over acknowledged results.
+    /// The length of the chain of acknowledged results; `chain` is its hash.
     pub position: u64,
     pub chain: [u8; 32],
 }
@@ -69,7 +69,7 @@ impl Stored {
             }
             Err(source) => return Err(StoreError::Io { path, source }),
         };
-        let damaged = |why: String| StoreError::Damaged { path: path.clone(), why };
+        let damaged = |reason: String| StoreError::Damaged { path: path.clone(), reason };
         let file: AgentFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
         let key = |text: &str| unhex::<32>(text).ok_or_else(|| damaged(format!("{text:?} is not 64 hex digits")));
         let hubs =
@@ -84,7 +84,7 @@ impl Stored {
         })
     }
 
-    /// Writes a temporary file and renames it, so that readers never see an incomplete file.
+    /// Writes `agent.toml` atomically.
     ///
     /// # Errors
     /// [`StoreError::Io`].
@@ -100,7 +100,7 @@ impl Stored {
         };
         let path = folder.join(FILE);
         let text =
-            toml::to_string(&file).map_err(|e| StoreError::Damaged { path: path.clone(), why: e.to_string() })?;
+            toml::to_string(&file).map_err(|e| StoreError::Damaged { path: path.clone(), reason: e.to_string() })?;
         let temporary = folder.join(format!("{FILE}.tmp"));
         let write = || {
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn saved_files_can_be_loaded() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         assert!(matches!(Stored::load(folder.path()), Err(StoreError::NotEnrolled { .. })));
         let stored = Stored {
             agent: AgentId(37),
@@ -129,7 +129,7 @@ mod tests {
             position: 300,
             chain: [7; 32],
         };
-        stored.save(folder.path()).expect("a file");
-        assert_eq!(Stored::load(folder.path()).expect("the file"), stored);
+        stored.save(folder.path()).expect("save");
+        assert_eq!(Stored::load(folder.path()).expect("load"), stored);
     }
 }

@@ -1,4 +1,4 @@
-//! Work on single streams of a session, which runs beside its other events.
+//! Per-stream reads and writes, which the session polls concurrently with its other events.
 
 use crate::end::End;
 use forge_event::LeaseId;
@@ -6,7 +6,7 @@ use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_protocol::message::Assign;
 use forge_protocol::{Assembler, FrameError, HubToAgent};
 
-/// What happened to a stream.
+/// The outcome of an operation on a stream.
 pub(crate) enum StreamResult<C: Connection> {
     Assign {
         send: C::Sender,
@@ -17,30 +17,30 @@ pub(crate) enum StreamResult<C: Connection> {
         lease: LeaseId,
         reply: HubToAgent,
     },
-    /// `AlreadyRunning` was sent; the stream waits for the outcome.
+    /// `AlreadyRunning` was sent, and the stream is waiting for the outcome.
     Written {
         lease: LeaseId,
         send: C::Sender,
     },
-    /// The stream ended or was reset, or the connection is lost.
+    /// The stream was finished or reset, or the connection was lost.
     Ended {
         lease: Option<LeaseId>,
     },
     Protocol(String),
 }
 
-/// Reads the first message of an attempt's stream.
+/// Reads the first message of an attempt stream.
 pub(crate) async fn read_assign<C: Connection>(send: C::Sender, recv: C::Receiver) -> StreamResult<C> {
     let mut reader = MessageReader::new(recv);
     match reader.next().await {
         Ok(Some(HubToAgent::Assign(assign))) => StreamResult::Assign { send, reader, assign },
-        Ok(Some(other)) => StreamResult::Protocol(format!("{other:?} instead of an assignment")),
+        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign, got {other:?}")),
         Ok(None) => StreamResult::Ended { lease: None },
         Err(error) => StreamResult::Protocol(error.to_string()),
     }
 }
 
-/// Reads the hub's answer to an attempt.
+/// Reads the hub's final message for an attempt.
 pub(crate) async fn read_reply<C: Connection>(
     lease: LeaseId,
     mut reader: MessageReader<C::Receiver>,
@@ -52,9 +52,9 @@ pub(crate) async fn read_reply<C: Connection>(
     }
 }
 
-/// Writes the bytes from `from` on. With `finish`, this ends the stream.
+/// Writes `bytes[from..]`, then finishes the stream if `finish` is set.
 ///
-/// This needs no time limit: the hub cancels the attempt at its deadline, which ends the stream.
+/// No timeout is needed: the hub cancels the attempt at its deadline, which closes the stream.
 pub(crate) async fn write<C: Connection>(
     lease: LeaseId,
     mut send: C::Sender,
@@ -65,13 +65,13 @@ pub(crate) async fn write<C: Connection>(
     match send.write_all(&bytes[from..]).await {
         Ok(()) if !finish => return StreamResult::Written { lease, send },
         Ok(()) => send.finish(),
-        // The reading side reports a stream that the hub stopped.
+        // If the hub stopped the stream, the reading half reports it.
         Err(_) => {}
     }
     StreamResult::Ended { lease: None }
 }
 
-/// Reads the messages of a stream.
+/// Reads messages from a stream.
 pub(crate) struct MessageReader<R> {
     recv: R,
     assembler: Assembler,
@@ -82,7 +82,7 @@ impl<R: StreamReceiver> MessageReader<R> {
         MessageReader { recv, assembler: Assembler::new() }
     }
 
-    /// The next message; `None` if the stream ended or was reset, or the connection is lost. Cancel safe.
+    /// Returns the next message, or `None` if the stream was finished or reset or the connection was lost. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<HubToAgent>, FrameError> {
         loop {
             if let Some(message) = self.assembler.next()? {
@@ -96,7 +96,7 @@ impl<R: StreamReceiver> MessageReader<R> {
         }
     }
 
-    /// As [`MessageReader::next`], for the control stream, whose end is the end of the session.
+    /// Like [`MessageReader::next`], but for the control stream, whose closure ends the session.
     pub(crate) async fn next_control(&mut self, connection: &impl Connection, was_up: bool) -> Result<HubToAgent, End> {
         match self.next().await {
             Ok(Some(message)) => Ok(message),

@@ -1,4 +1,4 @@
-//! The shards of one agent: those that wait for a slot, and those that run.
+//! One agent's queued and running shards.
 
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::config::AgentConfig;
@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The shards that an agent has accepted. They continue while the agent reconnects.
+/// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
     registry: Registry,
     pool: Pool,
     slots: usize,
     waiting: VecDeque<Assign>,
     running: BTreeMap<LeaseId, ShardHost>,
-    /// For the compute threads.
+    /// Cloned for each compute task.
     report_sender: mpsc::Sender<ShardEvent>,
     reports: mpsc::Receiver<ShardEvent>,
     blobs: Arc<Blobs>,
@@ -45,7 +45,7 @@ impl Work {
         }
     }
 
-    /// Accepts a shard. Returns its outcome if it ended at once.
+    /// Accepts a shard. Returns its outcome if it finished immediately.
     pub(crate) fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version) else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
@@ -67,9 +67,9 @@ impl Work {
         }
     }
 
-    /// The next event of any shard. Cancel safe.
+    /// Waits for the next event from any shard. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
-        let report = self.reports.recv().await.expect("this struct has a sender too");
+        let report = self.reports.recv().await.expect("`self` holds a sender");
         if let ShardEvent::Ended(lease, _) = &report {
             self.running.remove(lease);
             self.start_waiting();
@@ -77,7 +77,7 @@ impl Work {
         report
     }
 
-    /// The part of the slots that is in use. Units: permille.
+    /// The share of slots in use.
     pub(crate) fn load_permille(&self) -> u16 {
         (self.running.len() * 1000 / self.slots).min(1000) as u16
     }
@@ -88,12 +88,11 @@ impl Work {
         self.running.values().for_each(ShardHost::cancel);
     }
 
-    /// Starts waiting shards while slots are free.
+    /// Starts queued shards until all slots are busy.
     fn start_waiting(&mut self) {
         while self.running.len() < self.slots {
             let Some(assign) = self.waiting.pop_front() else { return };
-            let executor =
-                self.registry.find(&assign.kind, assign.adapter_version).expect("found when the shard was assigned");
+            let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
             let host = ShardHost::new(blobs, checkpoints);
@@ -109,7 +108,7 @@ impl Work {
     }
 }
 
-/// What the hub is told about a shard that ended.
+/// Converts an executor's result into the outcome reported to the hub.
 pub(crate) fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
     let failed = |code: &str, mut detail: String| {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
@@ -117,11 +116,11 @@ pub(crate) fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
     };
     match result {
         Ok(bytes) if bytes.len() > forge_event::limits::INLINE_BYTES_MAX => {
-            failed("too-large-inline", format!("a result of {} bytes does not fit inline", bytes.len()))
+            failed("too-large-inline", format!("result of {} bytes exceeds the 64 KiB inline limit", bytes.len()))
         }
         Ok(bytes) => AttemptOutcome::of(bytes),
         Err(Stop::Cancelled) => failed("cancelled", "the shard was cancelled".into()),
-        Err(Stop::BadPayload) => failed("bad-payload", "this agent cannot read the payload".into()),
+        Err(Stop::BadPayload) => failed("bad-payload", "this agent cannot decode the payload".into()),
         Err(Stop::Failed { code, detail }) => failed(code, detail),
     }
 }

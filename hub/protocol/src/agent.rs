@@ -1,7 +1,7 @@
-//! The agent's side of a session, without sockets and clocks.
+//! The agent's side of a session, as a sans-I/O state machine.
 //!
-//! It continues across connections: after a reconnect the agent lists its running shards and unacknowledged results, so
-//! no shard is computed twice.
+//! The state outlives connections. After reconnecting, the agent reports its running shards and unacknowledged results,
+//! so no shard is computed twice.
 
 use crate::Now;
 use crate::limits::{PRESENTED_MAX, SIGN_IDLE_MS, SIGN_JOB_MS, SIGN_RESULTS, SIGN_WAIT_MS};
@@ -19,7 +19,7 @@ pub enum AttemptOutcome {
 }
 
 impl AttemptOutcome {
-    /// A result with its digest.
+    /// Wraps a result and computes its digest.
     pub fn of(bytes: Vec<u8>) -> AttemptOutcome {
         AttemptOutcome::Result { digest: Digest::of(&bytes), bytes }
     }
@@ -34,30 +34,28 @@ enum Held {
 /// What to do with an assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AssignAction {
-    /// Compute it.
+    /// Start computing the shard.
     Run,
-    /// The shard is being computed: say so, and answer when it is finished.
+    /// The shard is already running: tell the hub, and send the outcome when it finishes.
     AlreadyRunning,
-    /// The shard is finished: send its outcome at once.
+    /// The shard has already finished: send its outcome now.
     SendOutcome,
 }
 
-/// A signature that must be signed and sent.
+/// A chain position that the agent must now sign and send to the hub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SignatureDue {
     pub upto: u64,
     pub head: [u8; 32],
 }
 
-/// The hub's record of the agent's results differs from the agent's own. The agent must not sign it.
+/// The hub's record of the agent's results differs from the agent's own, so the agent must not sign it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChainFault {
     /// The chains differ at the same position, or the hub's is shorter.
-    #[error(
-        "the hub's chain of results (position {hub_position}) does not continue this agent's (position {own_position})"
-    )]
+    #[error("the hub's result chain (position {hub_position}) does not extend this agent's (position {own_position})")]
     Differs { own_position: u64, hub_position: u64 },
-    #[error("the hub gave position {position} to {lease}, but it belongs to another result")]
+    #[error("the hub assigned position {position} to {lease}, but that position is already taken")]
     PositionTaken { lease: LeaseId, position: u64 },
     #[error("the hub acknowledged {lease}, which was never delivered")]
     NeverDelivered { lease: LeaseId },
@@ -65,29 +63,44 @@ pub enum ChainFault {
 
 /// The leases, results and hash chain of one agent.
 ///
-/// Invariant: a result is kept until the hub reports its outcome. `position` and `chain` cover acknowledged results
-/// only, in the order of the log.
+/// Invariant: a result is retained until the hub reports its outcome. `position` and `chain` cover only acknowledged
+/// results, in log order.
+///
+/// # Examples
+///
+/// ```
+/// use forge_event::{AgentId, JobId, LeaseId, signing};
+/// use forge_protocol::{AgentSession, AssignAction, AttemptOutcome, Now};
+///
+/// let mut session = AgentSession::new(AgentId(37), 0, signing::START);
+/// let lease = LeaseId { job: JobId(1842), shard: 17, attempt: 1 };
+/// assert_eq!(session.handle_assign(lease), AssignAction::Run);
+/// session.handle_finished(lease, AttemptOutcome::of(b"result".to_vec()));
+/// session.handle_ack(lease, 1, Now(0))?;
+/// assert_eq!(session.chain().0, 1);
+/// # Ok::<(), forge_protocol::ChainFault>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct AgentSession {
     agent: AgentId,
     position: u64,
     chain: [u8; 32],
-    /// Acknowledged results after a gap in the positions.
+    /// Results acknowledged out of order, waiting for earlier positions.
     early: BTreeMap<u64, (LeaseId, Digest)>,
     held: BTreeMap<LeaseId, Held>,
-    /// Whether this process had a session before. If not, only the hub may know the results of an earlier process.
+    /// Whether this process has had a session. If not, the hub may know of results from a previous process.
     had_session: bool,
     up: bool,
     signed_upto: u64,
     last_signature: Option<Now>,
-    /// The oldest result without a signature: when it was acknowledged, and its job.
+    /// The acknowledgement time and job of the oldest unsigned result.
     unsigned: Option<(Now, JobId)>,
     /// When the last result was acknowledged.
     last_ack: Now,
 }
 
 impl AgentSession {
-    /// An agent that just started. `position` and `chain` are what it saved, or zeros.
+    /// Creates the state of a freshly started agent from its saved `position` and `chain`, or from zeros.
     pub fn new(agent: AgentId, position: u64, chain: [u8; 32]) -> Self {
         AgentSession {
             agent,
@@ -108,17 +121,17 @@ impl AgentSession {
         self.agent
     }
 
-    /// Position and hash of the chain over acknowledged results.
+    /// Returns the position and hash of the chain of acknowledged results.
     pub fn chain(&self) -> (u64, [u8; 32]) {
         (self.position, self.chain)
     }
 
-    /// No lease is held, and all results are signed.
+    /// Whether the agent holds no leases and has signed all its results.
     pub fn is_idle(&self) -> bool {
         self.held.is_empty() && self.early.is_empty() && self.position == self.signed_upto
     }
 
-    /// The first message of a session, with everything that the agent holds.
+    /// Builds the first message of a session, listing everything that the agent holds.
     pub fn hello(&self, slots: u32, capabilities: Capabilities) -> Hello {
         let mut hello = Hello {
             protocol: crate::PROTOCOL_VERSION,
@@ -130,7 +143,7 @@ impl AgentSession {
             held: Vec::new(),
             unacknowledged: Vec::new(),
         };
-        // Hubs never lease more than `PRESENTED_MAX`.
+        // The hub never grants an agent more than `PRESENTED_MAX` leases.
         for (lease, held) in self.held.iter().take(PRESENTED_MAX) {
             match held {
                 Held::Finished(AttemptOutcome::Result { digest, .. }) => hello.unacknowledged.push((*lease, *digest)),
@@ -140,7 +153,7 @@ impl AgentSession {
         hello
     }
 
-    /// The session has started. Gives the attempts to stop.
+    /// Handles the start of a session. Returns the attempts to stop.
     ///
     /// # Errors
     /// [`ChainFault`]: the agent must close the connection and stop.
@@ -164,7 +177,7 @@ impl AgentSession {
         });
         self.advance(now);
         if (self.position, self.chain) != (welcome.position, welcome.chain) {
-            // A restarted agent knows its results only up to the last save, so it adopts the hub's longer chain.
+            // A restarted agent remembers its chain only up to the last save, so it adopts the hub's longer one.
             if self.had_session || welcome.position <= self.position {
                 return Err(ChainFault::Differs { own_position: self.position, hub_position: welcome.position });
             }
@@ -174,17 +187,17 @@ impl AgentSession {
         self.had_session = true;
         self.up = true;
         self.signed_upto = welcome.signed.min(self.position);
-        // The jobs of results from before this session are not known any more. They may be finished.
+        // The jobs of earlier results are unknown here, so assume that they may be waiting for a signature.
         self.unsigned = (self.signed_upto < self.position).then_some((now, JobId(0)));
         Ok(stopped)
     }
 
-    /// The connection is lost. Leases and results are kept.
+    /// Handles a lost connection. Leases and results are retained.
     pub fn handle_disconnected(&mut self) {
         self.up = false;
     }
 
-    /// An assignment arrived.
+    /// Handles an assignment.
     pub fn handle_assign(&mut self, lease: LeaseId) -> AssignAction {
         match self.held.get(&lease) {
             Some(Held::Running) => AssignAction::AlreadyRunning,
@@ -196,7 +209,7 @@ impl AgentSession {
         }
     }
 
-    /// An attempt ended here. `false` if it was cancelled meanwhile.
+    /// Records an attempt's outcome. Returns `false` if it has been cancelled in the meantime.
     pub fn handle_finished(&mut self, lease: LeaseId, outcome: AttemptOutcome) -> bool {
         match self.held.get_mut(&lease) {
             Some(held @ Held::Running) => {
@@ -207,7 +220,7 @@ impl AgentSession {
         }
     }
 
-    /// The outcome to send for an attempt; `None` while it runs, or if it is not held.
+    /// Returns the outcome to send for an attempt, or `None` if it is still running or not held.
     pub fn outcome(&self, lease: LeaseId) -> Option<&AttemptOutcome> {
         match self.held.get(&lease) {
             Some(Held::Finished(outcome)) => Some(outcome),
@@ -220,27 +233,27 @@ impl AgentSession {
         self.held.contains_key(&lease)
     }
 
-    /// A result is in the log. Refused and voided results have their place in the chain too.
+    /// Handles a result's acknowledgement. Rejected and voided results also extend the chain.
     ///
     /// # Errors
-    /// [`ChainFault`]: close the connection and do not go on.
+    /// [`ChainFault`]: the agent must close the connection and stop.
     pub fn handle_ack(&mut self, lease: LeaseId, position: u64, now: Now) -> Result<(), ChainFault> {
         self.record(lease, position)?;
         self.advance(now);
         Ok(())
     }
 
-    /// A failure is in the log.
+    /// Handles a failure's acknowledgement.
     pub fn handle_failure_recorded(&mut self, lease: LeaseId) {
         self.held.remove(&lease);
     }
 
-    /// The attempt was cancelled. `true` if it must be stopped.
+    /// Handles a cancellation. Returns `true` if the attempt was held and must be stopped.
     pub fn handle_cancel(&mut self, lease: LeaseId) -> bool {
         self.held.remove(&lease).is_some()
     }
 
-    /// When to call [`AgentSession::poll_signature`] next, if nothing else happens.
+    /// When to call [`AgentSession::poll_signature`] next, unless another event arrives first.
     pub fn signature_time(&self) -> Option<Now> {
         let pending = self.position - self.signed_upto;
         if !self.up || pending == 0 {
@@ -255,11 +268,11 @@ impl AgentSession {
             return Some(regular.min(self.last_ack.plus(SIGN_IDLE_MS)));
         }
         let first = LeaseId { job, shard: 0, attempt: 0 };
-        let is_at_work_on_job = self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job);
-        Some(since.plus(if is_at_work_on_job { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
+        let holds_lease_of_job = self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job);
+        Some(since.plus(if holds_lease_of_job { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
     }
 
-    /// The signature that is due, if any.
+    /// Returns the signature that is due, if any.
     pub fn poll_signature(&mut self, now: Now) -> Option<SignatureDue> {
         self.signature_time().filter(|due| *due <= now)?;
         self.signed_upto = self.position;
@@ -280,7 +293,7 @@ impl AgentSession {
         Ok(())
     }
 
-    /// Extends the chain over all results that follow without a gap.
+    /// Extends the chain with all acknowledged results up to the first gap.
     fn advance(&mut self, now: Now) {
         while let Some(entry) = self.early.first_entry() {
             if *entry.key() != self.position + 1 {
@@ -328,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_not_computed_again_after_a_reconnect() {
+    fn lease_is_not_computed_again_after_a_reconnect() {
         let mut agent = up();
         assert_eq!(agent.handle_assign(lease(1)), AssignAction::Run);
         deliver(&mut agent, 2);
@@ -342,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chain_follows_positions_in_any_order_of_acknowledgements() {
+    fn chain_follows_positions_in_any_order_of_acknowledgements() {
         let mut agent = up();
         (1..=3).for_each(|s| deliver(&mut agent, s));
         agent.handle_ack(lease(3), 2, Now(1)).expect("ack");
@@ -354,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn the_welcome_replaces_an_acknowledgement_lost_with_the_connection() {
+    fn welcome_replaces_an_acknowledgement_lost_with_the_connection() {
         let mut agent = up();
         (1..=3).for_each(|s| deliver(&mut agent, s));
         agent.handle_ack(lease(2), 2, Now(1)).expect("ack");
@@ -368,27 +381,27 @@ mod tests {
     }
 
     #[test]
-    fn a_hub_that_forgot_results_is_a_fault() {
+    fn hub_that_forgot_results_is_a_fault() {
         let mut agent = up();
         deliver(&mut agent, 1);
         agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
         agent.handle_disconnected();
-        let answer = agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(2));
-        assert_eq!(answer, Err(ChainFault::Differs { own_position: 1, hub_position: 0 }));
+        let response = agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(2));
+        assert_eq!(response, Err(ChainFault::Differs { own_position: 1, hub_position: 0 }));
         assert_eq!(agent.poll_signature(Now(1000)), None);
     }
 
     #[test]
-    fn a_restarted_agent_adopts_the_hubs_chain_and_seals_it() {
+    fn restarted_agent_adopts_the_hubs_chain_and_signs_it() {
         let mut agent = AgentSession::new(AgentId(3), 1, chain_over(&[1]));
-        let mut answer = welcome(2, chain_over(&[1, 2]), vec![]);
-        answer.signed = 1;
-        agent.handle_welcome(&answer, Now(0)).expect("the hub is ahead");
+        let mut response = welcome(2, chain_over(&[1, 2]), vec![]);
+        response.signed = 1;
+        agent.handle_welcome(&response, Now(0)).expect("the hub is ahead");
         assert_eq!(agent.poll_signature(Now(0)), Some(SignatureDue { upto: 2, head: chain_over(&[1, 2]) }));
     }
 
     #[test]
-    fn a_position_is_assigned_only_once() {
+    fn position_is_assigned_only_once() {
         let mut agent = up();
         (1..=2).for_each(|s| deliver(&mut agent, s));
         agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
@@ -399,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn seals_come_at_256_results_or_after_a_second() {
+    fn agent_signs_after_256_results_or_one_second() {
         let mut agent = up();
         agent.handle_assign(lease(0));
         for shard in 1..=255 {
@@ -414,20 +427,20 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_without_leases_seals_at_once_or_after_20_ms() {
+    fn idle_agent_signs_immediately_or_after_20_ms() {
         let mut agent = up();
         deliver(&mut agent, 1);
         agent.handle_ack(lease(1), 1, Now(10)).expect("ack");
         assert_eq!(agent.poll_signature(Now(10)).map(|s| s.upto), Some(1), "the first signature");
         deliver(&mut agent, 2);
         agent.handle_ack(lease(2), 2, Now(15)).expect("ack");
-        assert_eq!(agent.signature_time(), Some(Now(35)), "more work may come");
+        assert_eq!(agent.signature_time(), Some(Now(35)), "more work may arrive");
         assert_eq!(agent.poll_signature(Now(35)).map(|s| s.upto), Some(2));
         assert!(agent.is_idle());
     }
 
     #[test]
-    fn results_of_another_job_are_sealed_after_a_quarter_second() {
+    fn results_of_another_job_are_signed_after_250_ms() {
         let mut agent = up();
         agent.handle_assign(LeaseId { job: JobId(10), shard: 0, attempt: 1 });
         deliver(&mut agent, 1);
@@ -436,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_attempt_leaves_no_result() {
+    fn cancelled_attempt_leaves_no_result() {
         let mut agent = up();
         agent.handle_assign(lease(1));
         assert!(agent.handle_cancel(lease(1)));
@@ -445,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_reported_until_it_is_recorded() {
+    fn failure_is_reported_until_it_is_recorded() {
         let mut agent = up();
         agent.handle_assign(lease(1));
         agent.handle_finished(lease(1), AttemptOutcome::Failed { code: "bad-payload".into(), detail: "".into() });

@@ -1,28 +1,28 @@
-//! Close codes of connections and streams: QUIC application error codes.
+//! The QUIC application error codes used to close connections and streams.
 
 /// Error code of a CONNECTION_CLOSE, RESET_STREAM or STOP_SENDING frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub enum CloseCode {
-    /// Nothing is left to do: the agent left, or the enrolment is complete.
+    /// Normal closure: the agent left, or enrolment is complete.
     Done = 0,
-    /// The other side violated the protocol.
+    /// The peer violated the protocol.
     Protocol = 1,
-    /// The key belongs to no enrolled agent. Do not reconnect with it.
+    /// The key does not belong to an enrolled agent. Do not reconnect with it.
     Unknown = 2,
     /// A newer session of the same agent replaced this one. Do not reconnect.
     Superseded = 3,
-    /// The session ended in the log, because its node was considered lost: reconnect.
+    /// The session was ended in the log because its node was considered lost. Reconnect.
     Rejoin = 4,
-    /// This node shuts down: connect to another.
+    /// The node is shutting down. Connect to another node.
     GoingAway = 5,
-    /// This node cannot take the session now (no leader, or overload): try any node again after a pause.
+    /// The node has no leader or is overloaded. Back off, then retry on any node.
     Unavailable = 6,
     /// On a stream: the attempt was cancelled.
     Cancelled = 7,
-    /// The hub's chain of results differs from the agent's.
+    /// The hub's result chain differs from the agent's.
     ChainFault = 8,
-    /// The agent was removed from the cluster; the connection's closing text says why. Do not reconnect.
+    /// The agent was removed from the cluster, and the reason phrase says why. Do not reconnect.
     Removed = 9,
 }
 
@@ -40,7 +40,7 @@ impl CloseCode {
         CloseCode::Removed,
     ];
 
-    /// The code with this number; `None` if this version does not know it (treat it as [`CloseCode::Unavailable`]).
+    /// Returns `None` for an unknown number, which should be treated as [`CloseCode::Unavailable`].
     pub fn from_number(number: u64) -> Option<CloseCode> {
         CloseCode::ALL.into_iter().find(|c| u64::from(c.number()) == number)
     }
@@ -49,18 +49,18 @@ impl CloseCode {
         self as u32
     }
 
-    /// The text that is sent with the code.
+    /// The reason phrase sent with the code.
     pub fn phrase(self) -> &'static str {
         match self {
             CloseCode::Done => "done",
-            CloseCode::Protocol => "protocol broken",
+            CloseCode::Protocol => "protocol violation",
             CloseCode::Unknown => "key not enrolled",
             CloseCode::Superseded => "superseded by a newer session",
-            CloseCode::Rejoin => "session ended, join again",
-            CloseCode::GoingAway => "node goes away",
-            CloseCode::Unavailable => "not available now",
-            CloseCode::Cancelled => "attempt is over",
-            CloseCode::ChainFault => "result chain differs",
+            CloseCode::Rejoin => "session ended; reconnect",
+            CloseCode::GoingAway => "node is shutting down",
+            CloseCode::Unavailable => "temporarily unavailable",
+            CloseCode::Cancelled => "attempt cancelled",
+            CloseCode::ChainFault => "result chain mismatch",
             CloseCode::Removed => "the agent was removed",
         }
     }

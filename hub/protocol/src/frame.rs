@@ -1,5 +1,4 @@
-//! Messages as frames: version, length, checksum, and a postcard payload. The log uses the same format
-//! (`forge_event::codec`).
+//! Message framing: version, length, checksum and a postcard payload, as in `forge_event::codec`.
 
 use crate::limits::FRAME_BYTES_MAX;
 use alloc::vec::Vec;
@@ -11,32 +10,32 @@ use serde::de::DeserializeOwned;
 pub const FRAME_VERSION: u8 = 1;
 const PAYLOAD_BYTES_MAX: usize = FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 
-/// Why received bytes are not a message. The connection is then closed with [`crate::CloseCode::Protocol`].
+/// Why received bytes are not a valid message. The connection is then closed with [`crate::CloseCode::Protocol`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    #[error("the stream ended within a frame")]
+    #[error("stream ended in the middle of a frame")]
     Truncated,
-    #[error("a frame is longer than {FRAME_BYTES_MAX} bytes")]
+    #[error("frame exceeds {FRAME_BYTES_MAX} bytes")]
     TooLong,
-    #[error("a frame has a wrong checksum")]
+    #[error("frame checksum mismatch")]
     Checksum,
-    #[error("frame version {0} is not supported")]
+    #[error("unsupported frame version {0}; expected {FRAME_VERSION}")]
     Version(u8),
-    /// It is not a message of this direction, or is too long.
-    #[error("a frame's payload is not a valid message")]
+    /// The payload is not a message for this direction, or has trailing bytes.
+    #[error("frame payload is not a valid message")]
     Malformed,
 }
 
 /// Appends `message` as a frame to `out`.
 ///
 /// # Panics
-/// If the frame exceeds [`FRAME_BYTES_MAX`]. The limits of the messages' parts prevent this.
+/// If the frame exceeds [`FRAME_BYTES_MAX`], which the limits on message fields prevent.
 pub fn append<T: Serialize>(message: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
-    let mut bytes = postcard::to_extend(message, core::mem::take(out)).expect("postcard can encode every message");
+    let mut bytes = postcard::to_extend(message, core::mem::take(out)).expect("messages are serializable");
     let length = bytes.len() - start;
-    assert!(length <= FRAME_BYTES_MAX, "a message of {length} bytes passes the frame limit");
+    assert!(length <= FRAME_BYTES_MAX, "a message of {length} bytes exceeds the frame limit");
     frame_in_place(FRAME_VERSION, &mut bytes[start..]);
     *out = bytes;
 }
@@ -44,17 +43,17 @@ pub fn append<T: Serialize>(message: &T, out: &mut Vec<u8>) {
 /// Encodes `message` as a frame.
 ///
 /// # Panics
-/// As [`append`].
+/// See [`append`].
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(96);
     append(message, &mut out);
     out
 }
 
-/// Decodes the first message in `bytes`, and gives its length; `None` if bytes are missing.
+/// Decodes the first message in `bytes` and returns it with its encoded length, or `None` if it is incomplete.
 ///
 /// # Errors
-/// [`FrameError`]. A wrong length is refused before anything is allocated.
+/// [`FrameError`]. An oversized length is rejected before anything is allocated.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<(T, usize)>, FrameError> {
     if let Some(version) = bytes.first().filter(|v| **v != FRAME_VERSION) {
         return Err(FrameError::Version(*version));
@@ -71,9 +70,22 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<(T, usize)>, F
     }
 }
 
-/// Collects the bytes of a stream and decodes messages from them.
+/// Buffers a stream's bytes and decodes messages from them.
 ///
-/// Invariant: holds at most one incomplete frame besides the latest bytes.
+/// Invariant: holds at most one incomplete frame in addition to the most recently pushed bytes.
+///
+/// # Examples
+///
+/// ```
+/// use forge_protocol::{AgentToHub, Assembler, frame};
+///
+/// let bytes = frame::encode(&AgentToHub::Draining);
+/// let mut assembler = Assembler::new();
+/// assembler.push(&bytes[..4]);
+/// assert_eq!(assembler.next::<AgentToHub>(), Ok(None));
+/// assembler.push(&bytes[4..]);
+/// assert_eq!(assembler.next(), Ok(Some(AgentToHub::Draining)));
+/// ```
 #[derive(Debug, Default)]
 pub struct Assembler {
     buffer: Vec<u8>,
@@ -94,14 +106,11 @@ impl Assembler {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next message; `None` if bytes are missing.
+    /// Returns the next message, or `None` if more bytes are needed.
     ///
     /// # Errors
     /// [`FrameError`]; the stream cannot be used afterwards.
-    #[allow(
-        clippy::should_implement_trait,
-        reason = "an iterator has one type of item, a stream's start and end may differ"
-    )]
+    #[allow(clippy::should_implement_trait, reason = "generic over the message type, so it cannot be an Iterator")]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, FrameError> {
         let found = decode(&self.buffer[self.taken..])?;
         Ok(found.map(|(message, length)| {
@@ -117,7 +126,7 @@ impl Assembler {
         }
     }
 
-    /// Checks at the end of a stream that no incomplete frame is left.
+    /// Checks that the stream did not end in the middle of a frame.
     ///
     /// # Errors
     /// [`FrameError::Truncated`].
@@ -140,7 +149,7 @@ mod tests {
             let mut seen = Vec::new();
             for part in [&bytes[..cut], &bytes[cut..]] {
                 assembler.push(part);
-                while let Some(message) = assembler.next::<AgentToHub>().expect("whole frames") {
+                while let Some(message) = assembler.next::<AgentToHub>().expect("valid frames") {
                     seen.push(message);
                 }
             }
@@ -150,13 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_above_the_limit_is_refused_before_its_bytes_arrive() {
+    fn oversized_frame_is_rejected_from_its_header() {
         let header = [FRAME_VERSION, 0xff, 0xff, 0xff, 0x7f, 0, 0, 0, 0];
         assert_eq!(decode::<HubToAgent>(&header), Err(FrameError::TooLong));
     }
 
     #[test]
-    fn a_flipped_bit_is_refused() {
+    fn flipped_bit_is_rejected() {
         let good = encode(&HubToAgent::Drain);
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
@@ -166,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_bytes_in_a_payload_are_refused() {
+    fn extra_bytes_in_a_payload_are_rejected() {
         let bytes = forge_event::codec::frame(FRAME_VERSION, &[3, 0]);
         assert_eq!(decode::<AgentToHub>(&bytes), Err(FrameError::Malformed));
     }

@@ -1,7 +1,7 @@
-//! The hub's side of one agent session, without sockets, clocks and log.
+//! The hub's side of an agent session, as a sans-I/O state machine.
 //!
-//! [`HubSession::handle_live`] takes all live leases of the agent and opens or cancels streams to match. Single events
-//! only make this faster; if some are missed, the next call corrects it.
+//! [`HubSession::handle_live`] reconciles the open streams with the agent's full set of live leases. Individual events
+//! are only a fast path: if any are missed, the next reconciliation corrects for them.
 
 use crate::Now;
 use crate::close::CloseCode;
@@ -12,7 +12,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::*;
 
-/// A result that passed the hub's checks.
+/// A result and the outcome of the hub's structural checks on it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Delivery {
     pub lease: LeaseId,
@@ -21,7 +21,7 @@ pub struct Delivery {
     pub checks: Checks,
 }
 
-/// Identifies a submission, to match the leader's reply.
+/// Correlates a submission with the leader's reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SubmissionId(pub u64);
 
@@ -32,10 +32,10 @@ pub enum Submission {
     ReportFailed {
         lease: LeaseId,
         code: String,
-        /// The agent's error text, or what the hub found.
+        /// The agent's error output, or the problem that the hub detected.
         log: String,
     },
-    /// The signature was verified.
+    /// A signature that has already been verified.
     SignResults(Signature),
     Draining,
     AgentLost(LostReason),
@@ -44,16 +44,16 @@ pub enum Submission {
 /// The leader's reply to a submission.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaderReply {
-    /// To [`Submission::Deliver`]: one per result, in the same order.
+    /// The reply to [`Submission::Deliver`], with one entry per result in the same order.
     Recorded(Vec<RecordedResult>),
     Committed,
-    /// Not applied, or the outcome is unknown: submit it again.
+    /// The submission was not applied or its outcome is unknown, so it must be resubmitted.
     Retry,
     /// The agent has a newer session.
     Stale,
     /// The agent was removed.
     AgentUnknown,
-    /// Invalid in the current state, now and later.
+    /// The submission is invalid, and retrying will not help.
     Rejected,
 }
 
@@ -62,15 +62,15 @@ pub enum LeaderReply {
 pub enum Action {
     /// Open a stream and send the assignment.
     Open(LeaseId),
-    /// Send `Cancel` and end the stream.
+    /// Send `Cancel` and finish the stream.
     Cancel { lease: LeaseId, reason: CancelReason },
-    /// Send `Ack` and end the stream.
+    /// Send `Ack` and finish the stream.
     Ack { lease: LeaseId, position: u64, outcome: ResultOutcome },
-    /// Send `FailureRecorded` and end the stream.
+    /// Send `FailureRecorded` and finish the stream.
     FailureRecorded { lease: LeaseId },
-    /// Send this on the control stream.
+    /// Send `SignatureRejected` on the control stream.
     SignatureRejected { position: u64 },
-    /// Close the connection; nothing follows.
+    /// Close the connection. This is always the last action.
     Close(CloseCode),
 }
 
@@ -78,26 +78,26 @@ pub enum Action {
 enum Phase {
     /// The stream is open or being opened.
     Open,
-    /// The result or failure arrived, and the leader has not replied yet.
-    Answered,
+    /// A result or failure has arrived and is waiting for the leader's reply.
+    Submitted,
 }
 
-/// One agent session, on the node that the agent is connected to.
+/// An agent session on the node that the agent is connected to.
 ///
-/// Invariant: a lease has at most one stream. Once a result arrived, it is acknowledged or the session closes; it is
-/// never cancelled.
+/// Invariant: a lease has at most one stream. Once its result has arrived, the lease is never cancelled: either the
+/// result is acknowledged or the session closes.
 #[derive(Clone, Debug)]
 pub struct HubSession {
-    /// The last call of [`HubSession::handle_live`] included all events up to this one.
+    /// The last event covered by the most recent [`HubSession::handle_live`].
     as_of: EventIndex,
     attempts: BTreeMap<LeaseId, Phase>,
     actions: VecDeque<Action>,
     deliveries: VecDeque<Delivery>,
-    /// Bytes of results that wait for the leader.
+    /// Total size of the results waiting for the leader.
     held_bytes: usize,
     others: VecDeque<Submission>,
     signature: Option<Signature>,
-    /// The agent asked for no more work. Further requests change nothing.
+    /// The agent has asked to drain. Repeated requests are ignored.
     draining: bool,
     leaving: bool,
     in_flight: BTreeMap<SubmissionId, Submission>,
@@ -110,7 +110,7 @@ pub struct HubSession {
 }
 
 impl HubSession {
-    /// A session without leases; call [`HubSession::handle_live`] next.
+    /// Creates a session with no leases. Call [`HubSession::handle_live`] next.
     #[allow(clippy::new_without_default, reason = "a session is never a default of anything")]
     pub fn new() -> Self {
         HubSession {
@@ -133,7 +133,7 @@ impl HubSession {
         }
     }
 
-    /// Opens and cancels streams to match the live leases in the state after event `as_of`.
+    /// Opens and cancels streams to match the leases that are live as of event `as_of`.
     pub fn handle_live(&mut self, as_of: EventIndex, live: impl IntoIterator<Item = LeaseId>) {
         if as_of < self.as_of {
             return;
@@ -151,66 +151,66 @@ impl HubSession {
         }
     }
 
-    /// The event `shard.assigned` at `index` gave the agent a lease.
+    /// Handles the `shard.assigned` event at `index`.
     pub fn handle_assigned(&mut self, index: EventIndex, lease: LeaseId) {
         if index > self.as_of {
             self.open(lease);
         }
     }
 
-    /// The event `lease.expired` or `lease.revoked` at `index` ended a lease.
+    /// Handles the `lease.expired` or `lease.revoked` event at `index`.
     pub fn handle_ended(&mut self, index: EventIndex, lease: LeaseId, reason: CancelReason) {
         if index > self.as_of {
             self.cancel(lease, reason);
         }
     }
 
-    /// A result arrived. `false` if the lease is no longer live here.
+    /// Handles a result. Returns `false` if the lease is no longer live.
     pub fn handle_result(&mut self, delivery: Delivery) -> bool {
         match self.attempts.get_mut(&delivery.lease) {
             Some(phase @ Phase::Open) => {
-                *phase = Phase::Answered;
+                *phase = Phase::Submitted;
                 self.held_bytes += delivery.bytes.len();
                 self.deliveries.push_back(delivery);
                 true
             }
-            Some(Phase::Answered) | None => false,
+            Some(Phase::Submitted) | None => false,
         }
     }
 
-    /// A failure report arrived, or the stream broke. `log` is the agent's error text, or what the hub found. `false`
-    /// if the lease is no longer live here.
+    /// Handles a failure report or a broken stream. `log` is the agent's error output or the problem that the hub
+    /// detected. Returns `false` if the lease is no longer live.
     pub fn handle_failed(&mut self, lease: LeaseId, code: String, log: String) -> bool {
         match self.attempts.get_mut(&lease) {
             Some(phase @ Phase::Open) => {
-                *phase = Phase::Answered;
+                *phase = Phase::Submitted;
                 self.others.push_back(Submission::ReportFailed { lease, code, log });
                 true
             }
-            Some(Phase::Answered) | None => false,
+            Some(Phase::Submitted) | None => false,
         }
     }
 
-    /// A signature with a valid signature arrived. It replaces an older one that waits.
+    /// Handles a verified signature, which supersedes any queued one for an earlier position.
     pub fn handle_signature(&mut self, signature: Signature) {
         if self.signature.as_ref().is_none_or(|waiting| waiting.upto < signature.upto) {
             self.signature = Some(signature);
         }
     }
 
-    /// The agent wants no more work.
+    /// Handles the agent's request to receive no more work.
     pub fn handle_draining(&mut self) {
         if !core::mem::replace(&mut self.draining, true) {
             self.others.push_back(Submission::Draining);
         }
     }
 
-    /// The agent leaves after everything it sent is in the log.
+    /// Handles the agent's departure, which takes effect once everything it sent is committed.
     pub fn handle_leaving(&mut self) {
         self.leaving = true;
     }
 
-    /// The connection is lost. Results that were not submitted are dropped, because the agent will send them again.
+    /// Handles a lost connection. Unsubmitted results are dropped, because the agent will resend them.
     pub fn handle_disconnected(&mut self, reason: LostReason) {
         self.attempts.clear();
         self.actions.clear();
@@ -223,7 +223,7 @@ impl HubSession {
         self.others.push_back(Submission::AgentLost(reason));
     }
 
-    /// Whether more results may be read. False while too many bytes wait for the leader.
+    /// Whether more results may be read. Applies backpressure while too many bytes are waiting for the leader.
     pub fn has_room(&self) -> bool {
         self.held_bytes < HELD_BYTES_MAX
     }
@@ -233,25 +233,25 @@ impl HubSession {
         self.attempts.contains_key(&lease)
     }
 
-    /// Whether nothing waits for the leader.
-    pub fn is_settled(&self) -> bool {
+    /// Whether nothing is waiting for the leader.
+    pub fn has_no_pending_submissions(&self) -> bool {
         self.in_flight.is_empty() && self.deliveries.is_empty() && self.others.is_empty() && self.signature.is_none()
     }
 
-    /// The next action for the caller.
+    /// Returns the next action for the caller to perform.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// When to call [`HubSession::poll_submission`] again, if nothing else happens.
+    /// When to call [`HubSession::poll_submission`] next, unless another event arrives first.
     pub fn retry_time(&self) -> Option<Now> {
         let waits = !self.deliveries.is_empty() || !self.others.is_empty() || self.signature.is_some();
         (waits && !self.closed && self.retry_at > Now(0)).then_some(self.retry_at)
     }
 
-    /// Whether no lease is live and nothing waits.
+    /// Whether the session has no live leases and no pending work.
     pub fn is_idle(&self) -> bool {
-        self.attempts.is_empty() && self.actions.is_empty() && self.is_settled()
+        self.attempts.is_empty() && self.actions.is_empty() && self.has_no_pending_submissions()
     }
 
     /// Frees the buffers of an idle session.
@@ -263,12 +263,12 @@ impl HubSession {
         self.others = VecDeque::new();
     }
 
-    /// The next request to the leader.
+    /// Returns the next request to send to the leader.
     pub fn poll_submission(&mut self, now: Now) -> Option<(SubmissionId, Submission)> {
         if self.closed || now < self.retry_at {
             return None;
         }
-        // Reset, so that the timer does not fire again at once.
+        // Clear the timer so that it does not fire again immediately.
         self.retry_at = Now(0);
         let submission = self.next_submission()?;
         match &submission {
@@ -294,7 +294,7 @@ impl HubSession {
         if !self.deliveries.is_empty() && self.batches_in_flight < BATCHES_IN_FLIGHT_MAX {
             return Some(Submission::Deliver(self.next_batch()));
         }
-        if self.leaving && self.is_settled() {
+        if self.leaving && self.has_no_pending_submissions() {
             self.leaving = false;
             return Some(Submission::AgentLost(LostReason::Left));
         }
@@ -314,12 +314,12 @@ impl HubSession {
         batch
     }
 
-    /// Handles the leader's reply, or that none came.
+    /// Handles the leader's reply. Pass [`LeaderReply::Retry`] if none arrived.
     ///
     /// # Panics
-    /// If the submission is not in flight, or the reply does not fit it.
+    /// If the submission is not in flight, or the reply does not match it.
     pub fn handle_reply(&mut self, id: SubmissionId, reply: LeaderReply, now: Now) {
-        let submission = self.in_flight.remove(&id).expect("a reply belongs to a submission in flight");
+        let submission = self.in_flight.remove(&id).expect("reply to an unknown submission");
         match &submission {
             Submission::Deliver(_) => self.batches_in_flight -= 1,
             Submission::SignResults(_) => self.signature_in_flight = false,
@@ -334,18 +334,18 @@ impl HubSession {
             LeaderReply::Stale => self.close(CloseCode::Rejoin),
             LeaderReply::AgentUnknown => self.close(CloseCode::Unknown),
             LeaderReply::Recorded(recorded) => {
-                let Submission::Deliver(batch) = submission else { panic!("only deliveries are recorded") };
+                let Submission::Deliver(batch) = submission else { panic!("`Recorded` in reply to a non-delivery") };
                 self.acknowledge(&batch, &recorded);
             }
             LeaderReply::Committed => match submission {
-                Submission::ReportFailed { lease, .. } => self.failure_over(lease),
+                Submission::ReportFailed { lease, .. } => self.acknowledge_failure(lease),
                 Submission::AgentLost(_) => self.close(CloseCode::Done),
                 Submission::SignResults(_) | Submission::Draining => {}
-                Submission::Deliver(_) => panic!("deliveries are recorded, not only committed"),
+                Submission::Deliver(_) => panic!("`Committed` in reply to a delivery"),
             },
             LeaderReply::Rejected => match submission {
-                // The lease ended meanwhile, so the agent can forget the attempt anyway.
-                Submission::ReportFailed { lease, .. } => self.failure_over(lease),
+                // The lease has already ended, so the agent can forget the attempt anyway.
+                Submission::ReportFailed { lease, .. } => self.acknowledge_failure(lease),
                 Submission::SignResults(signature) => {
                     self.actions.push_back(Action::SignatureRejected { position: signature.upto })
                 }
@@ -357,9 +357,9 @@ impl HubSession {
     }
 
     fn acknowledge(&mut self, batch: &[Delivery], recorded: &[RecordedResult]) {
-        assert_eq!(batch.len(), recorded.len(), "every delivery of a committed batch is recorded");
+        assert_eq!(batch.len(), recorded.len(), "every delivery must be recorded");
         for (delivery, recorded) in batch.iter().zip(recorded) {
-            assert_eq!(delivery.lease, recorded.lease, "deliveries are recorded in their order");
+            assert_eq!(delivery.lease, recorded.lease, "deliveries must be recorded in order");
             self.held_bytes = self.held_bytes.saturating_sub(delivery.bytes.len());
             if self.attempts.remove(&recorded.lease).is_some() {
                 let RecordedResult { lease, position, outcome } = *recorded;
@@ -368,7 +368,7 @@ impl HubSession {
         }
     }
 
-    fn failure_over(&mut self, lease: LeaseId) {
+    fn acknowledge_failure(&mut self, lease: LeaseId) {
         if self.attempts.remove(&lease).is_some() {
             self.actions.push_back(Action::FailureRecorded { lease });
         }

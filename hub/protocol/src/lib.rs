@@ -1,7 +1,6 @@
-//! The agent protocol: messages, frames, tokens, and the state machines of both sides of a session. Pure, without
-//! sockets and clocks.
+//! The agent protocol: messages, frames, tokens, and sans-I/O state machines for both sides of a session.
 //!
-//! `README.md` describes the protocol byte by byte, for agents in other languages.
+//! `README.md` specifies the wire format, for agents written in other languages.
 #![no_std]
 
 extern crate alloc;
@@ -24,21 +23,21 @@ pub use message::{
 };
 pub use token::{Token, TokenError, TokenKind};
 
-/// ALPN of agent sessions.
+/// The ALPN identifier for agent sessions.
 pub const ALPN_AGENT: &[u8] = b"forge-agent/1";
-/// ALPN of enrolments.
+/// The ALPN identifier for enrolment.
 pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
-/// ALPN of an agent's question what the hub knows about it.
+/// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
 /// Value of [`Hello::protocol`].
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// A time on the caller's monotonic clock. Units: milliseconds.
+/// A time on the caller's monotonic clock, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Now(pub u64);
 
 impl Now {
-    /// The point `ms` later.
+    /// Adds `ms` milliseconds, saturating on overflow.
     pub fn plus(self, ms: u64) -> Now {
         Now(self.0.saturating_add(ms))
     }

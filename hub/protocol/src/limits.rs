@@ -1,44 +1,44 @@
-//! Limits of the protocol.
+//! Protocol limits and timeouts.
 
-/// Length of a frame with its header. Units: bytes.
+/// Maximum size of a frame, including its header.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Streams that the hub may have open to one agent: one per lease, and as many that are ending.
+/// Maximum concurrent streams from the hub to one agent: one per lease, plus as many again that are closing.
 pub const ATTEMPT_STREAMS_MAX: u32 = 256;
-/// Streams that an agent may have open: the control stream, and one that replaces it.
+/// Maximum concurrent streams from an agent: the control stream and its replacement.
 pub const CONTROL_STREAMS_MAX: u32 = 2;
-/// Leases and results in a [`crate::Hello`].
+/// Maximum number of leases and results listed in a [`crate::Hello`].
 pub const PRESENTED_MAX: usize = 1024;
 pub const HUB_ADDRESSES_MAX: usize = 64;
-/// Error text of a failed attempt: as much as the log keeps. Units: bytes.
+/// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
-/// Code of a failed attempt. Units: bytes.
+/// Maximum length of a failed attempt's code.
 pub const CODE_BYTES_MAX: usize = 64;
 
-/// The agent sends a signature after this many acknowledged results,
+/// The agent signs once this many acknowledged results are unsigned.
 pub const SIGN_RESULTS: u64 = 256;
-/// or after this time. Units: milliseconds.
+/// The agent signs at most this long after the oldest unsigned result was acknowledged.
 pub const SIGN_WAIT_MS: u64 = 1_000;
-/// or when it has held no lease for this long: an agent that the hub still has work for gets it sooner. Units: milliseconds.
+/// The agent signs after holding no lease for this long. If the hub has more work for it, that arrives sooner.
 pub const SIGN_IDLE_MS: u64 = 20;
-/// or after this time, if it holds no lease of the oldest result's job, which may be finished. Units: milliseconds.
+/// Replaces [`SIGN_WAIT_MS`] if the agent holds no lease of the oldest unsigned result's job, which may be finished.
 pub const SIGN_JOB_MS: u64 = 250;
 
-/// Results in one request to the leader.
+/// Maximum number of results per request to the leader.
 pub const BATCH_DELIVERIES_MAX: usize = 256;
-/// Bytes of results in one request to the leader. A larger result is sent alone. Units: bytes.
+/// Maximum total size of the results in one request to the leader. A larger result is sent alone.
 pub const BATCH_BYTES_MAX: usize = 48 * 1024;
-/// Requests of one session with results that may wait for their commit.
+/// Maximum number of uncommitted result batches per session.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// If more bytes of results wait for the leader, the session stops reading streams. Units: bytes.
+/// The session stops reading streams while this many bytes of results are waiting for the leader.
 pub const HELD_BYTES_MAX: usize = 1 << 20;
-/// First and longest pause before a request is repeated. Units: milliseconds.
+/// Bounds of the exponential backoff for retrying a request.
 pub const RETRY_MS_MIN: u64 = 25;
 pub const RETRY_MS_MAX: u64 = 1_000;
 
-/// Interval of the agent's keep-alive packets. Units: milliseconds.
+/// Interval between the agent's keep-alive packets.
 pub const KEEP_ALIVE_MS: u64 = 2_500;
-/// A connection without packets is closed after this time. Units: milliseconds.
+/// A silent connection is closed after this long.
 ///
-/// Invariant: after the loss of a node, its agents must reach another one before their leases end. That is 3 s until
-/// the node counts as lost, and a grace period of 10 s.
+/// Invariant: when a node fails, its agents must reach another node before their leases are revoked. They have 3 s
+/// until the node is declared lost, plus a 10 s grace period.
 pub const IDLE_TIMEOUT_MS: u64 = 6_000;

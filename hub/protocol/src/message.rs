@@ -1,6 +1,6 @@
 //! The messages between agents and hubs, one enum per direction.
 //!
-//! postcard numbers the variants in this order. Only append new ones, each with a golden frame.
+//! postcard encodes each variant by its index, so the order of variants is part of the wire format.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,72 +8,72 @@ use core::fmt;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// From the agent to the hub.
+/// A message from the agent to the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AgentToHub {
     /// First message on the control stream.
     Hello(Hello),
-    /// Control stream: the agent signs its chain of results.
+    /// Control stream: the agent signs its result chain.
     SignResults(Signature),
-    /// Control stream: the agent's load and measured speed.
+    /// Control stream: the agent's current load.
     Report { load_permille: u16 },
     /// Control stream: the agent wants no more work.
     Draining,
-    /// Control stream: nothing is held and all results are signed. The hub closes the connection.
+    /// Control stream: the agent holds no leases and has signed all results. The hub closes the connection.
     Leaving,
-    /// Enrolment: exchanges a token; the agent's key is that of the connection.
+    /// Enrolment: redeems a token for the connection's key.
     Enrol { secret: Secret },
-    /// Attempt's stream: the shard is being computed since an earlier connection; the result follows.
+    /// Attempt stream: the shard is still running from an earlier connection, and the result will follow.
     AlreadyRunning,
-    /// Attempt's stream, last message.
+    /// Attempt stream, last message: the shard's result.
     Result { digest: Digest, bytes: Vec<u8> },
-    /// Attempt's stream, last message.
+    /// Attempt stream, last message: the shard failed.
     Failed {
-        /// Lower case with hyphens, at most [`crate::limits::CODE_BYTES_MAX`] bytes.
+        /// Kebab-case, at most [`crate::limits::CODE_BYTES_MAX`] bytes.
         code: String,
-        /// Error text for the job's owner, at most [`crate::limits::DETAIL_BYTES_MAX`] bytes.
+        /// Error output for the job's owner, at most [`crate::limits::DETAIL_BYTES_MAX`] bytes.
         detail: String,
     },
-    /// Control stream: a partial result of a running attempt. Optional; there is no answer.
+    /// Control stream: a partial result of a running attempt. Optional and not acknowledged.
     Checkpoint(Checkpoint),
-    /// Enrolment: the key of the connection replaces the agent's old one.
+    /// Enrolment: replaces the agent's key with the connection's key.
     ReplaceKey {
         agent: AgentId,
-        /// Ed25519 over [`signing::key_message`] by the old key: 64 bytes, as two halves.
+        /// Ed25519 signature of [`signing::key_message`] by the current key, in two halves.
         signature: [[u8; 32]; 2],
     },
 }
 
-/// From the hub to the agent.
+/// A message from the hub to the agent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum HubToAgent {
-    /// Control stream: the answer to [`AgentToHub::Hello`].
+    /// Control stream: the response to [`AgentToHub::Hello`].
     Welcome(Welcome),
-    /// Control stream: the addresses of all hub nodes, after a change.
+    /// Control stream: the updated addresses of all hub nodes.
     Addresses(Vec<HubAddress>),
-    /// Control stream: the node shuts down; connect to another.
+    /// Control stream: the node is shutting down, so connect to another.
     Drain,
-    /// Control stream: the signature does not match the chain in the log.
+    /// Control stream: the signed chain does not match the one in the log.
     SignatureRejected { position: u64 },
-    /// The answer to [`AgentToHub::Enrol`] and [`AgentToHub::ReplaceKey`].
+    /// The successful response to [`AgentToHub::Enrol`] or [`AgentToHub::ReplaceKey`].
     Enrolled(Enrolled),
-    /// The answer to [`AgentToHub::Enrol`] and [`AgentToHub::ReplaceKey`].
+    /// The error response to [`AgentToHub::Enrol`] or [`AgentToHub::ReplaceKey`].
     EnrolRejected(EnrolRejection),
-    /// Attempt's stream, first message.
+    /// Attempt stream, first message.
     Assign(Assign),
-    /// Attempt's stream, last message: the result is in the log, so the agent need not keep it.
+    /// Attempt stream, last message: the result is committed, so the agent can discard it.
     Ack {
-        /// Position in the agent's chain of results, from 1.
+        /// The result's 1-based position in the agent's chain.
         position: u64,
         outcome: ResultOutcome,
     },
-    /// Attempt's stream, last message: the failure is in the log.
+    /// Attempt stream, last message: the failure is committed.
     FailureRecorded,
-    /// Attempt's stream, last message: stop and forget the attempt.
+    /// Attempt stream, last message: stop and discard the attempt.
     Cancel { reason: CancelReason },
 }
 
-/// A secret that debug output does not show.
+/// A secret that is redacted in debug output.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub [u8; 32]);
 
@@ -83,7 +83,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// First message of a session: the agent and everything that it holds.
+/// The first message of a session, which identifies the agent and lists everything it holds.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Hello {
     /// [`crate::PROTOCOL_VERSION`].
@@ -91,25 +91,25 @@ pub struct Hello {
     pub agent: AgentId,
     pub slots: u32,
     pub capabilities: Capabilities,
-    /// The agent's own chain of results.
+    /// The length of the agent's own result chain; `chain` is its hash.
     pub position: u64,
     pub chain: [u8; 32],
-    /// Leases without a result. Ascending.
+    /// Leases that have no result yet, in ascending order.
     pub held: Vec<LeaseId>,
-    /// Results without an acknowledgement. Ascending.
+    /// Results that have not been acknowledged, in ascending order.
     pub unacknowledged: Vec<(LeaseId, Digest)>,
 }
 
-/// The session has started.
+/// The hub's confirmation that the session has started.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Welcome {
     pub epoch: Epoch,
-    /// The agent's chain of results in the log.
+    /// The length of the agent's result chain in the log; `chain` is its hash.
     pub position: u64,
     pub chain: [u8; 32],
-    /// Position of the last signed result.
+    /// The position of the last signed result.
     pub signed: u64,
-    /// The state of all leases in [`Hello`]: first `held`, then `unacknowledged`.
+    /// The state of every lease in [`Hello`]: first `held`, then `unacknowledged`.
     pub leases: Vec<(LeaseId, LeaseState)>,
     pub hubs: Vec<HubAddress>,
 }
@@ -117,11 +117,11 @@ pub struct Welcome {
 /// The state of a lease that a reconnecting agent listed.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum LeaseState {
-    /// Continue; its stream opens soon.
+    /// Keep going; the hub will reopen the lease's stream.
     Live,
-    /// The result is in the log, as after [`HubToAgent::Ack`].
+    /// The result is committed. Equivalent to [`HubToAgent::Ack`].
     Recorded { position: u64, outcome: ResultOutcome },
-    /// Stop and forget it.
+    /// Stop and discard the attempt.
     Ended(EndReason),
 }
 
@@ -131,7 +131,7 @@ pub enum EndReason {
     /// It expired or was revoked.
     LeaseEnded,
     JobEnded,
-    /// This agent never had such a lease.
+    /// The agent never held this lease.
     NeverHeld,
 }
 
@@ -140,11 +140,11 @@ pub enum EndReason {
 pub enum CancelReason {
     Expired,
     Revoked(RevokeReason),
-    /// The lease is no longer live; this node did not see why.
+    /// The lease is no longer live, and this node missed the event that ended it.
     Ended,
 }
 
-/// Address and public key of a hub node, for agents.
+/// A hub node's agent address and public key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct HubAddress {
     /// `HOST:PORT`, UDP.
@@ -159,24 +159,24 @@ pub struct Assign {
     pub lease: LeaseId,
     pub kind: String,
     pub adapter_version: u16,
-    /// In log time. The lease ends earlier, mostly much earlier, unless the hub extends it: the hub cancels the attempt.
+    /// The latest possible end of the lease, in log time. The hub usually cancels an overdue attempt much earlier.
     pub deadline: Timestamp,
     /// Input for the executor of this kind and version.
     pub payload: Vec<u8>,
-    /// Access to the blobs of this attempt; `None` if it has none.
+    /// Access to the attempt's blobs, if it has any.
     pub blobs: Option<BlobAccess>,
 }
 
-/// Signed URLs for the blobs of one attempt. They are valid on every node.
+/// Signed URLs for one attempt's blobs, valid on every node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct BlobAccess {
     /// Base URLs of the nodes, for example `https://10.0.0.1:7400`. Try them in order.
     pub bases: Vec<String>,
-    /// The CA certificate of the nodes, as PEM; `None` without TLS.
+    /// The cluster's CA certificate as PEM, or `None` if TLS is disabled.
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
-    /// Query for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`.
+    /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`.
     pub write_query: String,
 }
 
@@ -188,56 +188,56 @@ pub struct BlobGrant {
     pub query: String,
 }
 
-/// The result of an attempt's first cells.
+/// The partial result of an attempt's first `cells` cells.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Checkpoint {
     pub lease: LeaseId,
-    /// Cells since the start of the payload.
+    /// Number of cells completed, counted from the start of the payload.
     pub cells: u64,
     pub bytes: Vec<u8>,
-    /// Ed25519 over [`signing::checkpoint_message`]: 64 bytes, as two halves.
+    /// Ed25519 signature of [`signing::checkpoint_message`], in two halves.
     pub signature: [[u8; 32]; 2],
 }
 
-/// The agent's signature over its chain of results.
+/// The agent's signature over its result chain.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Signature {
-    /// The last position that is covered.
+    /// The last position covered.
     pub upto: u64,
     pub head: [u8; 32],
-    /// Ed25519 over `forge_event::signing::message`: 64 bytes, as two halves.
+    /// Ed25519 signature of [`signing::message`], in two halves.
     pub signature: [[u8; 32]; 2],
 }
 
-/// A new agent.
+/// The identity of a newly enrolled agent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Enrolled {
     pub agent: AgentId,
     pub provider: ProviderId,
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster: Digest,
     pub hubs: Vec<HubAddress>,
 }
 
-/// Why an enrolment was refused.
+/// Why an enrolment or key replacement was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum EnrolRejection {
-    /// The token was used already.
+    /// The token has already been used.
     Spent,
     /// The token expired or never existed.
     Unknown,
-    /// There is no leader now. The token is still valid: try again.
+    /// The cluster has no leader. The token is still valid, so try again.
     Unavailable,
     /// The key belongs to an enrolled agent.
     KeyInUse,
-    /// An agent keeps its key while it is connected or has results to sign.
+    /// The key cannot be replaced while the agent is connected or has unsigned results.
     Connected,
-    /// There is no such agent, it was removed, or its key did not sign the new one.
+    /// The agent does not exist, was removed, or did not sign the new key.
     NotSigned,
 }
 
 impl EnrolRejection {
-    /// The problem code in the CLI and in REST.
+    /// The problem code shown by the CLI and the REST API.
     pub fn code(self) -> &'static str {
         match self {
             EnrolRejection::Spent => "enrolment-spent",

@@ -1,10 +1,10 @@
-//! One-time tokens for agents and nodes: a text with addresses, public keys and a secret.
+//! One-time tokens for agents and nodes, containing hub addresses, their public keys and a secret.
 //!
 //! ```text
 //! "fa_" (agent) or "fn_" (node), then base64url without padding of:
 //!   byte 0      format version, 1
 //!   bytes 1-    postcard of (cluster [32], secret [32], hubs: [{address: string, public_key [32]}])
-//!   last 4      CRC-32 (IEEE) of all bytes before and the prefix, little-endian
+//!   last 4      CRC-32 (IEEE) of the preceding bytes followed by the prefix, little-endian
 //! ```
 
 use crate::limits::HUB_ADDRESSES_MAX;
@@ -18,14 +18,14 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 1;
-/// Length of a token. Units: bytes of text.
+/// Maximum length of an encoded token.
 const TOKEN_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenKind {
-    /// Enrols an agent. Contains the nodes' addresses for agents.
+    /// Enrols an agent. Contains the nodes' agent addresses.
     Agent,
-    /// Adds a node to the cluster. Contains the nodes' addresses for other nodes.
+    /// Adds a node to the cluster. Contains the nodes' peer addresses.
     Node,
 }
 
@@ -38,7 +38,7 @@ impl TokenKind {
     }
 }
 
-/// A one-time token. Its text is secret, and debug output does not show it.
+/// A one-time token. The secret is redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub kind: TokenKind,
@@ -56,29 +56,29 @@ struct Body {
     hubs: Vec<HubAddress>,
 }
 
-/// Why a text is not a token.
+/// Why a string is not a valid token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TokenError {
-    #[error("a token begins with `fa_` (agent) or `fn_` (node)")]
+    #[error("a token must start with `fa_` (agent) or `fn_` (node)")]
     Prefix,
-    #[error("the token is damaged: a letter is wrong or missing; copy it whole")]
+    #[error("the token is corrupt or incomplete; check that it was copied in full")]
     Damaged,
-    #[error("the token has format {0}, newer than this program; upgrade it")]
+    #[error("unsupported token version {0} (this build supports version {VERSION}); use the same build as the hub")]
     Version(u8),
 }
 
-/// The log stores this digest instead of an agent token's secret.
+/// Hashes an agent token's secret. The log stores only this digest.
 pub fn agent_token_digest(secret: &Secret) -> Digest {
     Digest(blake3::derive_key("forge-hub 2026 agent enrolment token v1", &secret.0))
 }
 
-/// The log stores this digest instead of a node token's secret.
+/// Hashes a node token's secret. The log stores only this digest.
 pub fn node_token_digest(secret: &Secret) -> Digest {
     Digest(blake3::derive_key("forge-hub 2026 node invite token v1", &secret.0))
 }
 
 impl Token {
-    /// The digest of the secret, as the log stores it.
+    /// Returns the digest of the secret, as stored in the log.
     pub fn digest(&self) -> Digest {
         match self.kind {
             TokenKind::Agent => agent_token_digest(&self.secret),
@@ -86,10 +86,10 @@ impl Token {
         }
     }
 
-    /// The text that is given to the operator.
+    /// Encodes the token as the string handed to the operator.
     pub fn encode(&self) -> String {
         let body = Body { cluster: self.cluster, secret: self.secret, hubs: self.hubs.clone() };
-        let mut bytes = postcard::to_extend(&body, alloc::vec![VERSION]).expect("postcard can encode every token");
+        let mut bytes = postcard::to_extend(&body, alloc::vec![VERSION]).expect("tokens are serializable");
         let crc = checksum(self.kind, &bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         String::from(self.kind.prefix()) + &URL_SAFE_NO_PAD.encode(&bytes)
@@ -103,11 +103,11 @@ impl FromStr for Token {
         let text = text.trim();
         let kinds = [TokenKind::Agent, TokenKind::Node];
         let found = kinds.into_iter().find_map(|k| Some((k, text.strip_prefix(k.prefix())?)));
-        let (kind, letters) = found.ok_or(TokenError::Prefix)?;
-        if letters.len() > TOKEN_BYTES_MAX {
+        let (kind, encoded) = found.ok_or(TokenError::Prefix)?;
+        if encoded.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::Damaged);
         }
-        let bytes = URL_SAFE_NO_PAD.decode(letters).map_err(|_| TokenError::Damaged)?;
+        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| TokenError::Damaged)?;
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
         if checksum(kind, body).to_le_bytes() != *crc {
             return Err(TokenError::Damaged);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back_as_written() {
+    fn tokens_round_trip() {
         for kind in [TokenKind::Agent, TokenKind::Node] {
             for address in ["a:1", "127.0.0.1:7401", "hub.example.org:7401"] {
                 let token = token(kind, address);
@@ -151,15 +151,15 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_letter_is_refused() {
+    fn changed_character_is_rejected() {
         let text = token(TokenKind::Agent, "127.0.0.1:7401").encode();
         for at in 3..text.len() {
-            for letter in ['A', 'b', '9', '_', '='] {
+            for character in ['A', 'b', '9', '_', '='] {
                 let mut changed: Vec<char> = text.chars().collect();
-                if changed[at] == letter {
+                if changed[at] == character {
                     continue;
                 }
-                changed[at] = letter;
+                changed[at] = character;
                 let changed: String = changed.into_iter().collect();
                 assert!(changed.parse::<Token>().is_err(), "{changed}");
             }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_token_is_not_a_node_token() {
+    fn agent_token_is_not_a_node_token() {
         let text = token(TokenKind::Agent, "a:1").encode().replacen("fa_", "fn_", 1);
         assert_eq!(text.parse::<Token>(), Err(TokenError::Damaged));
     }

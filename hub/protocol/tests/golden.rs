@@ -1,4 +1,4 @@
-//! The wire format is frozen: one golden frame per message.
+//! Compares one encoded frame per message with `golden/frames.txt`.
 
 use forge_event::*;
 use forge_protocol::message::Secret;
@@ -101,17 +101,17 @@ fn golden() -> String {
 }
 
 #[test]
-fn frames_are_the_golden_ones() {
+fn frames_match_the_golden_file() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/frames.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(path, golden()).expect("the golden file can be written");
+        std::fs::write(path, golden()).expect("write the golden file");
     }
-    let frozen = std::fs::read_to_string(path).expect("the golden file is checked in");
-    assert_eq!(golden(), frozen, "the wire changed; append variants, never change them");
+    let expected = std::fs::read_to_string(path).expect("read the golden file");
+    assert_eq!(golden(), expected, "the wire format changed: raise its version and regenerate with UPDATE_GOLDEN=1");
 }
 
 #[test]
-fn every_variant_reads_back() {
+fn every_message_round_trips() {
     for (name, message) in agent_to_hub() {
         let bytes = frame::encode(&message);
         assert_eq!(frame::decode(&bytes), Ok(Some((message, bytes.len()))), "{name}");

@@ -1,4 +1,4 @@
-//! Both state machines together, over a link that breaks, with a leader that loses answers.
+//! Runs both state machines against each other over a flaky link, with a leader that drops replies.
 
 use forge_event::*;
 use forge_protocol::*;
@@ -8,7 +8,7 @@ const AGENT: AgentId = AgentId(37);
 const SHARDS: u32 = 2_000;
 const WINDOW: usize = 24;
 
-/// A small random generator, so that the test depends on its seed alone.
+/// A small PRNG, so that a run depends only on its seed.
 struct Rng(u64);
 
 impl Rng {
@@ -18,7 +18,7 @@ impl Rng {
     }
 }
 
-/// The part of the log that matters here.
+/// A minimal model of the leader's state.
 #[derive(Default)]
 struct Leader {
     index: u64,
@@ -69,7 +69,11 @@ impl Leader {
             Submission::Deliver(batch) => self.deliver(epoch, batch),
             Submission::SignResults(signature) if signature.upto <= self.signed => LeaderReply::Committed,
             Submission::SignResults(signature) => {
-                assert_eq!(self.heads.get(&signature.upto), Some(&signature.head), "the agent's chain is the log's");
+                assert_eq!(
+                    self.heads.get(&signature.upto),
+                    Some(&signature.head),
+                    "the agent's chain differs from the log's"
+                );
                 self.signed = signature.upto;
                 self.signatures += 1;
                 LeaderReply::Committed
@@ -155,7 +159,7 @@ impl Rig {
         }
     }
 
-    fn answer(&mut self, lease: LeaseId) {
+    fn response(&mut self, lease: LeaseId) {
         if let Some(AttemptOutcome::Result { digest, bytes }) = self.agent.outcome(lease) {
             self.to_hub.push_back((lease, AgentToHub::Result { digest: *digest, bytes: bytes.clone() }));
         }
@@ -165,18 +169,18 @@ impl Rig {
         if let Some((lease, message)) = self.to_agent.pop_front() {
             match message {
                 HubToAgent::Assign(_) => {
-                    assert!(self.streams.insert(lease), "one stream an attempt");
+                    assert!(self.streams.insert(lease), "duplicate stream for an attempt");
                     match self.agent.handle_assign(lease) {
                         AssignAction::Run => {
                             *self.computed.entry(lease).or_default() += 1;
                             self.running.push(lease);
                         }
                         AssignAction::AlreadyRunning => self.to_hub.push_back((lease, AgentToHub::AlreadyRunning)),
-                        AssignAction::SendOutcome => self.answer(lease),
+                        AssignAction::SendOutcome => self.response(lease),
                     }
                 }
                 HubToAgent::Ack { position, .. } => {
-                    self.agent.handle_ack(lease, position, self.now).expect("positions fit");
+                    self.agent.handle_ack(lease, position, self.now).expect("the position is valid");
                 }
                 other => panic!("{other:?} was not expected here"),
             }
@@ -185,7 +189,7 @@ impl Rig {
             let lease = self.running.swap_remove(self.rng.next(self.running.len() as u64) as usize);
             let outcome = AttemptOutcome::of(lease.shard.to_le_bytes().to_vec());
             if self.agent.handle_finished(lease, outcome) && self.streams.contains(&lease) {
-                self.answer(lease);
+                self.response(lease);
             }
         }
         if let Some(due) = self.agent.poll_signature(self.now) {
@@ -212,7 +216,7 @@ impl Rig {
         }
         if !self.waiting.is_empty() && self.rng.next(2) == 0 {
             let (id, submission) = self.waiting.swap_remove(self.rng.next(self.waiting.len() as u64) as usize);
-            // The request is lost, or its answer, or nothing.
+            // Randomly drop the request or the reply.
             let reply = match self.rng.next(8) {
                 0 => LeaderReply::Retry,
                 1 => {
@@ -257,20 +261,20 @@ impl Rig {
             self.step_agent();
             self.step_hub();
             if self.is_done() {
-                assert!(disconnects > 3, "the link broke too rarely to show anything");
-                assert!(self.computed.values().all(|n| *n == 1), "nothing is computed twice");
+                assert!(disconnects > 3, "too few disconnects for a meaningful run");
+                assert!(self.computed.values().all(|n| *n == 1), "a shard was computed twice");
                 assert_eq!(self.computed.len(), SHARDS as usize);
                 assert!(self.leader.signatures > 5);
                 assert_eq!(self.agent.chain(), (self.leader.position, self.leader.chain));
                 return;
             }
         }
-        panic!("the shards never all arrived: {} of {SHARDS}", self.leader.recorded.len());
+        panic!("only {} of {SHARDS} shards arrived", self.leader.recorded.len());
     }
 }
 
 #[test]
-fn shards_are_computed_once_despite_broken_links_and_lost_answers() {
+fn shards_are_computed_once_despite_broken_links_and_lost_replies() {
     for seed in 1..=20 {
         Rig::new(seed).run();
     }

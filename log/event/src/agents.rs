@@ -26,14 +26,14 @@ pub struct AgentEnrolled {
     pub provider: ProviderId,
     pub anchor: bool,
     pub public_key: [u8; 32],
-    /// The `enrolment.created` event whose token was used.
+    /// The `enrolment.created` event whose token was redeemed.
     pub enrolment: EventIndex,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentKeyReplaced {
     pub agent: AgentId,
-    /// The old key.
+    /// The key being replaced.
     #[serde(deserialize_with = "crate::digest::raw")]
     pub replaces: [u8; 32],
     #[serde(deserialize_with = "crate::digest::raw")]
@@ -43,7 +43,7 @@ pub struct AgentKeyReplaced {
     pub signature: [[u8; 32]; 2],
 }
 
-/// The abilities of an agent.
+/// The hardware and software that an agent offers.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Capabilities {
     /// `sse2`, `avx2`, `avx512` or `neon`.
@@ -51,7 +51,7 @@ pub struct Capabilities {
     pub gpu: Option<String>,
     pub mem_bytes: u64,
     pub region: String,
-    /// Sorted, without duplicates, such as `ffmpeg-5.1`.
+    /// Installed software, such as `ffmpeg-5.1`. Sorted and deduplicated.
     pub software: Vec<String>,
 }
 
@@ -72,13 +72,13 @@ pub struct AgentDraining {
 }
 
 named! {
-    /// The reason why a session ended.
+    /// Why a session ended.
     pub enum LostReason {
         /// The connection closed or timed out.
         Disconnected = "disconnected",
-        /// The agent finished its work and left.
+        /// The agent drained and disconnected cleanly.
         Left = "left",
-        /// The agent broke the protocol.
+        /// The agent violated the protocol.
         Protocol = "protocol",
     }
 }
@@ -90,7 +90,7 @@ pub struct AgentLost {
     pub reason: LostReason,
 }
 
-/// Rounded measurements of one agent.
+/// Quantised latency and load of one agent.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Observation {
     pub agent: AgentId,

@@ -1,12 +1,12 @@
-//! The format of archive files, which segments and exports share.
+//! The archive file format, shared by segments and exports.
 //!
 //! ```text
 //! header    frame, version 2: [`Header`]
-//! turns     their frames as they were appended, one after another
+//! batches   one frame each, exactly as appended
 //! trailer   frame, version 255: [`Trailer`]
 //! ```
 //!
-//! A file without its trailer is a cut file and is refused.
+//! A file without a trailer is truncated and is rejected.
 
 use crate::batch::EventBatch;
 use crate::chain::Head;
@@ -15,79 +15,80 @@ use crate::limits::BATCH_BYTES_MAX;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// First field of every archive file.
+/// The first field of every archive header.
 pub const MAGIC: [u8; 8] = *b"FORGELOG";
-/// Versions of the frames. They tell a trailer from a turn.
+/// The archive format version, stored as the version byte of the header frame.
 pub const HEADER_VERSION: u8 = 2;
+/// The version byte that distinguishes the trailer from a batch.
 pub const TRAILER_VERSION: u8 = 255;
-/// Longest payload of a header or trailer.
+/// Maximum payload size of a header or trailer.
 pub const HEADER_BYTES_MAX: usize = 256;
 
-/// The start of the file.
+/// The first frame of an archive file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Header {
     pub magic: [u8; 8],
-    /// Id of the cluster: BLAKE3 of the first turn's frame. Zeros while the log is empty.
+    /// The cluster ID: BLAKE3 of the log's first frame, or all zeros if the log is empty.
     pub cluster: crate::digest::Digest,
-    /// The head before the first turn.
+    /// The chain head before the file's first batch.
     pub before: Head,
 }
 
-/// The end of the file.
+/// The last frame of an archive file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Trailer {
-    /// Number of turns and events in this file.
+    /// Number of batches in this file.
     pub batches: u64,
     pub events: u64,
-    /// The head after the last turn.
+    /// The chain head after the file's last batch.
     pub head: Head,
 }
 
 impl Trailer {
-    /// The trailer of a file whose turns lead from `before` to `head`.
+    /// Builds the trailer for a file that advances the chain from `before` to `head`.
     pub fn between(before: &Head, head: Head) -> Trailer {
         Trailer { batches: head.batches - before.batches, events: head.events - before.events, head }
     }
 }
 
 pub fn encode_header(header: &Header) -> Vec<u8> {
-    codec::frame(HEADER_VERSION, &postcard::to_allocvec(header).expect("a header can be written"))
+    codec::frame(HEADER_VERSION, &postcard::to_allocvec(header).expect("headers are serializable"))
 }
 
 pub fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
-    codec::frame(TRAILER_VERSION, &postcard::to_allocvec(trailer).expect("a trailer can be written"))
+    codec::frame(TRAILER_VERSION, &postcard::to_allocvec(trailer).expect("trailers are serializable"))
 }
 
-/// An archive file is damaged.
+/// Why an archive file cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
     #[error("{0}")]
     Frame(DecodeError),
     #[error("{0}")]
     Format(UnsupportedFormat),
-    #[error("this is not a forge archive")]
+    #[error("not a Forge log archive")]
     Header,
-    /// A turn does not follow the one before, or the trailer does not match the turns.
-    #[error("the hash chain breaks here")]
+    /// A batch does not extend its predecessor, or the trailer does not match the batches.
+    #[error("hash chain mismatch")]
     Chain,
-    #[error("the file has bytes after its trailer")]
+    #[error("unexpected data after the trailer")]
     TrailingBytes,
 }
 
-/// A turn of an archive file.
+/// A batch read from an archive file.
 #[derive(Debug)]
 pub struct ArchivedBatch<'a> {
     pub batch: EventBatch,
     pub frame: &'a [u8],
     /// The position of each event in the frame.
     pub spans: EventSpans,
-    /// The head of the hash chain after this turn.
+    /// The chain head after this batch.
     pub head: Head,
-    /// Where the frame starts in the file. Units: bytes.
+    /// Byte offset of the frame in the file.
     pub offset: usize,
 }
 
-/// Reads an archive file in memory turn by turn, and verifies frames, hash chain and trailer.
+/// Iterates over the batches of an in-memory archive file, verifying checksums, the hash chain and the trailer.
 pub struct Reader<'a> {
     bytes: &'a [u8],
     offset: usize,
@@ -99,7 +100,7 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// # Errors
-    /// If the header cannot be read.
+    /// If the header is invalid or the format version is unsupported.
     pub fn new(bytes: &'a [u8]) -> Result<Self, ArchiveError> {
         let (version, payload, rest) = codec::unframe(bytes, HEADER_BYTES_MAX).map_err(|e| match e {
             DecodeError::TooLong => ArchiveError::Header,
@@ -114,21 +115,18 @@ impl<'a> Reader<'a> {
         Ok(Reader { bytes, offset, head: header.before, first: header.before, header, done: false })
     }
 
-    /// The head after the last turn that was read.
+    /// The chain head after the most recently read batch.
     pub fn head(&self) -> Head {
         self.head
     }
 
-    /// Length of what was read. Units: bytes.
+    /// Number of bytes consumed so far. After an error, this is the start of the invalid frame.
     pub fn offset(&self) -> usize {
         self.offset
     }
 
-    /// The next turn; `None` after a valid trailer.
-    ///
-    /// # Errors
-    /// [`ArchiveError`]. [`Reader::offset`] is where the bad frame starts.
-    #[allow(clippy::should_implement_trait)]
+    /// Returns the next batch, or `None` after a valid trailer or the first error.
+    #[allow(clippy::should_implement_trait, reason = "callers read `offset` and `head` between batches")]
     pub fn next(&mut self) -> Option<Result<ArchivedBatch<'a>, ArchiveError>> {
         if self.done {
             return None;

@@ -1,4 +1,4 @@
-//! The turn: an atomic batch of events.
+//! Atomic batches of events.
 
 use crate::chain::Head;
 use crate::digest::Digest;
@@ -8,7 +8,7 @@ use crate::time::Timestamp;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Version of the rules by which a turn's decisions were derived.
+/// Version of the rules that derived a batch's decisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct RulesVersion(pub u32);
 
@@ -18,14 +18,14 @@ pub struct RequestOrigin {
     pub key: Option<KeyId>,
     /// BLAKE3 of the client's Idempotency-Key.
     pub idempotency: Option<Digest>,
-    /// BLAKE3 of method, path, project and canonical body.
+    /// BLAKE3 of the method, path, project and canonical body.
     pub request: Option<Digest>,
 }
 
 /// A fact and its origin.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Fact {
-    /// `None` if no request caused it.
+    /// `None` unless an API request caused the fact.
     pub origin: Option<RequestOrigin>,
     pub event: Event,
 }
@@ -36,14 +36,14 @@ impl<E: Into<Event>> From<E> for Fact {
     }
 }
 
-/// An atomic batch: facts, then the decisions derived from them.
+/// The unit of appending to the log: facts, followed by the decisions derived from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EventBatch {
-    /// The end of the log that this turn continues. If the log ends elsewhere, every node ignores the turn.
+    /// The chain head that this batch extends. If the log's head differs, every node ignores the batch.
     pub expected: Head,
-    /// Never earlier than the turn before.
+    /// Log time, which never decreases.
     pub at: Timestamp,
-    /// Random bytes from the leader.
+    /// Randomness from the leader, used to draw spot checks.
     #[serde(deserialize_with = "crate::digest::raw")]
     pub salt: [u8; 32],
     pub rules_version: RulesVersion,
@@ -61,17 +61,17 @@ impl EventBatch {
         self.len() == 0
     }
 
-    /// Position of its first event.
+    /// The index of the first event.
     pub fn first(&self) -> EventIndex {
         EventIndex(self.expected.events.saturating_add(1))
     }
 
-    /// Position of its last event. Before [`EventBatch::first`] if there is none.
+    /// The index of the last event, which precedes [`EventBatch::first`] if the batch is empty.
     pub fn last(&self) -> EventIndex {
         EventIndex(self.expected.events.saturating_add(self.len()))
     }
 
-    /// Its events with their positions, facts first.
+    /// Iterates over the events and their indices, facts first.
     pub fn events(&self) -> impl Iterator<Item = (EventIndex, &Event)> {
         let events = self.facts.iter().map(|f| &f.event).chain(&self.decisions);
         (self.first().0..).map(EventIndex).zip(events)

@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The addresses on which a node listens, as `HOST:PORT`.
+/// A node's listen addresses, as `HOST:PORT`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Addresses {
     pub rest: String,
@@ -20,9 +20,10 @@ pub struct Addresses {
 pub struct LeaderStarted {
     pub node: NodeId,
     pub term: Term,
-    /// The leader's clock.
+    /// The leader's wall-clock time.
     pub wall: Timestamp,
-    /// Added to every lease deadline: the time without a leader, and 10 s for agents to return. 0 if there was no such time.
+    /// Extension of every lease deadline: the leaderless period plus 10 s for agents to reconnect, or 0 if there
+    /// was no such period.
     pub extend_ms: u64,
 }
 
@@ -37,7 +38,7 @@ pub struct NodeAdmitted {
     pub node: NodeId,
     pub invite: Option<EventIndex>,
     pub addresses: Addresses,
-    /// The Ed25519 key that the node must prove on every connection.
+    /// The Ed25519 key that authenticates the node on every connection.
     pub public_key: [u8; 32],
 }
 
@@ -52,7 +53,7 @@ pub struct NodeRemoved {
     pub node: NodeId,
 }
 
-/// The leader does not reach the node. Its agents have 10 s to connect elsewhere.
+/// The leader cannot reach the node. Its agents have 10 s to reconnect to another node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeLost {
     pub node: NodeId,
@@ -69,7 +70,7 @@ pub struct SegmentArchived {
 }
 
 named! {
-    /// A part of the replicated state, with a digest of its own.
+    /// A separately hashed part of the replicated state.
     pub enum Part {
         Cluster = "cluster",
         Tenants = "tenants",
@@ -82,10 +83,10 @@ named! {
     }
 }
 
-/// Digests of the state. A node with other digests stops.
+/// Digests of the replicated state. A node whose own digests differ halts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StateRooted {
     pub upto: EventIndex,
-    /// In the order of [`Part::ALL`]. `verification` is missing while it is empty.
+    /// One digest per part, in the order of [`Part::ALL`].
     pub roots: Vec<Digest>,
 }

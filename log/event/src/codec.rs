@@ -1,19 +1,19 @@
-//! Frames, and the encoding of turns. `README.md` describes both.
+//! Framing and batch encoding. The byte layout is specified in `README.md`.
 
 use crate::batch::{EventBatch, Fact};
 use crate::digest::Digest;
 use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
-use crate::read::Reading;
+use crate::read::Decoder;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Version of the turn's encoding.
+/// The batch format version. Raise it whenever the encoding of any event changes.
 pub const BATCH_VERSION: u8 = 2;
-/// Bytes before the payload.
+/// Size of the frame header that precedes the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
-/// Events that room is made for before they are decoded: the count is not to be trusted.
-const EVENTS_AHEAD: usize = 128;
+/// Caps preallocation while decoding, because the encoded count is untrusted.
+const PREALLOCATED_EVENTS_MAX: usize = 128;
 
 /// The data is intact, but was written in a format version that this build does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,31 +33,30 @@ impl UnsupportedFormat {
     }
 }
 
-/// The bytes are not a valid frame or turn.
+/// Why a frame or batch cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("the frame is cut short")]
+    #[error("frame is truncated")]
     Truncated,
-    #[error("the frame is longer than its format allows")]
+    #[error("frame exceeds the maximum size")]
     TooLong,
-    #[error("the frame's checksum does not fit its bytes")]
+    #[error("frame checksum mismatch")]
     Checksum,
     #[error("{0}")]
     Format(UnsupportedFormat),
-    /// Also if bytes are left over.
-    #[error("the payload holds an unknown event or a malformed field")]
+    #[error("payload contains an unknown event, a malformed field or trailing bytes")]
     Malformed,
-    #[error("a decision is among the facts or a fact among the decisions")]
+    #[error("batch lists a decision as a fact, or a fact as a decision")]
     WrongList,
-    /// Equal values must have equal bytes.
-    #[error("the bytes are not the canonical encoding of their value")]
+    /// Every value has exactly one valid encoding.
+    #[error("encoding is not canonical")]
     NotCanonical,
 }
 
 /// Wraps a payload in a frame.
 ///
 /// # Panics
-/// If `payload` passes 4 GiB.
+/// If `payload` exceeds 4 GiB.
 pub fn frame(version: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + payload.len());
     bytes.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
@@ -66,14 +65,14 @@ pub fn frame(version: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Fills in the header of a frame: the first [`FRAME_HEADER_BYTES`] of `bytes`. The rest is the payload.
+/// Writes a frame header into the first [`FRAME_HEADER_BYTES`] of `bytes`, treating the rest as the payload.
 ///
 /// # Panics
-/// If `bytes` are shorter than a header, or the payload passes 4 GiB.
+/// If `bytes` is shorter than a header, or the payload exceeds 4 GiB.
 pub fn frame_in_place(version: u8, bytes: &mut [u8]) {
     let (head, payload) = bytes.split_at_mut(FRAME_HEADER_BYTES);
     head[0] = version;
-    head[1..5].copy_from_slice(&u32::try_from(payload.len()).expect("a frame is below 4 GiB").to_le_bytes());
+    head[1..5].copy_from_slice(&u32::try_from(payload.len()).expect("frame exceeds 4 GiB").to_le_bytes());
     let crc = checksum(&head[..5], payload);
     head[5..].copy_from_slice(&crc.to_le_bytes());
 }
@@ -85,10 +84,10 @@ fn checksum(head: &[u8], payload: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Splits the first frame off `bytes`: `(version, payload, rest)`.
+/// Splits the first frame off `bytes`, returning `(version, payload, rest)`.
 ///
 /// # Errors
-/// [`DecodeError::Truncated`], [`DecodeError::TooLong`] (before anything is read or allocated), [`DecodeError::Checksum`].
+/// [`DecodeError::Truncated`], [`DecodeError::TooLong`] or [`DecodeError::Checksum`].
 pub fn unframe(bytes: &[u8], payload_bytes_max: usize) -> Result<(u8, &[u8], &[u8]), DecodeError> {
     let (head, rest) = bytes.split_at_checked(FRAME_HEADER_BYTES).ok_or(DecodeError::Truncated)?;
     let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
@@ -102,23 +101,23 @@ pub fn unframe(bytes: &[u8], payload_bytes_max: usize) -> Result<(u8, &[u8], &[u
     Ok((head[0], payload, rest))
 }
 
-/// Encodes a turn as a frame.
+/// Encodes a batch as a frame.
 ///
 /// # Panics
-/// If a fact is among the decisions or a decision among the facts.
+/// If the batch lists a fact as a decision, or vice versa.
 pub fn encode_batch(batch: &EventBatch) -> Vec<u8> {
-    assert!(lists_fit(batch), "a turn has facts and decisions in separate lists");
-    let payload = postcard::to_allocvec(batch).expect("a turn has no value that postcard cannot write");
+    assert!(lists_are_separate(batch), "facts and decisions must be in separate lists");
+    let payload = postcard::to_allocvec(batch).expect("batches are serializable");
     frame(BATCH_VERSION, &payload)
 }
 
-/// As [`encode_batch`], but from events that are encoded already, in order.
+/// Like [`encode_batch`], but reuses the already encoded `events`, which must be in batch order.
 ///
 /// # Panics
-/// As [`encode_batch`], or if `events` are too few.
+/// Like [`encode_batch`], or if `events` ends early.
 pub fn assemble_batch<'a>(batch: &EventBatch, mut events: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    assert!(lists_fit(batch), "a turn has facts and decisions in separate lists");
-    let mut event = || events.next().expect("each event of the turn was written");
+    assert!(lists_are_separate(batch), "facts and decisions must be in separate lists");
+    let mut event = || events.next().expect("one encoding per event");
     let mut payload = Vec::new();
     append(&(batch.expected, batch.at, batch.salt, batch.rules_version, batch.facts.len()), &mut payload);
     for fact in &batch.facts {
@@ -132,19 +131,19 @@ pub fn assemble_batch<'a>(batch: &EventBatch, mut events: impl Iterator<Item = &
     frame(BATCH_VERSION, &payload)
 }
 
-/// The position of each event's bytes in the frame of a turn, facts first.
+/// The byte range of each event in a batch's payload, facts first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EventSpans(pub(crate) Vec<Range<usize>>);
 
 impl EventSpans {
-    /// The bytes of each event. `frame` must be the one that was decoded.
+    /// Returns each event's bytes. `frame` must be the frame that these spans were decoded from.
     pub fn events<'a>(&'a self, frame: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let payload = &frame[FRAME_HEADER_BYTES..];
         self.0.iter().map(|span| &payload[span.clone()])
     }
 }
 
-/// Decodes the first turn of `bytes`; gives the turn and the length of its frame.
+/// Decodes the first batch in `bytes`, returning it with the length of its frame.
 ///
 /// # Errors
 /// [`DecodeError`]
@@ -152,23 +151,23 @@ pub fn decode_batch(bytes: &[u8]) -> Result<(EventBatch, usize), DecodeError> {
     decode_with_spans(bytes).map(|(batch, _, length)| (batch, length))
 }
 
-/// As [`decode_batch`], with the positions of the events.
+/// Like [`decode_batch`], but also returns the byte range of each event.
 ///
 /// # Errors
-/// As [`decode_batch`].
+/// [`DecodeError`]
 pub fn decode_with_spans(bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize), DecodeError> {
     let (version, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
     let (batch, spans) = decode_payload(version, payload)?;
     Ok((batch, spans, bytes.len() - rest.len()))
 }
 
-/// Decodes the payload of a turn's frame.
+/// Decodes a batch from the payload of its frame.
 pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
     UnsupportedFormat::check(version, BATCH_VERSION).map_err(DecodeError::Format)?;
-    let mut reading = Reading::new(payload);
+    let mut reading = Decoder::new(payload);
     let (expected, at, Digest(salt), rules_version) = reading.value()?;
-    let mut spans = Vec::with_capacity(EVENTS_AHEAD);
-    let mut event = |reading: &mut Reading<'_>, category: Category| {
+    let mut spans = Vec::with_capacity(PREALLOCATED_EVENTS_MAX);
+    let mut event = |reading: &mut Decoder<'_>, category: Category| {
         let start = payload.len() - reading.left();
         let event: Event = reading.value()?;
         spans.push(start..payload.len() - reading.left());
@@ -179,13 +178,13 @@ pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch,
         }
     };
     let count = reading.count()?;
-    let mut facts = Vec::with_capacity(count.min(EVENTS_AHEAD));
+    let mut facts = Vec::with_capacity(count.min(PREALLOCATED_EVENTS_MAX));
     for _ in 0..count {
         let origin = reading.value()?;
         facts.push(Fact { origin, event: event(&mut reading, Category::Fact)? });
     }
     let count = reading.count()?;
-    let mut decisions = Vec::with_capacity(count.min(EVENTS_AHEAD));
+    let mut decisions = Vec::with_capacity(count.min(PREALLOCATED_EVENTS_MAX));
     for _ in 0..count {
         decisions.push(event(&mut reading, Category::Decision)?);
     }
@@ -195,29 +194,30 @@ pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch,
     }
 }
 
-fn lists_fit(batch: &EventBatch) -> bool {
+fn lists_are_separate(batch: &EventBatch) -> bool {
     let facts = batch.facts.iter().all(|f| f.event.category() == Category::Fact);
     facts && batch.decisions.iter().all(|e| e.category() == Category::Decision)
 }
 
-/// Length of a value in a turn. Units: bytes.
+/// Returns the encoded size of a value in bytes.
 pub fn encoded_len<T: serde::Serialize>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).expect("an event has no value that postcard cannot write")
+    postcard::experimental::serialized_size(value).expect("events are serializable")
 }
 
-/// Appends the encoding of a value.
+/// Appends the encoding of `value` to `bytes`.
 pub fn append<T: serde::Serialize>(value: &T, bytes: &mut Vec<u8>) {
-    let appended = postcard::serialize_with_flavor(value, Appending(bytes));
-    appended.expect("an event has no value that postcard cannot write");
+    let appended = postcard::serialize_with_flavor(value, AppendFlavor(bytes));
+    appended.expect("events are serializable");
 }
 
-/// Longest encoding of a 64-bit integer.
+/// Maximum encoded size of a 64-bit integer.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// Lets postcard append to a vector. Its own way is slower for small integers, which events mostly consist of.
-struct Appending<'a>(&'a mut Vec<u8>);
+/// A postcard flavor that appends to a vector. It is faster than the built-in one for small integers, which make
+/// up most of an event.
+struct AppendFlavor<'a>(&'a mut Vec<u8>);
 
-impl postcard::ser_flavors::Flavor for Appending<'_> {
+impl postcard::ser_flavors::Flavor for AppendFlavor<'_> {
     type Output = ();
 
     #[inline]

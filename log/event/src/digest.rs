@@ -1,4 +1,4 @@
-//! BLAKE3 digests and hexadecimal text.
+//! BLAKE3 digests and hex encoding.
 
 use alloc::string::String;
 use core::fmt;
@@ -6,26 +6,26 @@ use core::str::FromStr;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 
-/// A BLAKE3 digest, written `blake3:<64 lower-case hex>`, also in JSON.
+/// A BLAKE3 digest. Displayed and serialized to JSON as `blake3:<64 lowercase hex digits>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Digest(pub [u8; 32]);
 
-/// The decoder in `read.rs` recognises digests by this name. It reads their 32 bytes at once instead of one by one.
+/// The decoder in `read.rs` recognises digests by this name and copies their 32 bytes in one step.
 pub(crate) const NAME: &str = "Digest";
 
 impl Digest {
-    /// The digest of `bytes`.
+    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Digest(*blake3::hash(bytes).as_bytes())
     }
 
-    /// Lower-case hex, without the `blake3:` prefix.
+    /// Returns lowercase hex without the `blake3:` prefix.
     pub fn hex(&self) -> String {
         hex(&self.0)
     }
 }
 
-/// Lower-case hex of `bytes`.
+/// Encodes `bytes` as lowercase hex.
 pub fn hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = String::with_capacity(bytes.len() * 2);
@@ -36,7 +36,7 @@ pub fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Decodes lower-case hex of exactly `N` bytes.
+/// Decodes exactly `N` bytes from lowercase hex.
 pub fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let text = text.as_bytes();
     if text.len() != N * 2 {
@@ -79,12 +79,12 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Decodes 32 other bytes as fast as a digest.
+/// Deserializes any 32-byte array through the fast path for digests.
 pub(crate) fn raw<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 32], D::Error> {
     Digest::deserialize(deserializer).map(|digest| digest.0)
 }
 
-/// Decodes a signature of 64 bytes in two halves.
+/// Deserializes a 64-byte signature as two halves.
 pub(crate) fn raw_halves<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[[u8; 32]; 2], D::Error> {
     <[Digest; 2]>::deserialize(deserializer).map(|halves| halves.map(|half| half.0))
 }
@@ -101,9 +101,9 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The text is not a digest.
+/// The string is not a valid digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a digest is \"blake3:\" and 64 lower-case hex digits")]
+#[error("expected a digest: \"blake3:\" followed by 64 lowercase hex digits")]
 pub struct DigestError;
 
 impl FromStr for Digest {

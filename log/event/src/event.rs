@@ -4,38 +4,38 @@ use crate::*;
 use alloc::boxed::Box;
 use serde::{Deserialize, Serialize};
 
-/// Whether an event type is a fact or a decision. A turn has a list of each.
+/// Whether an event is a fact or a decision. A batch lists the two separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Category {
-    /// Something that happened: a request, or a message of a node or agent.
+    /// An external input, such as an API request or a message from a node or agent.
     Fact,
-    /// Follows from the facts by fixed rules, so that anyone can derive it again.
+    /// Derived from the facts by deterministic rules, so anyone can re-derive it.
     Decision,
 }
 
-/// Rare, large events are boxed, so that the frequent ones stay small.
+/// Boxes rare, large events to keep [`Event`] small.
 macro_rules! stored {
     ($variant:ident) => { $variant };
     ($variant:ident boxed) => { Box<$variant> };
 }
 
-/// Behind `Fact` stands the scope that an API key needs to cause the event; without one, no request does. Behind the name stands
-/// `(job)` if the event has this field.
+/// Each row is `Type Category(Scope) "name" boxed (job)`. The scope is what an API key needs to cause the event, and
+/// is omitted if no request can. `(job)` marks events that have a `job` field.
 macro_rules! events {
     ($($variant:ident $category:ident $(($scope:ident))? $name:literal $($boxed:ident)? $(($job:ident))?,)*) => {
-        /// An event.
+        /// An entry in the log.
         ///
-        /// Append only: an event is stored as its place in this list.
+        /// The variant's index is part of the encoding, so changing this list changes the batch format.
         #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
         pub enum Event {
             $($variant(stored!($variant $($boxed)?)),)*
         }
 
         impl Event {
-            /// Name and category of each event type, in the order of their numbers.
+            /// The name and category of every event type, in encoding order.
             pub const TYPES: &'static [(&'static str, Category)] = &[$(($name, Category::$category),)*];
 
-            /// The name in JSON exports and in `?type=` of the REST API.
+            /// The type name used in JSON exports and in the REST API's `?type=` filter.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Event::$variant(_) => $name,)*
@@ -55,7 +55,7 @@ macro_rules! events {
                 }
             }
 
-            /// The job that the event names. Effects name theirs in their id.
+            /// The event's `job` field, if it has one. Effect events carry their job in the [`EffectId`] instead.
             pub fn job(&self) -> Option<JobId> {
                 match self {
                     $(Event::$variant(_e) => None$(.or(Some(_e.$job)))?,)*
@@ -150,7 +150,7 @@ events! {
 }
 
 impl Event {
-    /// Whether all its sets of shards have their canonical form.
+    /// Whether every shard set in the event is in canonical form.
     pub(crate) fn is_canonical(&self) -> bool {
         match self {
             Event::ResultReceived(e) => e.shards.is_canonical(),

@@ -1,26 +1,26 @@
-//! GPUs of an agent, or those that a shard needs.
+//! GPU descriptions, for both agent capabilities and job requirements.
 
 use crate::limits::NAME_BYTES_MAX;
 use core::fmt;
 
 const GIB: &str = "GiB";
 
-/// GPUs of one model.
+/// A number of GPUs of one model.
 ///
-/// As text `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, or `a100:4:80GiB` for four with 80 GiB of memory each.
+/// Written `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, or `a100:4:80GiB` for four GPUs with 80 GiB each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gpus<'a> {
-    /// In a requirement, [`Gpus::ANY`] stands for every model.
+    /// In a requirement, [`Gpus::ANY`] matches every model.
     pub model: &'a str,
     pub count: u32,
-    /// Memory of each one; 0 if unknown, or if any will do. Units: GiB.
+    /// Memory per GPU, or 0 if unknown or unconstrained.
     pub memory_gib: u32,
 }
 
 impl<'a> Gpus<'a> {
     pub const ANY: &'static str = "any";
 
-    /// `None` if the text is not of this form.
+    /// Returns `None` if `text` is malformed.
     pub fn parse(text: &'a str) -> Option<Gpus<'a>> {
         let mut parts = text.split(':');
         let (model, count, memory) = (parts.next()?, parts.next(), parts.next());
@@ -30,12 +30,12 @@ impl<'a> Gpus<'a> {
         (is_name && parts.next().is_none()).then_some(Gpus { model, count, memory_gib })
     }
 
-    /// Reads what the log holds: before 2026-12-20 any text was the model of one GPU.
+    /// Parses leniently, since agents may report any string: a malformed one is taken as the model of a single GPU.
     pub fn of(text: &'a str) -> Gpus<'a> {
         Gpus::parse(text).unwrap_or(Gpus { model: text, count: 1, memory_gib: 0 })
     }
 
-    /// Whether these GPUs are enough for a shard that needs `required`.
+    /// Whether these GPUs satisfy `required`.
     pub fn meet(&self, required: &Gpus<'_>) -> bool {
         (required.model == Gpus::ANY || required.model == self.model)
             && required.count <= self.count
@@ -63,12 +63,12 @@ mod tests {
     fn gpus_are_compared_by_model_count_and_memory() {
         let agent = Gpus::of("a100:4:80GiB");
         for enough in ["a100", "a100:4", "any:2", "any:1:40GiB", "a100:4:80GiB"] {
-            let required = Gpus::parse(enough).unwrap_or_else(|| panic!("`{enough}` is of the form"));
-            assert!(agent.meet(&required), "{agent} are enough for {enough}");
+            let required = Gpus::parse(enough).unwrap_or_else(|| panic!("failed to parse `{enough}`"));
+            assert!(agent.meet(&required), "{agent} should satisfy {enough}");
             assert_eq!(required.to_string(), enough);
         }
         for more in ["h100", "a100:5", "any:1:96GiB"] {
-            assert!(!agent.meet(&Gpus::of(more)), "{agent} are not enough for {more}");
+            assert!(!agent.meet(&Gpus::of(more)), "{agent} should not satisfy {more}");
         }
         for wrong in ["", "a\n100", ":2", "a100:", "a100:x", "a100:1:80", "a100:1:80GiB:1"] {
             assert_eq!(Gpus::parse(wrong), None, "`{wrong}`");

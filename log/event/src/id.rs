@@ -1,11 +1,11 @@
-//! Ids. Except for nodes, an id is the position of the event that created the thing.
+//! Identifiers. Except for nodes, an entity's ID is the index of the event that created it.
 
 use core::fmt;
 use core::num::ParseIntError;
 use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 
-/// The position of an event in the log, from 1.
+/// The 1-based position of an event in the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Debug)]
 pub struct EventIndex(pub u64);
 
@@ -15,27 +15,27 @@ impl fmt::Display for EventIndex {
     }
 }
 
-/// The text is not this kind of id.
+/// The string is not a valid ID of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an id here looks like {expected}")]
+#[error("expected an ID such as {expected}")]
 pub struct IdError {
     pub expected: &'static str,
 }
 
-/// A decimal number without sign or leading zeros.
+/// Parses a decimal number with no sign or leading zeros.
 fn plain<T: FromStr<Err = ParseIntError>>(text: &str) -> Option<T> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
     if plain { text.parse().ok() } else { None }
 }
 
 macro_rules! ids {
-    ($($(#[$doc:meta])* $name:ident, $letter:literal, $like:literal;)*) => {$(
+    ($($(#[$doc:meta])* $name:ident, $character:literal, $like:literal;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default)]
         pub struct $name(pub u64);
 
         impl $name {
-            /// The id of what the event at `index` creates.
+            /// Returns the ID of the entity created by the event at `index`.
             pub fn from_event(index: EventIndex) -> Self {
                 $name(index.0)
             }
@@ -43,7 +43,7 @@ macro_rules! ids {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($letter, "{}"), self.0)
+                write!(f, concat!($character, "{}"), self.0)
             }
         }
 
@@ -57,7 +57,7 @@ macro_rules! ids {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let number = text.strip_prefix($letter).filter(|t| !t.is_empty()).and_then(plain);
+                let number = text.strip_prefix($character).filter(|t| !t.is_empty()).and_then(plain);
                 number.map($name).ok_or(IdError { expected: $like })
             }
         }
@@ -73,24 +73,24 @@ ids! {
     ProjectId, "p", "p3";
     /// An API key.
     KeyId, "k", "k9";
-    /// A provider: someone who is paid for the work of agents.
+    /// A provider, who operates agents and is paid for their work.
     ProviderId, "v", "v12";
     /// A ledger transfer.
     TransferId, "t", "t120";
-    /// A node of the hub. Nodes are counted from 1 in the order of their admission; numbers are never reused.
+    /// A hub node. Nodes are numbered from 1 in order of admission, and numbers are never reused.
     NodeId, "n", "n1";
 }
 
-/// A shard's number within its job, from 0, over all stages.
+/// A shard's 0-based index within its job, counted across all stages.
 pub type ShardIndex = u32;
-/// An attempt's number within its shard, from 1.
+/// An attempt's 1-based number within its shard.
 pub type AttemptNumber = u16;
-/// A session's number within its agent, from 1.
+/// An agent's 1-based session counter.
 pub type Epoch = u64;
-/// A term of Raft.
+/// A Raft term.
 pub type Term = u64;
 
-/// One agent's right to one attempt at a shard. Results count only while it lasts. Written `j1842.17.2`.
+/// An agent's right to make one attempt at a shard, written `j1842.17.2`. A result counts only while its lease is live.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeaseId {
     pub job: JobId,
@@ -124,7 +124,7 @@ impl FromStr for LeaseId {
     }
 }
 
-/// A shard of a job. Written `j1842.17`.
+/// A shard of a job, written `j1842.17`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct ShardId {
     pub job: JobId,
@@ -147,12 +147,12 @@ impl FromStr for ShardId {
     }
 }
 
-/// Work of a node that is too slow for applying events. Written `j1842:plan:0`, `j1842:reduce:1`.
+/// Work that is too slow to run while applying events, written `j1842:plan:0` or `j1842:reduce:1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EffectId {
-    /// Cut a stage of a job into shards.
+    /// Split a job's stage into shards.
     Plan { job: JobId, stage: u16 },
-    /// Build the result document of a job.
+    /// Build a job's result document.
     Reduce { job: JobId, version: u32 },
 }
 
@@ -185,14 +185,14 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn an_id_reads_back_as_written() {
+    fn ids_round_trip() {
         assert_eq!("j1842".parse(), Ok(JobId(1842)));
         assert_eq!("j1842.17.2".parse::<LeaseId>().map(|l| l.to_string()), Ok("j1842.17.2".into()));
         assert_eq!("j1842.17".parse::<ShardId>().map(|l| l.to_string()), Ok("j1842.17".into()));
     }
 
     #[test]
-    fn what_is_no_id_is_refused() {
+    fn malformed_ids_are_rejected() {
         for text in ["", "j", "1842", "j-1", "j01", "j1.2", "jj1", "j99999999999999999999", "j+1"] {
             assert!(text.parse::<JobId>().is_err(), "{text:?}");
         }

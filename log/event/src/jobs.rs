@@ -8,22 +8,22 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The requirements of a job for its agents.
+/// What an agent must offer to run a job's shards.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
     pub gpu: Option<String>,
     pub mem_bytes_min: u64,
-    /// The agent must be in one of these. Empty for any region. Sorted, without duplicates.
+    /// The agent must be in one of these regions; empty means any. Sorted and deduplicated.
     pub regions: Vec<String>,
-    /// The agent must have all of these. Sorted, without duplicates.
+    /// The agent must have all of this software. Sorted and deduplicated.
     pub software: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Limits {
     pub max_credits: Option<Credits>,
-    /// The job fails this long after its submission. Units: milliseconds.
+    /// The job fails if it has not finished this long after submission.
     pub deadline_ms: Option<u64>,
     pub max_attempts: Option<u16>,
 }
@@ -36,7 +36,7 @@ named! {
     }
 }
 
-/// The verification that the client asked for.
+/// The verification mode that the client requested.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Verify {
     None,
@@ -49,10 +49,10 @@ pub enum Verify {
 pub struct JobSubmitted {
     pub project: ProjectId,
     pub kind: String,
-    /// Version of the code that plans, checks and reduces jobs of this kind.
+    /// Version of the adapter that plans, checks and reduces the job.
     pub adapter_version: u16,
     pub name: Option<String>,
-    /// Sorted by key, without duplicates.
+    /// Sorted by key, with unique keys.
     pub labels: Vec<(String, String)>,
     /// Canonical JSON with all defaults filled in.
     pub spec: Vec<u8>,
@@ -62,7 +62,7 @@ pub struct JobSubmitted {
     pub priority: u8,
     pub allow_wait: bool,
     pub verify: Option<Verify>,
-    /// The blobs that `spec` names.
+    /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
 }
 
@@ -72,25 +72,23 @@ pub struct JobAdmitted {
     pub max_cost: Credits,
 }
 
-/// One setting of a job and its new value.
-///
-/// Append only, as [`Event`](crate::Event).
+/// A new value for one job setting.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum JobChange {
     Name(Option<String>),
-    /// A label's name and value. `None` removes the label.
+    /// Sets a label, or removes it if the value is `None`.
     Label(String, Option<String>),
     Priority(u8),
     MaxCredits(Option<Credits>),
-    /// Counted from the job's submission. Units: milliseconds.
+    /// Milliseconds after the job's submission.
     Deadline(Option<u64>),
     MaxAttempts(Option<u16>),
-    /// A paused job gets no new leases for its shards.
+    /// A paused job receives no new leases, except for spot checks.
     Paused(bool),
 }
 
 impl JobChange {
-    /// Its place among the changes of an event, which has each setting at most once.
+    /// The sort key within a [`JobChanged`], which contains each setting at most once.
     pub fn order(&self) -> (u8, &str) {
         match self {
             JobChange::Name(_) => (0, ""),
@@ -104,11 +102,11 @@ impl JobChange {
     }
 }
 
-/// The client changed an open job. All other settings stay.
+/// The client updated an unfinished job. Settings that are not listed keep their values.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobChanged {
     pub job: JobId,
-    /// Ascending by [`JobChange::order`], not empty.
+    /// Non-empty and sorted by [`JobChange::order`].
     pub changes: Vec<JobChange>,
     pub reason: Option<String>,
 }
@@ -122,7 +120,7 @@ pub struct JobCancelRequested {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EffectStarted {
     pub effect: EffectId,
-    /// 1, or 2 after a first failure.
+    /// 1, or 2 for the retry after a failure.
     pub try_number: u8,
     pub node: NodeId,
 }
@@ -139,13 +137,13 @@ pub struct EffectFailed {
 pub struct StagePlanned {
     pub job: JobId,
     pub stage: u16,
-    /// The try of `effect.started` that succeeded.
+    /// The `try_number` of the `effect.started` that produced this plan.
     pub try_number: u8,
-    /// Continues the numbers of the previous stage.
+    /// The stage's shards, numbered on from the previous stage.
     pub shards: crate::runs::Run,
     /// Whether this is the last stage.
     pub last: bool,
-    /// The plan, in a format of the job's kind.
+    /// The plan, in an adapter-specific encoding.
     pub plan_body: Vec<u8>,
 }
 
@@ -153,13 +151,13 @@ pub struct StagePlanned {
 pub struct JobReduced {
     pub job: JobId,
     pub version: u32,
-    /// The try of `effect.started` that succeeded.
+    /// The `try_number` of the `effect.started` that produced this result.
     pub try_number: u8,
     pub digest: Digest,
     pub bytes: u64,
-    /// The result document, unless it is in a blob.
+    /// The result document, or `None` if it is stored as a blob.
     pub document: Option<Vec<u8>>,
-    /// The blobs that it names. They belong to the project now. Sorted, without duplicates.
+    /// The blobs that the document references, which the project now owns. Sorted and deduplicated.
     pub outputs: Vec<Digest>,
 }
 
@@ -169,9 +167,9 @@ pub struct JobSucceeded {
     pub version: u32,
     pub digest: Digest,
     pub bytes: u64,
-    /// Shards whose results were only checked for plausibility.
+    /// Number of shards that passed only structural checks and were never recomputed.
     pub structural: u64,
-    /// Digest of all events that accepted or voided results of the job.
+    /// Running digest of every event that accepted or voided one of the job's results.
     pub evidence: Digest,
 }
 

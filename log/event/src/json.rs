@@ -1,9 +1,9 @@
-//! How values are written in JSON, which the log itself does not use.
+//! JSON representations of values. The log itself uses the binary encoding.
 
 use crate::{AgentId, Credits, Digest, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Timestamp, TransferId};
 use serde::{Serialize, Serializer};
 
-macro_rules! text_in_json {
+macro_rules! string_in_json {
     ($($type:ident)*) => {$(
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -13,16 +13,16 @@ macro_rules! text_in_json {
     )*};
 }
 
-text_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId Digest Timestamp Credits }
+string_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId Digest Timestamp Credits }
 
-/// As a pair.
+/// Serializes as `[first, last]`.
 impl Serialize for Run {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.first, self.last).serialize(serializer)
     }
 }
 
-/// Defines an enum, its values in order as `ALL`, and the `name` of each.
+/// Defines a fieldless enum with an `ALL` constant and a `name` method that returns each variant's wire name.
 #[macro_export]
 macro_rules! named {
     ($(#[$doc:meta])* pub enum $type:ident { $($(#[$value_doc:meta])* $value:ident = $name:literal,)* }) => {

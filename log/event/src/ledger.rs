@@ -8,15 +8,15 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// New prices. Running jobs keep the old ones.
+/// A new price table. Running jobs keep the prices they were admitted with.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PricesChanged {
-    /// Counts these events from 1. Not the version of the decision rules.
+    /// The price table's version, starting at 1.
     pub version: u32,
-    /// Sorted. An entry `blas/core-second` is a price in micro-credits per core-second. Logs from before 2026-12-18 have `blas`,
-    /// a price per result.
+    /// Prices in micro-credits, sorted by key. The key names the kind and unit, as in `blas/core-second`.
     pub prices: Vec<(String, Rate)>,
-    /// How a charge is split; at most 1 in sum. What is lost by rounding down goes to the account `hub:rounding`.
+    /// The provider's share of a charge. The three shares sum to at most 1, and the remainder after rounding down
+    /// goes to `hub:rounding`.
     pub payout: Rate,
     pub fee: Rate,
     pub verification: Rate,
@@ -36,7 +36,7 @@ pub struct CreditHeld {
 }
 
 named! {
-    /// The work that a provider is paid for.
+    /// What a provider is being paid for.
     pub enum Purpose {
         Result = "result",
         SpotCheck = "spot_check",
@@ -44,7 +44,7 @@ named! {
     }
 }
 
-/// Results of one agent that are paid, or whose pay is taken back.
+/// One agent's results that a payment or its reversal covers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PaidResults {
     pub agent: AgentId,
@@ -52,7 +52,7 @@ pub struct PaidResults {
     pub shards: Runs,
 }
 
-/// Pay for results. One event for each job, provider, rate and purpose in a turn.
+/// Payment for results. A batch has at most one per job, provider, rate and purpose.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditAccrued {
     pub job: JobId,
@@ -61,7 +61,7 @@ pub struct CreditAccrued {
     pub results: Vec<PaidResults>,
     pub count: u64,
     pub rate: Rate,
-    /// Version of the `prices.changed` with the prices.
+    /// Version of the price table that applies.
     pub prices: u32,
 }
 
@@ -79,7 +79,7 @@ pub struct CreditReleased {
     pub amount: Credits,
 }
 
-/// The hub gives a project back what a job paid for discarded stages. Their agents keep their pay.
+/// The hub refunds what a job paid for discarded stages. The agents keep their earnings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditRefunded {
     pub job: JobId,
@@ -87,16 +87,16 @@ pub struct CreditRefunded {
 }
 
 named! {
-    /// Why an agent's earnings are safe.
+    /// Why earnings were released from holdback.
     pub enum PostReason {
-        /// Others confirmed two later results of the agent.
+        /// Two of the agent's later results were confirmed.
         Verified = "verified",
-        /// Nobody contradicted it for a day or two.
+        /// The holdback period elapsed without a dispute.
         Expired = "expired",
     }
 }
 
-/// The provider can no longer lose these earnings of an agent.
+/// An agent's earnings leave holdback and can no longer be forfeited.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditPosted {
     pub agent: AgentId,
@@ -104,32 +104,32 @@ pub struct CreditPosted {
     pub reason: PostReason,
 }
 
-/// A convicted or refuted agent loses what was not posted yet.
+/// An agent that was proven wrong or refuted loses the earnings still in holdback.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditForfeited {
     pub agent: AgentId,
     pub amount: Credits,
 }
 
-/// Credits that a provider wants to be paid, from those that it can no longer lose.
+/// A provider requests a payout from its posted earnings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PayoutRequested {
     pub provider: ProviderId,
     pub amount: Credits,
 }
 
-/// An operator paid a provider, outside of the hub.
+/// An operator paid the provider outside the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PayoutConfirmed {
-    /// Named after the `payout.requested`, with the same provider and amount.
+    /// The ID of the `payout.requested` event, whose provider and amount must match.
     pub payout: TransferId,
     pub provider: ProviderId,
     pub amount: Credits,
-    /// The operator's own name for the payment, such as a bank's number.
+    /// The operator's payment reference, such as a bank transaction number.
     pub reference: String,
 }
 
-/// An operator does not pay. The credits stay with the provider.
+/// An operator declined the payout. The provider keeps the credits.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PayoutReturned {
     pub payout: TransferId,

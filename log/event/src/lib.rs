@@ -1,4 +1,27 @@
-//! Events, and the bytes in which they are stored. `README.md` describes every event and format.
+//! The events of the replicated log, and their binary encoding.
+//!
+//! `README.md` specifies every event and file format.
+//!
+//! # Examples
+//!
+//! Encode an [`EventBatch`], advance the hash chain, and decode the batch again:
+//!
+//! ```
+//! use forge_event::{EventBatch, Head, ProviderCreated, RulesVersion, Timestamp, codec};
+//!
+//! let batch = EventBatch {
+//!     expected: Head::default(),
+//!     at: Timestamp(0),
+//!     salt: [0; 32],
+//!     rules_version: RulesVersion(1),
+//!     facts: vec![ProviderCreated { name: "acme".into() }.into()],
+//!     decisions: Vec::new(),
+//! };
+//! let frame = codec::encode_batch(&batch);
+//! let head = batch.expected.after(&frame, batch.len());
+//! assert_eq!((head.batches, head.events), (1, 1));
+//! assert_eq!(codec::decode_batch(&frame), Ok((batch, frame.len())));
+//! ```
 #![no_std]
 
 extern crate alloc;

@@ -1,7 +1,7 @@
-//! A decoder for postcard that accepts only the canonical encoding of each value.
+//! A postcard decoder that accepts only canonical encodings.
 //!
-//! postcard's own decoder accepts integers with superfluous bytes, so one turn could have several frames. To rule that out, each
-//! turn would have to be encoded again. This decoder makes replaying a log a seventh faster.
+//! postcard's own decoder accepts overlong integers, so one batch could have several valid frames. Rejecting them here
+//! avoids re-encoding every batch for comparison, which makes replay about 14% faster.
 
 use crate::codec::DecodeError;
 use crate::digest::{self, Digest};
@@ -9,29 +9,29 @@ use core::fmt::Display;
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, IntoDeserializer, SeqAccess, Visitor};
 
-/// Decodes one value after the other.
+/// Decodes consecutive values from a byte slice.
 #[derive(Debug)]
-pub(crate) struct Reading<'de> {
+pub(crate) struct Decoder<'de> {
     rest: &'de [u8],
 }
 
-impl<'de> Reading<'de> {
+impl<'de> Decoder<'de> {
     pub fn new(bytes: &'de [u8]) -> Self {
-        Reading { rest: bytes }
+        Decoder { rest: bytes }
     }
 
-    /// Number of bytes that are left.
+    /// Number of bytes remaining.
     pub fn left(&self) -> usize {
         self.rest.len()
     }
 
     /// # Errors
-    /// [`DecodeError::Malformed`] and [`DecodeError::NotCanonical`].
+    /// [`DecodeError::Malformed`] or [`DecodeError::NotCanonical`].
     pub fn value<T: Deserialize<'de>>(&mut self) -> Result<T, DecodeError> {
         T::deserialize(self)
     }
 
-    /// The length of a list. Refuses more items than there are bytes, as each item takes at least one.
+    /// Reads a list length. Each item takes at least one byte, so a length beyond the remaining input is rejected.
     pub fn count(&mut self) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Malformed)?;
         if count > self.rest.len() { Err(DecodeError::Malformed) } else { Ok(count) }
@@ -99,7 +99,7 @@ impl<'de> Reading<'de> {
     }
 }
 
-/// Refuses an integer whose last byte adds nothing, since a shorter encoding exists.
+/// Rejects an overlong integer, whose last byte is zero.
 fn last_of<T>(byte: u8, value: T) -> Result<T, DecodeError> {
     if byte == 0 { Err(DecodeError::NotCanonical) } else { Ok(value) }
 }
@@ -110,8 +110,8 @@ impl de::Error for DecodeError {
     }
 }
 
-/// Types that no event has.
-macro_rules! refused {
+/// Types that never occur in events.
+macro_rules! unsupported {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, DecodeError> {
             Err(DecodeError::Malformed)
@@ -128,7 +128,7 @@ macro_rules! integers {
     )*};
 }
 
-impl<'de> de::Deserializer<'de> for &mut Reading<'de> {
+impl<'de> de::Deserializer<'de> for &mut Decoder<'de> {
     type Error = DecodeError;
 
     fn is_human_readable(&self) -> bool {
@@ -143,7 +143,7 @@ impl<'de> de::Deserializer<'de> for &mut Reading<'de> {
         deserialize_u128 visit_u128 long_varint,
     }
 
-    refused! {
+    unsupported! {
         deserialize_any deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_f32 deserialize_f64 deserialize_char deserialize_map deserialize_identifier deserialize_ignored_any
     }
@@ -243,9 +243,9 @@ impl<'de> de::Deserializer<'de> for &mut Reading<'de> {
     }
 }
 
-/// The items of a list, or the fields of a value.
+/// The items of a list or the fields of a struct.
 struct Items<'a, 'de> {
-    reading: &'a mut Reading<'de>,
+    reading: &'a mut Decoder<'de>,
     left: usize,
 }
 
@@ -266,7 +266,7 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
     }
 }
 
-impl<'de> de::EnumAccess<'de> for &mut Reading<'de> {
+impl<'de> de::EnumAccess<'de> for &mut Decoder<'de> {
     type Error = DecodeError;
     type Variant = Self;
 
@@ -277,7 +277,7 @@ impl<'de> de::EnumAccess<'de> for &mut Reading<'de> {
     }
 }
 
-impl<'de> de::VariantAccess<'de> for &mut Reading<'de> {
+impl<'de> de::VariantAccess<'de> for &mut Decoder<'de> {
     type Error = DecodeError;
 
     fn unit_variant(self) -> Result<(), DecodeError> {
@@ -307,28 +307,28 @@ mod tests {
     use super::*;
 
     fn read<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
-        Reading::new(bytes).value()
+        Decoder::new(bytes).value()
     }
 
     #[test]
-    fn an_integer_reads_in_its_shortest_form_alone() {
+    fn overlong_integers_are_rejected() {
         for value in [0, 1, 127, 128, 300, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {
-            let bytes = postcard::to_allocvec(&value).expect("it can be written");
+            let bytes = postcard::to_allocvec(&value).expect("serialize");
             assert_eq!(read::<u64>(&bytes), Ok(value));
             assert_eq!(read::<u128>(&bytes), Ok(u128::from(value)));
             let mut longer = bytes;
             *longer.last_mut().expect("not empty") |= 0x80;
             longer.push(0);
-            let refusal = if longer.len() > 10 { DecodeError::Malformed } else { DecodeError::NotCanonical };
-            assert_eq!(read::<u64>(&longer), Err(refusal), "{value}");
+            let rejection = if longer.len() > 10 { DecodeError::Malformed } else { DecodeError::NotCanonical };
+            assert_eq!(read::<u64>(&longer), Err(rejection), "{value}");
             assert_eq!(read::<u128>(&longer), Err(DecodeError::NotCanonical), "{value}");
         }
-        let most = postcard::to_allocvec(&u128::MAX).expect("it can be written");
+        let most = postcard::to_allocvec(&u128::MAX).expect("serialize");
         assert_eq!(read::<u128>(&most), Ok(u128::MAX));
     }
 
     #[test]
-    fn an_integer_that_is_too_large_is_refused() {
+    fn overflowing_integers_are_rejected() {
         assert_eq!(read::<u16>(&[0xff, 0xff, 0x03]), Ok(u16::MAX));
         assert_eq!(read::<u16>(&[0x80, 0x80, 0x04]), Err(DecodeError::Malformed));
         assert_eq!(read::<u32>(&[0x80, 0x80, 0x80, 0x80, 0x10]), Err(DecodeError::Malformed));

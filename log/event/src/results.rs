@@ -7,25 +7,25 @@ use crate::runs::Runs;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The outcome of the checks that a node makes when it receives a result.
+/// The outcome of the structural checks that a node runs on each incoming result.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Checks {
     /// One bit for each failed check; 0 if all passed.
     pub bits: u32,
 }
 
-/// Equal results of consecutive shards.
+/// A run of identical results for consecutive shards.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultRun {
     pub count: u32,
     pub digest: Digest,
-    /// The result itself, unless it is in a blob.
+    /// The result's bytes, or `None` if it is stored as a blob.
     pub inline: Option<Vec<u8>>,
-    /// Length of the result.
+    /// Size of one result.
     pub bytes: u64,
 }
 
-/// Results of one agent for one job, with the same attempt number and outcome of the checks.
+/// Results from one agent for one job that share an attempt number and a check outcome.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultReceived {
     pub job: JobId,
@@ -33,7 +33,7 @@ pub struct ResultReceived {
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shards: Runs,
-    /// Place of the first result in the agent's hash chain, from 1. The others follow.
+    /// The first result's 1-based position in the agent's hash chain. The rest follow consecutively.
     pub position: u64,
     /// The results, in the order of `shards`.
     pub results: Vec<ResultRun>,
@@ -41,11 +41,11 @@ pub struct ResultReceived {
 }
 
 named! {
-    /// The reason why a result counts as correct.
+    /// On what basis a result was accepted.
     pub enum Class {
-        /// It passed the checks of a single result.
+        /// It passed the structural checks and counts towards the job.
         Structural = "structural",
-        /// It checks another agent's result, and adds nothing to the job.
+        /// It recomputes another agent's result for a spot check and does not count towards the job.
         Recomputed = "recomputed",
     }
 }
@@ -88,20 +88,20 @@ pub struct ResultsSigned {
     pub signature: [[u8; 32]; 2],
 }
 
-/// What the log says about a delivered result.
+/// The recorded outcome of a delivered result.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum ResultOutcome {
     Accepted,
     Rejected(ResultRejection),
-    /// Accepted at first, then voided because no seal covered it in time.
+    /// Accepted, then voided because the agent did not sign it in time.
     Voided,
 }
 
-/// A delivered result that is in the log.
+/// A delivered result that has been committed to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct RecordedResult {
     pub lease: LeaseId,
-    /// In the agent's chain of results, from 1.
+    /// The result's 1-based position in the agent's hash chain.
     pub position: u64,
     pub outcome: ResultOutcome,
 }

@@ -20,13 +20,23 @@ impl Run {
 
 /// A set of shards.
 ///
-/// Canonical form: at least one range, in ascending order, with gaps between them. So equal sets have equal bytes; decoding a
-/// turn checks it.
+/// In canonical form the set has at least one range, and the ranges are ascending and non-adjacent, so equal sets
+/// have equal encodings. Decoding a batch enforces this.
+///
+/// # Examples
+///
+/// ```
+/// use forge_event::Runs;
+///
+/// let mut shards = Runs::span(0, 4);
+/// shards.subtract(&Runs::one(2));
+/// assert_eq!(shards, Runs::ascending([0, 1, 3, 4]));
+/// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default)]
 pub struct Runs(pub Vec<Run>);
 
 impl Runs {
-    /// One shard.
+    /// A set containing a single shard.
     pub fn one(shard: ShardIndex) -> Self {
         Runs(alloc::vec![Run { first: shard, last: shard }])
     }
@@ -47,20 +57,20 @@ impl Runs {
     }
 
     /// # Panics
-    /// If a shard is there twice.
+    /// If `shards` contains duplicates.
     pub fn unsorted(mut shards: Vec<ShardIndex>) -> Self {
         shards.sort_unstable();
         Runs::ascending(shards)
     }
 
-    /// Adds a shard that is greater than all others.
+    /// Appends a shard.
     ///
     /// # Panics
-    /// If it is not greater.
+    /// If `shard` is not greater than every shard in the set.
     pub fn push(&mut self, shard: ShardIndex) {
         match self.0.last_mut() {
             Some(run) => {
-                assert!(run.last < shard, "runs ascend: {shard} after {}", run.last);
+                assert!(run.last < shard, "shards must ascend: {shard} after {}", run.last);
                 if run.last + 1 == shard {
                     run.last = shard;
                 } else {
@@ -80,18 +90,18 @@ impl Runs {
         self.0.iter().map(Run::count).sum()
     }
 
-    /// Whether it holds `shard`; for canonical runs.
+    /// Whether the set contains `shard`. The set must be canonical.
     pub fn contains(&self, shard: ShardIndex) -> bool {
         let at = self.0.partition_point(|run| run.last < shard);
         self.0.get(at).is_some_and(|run| run.first <= shard)
     }
 
-    /// Every shard, ascending.
+    /// Iterates over the shards in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = ShardIndex> + '_ {
         self.0.iter().flat_map(|run| run.first..=run.last)
     }
 
-    /// Removes the shards of `other`; gives how many were removed.
+    /// Removes the shards in `other` and returns how many were removed.
     pub fn subtract(&mut self, other: &Runs) -> u64 {
         let before = self.count();
         if self == other {
@@ -128,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn touching_shards_share_a_run() {
+    fn adjacent_shards_share_a_run() {
         let runs = Runs::ascending([1, 2, 3, 7, 9, 10]);
         assert_eq!(runs.0.len(), 3);
         assert_eq!(runs.count(), 6);
@@ -138,18 +148,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_subtracted_is_gone_and_nothing_else() {
-        // Every pair of sets of seven shards, at the end of what a shard's number can be.
+    fn subtract_computes_the_set_difference() {
+        // Every pair of subsets of the seven highest shard indices.
         let set = |bits: u32| Runs::ascending((0..7).filter(move |n| bits >> n & 1 == 1).map(|n| u32::MAX - 6 + n));
         for (ours, theirs) in (0..128).flat_map(|a| (0..128).map(move |b| (a, b))) {
             let mut left = set(ours);
             assert_eq!(left.subtract(&set(theirs)), u64::from((ours & theirs).count_ones()));
-            assert_eq!(left, set(ours & !theirs), "{ours:b} less {theirs:b}");
+            assert_eq!(left, set(ours & !theirs), "{ours:b} minus {theirs:b}");
         }
     }
 
     #[test]
-    fn what_is_not_canonical_is_seen() {
+    fn non_canonical_sets_are_detected() {
         let bad = [
             alloc::vec![],
             alloc::vec![Run { first: 2, last: 1 }],

@@ -21,7 +21,7 @@ named! {
 }
 
 impl Role {
-    /// Whether the result becomes part of the job's. The others only check it.
+    /// Whether the attempt's result counts towards the job, as opposed to verifying another result.
     pub fn is_work(self) -> bool {
         matches!(self, Role::Work | Role::Speculative)
     }
@@ -47,10 +47,11 @@ pub struct LeaseExpired {
 }
 
 named! {
-    /// So far only `lost`, `raced` and `cancelled` are written. `lost` also for the leases of a removed agent.
+    /// Why the hub revoked a lease.
     pub enum RevokeReason {
+        /// The agent disconnected or was removed.
         Lost = "lost",
-        /// Another agent computed the shard first.
+        /// Another attempt finished the shard first.
         Raced = "raced",
         Cancelled = "cancelled",
     }
@@ -65,7 +66,7 @@ pub struct LeaseRevoked {
     pub reason: RevokeReason,
 }
 
-/// The output of the tool in a failed attempt. The `shard.reported_failed` follows directly.
+/// Diagnostic output of a failed attempt. The matching `shard.reported_failed` follows immediately.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AttemptLogged {
     pub job: JobId,
@@ -73,7 +74,7 @@ pub struct AttemptLogged {
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shard: ShardIndex,
-    /// Lines without control characters, at most [`crate::limits::ATTEMPT_LOG_BYTES_MAX`] bytes.
+    /// At most [`crate::limits::ATTEMPT_LOG_BYTES_MAX`] bytes, with no control characters other than newlines.
     pub text: String,
 }
 
@@ -94,9 +95,9 @@ pub struct ShardReportedFailed {
 }
 
 impl ShardReportedFailed {
-    /// The code for a full disk. The shard itself is fine and goes to another agent.
+    /// Failure code for a full disk. The shard is not at fault and is reassigned.
     pub const DISK_FULL: &str = "agent-disk-full";
-    /// Code of an agent that has another build of a program than the job's other shards were computed with.
+    /// Failure code for an agent whose tool build differs from the one that computed the job's other shards.
     pub const OTHER_BUILD: &str = "agent-class-differs";
 }
 
@@ -107,15 +108,15 @@ named! {
         Failed = "failed",
         Rejected = "rejected",
         Voided = "voided",
-        /// The agent's disk was full ([`ShardReportedFailed::DISK_FULL`](crate::ShardReportedFailed::DISK_FULL)).
+        /// The agent reported [`ShardReportedFailed::DISK_FULL`].
         DiskFull = "disk-full",
-        /// Accepted and signed, but by an agent that gives wrong results, or added up with those of one.
+        /// The result was accepted and signed, but came from a discredited agent or was aggregated with its results.
         Recalled = "recalled",
     }
 }
 
 impl RequeueReason {
-    /// Whether the attempt's checkpoints still count: it was interrupted, but not wrong.
+    /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.
     pub fn leaves_checkpoints(self) -> bool {
         matches!(self, RequeueReason::Expired | RequeueReason::Revoked)
     }
@@ -126,7 +127,7 @@ pub struct ShardRequeued {
     pub job: JobId,
     pub shards: Runs,
     pub reason: RequeueReason,
-    /// The attempt that ended. For recalled shards, the highest number that any attempt of the job had.
+    /// The attempt that ended. For recalled shards, the job's highest attempt number so far.
     pub attempt: AttemptNumber,
 }
 
@@ -138,7 +139,7 @@ pub struct CheckpointReceived {
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shard: ShardIndex,
-    /// Cells that are done since the attempt began.
+    /// Cells completed since the attempt started.
     pub cells: u64,
     pub digest: Digest,
     pub inline: Vec<u8>,
@@ -148,14 +149,14 @@ pub struct CheckpointReceived {
     pub signature: [[u8; 32]; 2],
 }
 
-/// The next attempt at a shard starts after the checkpoint of the last one, which becomes part of the result.
+/// The shard's next attempt resumes from a checkpoint, which becomes part of the result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardResumed {
     pub job: JobId,
     pub shard: ShardIndex,
-    /// The agent and attempt that made the checkpoint.
+    /// The agent that produced the checkpoint.
     pub agent: AgentId,
     pub attempt: AttemptNumber,
-    /// Number of the shard's cells that are done.
+    /// Number of cells already completed.
     pub from: u64,
 }

@@ -1,13 +1,13 @@
-//! The hash chain of an agent over its results, and the messages that it signs.
+//! The hash chain over an agent's results, and the messages that agents sign.
 
 use crate::digest::Digest;
 use crate::id::{AgentId, LeaseId};
 use alloc::vec::Vec;
 
-/// The chain before the first result.
+/// The chain hash before the first result.
 pub const START: [u8; 32] = [0; 32];
 
-/// The chain after one more result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x00 ‖ digest ‖ BLAKE3(0x00 ‖ digest)).
+/// Extends the chain by one result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x00 ‖ digest ‖ BLAKE3(0x00 ‖ digest)).
 pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
     let mut prefixed = [0; 33];
     prefixed[1..].copy_from_slice(&digest.0);
@@ -16,7 +16,7 @@ pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
     let [job, shard, attempt] = &mut numbers;
     let lease = [job.format(lease.job.0), shard.format(lease.shard), attempt.format(lease.attempt)].map(str::as_bytes);
     let pieces: [&[u8]; 10] = [before, b"j", lease[0], b".", lease[1], b".", lease[2], &[0], &digest.0, &root.0];
-    // Hashed in one piece, which is faster. The three numbers have at most 20, 10 and 5 digits.
+    // A single hash call is faster than incremental updates. The numbers have at most 20, 10 and 5 digits.
     let mut bytes = [0; 32 + 38 + 1 + 32 + 32];
     let mut length = 0;
     for piece in pieces {
@@ -26,12 +26,12 @@ pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
     Digest::of(&bytes[..length]).0
 }
 
-/// The message that a seal signs: `"forge seal v1\0"` ‖ `"a37"` ‖ 0x00 ‖ LE64(upto) ‖ h.
+/// The message that signs the chain up to `upto`: `"forge seal v1\0"` ‖ `"a37"` ‖ 0x00 ‖ LE64(upto) ‖ head.
 pub fn message(agent: AgentId, upto: u64, head: &[u8; 32]) -> Vec<u8> {
     [alloc::format!("forge seal v1\0{agent}\0").as_bytes(), &upto.to_le_bytes(), head].concat()
 }
 
-/// The message by which an agent's key names the next one: `"forge key v1\0"` ‖ `"a37"` ‖ 0x00 ‖ new key.
+/// The message that the current key signs to authorise a new one: `"forge key v1\0"` ‖ `"a37"` ‖ 0x00 ‖ new key.
 pub fn key_message(agent: AgentId, new_key: &[u8; 32]) -> Vec<u8> {
     [alloc::format!("forge key v1\0{agent}\0").as_bytes(), new_key].concat()
 }
@@ -50,7 +50,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn the_chain_holds_the_text_of_the_lease() {
+    fn chain_hashes_the_lease_id_as_a_string() {
         for (job, shard, attempt) in [(0, 0, 0), (1842, 17, 2), (u64::MAX, u32::MAX, u16::MAX), (10, 100, 9)] {
             let lease = LeaseId { job: JobId(job), shard, attempt };
             let digest = Digest([1; 32]);

@@ -12,32 +12,32 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProjectCreated {
     pub name: String,
-    /// Most credits that may be reserved at once.
+    /// Maximum credits reserved at any one time.
     pub quota: Option<Credits>,
-    /// Share of the agents relative to other projects, 1 to 1000.
+    /// Fair-share weight relative to other projects, from 1 to 1000.
     pub weight: u16,
 }
 
-/// Limits of a project. Without a value, the hub's own limit applies, if there is one.
+/// A project's limits. Where a field is `None`, the hub's default applies, if there is one.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Quota {
-    /// Reserved at once.
+    /// Credits reserved at any one time.
     pub credits: Option<Credits>,
-    /// Shards that agents work on at once.
+    /// Concurrently running shards.
     pub shards: Option<u64>,
-    /// Size of all blobs. Units: bytes.
+    /// Total size of the project's blobs.
     pub blob_bytes: Option<u64>,
     pub blob_count: Option<u64>,
-    /// Memory for partial results of running jobs. Units: bytes.
+    /// Memory for the accumulators of running jobs.
     pub vmem_bytes: Option<u64>,
-    /// Uploads at once, on each node.
+    /// Concurrent uploads per node.
     pub uploads: Option<u32>,
     /// Credits reserved for jobs per UTC day.
     pub credits_per_day: Option<Credits>,
     pub submissions_per_minute: Option<u32>,
 }
 
-/// Replaces the whole quota of a project.
+/// Replaces a project's entire quota.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct QuotaSet {
     pub project: ProjectId,
@@ -47,7 +47,7 @@ pub struct QuotaSet {
 }
 
 named! {
-    /// A permission of an API key.
+    /// A permission granted to an API key.
     pub enum Scope {
         JobsRead = "jobs:read",
         JobsWrite = "jobs:write",
@@ -68,9 +68,9 @@ impl Scope {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct KeyCreated {
     pub label: String,
-    /// Sorted, without duplicates.
+    /// Sorted and deduplicated.
     pub scopes: Vec<Scope>,
-    /// `None` for a key of the whole cluster.
+    /// `None` for a cluster-wide key.
     pub project: Option<ProjectId>,
     pub expires_at: Option<Timestamp>,
     /// BLAKE3 of the secret, in `derive_key` mode.
@@ -87,6 +87,6 @@ pub struct BlobRecorded {
     pub project: ProjectId,
     pub digest: Digest,
     pub bytes: u64,
-    /// The job that needs the blob between its shards. The blob is deleted when the job ends. `None` for a blob of the project.
+    /// For an intermediate blob, the job whose completion deletes it. `None` if the project owns the blob.
     pub job: Option<JobId>,
 }

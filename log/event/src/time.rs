@@ -1,25 +1,23 @@
-//! Points and spans of time, as the log records them. The state depends on no other clock.
+//! Log time, the only clock that the replicated state depends on.
 
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A point of time in the log.
-///
-/// Units: milliseconds since 1970-01-01T00:00:00Z. Shown as RFC 3339 UTC with milliseconds.
+/// A point in log time, in milliseconds since the Unix epoch. Displayed as RFC 3339 in UTC.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default, Debug)]
 pub struct Timestamp(pub u64);
 
-/// A span of time in the log. Units: milliseconds.
+/// A duration in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Debug)]
 pub struct DurationMs(pub u64);
 
 impl Timestamp {
-    /// The point `span` later, at most the latest that can be represented.
+    /// Adds `span`, saturating on overflow.
     pub fn after(self, span: DurationMs) -> Timestamp {
         Timestamp(self.0.saturating_add(span.0))
     }
 
-    /// The span since `earlier`; zero if that is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Timestamp) -> DurationMs {
         DurationMs(self.0.saturating_sub(earlier.0))
     }
@@ -40,8 +38,8 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// The date of a day counted from 1970-01-01. Not by a crate, because their dates end with the year 9999, and a log may hold any
-/// number.
+/// Converts days since the Unix epoch to `(year, month, day)`. Date crates stop at the year 9999, but an untrusted log
+/// can contain any timestamp.
 ///
 /// Source: H. Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`.
 fn civil(days: u64) -> (u64, u64, u64) {
@@ -62,7 +60,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn a_timestamp_is_shown_as_rfc_3339() {
+    fn timestamps_display_as_rfc_3339() {
         assert_eq!(Timestamp(0).to_string(), "1970-01-01T00:00:00.000Z");
         assert_eq!(Timestamp(951_782_400_000).to_string(), "2000-02-29T00:00:00.000Z");
         assert_eq!(Timestamp(1_795_428_843_221).to_string(), "2026-11-23T10:14:03.221Z");

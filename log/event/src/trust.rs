@@ -7,27 +7,27 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Results that other agents compute again.
+/// Results selected for recomputation by other agents.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SpotCheckChosen {
     pub job: JobId,
     /// The agent that computed them.
     pub agent: AgentId,
-    /// The attempt that gave them.
+    /// The attempt that produced them.
     pub attempt: AttemptNumber,
     pub shards: Runs,
 }
 
 named! {
     pub enum AbandonReason {
-        /// No other agent with a session could compute the shard.
+        /// No other connected agent could run the shard.
         NoAgent = "no-agent",
-        /// Several agents took the audit and gave no result.
+        /// Several agents were assigned the spot check, and none returned a result.
         Unanswered = "unanswered",
     }
 }
 
-/// Audits that ended without a verdict. The results stay, and count as unaudited.
+/// Spot checks that ended without a verdict. The results are kept but remain unverified.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SpotCheckAbandoned {
     pub job: JobId,
@@ -35,85 +35,84 @@ pub struct SpotCheckAbandoned {
     pub reason: AbandonReason,
 }
 
-/// Another agent got the same results.
+/// Another agent reproduced the results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardVerified {
     pub job: JobId,
-    /// The attempt that gave the results.
+    /// The attempt that produced the results.
     pub attempt: AttemptNumber,
     pub shards: Runs,
-    /// The `result.received` of the agents that computed them again, ascending.
+    /// The `result.received` events of the recomputations, in ascending order.
     pub evidence: Vec<EventIndex>,
 }
 
-/// An agent gave a wrong result.
+/// An agent's result was proven wrong.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentProvenWrong {
     pub agent: AgentId,
     pub job: JobId,
     pub shard: ShardIndex,
-    /// Its `result.received`.
+    /// The `result.received` event of the wrong result.
     pub result: EventIndex,
-    /// The `result.received` of the agents that agree on another result, ascending.
+    /// The `result.received` events that agree on a different result, in ascending order.
     pub against: Vec<EventIndex>,
-    /// Convicted agents of its provider, with this one.
+    /// How many of the provider's agents have been proven wrong, including this one.
     pub strike: u32,
 }
 
 named! {
-    /// How far the hub trusts an agent.
+    /// How much the hub trusts an agent.
     #[derive(Default)]
     pub enum TrustLevel {
-        /// New: few leases at once, many results computed again.
+        /// A new agent: it holds few leases at a time and is spot-checked often.
         #[default]
         Probation = "probation",
         Trusted = "trusted",
-        /// One lease at once, all results computed again.
+        /// The agent holds one lease at a time and every result is recomputed.
         Quarantined = "quarantined",
-        /// For ever.
+        /// The agent is permanently barred from the cluster.
         Removed = "removed",
     }
 }
 
 named! {
-    /// Why an agent's standing changed.
+    /// Why an agent's trust level changed.
     pub enum TrustReason {
-        /// An operator asked for it.
+        /// An operator requested the change.
         Requested = "requested",
-        /// Another agent got another result, and nobody could say which is right. Versions 3 to 6 of the rules also use it in place of
-        /// `Outvoted` and `Refuted`.
+        /// Another agent returned a different result, and the dispute could not be resolved.
         Contradicted = "contradicted",
         ProvenWrong = "proven_wrong",
-        /// Another agent of the same provider was convicted.
+        /// Another agent of the same provider was proven wrong.
         Provider = "provider",
-        /// Others confirmed enough of its results in a row.
+        /// Enough consecutive results were confirmed.
         Verified = "verified",
-        /// So many agents of the same provider were convicted that this one gets no work until an operator releases it.
+        /// So many of the provider's agents were proven wrong that this one is idle until an operator releases it.
         Suspended = "suspended",
-        /// It failed again and again, also at a shard that other agents could do.
+        /// It failed repeatedly, including on a shard that other agents completed.
         Failing = "failing",
-        /// Others won a dispute against it, but that is no proof: they may be its rivals, or their program may differ. An agent that
-        /// was in the quarantine already gets no work until an operator releases it.
+        /// It lost a dispute. That is not proof, since the majority may be competitors or run a different build. An
+        /// agent that was already quarantined is idle until an operator releases it.
         Outvoted = "outvoted",
-        /// An anchor got another result where all must be equal, but no second agent was there to convict it. As `Outvoted`, and the
-        /// agent loses its open earnings.
+        /// An anchor contradicted a result that must be bit-identical, but no second agent was available to confirm.
+        /// Treated like `Outvoted`, and the agent also forfeits its earnings in holdback.
         Refuted = "refuted",
     }
 }
 
 impl TrustReason {
-    /// Whether others got another result than the agent, without a conviction.
+    /// Whether other agents disagreed with this one without proving it wrong.
     pub fn is_dispute(self) -> bool {
         matches!(self, Self::Contradicted | Self::Outvoted | Self::Refuted)
     }
 }
 
-/// An operator wants an agent quarantined, released (to probation) or removed.
+/// An operator asks to quarantine an agent, release it to probation, or remove it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TrustLevelRequested {
     pub agent: AgentId,
     pub to: TrustLevel,
-    /// For the agent's provider.
+    /// Shown to the agent's provider.
     pub reason: String,
 }
 
@@ -123,7 +122,7 @@ pub struct AgentQuarantined {
     pub reason: TrustReason,
 }
 
-/// The agent is trusted more than before.
+/// The agent's trust level was raised.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentReleased {
     pub agent: AgentId,
@@ -131,33 +130,34 @@ pub struct AgentReleased {
     pub reason: TrustReason,
 }
 
-/// The agent may never join again.
+/// The agent is permanently barred from the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentRemoved {
     pub agent: AgentId,
     pub reason: TrustReason,
 }
 
-/// Part of a finished job's result came from an agent that was later convicted or refuted. The result stays, but nobody vouches for it.
+/// An agent that contributed to a finished job was later proven wrong or refuted. The result remains available
+/// but is no longer trustworthy.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobRecalled {
     pub job: JobId,
     pub agent: AgentId,
-    /// Of the result.
+    /// Version of the affected result.
     pub version: u32,
 }
 
-/// Results of a job's earlier stages were taken back and computed again. Later stages were planned on the old results.
+/// The outcome of recomputing recalled results on which later stages had already been planned.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StagesCompared {
     pub job: JobId,
-    /// The first stage whose results differ now. All stages after it are discarded and planned again, under new numbers. `None` if
-    /// the old results were right.
+    /// The first stage whose results changed, or `None` if the recalled results were correct. Every later stage is
+    /// discarded and replanned under a new stage number.
     pub changed: Option<u16>,
 }
 
-/// Nobody can do these shards, and they were planned on results that were taken back. Instead of failing, the job goes on without them,
-/// and the stage of those results counts as changed: see [`StagesCompared`].
+/// These shards keep failing, but were planned from recalled results. Instead of failing, the job skips them and
+/// treats the recalled stage as changed; see [`StagesCompared`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardSkipped {
     pub job: JobId,

@@ -4,26 +4,26 @@ use alloc::string::String;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// An amount of credits, never negative. Units: micro-credits (10⁻⁶ credits).
+/// A non-negative amount in micro-credits (10⁻⁶ credits).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default, Debug)]
 pub struct Credits(pub u128);
 
-/// Largest amount in one event. Sums of 2²⁷ of them cannot overflow.
+/// The largest amount that an event may carry. Up to 2²⁷ such amounts can be summed without overflow.
 pub const CREDITS_MAX: Credits = Credits(1 << 100);
 
 /// An exact fraction: a price, or a share of a charge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct Rate {
     pub num: u64,
-    /// Invariant: not zero in an admitted event.
+    /// Non-zero in every admitted event.
     pub den: u64,
 }
 
 impl Rate {
-    /// `⌊amount · num / den⌋`.
+    /// Returns `⌊amount · num / den⌋`.
     ///
     /// # Panics
-    /// If the product passes 2¹²⁸; admission keeps amounts below [`CREDITS_MAX`] and numerators below 2²⁷.
+    /// If the product overflows. Admission keeps amounts below [`CREDITS_MAX`] and numerators below 2²⁷.
     pub fn of(self, amount: u128) -> u128 {
         amount.checked_mul(u128::from(self.num)).expect("amounts are capped at admission") / u128::from(self.den)
     }
@@ -35,18 +35,18 @@ impl fmt::Display for Credits {
     }
 }
 
-/// Text of a signed amount, with six decimal places. Units: micro-credits.
+/// Formats a signed number of micro-credits as credits with six decimal places.
 pub fn signed(micro: i128) -> String {
     let sign = if micro < 0 { "-" } else { "" };
     alloc::format!("{sign}{}", Credits(micro.unsigned_abs()))
 }
 
-/// The text is not an amount.
+/// The string is not a valid amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmountError {
-    #[error("an amount is a decimal string such as \"12.500000\", with at most 6 places")]
+    #[error("expected a decimal string with at most 6 decimal places, such as \"12.500000\"")]
     Syntax,
-    #[error("the amount passes 2^100 micro-credits")]
+    #[error("amount exceeds 2^100 micro-credits")]
     TooLarge,
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use alloc::string::ToString;
 
     #[test]
-    fn an_amount_reads_back_as_written() {
+    fn amounts_round_trip() {
         for text in ["0.000000", "12.500000", "1000000.000001"] {
             assert_eq!(text.parse::<Credits>().map(|c| c.to_string()), Ok(text.into()));
         }
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_amount_is_refused() {
+    fn invalid_amounts_are_rejected() {
         for text in ["", "-1", "1.", ".5", "1.0000001", "1e3", "1 "] {
             assert_eq!(text.parse::<Credits>(), Err(AmountError::Syntax), "{text:?}");
         }

@@ -1,4 +1,4 @@
-//! Arbitrary bytes: no decoder panics, and nothing bad is taken for good.
+//! Decoders never panic on arbitrary input, and never accept invalid input.
 
 mod samples;
 
@@ -8,15 +8,8 @@ use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::*;
 use proptest::prelude::*;
 
-fn read_through(bytes: &[u8]) -> bool {
-    let Ok(mut reader) = Reader::new(bytes) else { return false };
-    loop {
-        match reader.next() {
-            Some(Ok(_)) => {}
-            Some(Err(_)) => return false,
-            None => return true,
-        }
-    }
+fn is_valid_archive(bytes: &[u8]) -> bool {
+    Reader::new(bytes).is_ok_and(|mut reader| std::iter::from_fn(|| reader.next()).all(|batch| batch.is_ok()))
 }
 
 fn small_archive() -> Vec<u8> {
@@ -37,7 +30,7 @@ proptest! {
         let _ = unframe(&bytes, BATCH_BYTES_MAX);
         let _ = postcard::from_bytes::<Event>(&bytes);
         prop_assert!(decode_batch(&bytes).is_err());
-        prop_assert!(!read_through(&bytes));
+        prop_assert!(!is_valid_archive(&bytes));
         // The same bytes in a valid frame.
         let framed = frame(BATCH_VERSION, &bytes);
         if let Ok((batch, length)) = decode_batch(&framed) {
@@ -47,25 +40,25 @@ proptest! {
         let mut archive = small_archive();
         archive.truncate(archive.len() - bytes.len().min(90));
         archive.extend_from_slice(&framed);
-        prop_assert!(!read_through(&archive));
+        prop_assert!(!is_valid_archive(&archive));
     }
 
     #[test]
-    fn a_batch_with_one_byte_changed_behind_its_checksum_is_another_batch_or_none(at in any::<usize>(), to in any::<u8>()) {
+    fn mutated_payload_never_decodes_to_the_same_batch(at in any::<usize>(), to in any::<u8>()) {
         let batch = samples::batch();
-        let mut payload = postcard::to_allocvec(&batch).expect("it can be written");
+        let mut payload = postcard::to_allocvec(&batch).expect("serialize");
         let at = at % payload.len();
         prop_assume!(payload[at] != to);
         payload[at] = to;
         let framed = frame(BATCH_VERSION, &payload);
         if let Ok((other, _)) = decode_batch(&framed) {
-            prop_assert!(other != batch, "equal turns have equal bytes");
+            prop_assert!(other != batch, "two encodings decoded to the same batch");
             prop_assert_eq!(encode_batch(&other), framed);
         }
     }
 
     #[test]
-    fn ids_times_and_amounts_take_any_text(text in ".{0,40}") {
+    fn parsers_never_panic(text in ".{0,40}") {
         let _ = (text.parse::<LeaseId>(), text.parse::<ShardId>(), text.parse::<Digest>());
         if let Ok(id) = text.parse::<JobId>() {
             prop_assert_eq!(id.to_string(), text.clone());
@@ -76,33 +69,33 @@ proptest! {
     }
 
     #[test]
-    fn any_time_can_be_shown(ms in any::<u64>()) {
+    fn every_timestamp_can_be_displayed(ms in any::<u64>()) {
         prop_assert!(Timestamp(ms).to_string().ends_with('Z'));
     }
 }
 
 #[test]
-fn a_decision_among_the_facts_is_refused() {
+fn event_in_the_wrong_list_is_rejected() {
     let good = samples::batch();
     let decision = good.decisions[0].clone();
     let fact = good.facts[0].event.clone();
-    let lies = [
+    let invalid = [
         EventBatch { facts: vec![Fact { origin: None, event: decision }], ..good.clone() },
         EventBatch { decisions: vec![fact], ..good },
     ];
-    for lie in lies {
-        let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&lie).expect("it can be written"));
+    for batch in invalid {
+        let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("serialize"));
         assert_eq!(decode_batch(&framed).err(), Some(DecodeError::WrongList));
     }
 }
 
 #[test]
-fn an_unknown_event_and_an_unknown_version_are_refused() {
+fn unknown_event_and_unsupported_version_are_rejected() {
     let good = samples::batch();
-    let payload = |batch: &EventBatch| postcard::to_allocvec(batch).expect("it can be written");
+    let payload = |batch: &EventBatch| postcard::to_allocvec(batch).expect("serialize");
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..good.clone() };
     let mut bytes = payload(&empty);
-    // One decision of a number that no event has.
+    // Append one decision with an out-of-range type number.
     let last = bytes.len() - 1;
     bytes[last] = 1;
     bytes.extend_from_slice(&[Event::TYPES.len() as u8, 0, 0, 0, 0]);
@@ -115,42 +108,42 @@ fn an_unknown_event_and_an_unknown_version_are_refused() {
 }
 
 #[test]
-fn an_integer_has_one_form() {
+fn overlong_integer_is_rejected() {
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..samples::batch() };
-    let mut bytes = postcard::to_allocvec(&empty).expect("it can be written");
-    // No decisions, in two bytes.
+    let mut bytes = postcard::to_allocvec(&empty).expect("serialize");
+    // Encode the decision count, zero, in two bytes.
     *bytes.last_mut().expect("not empty") = 0x80;
     bytes.push(0);
     assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::NotCanonical));
 }
 
 #[test]
-fn each_event_stands_where_the_decoder_says() {
+fn spans_match_the_encoded_events() {
     let batch = samples::batch();
     let bytes = encode_batch(&batch);
-    let (read, places, _) = decode_with_spans(&bytes).expect("it reads");
+    let (read, places, _) = decode_with_spans(&bytes).expect("decode");
     assert_eq!(read, batch);
     let written: Vec<Vec<u8>> =
-        batch.events().map(|(_, event)| postcard::to_allocvec(event).expect("it can be written")).collect();
+        batch.events().map(|(_, event)| postcard::to_allocvec(event).expect("serialize")).collect();
     assert!(places.events(&bytes).eq(written));
 }
 
 #[test]
-fn a_set_of_shards_has_one_form() {
+fn non_canonical_shard_set_is_rejected() {
     let mut batch = samples::batch();
     batch.facts.clear();
     let shards = Runs(vec![Run { first: 1, last: 2 }, Run { first: 3, last: 4 }]);
     let requeued = ShardRequeued { job: JobId(1), shards, reason: RequeueReason::Failed, attempt: 1 };
     batch.decisions = vec![requeued.into()];
-    let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("it can be written"));
+    let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("serialize"));
     assert_eq!(decode_batch(&framed).err(), Some(DecodeError::NotCanonical));
 }
 
 #[test]
-fn an_archive_that_is_cut_or_continued_is_refused() {
+fn truncated_or_extended_archive_is_rejected() {
     let good = small_archive();
-    assert!(read_through(&good));
-    assert!((0..good.len()).all(|at| !read_through(&good[..at])));
-    assert!(!read_through(&[&good[..], &[0]].concat()));
-    assert!(!read_through(&[&good[..], &good[..]].concat()));
+    assert!(is_valid_archive(&good));
+    assert!((0..good.len()).all(|at| !is_valid_archive(&good[..at])));
+    assert!(!is_valid_archive(&[&good[..], &[0]].concat()));
+    assert!(!is_valid_archive(&[&good[..], &good[..]].concat()));
 }

@@ -1,4 +1,4 @@
-//! Connections that other nodes open: members may open any link, others may only ask to join.
+//! Accepts incoming connections. Members may open any link; other nodes may only ask to join.
 
 use crate::framing::{QuicReceiver, QuicSender};
 use crate::identity::PublicKey;
@@ -15,34 +15,34 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// The first byte of a new stream, which names its kind, must come within this.
+/// Timeout for the first byte of a new stream, which identifies the link kind.
 const KIND_DEADLINE: Duration = Duration::from_secs(2);
-/// A node that is not a member must read what it is sent within this. Shorter than the time that senders give a link.
+/// Timeout for a non-member to read a frame. It is shorter than the senders' own timeouts.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
-/// Longest time for joining, from the handshake to being a member.
+/// Timeout for joining, from the handshake to becoming a member.
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
-/// Connections of nodes that are not members.
+/// Maximum number of concurrent connections from non-members.
 const JOINING_MAX: usize = 32;
 const HANDSHAKES: HandshakeLimit = HandshakeLimit { retry_above: 8, max: 64 };
-const NOT_A_MEMBER: &str = "this key is not pinned here";
+const NOT_A_MEMBER: &str = "this key does not belong to a cluster member";
 
-/// How many handshakes an endpoint serves at once.
+/// Limits an endpoint's concurrent handshakes.
 #[derive(Clone, Copy, Debug)]
 pub struct HandshakeLimit {
-    /// Above this many, a client must first prove its address by answering a Retry packet.
+    /// At this many, clients must first validate their address with a QUIC Retry.
     pub retry_above: usize,
-    /// Above this many, new connections are refused.
+    /// At this many, new connections are refused.
     pub max: usize,
 }
 
 impl HandshakeLimit {
-    /// Accepts, delays or refuses a connection while `under_way` handshakes are not finished. `None` if there is
-    /// nothing left to do for it now.
+    /// Returns the connection if it may proceed, given `under_way` pending handshakes. Otherwise sends a Retry or
+    /// refuses it.
     pub fn admit(&self, incoming: quinn::Incoming, under_way: usize) -> Option<quinn::Incoming> {
         if under_way >= self.max {
             incoming.refuse();
         } else if under_way >= self.retry_above && incoming.may_retry() {
-            // It fails only for an address that is proven already, which `may_retry` excludes.
+            // Fails only if the address is already validated, which `may_retry` rules out.
             let _ = incoming.retry();
         } else {
             return Some(incoming);
@@ -51,11 +51,11 @@ impl HandshakeLimit {
     }
 }
 
-/// Accepts connections until the endpoint closes. Links go to `inbox`.
+/// Accepts connections until the endpoint closes, sending their links to `inbox`.
 pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, inbox: mpsc::Sender<Incoming>) {
     let joining = JoiningNodes::default();
-    // Handshakes that are not finished, the oldest first. A new one takes the oldest's place when there are too many: a
-    // member finishes at once, and a client that never does must not keep a restarted member out.
+    // Pending handshakes, oldest first. At the limit, a new handshake evicts the oldest: members finish quickly, and
+    // stalled clients must not lock out a restarted member.
     let mut handshakes: VecDeque<oneshot::Sender<()>> = VecDeque::new();
     while let Some(incoming) = endpoint.accept().await {
         handshakes.retain(|handshake| !handshake.is_closed());
@@ -64,8 +64,8 @@ pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, in
         if handshakes.len() >= HANDSHAKES.max {
             handshakes.pop_front();
         }
-        let (place, mut replaced) = oneshot::channel();
-        handshakes.push_back(place);
+        let (slot, mut replaced) = oneshot::channel();
+        handshakes.push_back(slot);
         let (directory, inbox, joining) = (directory.clone(), inbox.clone(), joining.clone());
         tokio::spawn(async move {
             let connected = tokio::select! {
@@ -77,11 +77,11 @@ pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, in
             let Ok(Ok(connection)) = connected else { return };
             let Some(key) = peer_key(&connection) else { return };
             if directory.node_of(&key).is_none() {
-                let Some(place) = joining.enter(&connection) else {
-                    return close(&connection, "too many nodes join at once; try again");
+                let Some(slot) = joining.enter(&connection) else {
+                    return close(&connection, "too many nodes are joining; try again");
                 };
-                let joined = serve_joining(&connection, &key, &*directory, &inbox, &place);
-                if let Err(reason) = timeout(JOIN_DEADLINE, joined).await.unwrap_or(Err("joining took too long")) {
+                let joined = serve_joining(&connection, &key, &*directory, &inbox, &slot);
+                if let Err(reason) = timeout(JOIN_DEADLINE, joined).await.unwrap_or(Err("join timed out")) {
                     return close(&connection, reason);
                 }
             }
@@ -90,12 +90,12 @@ pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, in
     }
 }
 
-/// Closes a connection and tells the other end why.
+/// Closes a connection, sending `reason` to the peer.
 fn close(connection: &Connection, reason: &str) {
     connection.close(VarInt::from_u32(1), reason.as_bytes());
 }
 
-/// Accepts links of a member until the connection closes.
+/// Accepts a member's links until the connection closes.
 async fn serve_member(
     connection: &Connection,
     key: &PublicKey,
@@ -105,7 +105,7 @@ async fn serve_member(
     while let Ok((send, mut recv)) = connection.accept_bi().await {
         let mut code = [0];
         let Ok(Ok(())) = timeout(KIND_DEADLINE, recv.read_exact(&mut code)).await else { continue };
-        // Looked up for each link: the node may have been removed since the last one.
+        // Look up the key for every link, because the node may have been removed in the meantime.
         let (kind, from) = match (LinkKind::from_code(code[0]), directory.node_of(key)) {
             (Some(LinkKind::Join), _) => (LinkKind::Join, Peer::Unknown(*key)),
             (Some(kind), Some(node)) => (kind, Peer::Member(node)),
@@ -115,44 +115,44 @@ async fn serve_member(
     }
 }
 
-/// Accepts the links of a node that is not a member, one after the other, until it is one.
+/// Accepts a non-member's links, one at a time, until it becomes a member.
 ///
 /// # Errors
-/// The reason to close the connection.
+/// The reason for closing the connection.
 async fn serve_joining(
     connection: &Connection,
     key: &PublicKey,
     directory: &dyn Directory,
     inbox: &mpsc::Sender<Incoming>,
-    place: &Place,
+    slot: &Slot,
 ) -> Result<(), &'static str> {
     loop {
         let Ok(opened) = timeout(KIND_DEADLINE, next_join_link(connection)).await else {
-            return directory.node_of(key).map(drop).ok_or("it did not say in time what it wants");
+            return directory.node_of(key).map(drop).ok_or("no request received in time");
         };
-        let (kind, send, mut receiver) = opened.map_err(|_| "it did not say what it wants")?;
+        let (kind, send, mut receiver) = opened.map_err(|_| "no request received")?;
         let node = directory.node_of(key);
         let from = match (kind, node) {
             (LinkKind::Join, _) => Peer::Unknown(*key),
             (_, Some(node)) => Peer::Member(node),
             _ => return Err(NOT_A_MEMBER),
         };
-        let (closed, link_is_over) = oneshot::channel();
+        let (closed, link_closed) = oneshot::channel();
         receiver.closed = Some(closed);
-        place.set_idle(false);
+        slot.set_idle(false);
         if node.is_some() {
             deliver(inbox, from, kind, QuicSender(send), receiver);
             return Ok(());
         }
         deliver(inbox, from, kind, JoinSender { sender: QuicSender(send), connection: connection.clone() }, receiver);
-        // Nothing is sent: the channel closes when the link is dropped.
-        let _ = link_is_over.await;
-        place.set_idle(true);
+        // Nothing is ever sent; the channel closes when the link is dropped.
+        let _ = link_closed.await;
+        slot.set_idle(true);
     }
 }
 
-/// The next stream of a node that is not a member. A join link counts as opened once its first frame is here, so that
-/// a node that sends nothing occupies nobody.
+/// Accepts a non-member's next stream. A join link counts as open only once its first frame has arrived, so a silent
+/// peer ties up no handler.
 async fn next_join_link(connection: &Connection) -> io::Result<(LinkKind, SendStream, QuicReceiver)> {
     let (send, mut recv) = connection.accept_bi().await?;
     let mut code = [0];
@@ -165,7 +165,7 @@ async fn next_join_link(connection: &Connection) -> io::Result<(LinkKind, SendSt
     Ok((kind, send, receiver))
 }
 
-/// Sends to a node that is not a member. Closes the connection if the node does not read, because others need its place.
+/// Sends to a non-member, closing the connection if the peer stops reading so that its slot is freed.
 struct JoinSender {
     sender: QuicSender,
     connection: Connection,
@@ -176,7 +176,7 @@ impl FrameSender for JoinSender {
         Box::pin(async move {
             let sent = timeout(READ_DEADLINE, self.sender.send(frame)).await;
             sent.unwrap_or_else(|_| {
-                close(&self.connection, "it does not read what it asked for");
+                close(&self.connection, "timed out waiting for the peer to read");
                 Err(io::ErrorKind::TimedOut.into())
             })
         })
@@ -192,23 +192,22 @@ fn deliver(
 ) {
     let link = Link::new(Box::new(sender), Box::new(receiver));
     if inbox.try_send(Incoming { from, kind, link }).is_err() {
-        tracing::warn!(?from, ?kind, "a link was refused: too many wait");
+        tracing::warn!(?from, ?kind, "dropped an incoming link: the inbox is full");
     }
 }
 
-/// Connections of nodes that are not members, the one that has been idle longest first. When all places are taken, a
-/// new connection replaces an idle one.
+/// Connections from non-members, longest idle first. When every slot is taken, a new connection evicts an idle one.
 #[derive(Clone, Default)]
 struct JoiningNodes(Arc<Mutex<VecDeque<Joining>>>);
 
 struct Joining {
     connection: Connection,
-    /// No link of the connection is open.
+    /// Whether the connection has no open link.
     is_idle: bool,
 }
 
-/// The place of one connection in [`JoiningNodes`], given back when dropped.
-struct Place {
+/// A connection's slot in [`JoiningNodes`], released on drop.
+struct Slot {
     nodes: JoiningNodes,
     connection_id: usize,
 }
@@ -218,21 +217,21 @@ impl JoiningNodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` if all places are taken and none is idle.
-    fn enter(&self, connection: &Connection) -> Option<Place> {
+    /// Returns `None` if every slot is taken and none is idle.
+    fn enter(&self, connection: &Connection) -> Option<Slot> {
         let mut all = self.all();
         if all.len() >= JOINING_MAX {
             let idle = all.iter().position(|node| node.is_idle)?;
             if let Some(node) = all.remove(idle) {
-                close(&node.connection, "it asked for nothing while other nodes wait to join");
+                close(&node.connection, "idle connection evicted to make room for other joining nodes");
             }
         }
         all.push_back(Joining { connection: connection.clone(), is_idle: true });
-        Some(Place { nodes: self.clone(), connection_id: connection.stable_id() })
+        Some(Slot { nodes: self.clone(), connection_id: connection.stable_id() })
     }
 }
 
-impl Place {
+impl Slot {
     fn set_idle(&self, is_idle: bool) {
         let mut all = self.nodes.all();
         let position = all.iter().position(|node| node.connection.stable_id() == self.connection_id);
@@ -242,7 +241,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.nodes.all().retain(|node| node.connection.stable_id() != self.connection_id);
     }

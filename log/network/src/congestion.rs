@@ -1,9 +1,9 @@
-//! Cubic congestion control that ignores occasional packet loss.
+//! CUBIC congestion control that tolerates occasional packet loss.
 //!
-//! Cubic reads every lost packet as a full queue and shrinks its window by a third. On a path that always loses 2 %,
-//! such as a radio link, the window stays at a handful of packets, and a result of 32 KiB takes several round trips.
-//! Here a loss counts only when more than a sixteenth of the recent bytes were lost. A full queue exceeds that within
-//! one round trip.
+//! CUBIC treats every lost packet as congestion and shrinks its window by about a third. On a path with a constant 2%
+//! loss, such as a radio link, the window stays at a handful of packets and a 32 KiB result takes several round trips.
+//! This controller reacts only once more than 1/16 of recent bytes have been lost, which an overflowing queue exceeds
+//! within one round trip.
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
@@ -11,12 +11,12 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A loss counts when more than one byte in this many was lost.
+/// The loss threshold, as the denominator of a fraction of recent bytes.
 const TOLERATED_OF: u64 = 16;
-/// How much traffic counts as recent. Units: bytes.
+/// How much traffic counts as recent.
 const RECENT_BYTES: u64 = 384 * 1024;
 
-/// Makes a [`LossTolerant`] controller for each connection.
+/// Builds a loss-tolerant controller for each connection.
 #[derive(Debug, Default)]
 pub struct LossTolerantConfig {
     cubic: Arc<CubicConfig>,
@@ -32,7 +32,7 @@ impl ControllerFactory for LossTolerantConfig {
 /// Bytes sent recently, and how many of them were lost.
 #[derive(Clone, Copy, Default, Debug)]
 struct RecentTraffic {
-    /// Delivered or lost. Both counts are halved when this exceeds [`RECENT_BYTES`].
+    /// Bytes delivered or lost. Both counters are halved when this exceeds [`RECENT_BYTES`].
     sent: u64,
     lost: u64,
 }
@@ -45,7 +45,7 @@ impl RecentTraffic {
         }
     }
 
-    /// Counts a loss. `true` if too much was lost by now; counting then starts again.
+    /// Records a loss. Returns `true`, and resets the loss counter, if the threshold is exceeded.
     fn lost(&mut self, bytes: u64) -> bool {
         self.lost += bytes;
         self.delivered(bytes);
@@ -57,7 +57,7 @@ impl RecentTraffic {
     }
 }
 
-/// Passes everything on to Cubic, except occasional losses.
+/// Forwards everything to CUBIC except losses below the threshold.
 struct LossTolerant {
     cubic: Box<dyn Controller>,
     recent: RecentTraffic,
@@ -78,9 +78,9 @@ impl Controller for LossTolerant {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        // The network marked a packet instead of dropping it.
+        // An ECN mark rather than a drop.
         let is_mark = lost_bytes == 0;
-        // First in the condition, because every loss must be counted.
+        // `lost` is evaluated first because every loss must be recorded.
         if self.recent.lost(lost_bytes) || is_mark || is_persistent {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
@@ -117,7 +117,7 @@ mod tests {
 
     const PACKET: u64 = 1452;
 
-    /// Sends 10,000 packets of which every `of`th is lost; gives how many losses counted.
+    /// Sends 10,000 packets, losing one in `of`, and returns the number of congestion events.
     fn counted_losses(of: u64) -> usize {
         let mut recent = RecentTraffic::default();
         let mut counts = |number: u64| match number % of {
@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn one_loss_in_fifty_is_ignored_and_one_in_eight_is_not() {
         assert_eq!(counted_losses(50), 0);
-        assert!(counted_losses(8) > 10, "one loss in eight hardly counts: {}", counted_losses(8));
+        assert!(counted_losses(8) > 10, "too few congestion events: {}", counted_losses(8));
     }
 
     #[test]
-    fn the_window_shrinks_when_a_queue_overflows_and_not_before() {
+    fn window_shrinks_when_a_queue_overflows_and_not_before() {
         let now = Instant::now();
         let mut controller = Arc::new(LossTolerantConfig::default()).build(now, PACKET as u16);
         let window = controller.window();
@@ -146,7 +146,7 @@ mod tests {
         }
         assert_eq!(controller.window(), window);
         controller.on_congestion_event(now, now, false, 10 * PACKET);
-        assert!(controller.window() < window, "the window stays at {window} bytes");
+        assert!(controller.window() < window, "the window stayed at {window} bytes");
     }
 
     #[test]
@@ -156,7 +156,7 @@ mod tests {
             let mut controller = Arc::new(LossTolerantConfig::default()).build(now, PACKET as u16);
             let window = controller.window();
             controller.on_congestion_event(now, now, is_persistent, lost);
-            assert!(controller.window() < window, "the window stays at {window} bytes");
+            assert!(controller.window() < window, "the window stayed at {window} bytes");
         }
     }
 }

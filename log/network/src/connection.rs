@@ -1,4 +1,4 @@
-//! A connection between an agent and a hub, as the sessions of both sides use it. Simulations replace QUIC by their own.
+//! The connection between an agent and a hub, abstracted so that simulations can replace QUIC.
 
 use bytes::Bytes;
 use quinn::{ConnectionError, VarInt};
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How a connection ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ConnectionEnd {
-    /// The other end closed it, with this code and text.
+    /// The peer closed it with this code and reason.
     Closed(u64, String),
     Lost(String),
 }
@@ -26,18 +26,18 @@ impl From<ConnectionError> for ConnectionEnd {
     }
 }
 
-/// One end of a connection. All streams have two directions.
+/// One end of a connection. All streams are bidirectional.
 pub trait Connection: Clone + Send + Sync + 'static {
     type Sender: StreamSender;
     type Receiver: StreamReceiver;
 
-    /// Opens a stream, as soon as the other end allows one more.
+    /// Opens a stream, waiting until the peer's stream limit allows it.
     ///
     /// # Errors
     /// If the connection has ended.
     fn open_stream(&self) -> impl Future<Output = io::Result<(Self::Sender, Self::Receiver)>> + Send;
 
-    /// The next stream that the other end opens. Cancel safe.
+    /// Accepts the next stream opened by the peer. Cancel safe.
     ///
     /// # Errors
     /// If the connection has ended.
@@ -45,25 +45,25 @@ pub trait Connection: Clone + Send + Sync + 'static {
 
     fn close(&self, code: u32, reason: &str);
 
-    /// How the connection ended; `None` while it is open.
+    /// Returns how the connection ended, or `None` while it is open.
     fn end(&self) -> Option<ConnectionEnd>;
 
     /// The current estimate of the round-trip time.
     fn rtt(&self) -> Duration;
 }
 
-/// The sending direction of a stream. Dropping it ends the stream.
+/// The sending half of a stream. Dropping it finishes the stream.
 pub trait StreamSender: Send + Sync + 'static {
-    /// Writes some of the bytes; gives their number.
+    /// Writes some of `bytes` and returns how many were written.
     ///
     /// # Errors
-    /// If the other end stopped the stream, or the connection has ended.
+    /// If the peer stopped the stream or the connection has ended.
     fn write(&mut self, bytes: &[u8]) -> impl Future<Output = io::Result<usize>> + Send;
 
     /// Writes all bytes.
     ///
     /// # Errors
-    /// As [`StreamSender::write`].
+    /// See [`StreamSender::write`].
     fn write_all(&mut self, bytes: &[u8]) -> impl Future<Output = io::Result<()>> + Send {
         async move {
             let mut rest = bytes;
@@ -75,19 +75,19 @@ pub trait StreamSender: Send + Sync + 'static {
         }
     }
 
-    /// Ends the stream after everything that was written.
+    /// Finishes the stream once all written data has been sent.
     fn finish(&mut self);
 
-    /// Ends the stream at once; the other end may lose what was written.
+    /// Aborts the stream. The peer may not receive data that was already written.
     fn reset(&mut self, code: u32);
 }
 
-/// The receiving direction of a stream.
+/// The receiving half of a stream.
 pub trait StreamReceiver: Send + Sync + 'static {
-    /// The next bytes; `None` at the end of the stream. Cancel safe.
+    /// Reads the next chunk, or `None` at the end of the stream. Cancel safe.
     ///
     /// # Errors
-    /// `NotConnected` if the connection has ended, any other kind if the other end reset the stream.
+    /// `NotConnected` if the connection has ended. Any other kind means that the peer reset the stream.
     fn read(&mut self) -> impl Future<Output = io::Result<Option<Bytes>>> + Send;
 }
 
@@ -122,12 +122,12 @@ impl StreamSender for quinn::SendStream {
     }
 
     fn finish(&mut self) {
-        // This fails only if the stream has ended already.
+        // Fails only if the stream is already closed.
         let _ = self.finish();
     }
 
     fn reset(&mut self, code: u32) {
-        // This fails only if the stream has ended already.
+        // Fails only if the stream is already closed.
         let _ = self.reset(VarInt::from_u32(code));
     }
 }

@@ -1,4 +1,4 @@
-//! Frames on a QUIC stream: four bytes of length, little-endian, then the frame's bytes.
+//! Length-prefixed frames on a QUIC stream. The prefix is a little-endian `u32`.
 
 use crate::link::{FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use bytes::{Buf, Bytes, BytesMut};
@@ -8,7 +8,7 @@ use std::io;
 use tokio::sync::oneshot;
 
 const LENGTH_BYTES: usize = 4;
-/// Most that is read, or reserved for a frame, at once.
+/// Maximum number of bytes read or reserved at a time.
 const READ_BYTES: usize = 256 * 1024;
 
 pub(crate) struct QuicSender(pub SendStream);
@@ -16,9 +16,9 @@ pub(crate) struct QuicSender(pub SendStream);
 pub(crate) struct QuicReceiver {
     stream: RecvStream,
     buffer: BytesMut,
-    /// A frame that was read before the link was handed to its user.
+    /// A frame that was read before the link was handed over.
     pub first: Option<Bytes>,
-    /// Dropped with the link, which tells the other end of this channel that the link is over.
+    /// Dropped with the link, which signals to the acceptor that the link has closed.
     pub closed: Option<oneshot::Sender<()>>,
 }
 
@@ -40,7 +40,7 @@ impl QuicReceiver {
         QuicReceiver { stream, buffer: BytesMut::new(), first: None, closed: None }
     }
 
-    /// Takes the first frame off the buffer, if it is complete.
+    /// Removes the first frame from the buffer, if it is complete.
     fn buffered(&mut self) -> io::Result<Option<Bytes>> {
         let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
@@ -48,7 +48,7 @@ impl QuicReceiver {
             return Err(too_long(io::ErrorKind::InvalidData));
         }
         if let Some(missing) = (LENGTH_BYTES + length).checked_sub(self.buffer.len()).filter(|missing| *missing > 0) {
-            // Bounded, so that a peer cannot make this node reserve memory by announcing long frames.
+            // Bounded, so that a peer cannot force large allocations by announcing large frames.
             self.buffer.reserve(missing.min(READ_BYTES));
             return Ok(None);
         }
@@ -78,10 +78,10 @@ impl FrameReceiver for QuicReceiver {
 }
 
 fn too_long(kind: io::ErrorKind) -> io::Error {
-    io::Error::new(kind, format!("a frame is longer than {FRAME_BYTES_MAX} bytes"))
+    io::Error::new(kind, format!("frame exceeds {FRAME_BYTES_MAX} bytes"))
 }
 
-/// Keeps the reason why a connection broke. quinn's own conversion says only "connection lost".
+/// Preserves the cause of a lost connection, which quinn's own conversion reduces to "connection lost".
 fn connection_lost(reason: ConnectionError) -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, reason)
 }

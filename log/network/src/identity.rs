@@ -15,19 +15,29 @@ use std::sync::Arc;
 /// An Ed25519 public key.
 pub type PublicKey = [u8; 32];
 
-/// An Ed25519 signature in two halves: serde has no arrays of 64 bytes.
+/// An Ed25519 signature, split in two because serde does not support 64-byte arrays.
 pub type Signature = [[u8; 32]; 2];
 
-/// A key file cannot be used.
+/// Why a key file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot read or write the key file {path}")]
     File { path: PathBuf, source: io::Error },
-    #[error("{path} holds no Ed25519 key in PKCS #8 PEM")]
+    #[error("{path} is not a PEM-encoded PKCS #8 Ed25519 key")]
     Malformed { path: PathBuf },
 }
 
-/// A key pair and the self-signed certificate that carries it in TLS.
+/// A key pair and the self-signed certificate that presents it in TLS.
+///
+/// # Examples
+///
+/// ```
+/// use forge_network::{Identity, verify};
+///
+/// let identity = Identity::generate();
+/// let signature = identity.sign(b"hello");
+/// assert!(verify(&identity.public_key(), b"hello", &signature));
+/// ```
 #[derive(Clone)]
 pub struct Identity {
     key: SigningKey,
@@ -42,41 +52,41 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Draws a new key from the operating system's randomness.
+    /// Generates a random key pair.
     pub fn generate() -> Identity {
         Identity::from_seed(rand::random())
     }
 
-    /// The identity whose private key is `seed`.
+    /// Derives the key pair whose private key is `seed`.
     pub fn from_seed(seed: [u8; 32]) -> Identity {
         Identity::new(SigningKey::from_bytes(&seed))
     }
 
     fn new(key: SigningKey) -> Identity {
-        let der = key.to_pkcs8_der().expect("an Ed25519 key has a PKCS #8 form");
+        let der = key.to_pkcs8_der().expect("Ed25519 keys encode as PKCS #8");
         let private_key = PrivatePkcs8KeyDer::from(der.as_bytes().to_vec());
         let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&private_key, &rcgen::PKCS_ED25519);
         let params = rcgen::CertificateParams::new([TLS_NAME.to_owned()]).expect("the name is plain ASCII");
-        let certificate = params.self_signed(&pair.expect("rcgen reads Ed25519 keys")).expect("the key can sign");
+        let certificate = params.self_signed(&pair.expect("rcgen supports Ed25519 keys")).expect("the key can sign");
         Identity { key, certificate: certificate.der().clone(), private_key: Arc::new(private_key) }
     }
 
     /// Reads a key file.
     ///
     /// # Errors
-    /// If the file cannot be read, or holds something else.
+    /// If the file cannot be read or does not contain a key.
     pub fn load(path: &Path) -> Result<Identity, IdentityError> {
         let pem = fs::read_to_string(path).map_err(|source| IdentityError::File { path: path.into(), source })?;
         let key = SigningKey::from_pkcs8_pem(&pem).map_err(|_| IdentityError::Malformed { path: path.into() })?;
         Ok(Identity::new(key))
     }
 
-    /// Writes a new key file that only its owner may read. An existing file is never overwritten.
+    /// Writes a new key file with mode 0600. Never overwrites an existing file.
     ///
     /// # Errors
     /// If the file exists or cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
-        let pem = self.key.to_pkcs8_pem(LineEnding::LF).expect("an Ed25519 key has a PKCS #8 form");
+        let pem = self.key.to_pkcs8_pem(LineEnding::LF).expect("Ed25519 keys encode as PKCS #8");
         let write = || {
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
             file.write_all(pem.as_bytes())?;
@@ -99,7 +109,7 @@ impl Identity {
     }
 }
 
-/// Whether `signature` is the signature of `message` by `key`.
+/// Whether `signature` is a valid signature of `message` by `key`.
 pub fn verify(key: &PublicKey, message: &[u8], [r, s]: &Signature) -> bool {
     let signature = ed25519_dalek::Signature::from_components(*r, *s);
     VerifyingKey::from_bytes(key).is_ok_and(|key| key.verify_strict(message, &signature).is_ok())
@@ -111,8 +121,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_saved_identity_loads_as_the_same_key_and_is_never_overwritten() {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+    fn key_file_round_trips_and_is_never_overwritten() {
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let path = folder.path().join("node.key");
         let identity = Identity::generate();
         identity.save(&path).expect("the file is new");
@@ -120,15 +130,15 @@ mod tests {
         let again = Identity::generate().save(&path);
         assert!(matches!(again, Err(IdentityError::File { .. })), "an existing key was overwritten: {again:?}");
         let mode = fs::metadata(&path).expect("the file exists").permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "others may read the private key");
+        assert_eq!(mode & 0o777, 0o600, "the private key is readable by other users");
     }
 
     #[test]
-    fn a_signature_holds_for_its_message_and_key_alone() {
+    fn signature_is_bound_to_its_message_and_key() {
         let (signer, other) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
         let signature = signer.sign(b"message");
-        assert!(verify(&signer.public_key(), b"message", &signature), "the signer's own signature is refused");
-        assert!(!verify(&signer.public_key(), b"massage", &signature), "another message passes");
-        assert!(!verify(&other.public_key(), b"message", &signature), "another key passes");
+        assert!(verify(&signer.public_key(), b"message", &signature), "a valid signature was rejected");
+        assert!(!verify(&signer.public_key(), b"massage", &signature), "accepted for a different message");
+        assert!(!verify(&other.public_key(), b"message", &signature), "accepted for a different key");
     }
 }

@@ -1,7 +1,7 @@
-//! The network between nodes, and from agents to nodes: Ed25519 identities, TLS 1.3 with pinned keys, QUIC.
+//! Networking between nodes and from agents to nodes: Ed25519 identities, TLS 1.3 with pinned keys, and QUIC.
 //!
-//! [`QuicTransport`] gives nodes links to each other. Agents and the hub's agent listener speak their own protocol
-//! (`forge_protocol`) and take from here only identities, TLS and the settings of QUIC.
+//! [`QuicTransport`] provides links between nodes. Agents and the hub's agent listener speak their own protocol
+//! (`forge_protocol`) and use only the identities, TLS configuration and QUIC settings from this crate.
 
 mod accept;
 mod congestion;

@@ -1,4 +1,4 @@
-//! Links: ordered two-way streams of frames between nodes.
+//! Links: ordered, bidirectional streams of frames between nodes.
 
 use crate::identity::PublicKey;
 use bytes::Bytes;
@@ -7,14 +7,14 @@ use futures::future::BoxFuture;
 use std::io;
 use tokio::sync::mpsc;
 
-/// Longest frame of a link. Units: bytes.
+/// Maximum size of a frame.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Incoming links that may wait in an [`Inbox`].
+/// Capacity of an [`Inbox`].
 pub const INBOX_LINKS_MAX: usize = 256;
 
-/// The purpose of a link. Each kind has links of its own, so that a bulk transfer never delays a heartbeat.
+/// The purpose of a link. Each kind uses separate links, so a bulk transfer never delays a heartbeat.
 ///
-/// The number is the first byte of a link's stream: part of the protocol between nodes.
+/// The discriminant is sent as the first byte of the stream and is part of the peer protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum LinkKind {
     Heartbeat = 1,
@@ -25,11 +25,11 @@ pub enum LinkKind {
     Archive = 5,
     /// Read indices, for linearizable reads on followers.
     Read = 6,
-    /// The hub's: commands on their way to the leader, and questions to one node.
+    /// Handled by the hub: commands forwarded to the leader, and queries to a specific node.
     Forward = 7,
-    /// The hub's: blob bytes.
+    /// Handled by the hub: blob transfers.
     Blob = 8,
-    /// The hub's: a new node asks to join.
+    /// Handled by the hub: join requests from new nodes.
     Join = 9,
 }
 
@@ -54,22 +54,22 @@ impl LinkKind {
 /// The node at the other end of an incoming link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// A member, known by its key.
+    /// A member, identified by its key.
     Member(NodeId),
-    /// A node that is not a member, with the key that it proved. It may only open links of [`LinkKind::Join`].
+    /// A non-member and its authenticated key. It may only open [`LinkKind::Join`] links.
     Unknown(PublicKey),
 }
 
 /// Sends frames in order.
 pub trait FrameSender: Send + Sync + 'static {
     /// # Errors
-    /// If the link is broken; a frame sent before may or may not have arrived.
+    /// If the link is broken. Earlier frames may or may not have arrived.
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>>;
 }
 
 /// Receives frames in order.
 pub trait FrameReceiver: Send + Sync + 'static {
-    /// The next frame; `None` when the other end closed the link.
+    /// Receives the next frame, or `None` once the peer has closed the link.
     ///
     /// # Errors
     /// If the link is broken.
@@ -99,7 +99,7 @@ impl Link {
         self.receiver.recv().await
     }
 
-    /// Borrows both directions, to send and receive at the same time.
+    /// Borrows both halves, to send and receive concurrently.
     pub fn halves(&mut self) -> (&mut dyn FrameSender, &mut dyn FrameReceiver) {
         (&mut *self.sender, &mut *self.receiver)
     }
@@ -116,12 +116,12 @@ pub struct Incoming {
     pub link: Link,
 }
 
-/// Links that other nodes opened, in their order.
+/// The queue of incoming links.
 pub type Inbox = mpsc::Receiver<Incoming>;
 
-/// Opens links to other nodes. Simulations replace it.
+/// Opens links to other nodes. Simulations provide their own implementation.
 pub trait Transport: Send + Sync + 'static {
     /// # Errors
-    /// If the node's address or key is unknown, or no node with that key answers in time.
+    /// If the node's address or key is unknown, or no node with that key responds in time.
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>>;
 }

@@ -1,4 +1,4 @@
-//! Links between nodes over QUIC: one connection to each node that this node calls, one stream for each link.
+//! Links over QUIC: one outgoing connection per peer, and one stream per link.
 
 use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
@@ -19,14 +19,14 @@ use tokio::net::lookup_host;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Application protocol (ALPN) of links between nodes.
+/// The ALPN identifier of the peer protocol, which includes its version.
 const PROTOCOL: &[u8] = b"forge-peer/2";
-/// Deadline of a handshake, and of opening a link.
+/// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// First and longest pause after a failed connection attempt.
+/// Bounds of the exponential backoff after a failed connection attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Callers that may wait for the connection to one node.
+/// Maximum number of callers waiting for the connection to one peer.
 const WAITING_MAX: usize = 256;
 const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: 256,
@@ -35,31 +35,31 @@ const SETTINGS: ConnectionSettings = ConnectionSettings {
     idle_timeout: Duration::from_secs(3),
     keep_alive: Some(Duration::from_millis(500)),
 };
-/// Longest packet that links try: that of a jumbo frame. Path discovery finds what really passes. With 1,500 bytes a
-/// batch of 64 KiB takes 45 packets instead of 8. Larger packets would make every endpoint reserve 128 MiB.
+/// Upper bound for path MTU discovery, matching a jumbo frame. A 64 KiB batch then takes 8 packets instead of the 45 it
+/// needs at 1,500 bytes. A higher bound would make every endpoint reserve 128 MiB.
 const PACKET_BYTES_MAX: u16 = 8_952;
-/// One acknowledgement covers up to this many packets, or waits at most this long.
+/// An acknowledgement is sent after this many packets or after `ACK_DELAY`, whichever comes first.
 const PACKETS_PER_ACK: u32 = 10;
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// Addresses and keys of the cluster's nodes. Answers may change at any time.
+/// Looks up the addresses and keys of the cluster's nodes, which may change at any time.
 pub trait Directory: Send + Sync + 'static {
-    /// The key that the node must prove.
+    /// The key that the node must authenticate with.
     fn public_key(&self, node: NodeId) -> Option<PublicKey>;
-    /// Where the node listens for other nodes, as `host:port`.
+    /// The node's peer address, as `host:port`.
     fn address(&self, node: NodeId) -> Option<String>;
-    /// The node that has this key.
+    /// The node that owns `key`.
     fn node_of(&self, key: &PublicKey) -> Option<NodeId>;
 }
 
-/// The [`Transport`] of real nodes.
+/// The production [`Transport`].
 pub struct QuicTransport {
     dialer: Dialer,
-    /// A queue to each node's [`Dialer::keep_connected`] task.
+    /// The request queue of each peer's [`Dialer::keep_connected`] task.
     peers: Mutex<HashMap<NodeId, mpsc::Sender<Waiting>>>,
 }
 
-/// A caller that waits for a connection.
+/// A caller waiting for a connection.
 type Waiting = oneshot::Sender<io::Result<Connection>>;
 
 #[derive(Clone)]
@@ -67,12 +67,12 @@ struct Dialer {
     endpoint: Endpoint,
     identity: Arc<Identity>,
     directory: Arc<dyn Directory>,
-    /// Serves the sockets; links may be opened from other runtimes.
+    /// The runtime that drives the sockets. Links may be opened from other runtimes.
     runtime: tokio::runtime::Handle,
 }
 
 impl QuicTransport {
-    /// Listens for other nodes. Must be called in a tokio runtime, which then serves all links.
+    /// Listens for peers. Must be called within a Tokio runtime, which then drives all links.
     ///
     /// # Errors
     /// If the address cannot be bound.
@@ -93,7 +93,7 @@ impl QuicTransport {
         Ok((Arc::new(QuicTransport { dialer, peers: Mutex::new(HashMap::new()) }), incoming))
     }
 
-    /// The bound address, with the port that the system chose if 0 was asked for.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     ///
     /// # Errors
     /// If the socket is closed.
@@ -101,21 +101,21 @@ impl QuicTransport {
         self.dialer.endpoint.local_addr()
     }
 
-    /// Opens a join link to the node with the key `pin`, which need not be in the directory.
+    /// Opens a join link to the node with key `pin`, which need not be in the directory.
     ///
     /// # Errors
-    /// If no node with that key answers at the address.
+    /// If no node with that key responds at `address`.
     pub async fn join(&self, address: &str, pin: PublicKey) -> io::Result<Link> {
         let connection = self.dialer.connect(address, pin).await?;
         open(&connection, LinkKind::Join).await
     }
 
-    /// Closes every connection; links break.
+    /// Closes every connection, breaking all links.
     pub fn close(&self) {
         self.dialer.endpoint.close(VarInt::from_u32(0), b"shutting down");
     }
 
-    /// Asks for the connection to a node, which is opened if there is none.
+    /// Requests the connection to a peer, connecting first if necessary.
     fn connection(&self, to: NodeId) -> io::Result<oneshot::Receiver<io::Result<Connection>>> {
         let queue = {
             let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,9 +133,9 @@ impl QuicTransport {
 }
 
 impl Dialer {
-    /// Gives callers the connection to one node; connects when there is none, with a pause after a failure.
+    /// Hands out the connection to one peer, reconnecting with backoff as needed.
     ///
-    /// A task of its own, because callers give up sooner than a handshake over a slow path takes.
+    /// Runs as a separate task so that a slow handshake can complete even after its caller has timed out.
     async fn keep_connected(self, to: NodeId, mut waiting: mpsc::Receiver<Waiting>) {
         let mut present: Option<(Connection, PublicKey)> = None;
         let mut pause = BACKOFF_MIN;
@@ -157,7 +157,7 @@ impl Dialer {
                 not_before = Instant::now() + pause;
                 pause = (pause * 2).min(BACKOFF_MAX);
             }
-            // The caller may have given up.
+            // The caller may have stopped waiting.
             let _ = done.send(result);
         }
     }

@@ -1,27 +1,27 @@
-//! The settings of QUIC connections.
+//! QUIC connection settings.
 
 use quinn::{TransportConfig, VarInt};
 use std::time::Duration;
 
-/// What differs between the connections of nodes and of agents.
+/// The settings that differ between peer connections and agent connections.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionSettings {
-    /// Streams that the other end may have open.
+    /// Maximum number of concurrent streams that the peer may open.
     pub streams_max: u32,
-    /// Bytes of one stream that may wait to be read.
+    /// Receive window per stream.
     pub stream_window_bytes: u32,
-    /// Bytes of all streams that may wait to be read, and that may wait for their acknowledgement.
+    /// Receive and send window for the whole connection.
     pub window_bytes: u32,
-    /// A connection is lost when nothing arrives for this long.
+    /// The connection is considered lost if nothing arrives for this long.
     pub idle_timeout: Duration,
-    /// Pause between keep-alive packets; only one end has to send them.
+    /// Interval between keep-alive packets. Only one end needs to send them.
     pub keep_alive: Option<Duration>,
 }
 
 impl ConnectionSettings {
-    /// The settings in QUIC's form. Links use bidirectional streams only, and no datagrams.
+    /// Converts to quinn's configuration, disabling unidirectional streams and datagrams.
     pub fn transport_config(&self) -> TransportConfig {
-        let idle_timeout = self.idle_timeout.try_into().expect("a few seconds fit in QUIC's time-out");
+        let idle_timeout = self.idle_timeout.try_into().expect("the idle timeout is within QUIC's range");
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(VarInt::from_u32(self.streams_max))

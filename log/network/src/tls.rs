@@ -1,5 +1,5 @@
-//! TLS 1.3 with pinned keys. Certificates are self-signed and prove only that the peer holds its key; no authority,
-//! name or expiry date is checked.
+//! TLS 1.3 with pinned keys. Certificates are self-signed and prove only possession of the key; issuer, name and expiry
+//! are not checked.
 
 use crate::identity::{Identity, PublicKey};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
@@ -13,52 +13,52 @@ use std::sync::{Arc, LazyLock};
 
 /// The server name that clients send. Servers ignore it.
 pub const TLS_NAME: &str = "forge";
-/// DER bytes before the key in an Ed25519 SubjectPublicKeyInfo. Source: RFC 8410, section 4.
+/// The DER prefix of an Ed25519 SubjectPublicKeyInfo. Source: RFC 8410, section 4.
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
 impl Identity {
-    /// The TLS of a server that speaks `protocols` (ALPN). Any client that proves an Ed25519 key may connect: look the
-    /// key up by [`peer_key`].
+    /// Builds a server configuration for the given ALPN `protocols`. Any client with an Ed25519 key can connect, so the
+    /// caller must authorise the key returned by [`peer_key`].
     pub fn server_config(&self, protocols: &[&[u8]]) -> quinn::ServerConfig {
         let mut tls = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("the provider has suites of TLS 1.3")
+            .expect("the provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::new(KeyVerifier { pin: None }))
             .with_single_cert(vec![self.certificate.clone()], self.private_key.clone_key().into())
-            .expect("the certificate is made from this key");
+            .expect("the certificate matches the key");
         tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         tls.max_early_data_size = 0;
-        // Every connection proves its key anew; none resumes an earlier session.
+        // Disable session resumption so that every connection authenticates its key.
         tls.send_tls13_tickets = 0;
-        let tls = QuicServerConfig::try_from(tls).expect("the provider has the suite of QUIC's first packets");
+        let tls = QuicServerConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
         quinn::ServerConfig::with_crypto(Arc::new(tls))
     }
 
-    /// The TLS of a client that connects only to the server with the key `pin`.
+    /// Builds a client configuration that accepts only the server with key `pin`.
     pub fn client_config(&self, protocol: &[u8], pin: PublicKey) -> quinn::ClientConfig {
         let mut tls = rustls::ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("the provider has suites of TLS 1.3")
+            .expect("the provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(KeyVerifier { pin: Some(pin) }))
             .with_client_auth_cert(vec![self.certificate.clone()], self.private_key.clone_key().into())
-            .expect("the certificate is made from this key");
+            .expect("the certificate matches the key");
         tls.alpn_protocols = vec![protocol.to_vec()];
         tls.resumption = rustls::client::Resumption::disabled();
-        let tls = QuicClientConfig::try_from(tls).expect("the provider has the suite of QUIC's first packets");
+        let tls = QuicClientConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
         quinn::ClientConfig::new(Arc::new(tls))
     }
 }
 
-/// The key that the other end of an established connection proved.
+/// Returns the peer's authenticated key.
 pub fn peer_key(connection: &quinn::Connection) -> Option<PublicKey> {
     let certificates = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     certified_key(certificates.first()?).ok()
 }
 
-/// The application protocol (ALPN) that both ends of an established connection agreed on.
+/// Returns the negotiated application protocol (ALPN).
 pub fn application_protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
@@ -72,7 +72,7 @@ fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
 /// Accepts certificates by their Ed25519 key.
 #[derive(Debug)]
 struct KeyVerifier {
-    /// The only key to accept; any if `None`.
+    /// The only key to accept, or `None` to accept any.
     pin: Option<PublicKey>,
 }
 
@@ -94,8 +94,8 @@ fn check_signature(
     verify_tls13_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
 }
 
-/// TLS 1.2 is never offered, so a peer that signs for it breaks the protocol.
-fn refuse_tls12() -> Result<HandshakeSignatureValid, Error> {
+/// TLS 1.2 is never offered, so a TLS 1.2 signature is a protocol violation.
+fn reject_tls12() -> Result<HandshakeSignatureValid, Error> {
     Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into())
 }
 
@@ -117,7 +117,7 @@ impl ServerCertVerifier for KeyVerifier {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        refuse_tls12()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(
@@ -154,7 +154,7 @@ impl ClientCertVerifier for KeyVerifier {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        refuse_tls12()
+        reject_tls12()
     }
 
     fn verify_tls13_signature(
@@ -178,11 +178,11 @@ mod tests {
 
     const PROTOCOL: &[u8] = b"test/1";
 
-    /// Connects `client` to `server`, which it takes for the holder of `pin`. Gives both ends.
+    /// Connects `client` to `server`, expecting the key `pin`. Returns both ends.
     async fn connect(server: &Identity, client: &Identity, pin: PublicKey) -> Option<(Connection, Connection)> {
-        let any = "127.0.0.1:0".parse().expect("an address");
-        let listening = Endpoint::server(server.server_config(&[PROTOCOL]), any).expect("a free port");
-        let dialling = Endpoint::client(any).expect("a free port");
+        let any = "127.0.0.1:0".parse().expect("valid address");
+        let listening = Endpoint::server(server.server_config(&[PROTOCOL]), any).expect("bind a socket");
+        let dialling = Endpoint::client(any).expect("bind a socket");
         let address = listening.local_addr().expect("the socket is bound");
         let accepted = async { listening.accept().await.expect("a client connects").await };
         let connecting = dialling.connect_with(client.client_config(PROTOCOL, pin), address, TLS_NAME);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_ends_know_the_key_of_the_other() {
+    async fn both_ends_learn_the_peer_key() {
         let (server, client) = (Identity::generate(), Identity::generate());
         let (accepted, connected) = connect(&server, &client, server.public_key()).await.expect("the key is pinned");
         assert_eq!(peer_key(&accepted), Some(client.public_key()));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_refuses_a_server_with_another_key() {
+    async fn client_rejects_a_server_with_the_wrong_key() {
         let (server, client) = (Identity::generate(), Identity::generate());
         let connected = connect(&server, &client, Identity::generate().public_key()).await;
         assert!(connected.is_none(), "the client connected to a key that it did not pin");

@@ -1,6 +1,6 @@
-//! Damaged and missing segments: quarantined, then replaced from the Raft log or by another node's copy.
+//! Quarantines damaged segments, and restores damaged or missing ones from the Raft log or a peer.
 
-use super::read::{NextInLine, RaftLogBatches};
+use super::read::{NextBatch, RaftLogBatches};
 use super::segment::{SegmentFile, SegmentWriter, read_back, segment_name};
 use super::{Archive, HeldSegments, io_error};
 use crate::apply::AppliedPosition;
@@ -10,20 +10,19 @@ use forge_event::{Digest, EventIndex, Head};
 use openraft::EntryPayload;
 use std::io;
 
-/// Linux's error for a disk block that cannot be read.
+/// The errno for an unreadable disk block.
 const EIO: i32 = 5;
-/// Turns that [`Archive::accept_loss`] tries as the first one after the missing history.
+/// How many batches [`Archive::accept_loss`] considers as the first one after a gap.
 const CANDIDATES_MAX: usize = 64;
 
 impl Archive {
-    /// First and last event of each damaged or missing segment, in order.
+    /// Returns the first and last event of each damaged or missing segment, in order.
     pub(crate) fn damaged(&self) -> Vec<(EventIndex, EventIndex)> {
         let held = self.held();
         held.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last())).collect()
     }
 
-    /// Handles an error in reading a file: a damaged file is quarantined until there is an intact copy. Gives the error
-    /// for the reader.
+    /// Quarantines `file` if `error` indicates damage, and returns the error to report to the reader.
     pub(super) fn quarantine_damaged(&self, file: &SegmentFile, error: ReadError) -> ReadError {
         let is_damage = match &error {
             ReadError::Corrupt { .. } => true,
@@ -39,7 +38,7 @@ impl Archive {
         let mut held = self.held();
         let is_partial = held.partial.as_ref().is_some_and(|partial| partial.name == file.name);
         let is_held = held.segments.iter().any(|held| held.name == file.name && held.sealed == file.sealed);
-        // Only the first reader that finds the damage reports it.
+        // Only the first reader to detect the damage reports it.
         if is_partial || (is_held && held.damaged.insert(first)) {
             if is_partial {
                 held.partial = None;
@@ -47,16 +46,16 @@ impl Archive {
             drop(held);
             tracing::error!(
                 file = file.name, %error, first = first.0, last = last.0,
-                "a file of the archive is damaged: these events cannot be read here until there is an intact copy"
+                "archive segment is damaged; its events are unavailable on this node until it is repaired"
             );
             if let Err(error) = self.files.quarantine(&file.name) {
-                tracing::error!(file = file.name, %error, "the damaged file could not be moved to quarantine");
+                tracing::error!(file = file.name, %error, "failed to quarantine the damaged segment");
             }
         }
         ReadError::Damaged { first, last }
     }
 
-    /// Verifies one segment; the caller counts `at` up to get through all of them.
+    /// Scrubs one segment. The caller increments `at` to cycle through all of them.
     pub(super) fn check(&self, at: usize) {
         let file = {
             let held = self.held();
@@ -66,12 +65,12 @@ impl Archive {
         if let Some(file) = file
             && let Err(error) = read_back(&self.files, &file)
         {
-            // It logs the damage; nobody waits for the error.
+            // The damage is logged, and there is no reader to return the error to.
             let _ = self.quarantine_damaged(&file, error);
         }
     }
 
-    /// Puts an intact copy in the place of a damaged segment.
+    /// Replaces a damaged segment with an intact copy.
     pub(super) fn replace_damaged(&self, intact: SegmentFile) {
         let mut held = self.held();
         let first = intact.sealed.first();
@@ -80,19 +79,19 @@ impl Archive {
         let (name, sealed) = (intact.name.clone(), intact.sealed);
         let lost = std::mem::replace(&mut held.segments[at], intact);
         if lost.sealed.last() > sealed.last() {
-            // Several missing segments in a row are listed as one; the rest of them is still missing.
+            // Consecutive missing segments are tracked as one entry, and the remainder is still missing.
             let rest = SegmentFile::lost(sealed.head, lost.sealed.head, sealed.cluster, lost.sealed.raft_index);
             held.damaged.insert(rest.sealed.first());
             held.segments.insert(at + 1, rest);
         }
         drop(held);
-        tracing::warn!(file = name, first = first.0, last = sealed.last().0, "an intact copy replaced a damaged file");
+        tracing::warn!(file = name, first = first.0, last = sealed.last().0, "repaired a damaged segment");
         if let Err(error) = self.files.remove_quarantined(&name) {
-            tracing::warn!(file = name, %error, "the damaged file could not be removed");
+            tracing::warn!(file = name, %error, "failed to remove the quarantined segment");
         }
     }
 
-    /// Writes damaged segments again if the Raft log still holds their turns.
+    /// Rebuilds damaged segments whose batches are still in the Raft log.
     pub(super) fn reseal(&self, applied: AppliedPosition) -> Result<(), ReadError> {
         let lost: Vec<(SegmentFile, u64)> = {
             let held = self.held();
@@ -102,14 +101,14 @@ impl Archive {
         };
         for (segment, from) in lost.into_iter().filter(|(_, from)| self.store.holds_from(*from)) {
             if let Some(intact) = self.rewrite_segment(&segment, from, applied)? {
-                intact.write_note(&self.files).map_err(|error| io_error(&intact.name, error))?;
+                intact.write_sidecar(&self.files).map_err(|error| io_error(&intact.name, error))?;
                 self.replace_damaged(intact);
             }
         }
         Ok(())
     }
 
-    /// Writes a damaged segment again, from Raft entry `from` on. If several are missing in a row, writes the first.
+    /// Rebuilds a segment starting at Raft entry `from`. If `lost` spans several segments, rebuilds the first.
     fn rewrite_segment(
         &self,
         lost: &SegmentFile,
@@ -121,7 +120,7 @@ impl Archive {
         let writer = SegmentWriter::create(&self.files, lost.name.clone(), cluster, before);
         let mut writer = writer.map_err(write_error)?;
         let mut batches = RaftLogBatches::new(from, before);
-        while let NextInLine::EventBatch(batch, raft_index) = batches.next(self, applied)? {
+        while let NextBatch::EventBatch(batch, raft_index) = batches.next(self, applied)? {
             writer.push(&batch).map_err(write_error)?;
             if batch.head.events / self.segment_events > before.events / self.segment_events {
                 return writer.finish(&self.files, raft_index).map(Some);
@@ -130,8 +129,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Lists the missing history as one damaged segment, so that later turns can be archived. For a node without peers
-    /// whose Raft log does not reach back to its archive.
+    /// Records a gap in the history as one damaged segment so that archiving can continue. Used by a node without
+    /// peers whose Raft log does not reach back to the end of its archive.
     pub(super) fn accept_loss(&self, applied: AppliedPosition) -> io::Result<()> {
         let Some(purged) = self.store.purged() else { return Ok(()) };
         let end = self.sealed_end().head;
@@ -142,13 +141,13 @@ impl Archive {
         });
         let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_batch(frame).ok());
         let mut heads = batches.map(|(batch, _)| batch.expected).filter(|head| head.events > end.events);
-        // The first turns may have been ignored. An accepted one leads to the present head.
+        // The first candidates may be ignored batches. An accepted one chains up to the current head.
         let Some(head) = heads.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
-        // Zeros if there is no segment to take it from.
+        // All zeros if there is no segment to read the cluster ID from.
         let cluster = self.held().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);
         let lost = SegmentFile::lost(end, head, cluster, purged);
         let (first, last) = (lost.sealed.first().0, lost.sealed.last().0);
-        tracing::error!(first, last, "these events are missing from the archive, and no other node can give them");
+        tracing::error!(first, last, "events are missing from the archive, and there is no peer to fetch them from");
         self.held().damaged.insert(lost.sealed.first());
         self.add(lost);
         Ok(())
@@ -158,9 +157,9 @@ impl Archive {
         let mut batches = RaftLogBatches::new(from, head);
         loop {
             match batches.next(self, applied) {
-                Ok(NextInLine::EventBatch(batch, _)) if batch.head == applied.head => return true,
-                Ok(NextInLine::EventBatch(..)) => {}
-                Ok(NextInLine::Gone) | Err(_) => return false,
+                Ok(NextBatch::EventBatch(batch, _)) if batch.head == applied.head => return true,
+                Ok(NextBatch::EventBatch(..)) => {}
+                Ok(NextBatch::Gone) | Err(_) => return false,
             }
         }
     }
@@ -179,7 +178,7 @@ impl HeldSegments {
 }
 
 impl SegmentFile {
-    /// An entry for missing turns between two heads.
+    /// Creates a placeholder for the missing batches between two heads.
     pub fn lost(before: Head, head: Head, cluster: Digest, raft_index: u64) -> SegmentFile {
         let sealed = SealedSegment { cluster, before, head, raft_index, digest: Digest::default(), bytes: 0 };
         SegmentFile { name: segment_name(sealed.first()), sealed }

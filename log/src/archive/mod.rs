@@ -1,6 +1,6 @@
-//! Archive files of older turns, so that they can leave the Raft log.
+//! Archives batches so that they can be purged from the Raft log.
 //!
-//! A segment is a file of consecutive turns that never changes. Newer turns are still in the Raft log.
+//! A segment is an immutable file of consecutive batches. Batches after the last segment are in the Raft log.
 
 mod damage;
 mod pull;
@@ -23,10 +23,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// The last archived turn.
+/// The last archived batch.
 pub(crate) struct ArchiveEnd {
     pub head: Head,
-    /// The turn's entry in the Raft log; `None` if nothing is archived.
+    /// The batch's Raft index, or `None` if the archive is empty.
     pub raft_index: Option<u64>,
 }
 
@@ -48,16 +48,16 @@ pub struct Archive {
 
 #[derive(Default)]
 struct HeldSegments {
-    /// In order and without gaps, from the first event on. Damaged and missing files are listed too.
+    /// Contiguous from the first event, including damaged and missing files.
     segments: Vec<SegmentFile>,
-    /// The segments whose file is damaged or missing, by their first event.
+    /// The first event of each damaged or missing segment.
     damaged: BTreeSet<EventIndex>,
-    /// The first part of the next segment: the turns up to an installed snapshot, which this node's Raft log never held.
-    /// It is deleted when the whole segment is there.
+    /// A prefix of the next segment: the batches up to an installed snapshot, which were never in this node's Raft
+    /// log. Deleted once the full segment exists.
     partial: Option<SegmentFile>,
 }
 
-/// The background task that writes new segments, fetches missing ones from other nodes and repairs damaged ones.
+/// The background task that seals new segments, fetches missing ones from peers and repairs damaged ones.
 pub(crate) struct ArchiveTask {
     pub archive: Arc<Archive>,
     pub progress: AppliedProgress,
@@ -67,7 +67,7 @@ pub(crate) struct ArchiveTask {
 }
 
 impl Archive {
-    /// Lists the files on disk. Their contents are verified when they are read.
+    /// Lists the segments on disk. Their contents are verified lazily, on read.
     pub(crate) fn open(files: Arc<dyn Files>, store: LogStore, progress: &AppliedProgress) -> io::Result<Archive> {
         let held = segment::list(&files)?;
         for lost in held.damaged_segments() {
@@ -76,7 +76,7 @@ impl Archive {
                 file = lost.name,
                 first,
                 last,
-                "a file of the archive is missing: these events cannot be read here"
+                "archive segment is missing; its events are unavailable on this node"
             );
         }
         let archive = Archive {
@@ -93,24 +93,24 @@ impl Archive {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The end of all files, including the partial segment. Later turns are in the Raft log.
+    /// The end of the archive, including the partial segment.
     pub(crate) fn end(&self) -> ArchiveEnd {
         let held = self.held();
         ArchiveEnd::after(held.partial.as_ref().or(held.segments.last()))
     }
 
-    /// The end of the last segment.
+    /// The end of the last complete segment.
     fn sealed_end(&self) -> ArchiveEnd {
         ArchiveEnd::after(self.held().segments.last())
     }
 
-    /// True while turns are missing between the files and the Raft log, after a snapshot was installed.
+    /// Whether there is a gap between the archive and the Raft log, as happens after installing a snapshot.
     pub(crate) fn is_incomplete(&self) -> bool {
         let next = self.end().raft_index.map_or(0, |index| index + 1);
         !self.store.holds_from(next)
     }
 
-    /// The Raft index of the last turn in segments that end at or before event `archived`.
+    /// Returns the Raft index at the end of the last segment that ends at or before event `archived`.
     pub(crate) fn index_of(&self, archived: EventIndex) -> Option<u64> {
         let held = self.held();
         held.segments.iter().rev().find(|s| s.sealed.last() <= archived).map(|s| s.sealed.raft_index)
@@ -124,18 +124,18 @@ impl Archive {
         self.count.subscribe()
     }
 
-    /// Adds a segment, which must continue the last one.
+    /// Appends a segment, which must directly follow the last one.
     fn add(&self, segment: SegmentFile) {
         let mut held = self.held();
         let first = held.segments.last().map_or(1, |s| s.sealed.last().0 + 1);
-        assert_eq!(segment.sealed.first().0, first, "a segment continues the one before it");
+        assert_eq!(segment.sealed.first().0, first, "segments must be contiguous");
         held.segments.push(segment);
         let count = held.segments.len() as u64;
         drop(held);
         self.count.send_replace(count);
     }
 
-    /// Replaces the partial segment; gives the one before.
+    /// Replaces the partial segment and returns the previous one.
     fn set_partial(&self, partial: Option<SegmentFile>) -> Option<SegmentFile> {
         std::mem::replace(&mut self.held().partial, partial)
     }

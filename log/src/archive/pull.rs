@@ -1,4 +1,4 @@
-//! Fetches missing segments from other nodes, and serves them to others.
+//! Fetches missing segments from peers, and serves segments to them.
 
 use super::read::History;
 use super::segment::{SegmentFile, SegmentWriter, partial_name, segment_name, verify};
@@ -20,38 +20,38 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Deadline of each message.
+/// Timeout for each message.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(10);
-/// Pause before the other nodes are asked again.
+/// Delay before asking the peers again.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Bytes of a file in one message.
+/// Bytes of file data per message.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Segments listed in one response.
+/// Maximum number of segments listed per response.
 const LIST_MAX: usize = 1024;
 
 /// A request to another node's archive.
 #[derive(Serialize, Deserialize)]
 enum PullRequest {
-    /// The notes of all segments that end after this event.
+    /// Lists the segments that end after this event.
     List { after: u64 },
-    /// The segment that starts with this event.
+    /// Fetches the segment that starts with this event.
     Segment { first: u64 },
-    /// The accepted turns after `after`, up to Raft entry `upto`.
+    /// Fetches the accepted batches after `after`, up to Raft entry `upto`.
     Batches { after: Head, upto: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
 enum PullResponse<'a> {
     List(Vec<SealedSegment>),
-    /// Part of a segment, or the frame of a turn.
+    /// A chunk of a segment, or the frame of one batch.
     Part(#[serde(borrow)] &'a [u8]),
-    /// After the last part.
+    /// Follows the last part.
     End,
-    Refused(String),
+    Rejected(String),
 }
 
 impl ArchiveTask {
-    /// The other members, the leader first.
+    /// The other members, leader first.
     fn peers(&self) -> Vec<NodeId> {
         let metrics = self.raft.borrow_watched();
         let mut ids: Vec<u64> = metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
@@ -59,17 +59,17 @@ impl ArchiveTask {
         ids.into_iter().map(NodeId).filter(|id| *id != self.node).collect()
     }
 
-    /// Replaces damaged segments, from the Raft log if it still holds their turns, else from other nodes.
+    /// Repairs damaged segments, from the Raft log if possible and otherwise from peers.
     pub(super) async fn repair(&self) {
         if let Err(error) = self.archive.reseal(*self.progress.applied.borrow()) {
-            tracing::info!(%error, "a damaged segment could not be written again from the Raft log");
+            tracing::info!(%error, "failed to rebuild a damaged segment from the Raft log");
         }
         for peer in self.peers() {
             if self.archive.damaged().is_empty() {
                 return;
             }
             if let Err(error) = self.repair_from(peer).await {
-                tracing::info!(%peer, %error, "this node gave no intact copy of a damaged segment");
+                tracing::info!(%peer, %error, "failed to repair a damaged segment from peer");
             }
         }
     }
@@ -82,32 +82,33 @@ impl ArchiveTask {
             let lost = archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > after).cloned();
             let Some(lost) = lost else { return Ok(()) };
             after = Some(lost.sealed.first());
-            let notes = list(&mut link, lost.sealed.before.events).await?;
-            let fits =
-                |note: &SealedSegment| note.before == lost.sealed.before && note.head.events <= lost.sealed.head.events;
-            if let Some(note) = notes.into_iter().find(fits) {
-                let intact = fetch(&mut link, archive, note).await?;
-                intact.write_note(&archive.files)?;
+            let listing = list(&mut link, lost.sealed.before.events).await?;
+            let fits = |metadata: &SealedSegment| {
+                metadata.before == lost.sealed.before && metadata.head.events <= lost.sealed.head.events
+            };
+            if let Some(metadata) = listing.into_iter().find(fits) {
+                let intact = fetch(&mut link, archive, metadata).await?;
+                intact.write_sidecar(&archive.files)?;
                 archive.replace_damaged(intact);
             }
         }
     }
 
-    /// Fetches history from the other members, one after the other, until nothing is missing.
+    /// Fetches history from each peer in turn until the gap is closed.
     pub(super) async fn pull(&mut self) {
         let peers = self.peers();
         let applied = *self.progress.applied.borrow();
-        // Before Raft has published the members, the list is empty.
+        // The list is also empty until Raft has published the membership.
         let is_alone =
             peers.is_empty() && self.raft.borrow_watched().membership_config.membership().nodes().count() == 1;
         if is_alone && let Err(error) = self.archive.accept_loss(applied) {
-            tracing::error!(%error, "the beginning of the Raft log cannot be read");
+            tracing::error!(%error, "failed to read the start of the Raft log");
         }
         for peer in peers {
             match self.pull_from(peer).await {
                 Ok(()) if !self.archive.is_incomplete() => return,
                 Ok(()) => {}
-                Err(error) => tracing::info!(%peer, %error, "history could not be pulled from this peer"),
+                Err(error) => tracing::info!(%peer, %error, "failed to fetch history from peer"),
             }
         }
         sleep(PAUSE).await;
@@ -118,16 +119,16 @@ impl ArchiveTask {
         let archive = &self.archive;
         loop {
             let end = archive.sealed_end();
-            let notes = list(&mut link, end.head.events).await?;
-            if notes.is_empty() {
+            let listing = list(&mut link, end.head.events).await?;
+            if listing.is_empty() {
                 break;
             }
-            for note in notes {
-                if note.before != archive.sealed_end().head {
-                    return Err(invalid_data("segments that do not continue ours"));
+            for metadata in listing {
+                if metadata.before != archive.sealed_end().head {
+                    return Err(invalid_data("the peer's segments do not extend the local archive"));
                 }
-                let segment = fetch(&mut link, archive, note).await?;
-                segment.write_note(&archive.files)?;
+                let segment = fetch(&mut link, archive, metadata).await?;
+                segment.write_sidecar(&archive.files)?;
                 archive.add(segment);
                 if let Some(partial) = archive.set_partial(None) {
                     partial.discard(&archive.files)?;
@@ -140,7 +141,7 @@ impl ArchiveTask {
         Ok(())
     }
 
-    /// Fetches the partial segment: the turns between the last segment and the start of this node's Raft log.
+    /// Fetches the partial segment: the batches between the last segment and the start of this node's Raft log.
     async fn pull_partial(&self, link: &mut Link) -> io::Result<()> {
         let archive = &self.archive;
         let (after, applied) = (archive.sealed_end(), *self.progress.applied.borrow());
@@ -155,15 +156,15 @@ impl ArchiveTask {
         let mut writer: Option<SegmentWriter> = None;
         loop {
             let message = receive(receiver).await?;
-            let frame = match decode_message(&message, "a turn")? {
+            let frame = match decode_message(&message, "a batch")? {
                 PullResponse::Part(frame) => message.slice_ref(frame),
                 PullResponse::End => break,
-                PullResponse::Refused(why) => return Err(io::Error::other(why)),
-                PullResponse::List(_) => return Err(invalid_data("an unexpected list of segments")),
+                PullResponse::Rejected(reason) => return Err(io::Error::other(reason)),
+                PullResponse::List(_) => return Err(invalid_data("unexpected list of segments")),
             };
             let (batch, spans, _) = decode_with_spans(&frame).map_err(io::Error::other)?;
             if batch.expected != head {
-                return Err(invalid_data("a turn that does not continue the hash chain"));
+                return Err(invalid_data("batch does not extend the hash chain"));
             }
             head = head.after(&frame, batch.len());
             let writer = match &mut writer {
@@ -177,15 +178,15 @@ impl ArchiveTask {
             };
             writer.push(&ReadBatch { batch, frame, spans, head })?;
         }
-        let Some(writer) = writer else { return Err(invalid_data("no turns where some are missing")) };
+        let Some(writer) = writer else { return Err(invalid_data("the peer returned no batches for the gap")) };
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
         archive.set_partial(Some(partial.clone()));
-        // The other node may have left turns out: together with the Raft log they must lead to this node's head.
+        // The peer may have omitted batches, so check that they chain through the Raft log to this node's head.
         if let Err(error) = self.reaches(applied).await {
             archive.set_partial(None);
             return Err(error);
         }
-        partial.write_note(&archive.files)
+        partial.write_sidecar(&archive.files)
     }
 
     async fn reaches(&self, applied: AppliedPosition) -> io::Result<()> {
@@ -203,36 +204,37 @@ async fn list(link: &mut Link, after: u64) -> io::Result<Vec<SealedSegment>> {
     within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::List { after }))).await?;
     let message = receive(receiver).await?;
     match decode_message(&message, "a list of segments")? {
-        PullResponse::List(notes) => Ok(notes),
-        PullResponse::Refused(why) => Err(io::Error::other(why)),
-        PullResponse::Part(_) | PullResponse::End => Err(invalid_data("no list of segments")),
+        PullResponse::List(listing) => Ok(listing),
+        PullResponse::Rejected(reason) => Err(io::Error::other(reason)),
+        PullResponse::Part(_) | PullResponse::End => Err(invalid_data("expected a list of segments")),
     }
 }
 
-/// Fetches and verifies a segment. The caller writes its note.
-async fn fetch(link: &mut Link, archive: &Archive, note: SealedSegment) -> io::Result<SegmentFile> {
+/// Fetches and verifies a segment. The caller writes its sidecar.
+async fn fetch(link: &mut Link, archive: &Archive, metadata: SealedSegment) -> io::Result<SegmentFile> {
     let (sender, receiver) = link.halves();
-    within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::Segment { first: note.first().0 }))).await?;
-    let name = segment_name(note.first());
+    within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::Segment { first: metadata.first().0 })))
+        .await?;
+    let name = segment_name(metadata.first());
     let mut file = archive.files.create(&name)?;
     let mut received = 0;
     loop {
         let message = receive(receiver).await?;
-        match decode_message(&message, "a part of a segment")? {
+        match decode_message(&message, "a segment chunk")? {
             PullResponse::Part(part) => {
                 received += part.len() as u64;
-                if received > note.bytes {
-                    return Err(invalid_data("a segment longer than its note says"));
+                if received > metadata.bytes {
+                    return Err(invalid_data("segment exceeds its advertised size"));
                 }
                 file.write(part)?;
             }
             PullResponse::End => break,
-            PullResponse::Refused(why) => return Err(io::Error::other(why)),
-            PullResponse::List(_) => return Err(invalid_data("an unexpected list of segments")),
+            PullResponse::Rejected(reason) => return Err(io::Error::other(reason)),
+            PullResponse::List(_) => return Err(invalid_data("unexpected list of segments")),
         }
     }
     file.finish()?;
-    let segment = SegmentFile { name, sealed: note };
+    let segment = SegmentFile { name, sealed: metadata };
     verify(&archive.files, &segment).map_err(io::Error::other)?;
     Ok(segment)
 }
@@ -242,13 +244,13 @@ async fn receive(receiver: &mut dyn FrameReceiver) -> io::Result<Bytes> {
 }
 
 async fn respond(sender: &mut dyn FrameSender, response: &PullResponse<'_>) -> io::Result<()> {
-    // This runs on the thread of the log, and reading the next part blocks for a moment: other tasks may run in between.
+    // Reading the next part briefly blocks the log's thread, so yield between parts.
     tokio::task::yield_now().await;
     within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(response))).await
 }
 
 impl Archive {
-    /// Answers the requests of another node until it closes the link.
+    /// Serves a peer's requests until it closes the link.
     pub(crate) async fn serve(
         self: Arc<Self>,
         mut link: Link,
@@ -256,7 +258,7 @@ impl Archive {
     ) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         while let Some(message) = recv_message(receiver).await? {
-            match decode_message(&message, "a request to the archive")? {
+            match decode_message(&message, "an archive request")? {
                 PullRequest::List { after } => {
                     let held: Vec<SealedSegment> = {
                         let held = self.held();
@@ -269,7 +271,7 @@ impl Archive {
                 PullRequest::Batches { after, upto } => {
                     let applied = *applied.borrow();
                     if let Err(error) = self.send_batches(sender, after, upto, applied).await {
-                        respond(sender, &PullResponse::Refused(error.to_string())).await?;
+                        respond(sender, &PullResponse::Rejected(error.to_string())).await?;
                     }
                 }
             }
@@ -280,13 +282,13 @@ impl Archive {
     async fn send_segment(&self, sender: &mut dyn FrameSender, first: u64) -> io::Result<()> {
         let found = self.held().intact_segments().find(|s| s.sealed.first().0 == first).cloned();
         let Some(segment) = found else {
-            return respond(sender, &PullResponse::Refused("this segment is not here".into())).await;
+            return respond(sender, &PullResponse::Rejected("segment not found".into())).await;
         };
         let mut at = 0;
         while at < segment.sealed.bytes {
             let part = self.files.read_at(&segment.name, at, CHUNK_BYTES)?;
             if part.is_empty() {
-                return Err(invalid_data("a segment shorter than its note says"));
+                return Err(invalid_data("segment file is truncated"));
             }
             at += part.len() as u64;
             respond(sender, &PullResponse::Part(&part)).await?;
@@ -302,11 +304,11 @@ impl Archive {
         applied: AppliedPosition,
     ) -> io::Result<()> {
         if applied.log_id.is_none_or(|id| id.index < upto) {
-            return Err(io::Error::other("this node has not applied that far"));
+            return Err(io::Error::other("the requested entries have not been applied yet"));
         }
         let partial_end = self.held().partial.as_ref().map(|partial| partial.sealed.raft_index);
         if partial_end > Some(upto) {
-            return Err(io::Error::other("this node installed a later snapshot; ask another"));
+            return Err(io::Error::other("the requested entries precede this node's snapshot; try another peer"));
         }
         let mut history = History::new(self.clone(), EventIndex(after.events + 1), applied);
         while let Some((batch, index)) = history.next().map_err(io::Error::other)? {

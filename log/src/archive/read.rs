@@ -1,4 +1,4 @@
-//! Reads history, whether it is in archive files or still in the Raft log.
+//! Reads history across the archive and the Raft log.
 
 use super::segment::SegmentReader;
 use super::{Archive, corrupt, io_error};
@@ -13,14 +13,14 @@ use openraft::EntryPayload;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Reads turns in order, from files as far as they reach, then from the Raft log.
+/// Reads batches in order, first from segments and then from the Raft log.
 ///
-/// Entries may leave the Raft log while they are read. Their turns are in a file by then, so reading goes on there.
+/// Entries can be purged during a read. Their batches are archived by then, so the reader switches back to segments.
 pub(super) struct History {
     archive: Arc<Archive>,
     from: EventIndex,
     end: AppliedPosition,
-    /// The head after the last turn that was read.
+    /// The chain head after the most recently read batch.
     at: Option<Head>,
     source: Option<Source>,
 }
@@ -30,23 +30,23 @@ enum Source {
     RaftLog(RaftLogBatches),
 }
 
-/// Reads the accepted turns of the Raft log.
+/// Reads accepted batches from the Raft log.
 pub(super) struct RaftLogBatches {
     /// Index of the next entry to read.
     next: u64,
-    /// The head after the last turn that was read.
+    /// The chain head after the most recently read batch.
     head: Head,
-    /// Entries that were read from the store at once.
+    /// Entries read ahead from the store.
     entries: VecDeque<Entry>,
 }
 
 impl History {
-    /// The turns from the one with event `from` up to `end`.
+    /// Reads from the batch that contains event `from` up to `end`.
     pub fn new(archive: Arc<Archive>, from: EventIndex, end: AppliedPosition) -> Self {
         History { archive, from: EventIndex(from.0.max(1)), end, at: None, source: None }
     }
 
-    /// The next turn, with its Raft index if it came from the Raft log; `None` at the end.
+    /// Returns the next batch, with its Raft index if it came from the Raft log, or `None` at the end.
     pub fn next(&mut self) -> Result<Option<(ReadBatch, Option<u64>)>, ReadError> {
         let mut was_gone = false;
         loop {
@@ -63,13 +63,13 @@ impl History {
                     batch.map(|batch| (batch, None))
                 }
                 Some(Source::RaftLog(batches)) => match batches.next(&self.archive, self.end)? {
-                    NextInLine::EventBatch(batch, index) => Some((*batch, Some(index))),
-                    // It may be in a file now.
-                    NextInLine::Gone if !was_gone => {
+                    NextBatch::EventBatch(batch, index) => Some((*batch, Some(index))),
+                    // The entry may have been archived in the meantime.
+                    NextBatch::Gone if !was_gone => {
                         was_gone = true;
                         None
                     }
-                    NextInLine::Gone => return Err(ReadError::Incomplete { from: self.from }),
+                    NextBatch::Gone => return Err(ReadError::Incomplete { from: self.from }),
                 },
                 None => None,
             };
@@ -82,14 +82,14 @@ impl History {
                 continue;
             }
             if self.at.is_some_and(|at| at != read.batch.expected) {
-                return Err(corrupt(format!("the hash chain after turn {}", read.batch.expected.batches)));
+                return Err(corrupt(format!("the hash chain after batch {}", read.batch.expected.batches)));
             }
             self.at = Some(read.head);
             return Ok(Some((read, index)));
         }
     }
 
-    /// Opens the file that holds the next turn, or the Raft log.
+    /// Opens the segment that contains the next batch, or else the Raft log.
     fn open_source(&self) -> Result<Source, ReadError> {
         let next = self.at.map_or(self.from.0, |at| at.events + 1);
         let held = self.archive.held();
@@ -114,20 +114,20 @@ impl History {
 }
 
 /// The outcome of [`RaftLogBatches::next`].
-pub(super) enum NextInLine {
-    /// A turn and its Raft index.
+pub(super) enum NextBatch {
+    /// A batch and its Raft index.
     EventBatch(Box<ReadBatch>, u64),
-    /// The next entry was purged from the Raft log, or a snapshot took its place.
+    /// The next entry was purged or replaced by a snapshot.
     Gone,
 }
 
 impl RaftLogBatches {
-    /// The accepted turns that follow `head`, from Raft entry `next` on.
+    /// Reads the accepted batches after `head`, starting at Raft entry `next`.
     pub fn new(next: u64, head: Head) -> RaftLogBatches {
         RaftLogBatches { next, head, entries: VecDeque::new() }
     }
 
-    pub fn next(&mut self, archive: &Archive, end: AppliedPosition) -> Result<NextInLine, ReadError> {
+    pub fn next(&mut self, archive: &Archive, end: AppliedPosition) -> Result<NextBatch, ReadError> {
         let last = end.log_id.map_or(0, |id| id.index);
         loop {
             if self.entries.is_empty() {
@@ -136,7 +136,7 @@ impl RaftLogBatches {
                 }
                 let slice = archive.store.slice(self.next, last + 1).map_err(|e| io_error("the Raft log", e))?;
                 if slice.first().is_none_or(|entry| entry.log_id.index() != self.next) {
-                    return Ok(NextInLine::Gone);
+                    return Ok(NextBatch::Gone);
                 }
                 self.entries = slice.into();
             }
@@ -145,11 +145,11 @@ impl RaftLogBatches {
                 self.next = index + 1;
                 let EntryPayload::Normal(Payload(frame)) = entry.payload else { continue };
                 let (batch, spans, _) =
-                    decode_with_spans(&frame).map_err(|_| corrupt(format!("the turn of entry {index}")))?;
-                // The Raft log also holds turns that did not follow the head. No node applied them.
+                    decode_with_spans(&frame).map_err(|_| corrupt(format!("the batch in entry {index}")))?;
+                // The Raft log also contains batches that did not extend the head and were never applied.
                 if batch.expected == self.head {
                     self.head = self.head.after(&frame, batch.len());
-                    return Ok(NextInLine::EventBatch(
+                    return Ok(NextBatch::EventBatch(
                         Box::new(ReadBatch { batch, frame, spans, head: self.head }),
                         index,
                     ));
@@ -173,7 +173,7 @@ impl Archive {
         let history = History::new(self, from, end);
         stream::unfold(Some(history), |history| async move {
             let mut history = history?;
-            // Reading a turn blocks for a moment: other tasks may run in between.
+            // Reading a batch blocks briefly, so yield between batches.
             tokio::task::yield_now().await;
             match history.next() {
                 Ok(None) => None,
@@ -184,7 +184,7 @@ impl Archive {
         .boxed()
     }
 
-    /// BLAKE3 of the genesis turn's frame; zeros while there is none.
+    /// Returns the cluster ID: BLAKE3 of the first batch's frame, or all zeros if the log is empty.
     pub(super) fn cluster(self: &Arc<Self>, end: AppliedPosition) -> Result<Digest, ReadError> {
         let held = self.held();
         if let Some(file) = held.segments.first().or(held.partial.as_ref()) {

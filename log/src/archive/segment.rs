@@ -1,7 +1,7 @@
-//! Files of the archive, written once and read turn by turn. Their format is in `log/event/README.md`.
+//! Writes and reads segment files. The format is specified in `log/event/README.md`.
 //!
-//! Beside each file lies a small note (`.note`) with its digest and its place in the log, written after the file was
-//! verified. A file without note is not trusted until it was read again.
+//! Each segment has a sidecar file (`.note`) that records its digest and position in the log. The sidecar is written
+//! only after the segment has been verified, so a segment without one is not trusted until it is verified again.
 
 use super::{HeldSegments, corrupt, io_error};
 use crate::encoding::{check_format, from_bytes, to_bytes};
@@ -20,13 +20,13 @@ use std::sync::Arc;
 
 pub const FOLDER: &str = "archive";
 const PARTIAL_SUFFIX: &str = ".stub";
-const NOTE_VERSION: u8 = 2;
-/// Longest `.note` file. Units: bytes.
-const NOTE_BYTES_MAX: usize = 4096;
-/// Bytes per read of a file.
+const SIDECAR_VERSION: u8 = 2;
+/// Maximum size of a sidecar file.
+const SIDECAR_BYTES_MAX: usize = 4096;
+/// Bytes per read call.
 const READ_BYTES: usize = 256 * 1024;
 
-/// An archive file and what its note says of it.
+/// A segment file and the metadata from its sidecar.
 #[derive(Clone, Debug)]
 pub struct SegmentFile {
     pub name: String,
@@ -34,14 +34,14 @@ pub struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Writes the note of a verified file. From now on [`list`] finds the file.
-    pub fn write_note(&self, files: &Arc<dyn Files>) -> io::Result<()> {
+    /// Writes the sidecar of a verified segment, which makes it visible to [`list`].
+    pub fn write_sidecar(&self, files: &Arc<dyn Files>) -> io::Result<()> {
         let mut note = files.create(&format!("{}.note", self.name))?;
-        note.write(&frame(NOTE_VERSION, &to_bytes(&self.sealed)))?;
+        note.write(&frame(SIDECAR_VERSION, &to_bytes(&self.sealed)))?;
         note.finish()
     }
 
-    /// Removes the file after its note.
+    /// Removes the sidecar, then the segment.
     pub fn discard(&self, files: &Arc<dyn Files>) -> io::Result<()> {
         files.remove(&format!("{}.note", self.name))?;
         files.remove(&self.name)
@@ -52,32 +52,31 @@ pub fn segment_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}.segment", first.0)
 }
 
-/// The name of [`HeldSegments::partial`].
+/// The file name of [`HeldSegments::partial`].
 pub fn partial_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}{PARTIAL_SUFFIX}", first.0)
 }
 
-/// Lists the archive files on disk. A file that is missing or has the wrong length counts as damaged. A missing note is
-/// written again.
+/// Lists the segments on disk. Missing or wrongly sized files are marked as damaged, and missing sidecars are rebuilt.
 ///
 /// # Errors
-/// `InvalidData` if a file belongs to another log.
+/// `InvalidData` if a segment belongs to a different log, or `Unsupported` if it has a different format version.
 pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
-    let (mut noted, mut partials) = (BTreeMap::new(), Vec::new());
+    let (mut recorded, mut partials) = (BTreeMap::new(), Vec::new());
     for name in files.list(FOLDER)? {
         let Some(data) = name.strip_suffix(".note") else { continue };
         let path = format!("{FOLDER}/{name}");
-        match read_note(files, &path) {
+        match read_sidecar(files, &path) {
             Ok(sealed) => {
                 let file = SegmentFile { name: format!("{FOLDER}/{data}"), sealed };
                 if data.ends_with(PARTIAL_SUFFIX) {
                     partials.push(file);
                 } else {
-                    noted.insert(sealed.first(), file);
+                    recorded.insert(sealed.first(), file);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(%error, "a damaged note of a segment is moved to quarantine");
+                tracing::warn!(%error, "quarantining a corrupt segment sidecar");
                 files.quarantine(&path)?;
             }
             Err(error) => return Err(error),
@@ -85,11 +84,11 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
     }
     let mut held = HeldSegments::default();
     let (mut end, mut raft_index) = (Head::default(), 0);
-    for segment in noted.into_values() {
-        // One or more notes before this one are missing.
+    for segment in recorded.into_values() {
+        // Fill in any preceding segments whose sidecars are missing.
         let SealedSegment { cluster, before, .. } = segment.sealed;
         while end.events < before.events {
-            let found = restore_note(files, end, cluster, raft_index);
+            let found = rebuild_sidecar(files, end, cluster, raft_index);
             let found = found.ok().filter(|found| found.sealed.head.events <= before.events);
             let file = found.unwrap_or_else(|| {
                 let lost = SegmentFile::lost(end, before, cluster, raft_index);
@@ -100,32 +99,32 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
             held.segments.push(file);
         }
         if before != end {
-            let text = format!("{} is of another log: it does not continue the segment before it", segment.name);
+            let text = format!("{} belongs to a different log: it does not extend the previous segment", segment.name);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        if !is_there(files, &segment)? {
+        if !has_expected_size(files, &segment)? {
             held.damaged.insert(segment.sealed.first());
         }
         (end, raft_index) = (segment.sealed.head, segment.sealed.raft_index);
         held.segments.push(segment);
     }
     for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {
-        // A damaged one is fetched again.
-        held.partial = is_there(files, &partial)?.then_some(partial);
+        // A damaged partial segment is fetched again.
+        held.partial = has_expected_size(files, &partial)?.then_some(partial);
     }
     Ok(held)
 }
 
-/// Whether the file exists with the length that its note says. A file of another length is quarantined.
-fn is_there(files: &Arc<dyn Files>, file: &SegmentFile) -> io::Result<bool> {
+/// Whether the segment exists and has its recorded size. A file of the wrong size is quarantined.
+fn has_expected_size(files: &Arc<dyn Files>, file: &SegmentFile) -> io::Result<bool> {
     match files.length(&file.name) {
         Ok(length) if length == file.sealed.bytes => Ok(true),
         Ok(length) => {
             tracing::error!(
                 file = file.name,
                 length,
-                noted = file.sealed.bytes,
-                "a file of the archive has another length than its note says"
+                expected = file.sealed.bytes,
+                "archive segment has the wrong size"
             );
             files.quarantine(&file.name).map(|()| false)
         }
@@ -134,9 +133,9 @@ fn is_there(files: &Arc<dyn Files>, file: &SegmentFile) -> io::Result<bool> {
     }
 }
 
-/// Verifies a segment without note, and writes its note again. The Raft index of its last turn is lost: `raft_index` is an
-/// earlier one, which only makes readers of the Raft log start too early.
-fn restore_note(
+/// Verifies a segment that has no sidecar and rebuilds the sidecar. The segment's true Raft index is lost, so the
+/// caller passes a lower bound, which at worst makes readers start too early in the Raft log.
+fn rebuild_sidecar(
     files: &Arc<dyn Files>,
     before: Head,
     cluster: Digest,
@@ -151,23 +150,23 @@ fn restore_note(
     while reader.next()?.is_some() {}
     file.sealed.head = reader.head;
     file.sealed.digest = digest_of(files, &file.name, bytes)?;
-    file.write_note(files).map_err(|error| io_error(&file.name, error))?;
-    tracing::warn!(file = file.name, "a segment had lost its note; it was verified, and its note written again");
+    file.write_sidecar(files).map_err(|error| io_error(&file.name, error))?;
+    tracing::warn!(file = file.name, "rebuilt a missing segment sidecar");
     Ok(file)
 }
 
-fn read_note(files: &Arc<dyn Files>, name: &str) -> io::Result<SealedSegment> {
-    let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{name} does not verify: {why}"));
-    let bytes = files.read_at(name, 0, NOTE_BYTES_MAX)?;
-    let (version, payload, rest) = unframe(&bytes, NOTE_BYTES_MAX).map_err(|error| bad(error.to_string()))?;
-    check_format(name, version, NOTE_VERSION)?;
+fn read_sidecar(files: &Arc<dyn Files>, name: &str) -> io::Result<SealedSegment> {
+    let bad = |reason: String| io::Error::new(io::ErrorKind::InvalidData, format!("{name} is corrupt: {reason}"));
+    let bytes = files.read_at(name, 0, SIDECAR_BYTES_MAX)?;
+    let (version, payload, rest) = unframe(&bytes, SIDECAR_BYTES_MAX).map_err(|error| bad(error.to_string()))?;
+    check_format(name, version, SIDECAR_VERSION)?;
     if !rest.is_empty() {
         return Err(bad("trailing bytes".into()));
     }
-    from_bytes(payload, "a segment's note").map_err(|error| bad(error.to_string()))
+    from_bytes(payload, "a segment sidecar").map_err(|error| bad(error.to_string()))
 }
 
-/// Writes an archive file, turn by turn.
+/// Writes a segment one batch at a time.
 pub struct SegmentWriter {
     file: Box<dyn FileWriter>,
     name: String,
@@ -186,14 +185,14 @@ impl SegmentWriter {
         Ok(writer)
     }
 
-    /// Adds the next turn.
+    /// Appends the next batch.
     pub fn push(&mut self, read: &ReadBatch) -> io::Result<()> {
-        assert_eq!(read.batch.expected, self.sealed.head, "the turns of a segment follow each other");
+        assert_eq!(read.batch.expected, self.sealed.head, "batches must be consecutive");
         self.sealed.head = read.head;
         self.write(&read.frame)
     }
 
-    /// Completes the file, then reads it back and compares its digest. The caller writes the note.
+    /// Finishes the file, then reads it back to verify its digest. The caller writes the sidecar.
     pub fn finish(mut self, files: &Arc<dyn Files>, raft_index: u64) -> Result<SegmentFile, ReadError> {
         let trailer = encode_trailer(&Trailer::between(&self.sealed.before, self.sealed.head));
         self.write(&trailer).map_err(|error| io_error(&self.name, error))?;
@@ -212,20 +211,20 @@ impl SegmentWriter {
     }
 }
 
-/// Verifies a file that came from elsewhere: frames, hash chain, trailer and digest.
+/// Fully verifies a segment received from a peer: frames, hash chain, trailer and digest.
 pub fn verify(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
     let mut reader = SegmentReader::open(files.clone(), segment)?;
     while reader.next()?.is_some() {}
     read_back(files, segment)
 }
 
-/// Verifies the digest of a file.
+/// Verifies a segment's digest.
 pub fn read_back(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
     let found = digest_of(files, &segment.name, segment.sealed.bytes)?;
     if found == segment.sealed.digest { Ok(()) } else { Err(corrupt(&segment.name)) }
 }
 
-/// BLAKE3 of a file's first `bytes`.
+/// Hashes the first `bytes` bytes of a file.
 fn digest_of(files: &Arc<dyn Files>, name: &str, bytes: u64) -> Result<Digest, ReadError> {
     let mut hasher = blake3::Hasher::new();
     let mut at = 0;
@@ -240,14 +239,14 @@ fn digest_of(files: &Arc<dyn Files>, name: &str, bytes: u64) -> Result<Digest, R
     Ok(Digest(*hasher.finalize().as_bytes()))
 }
 
-/// Reads an archive file turn by turn, with little memory.
+/// Streams the batches of a segment with bounded memory.
 pub struct SegmentReader {
     files: Arc<dyn Files>,
     file: SegmentFile,
     offset: u64,
     buffer: BytesMut,
     head: Head,
-    /// The end that the note says; `None` if the note is lost.
+    /// The expected final head, or `None` if the sidecar is missing.
     end: Option<Head>,
     done: bool,
 }
@@ -272,8 +271,7 @@ impl SegmentReader {
         &self.file
     }
 
-    /// The next turn; `None` after a valid trailer.
-    #[allow(clippy::should_implement_trait)]
+    /// Returns the next batch, or `None` after a valid trailer.
     pub fn next(&mut self) -> Result<Option<ReadBatch>, ReadError> {
         if self.done {
             return Ok(None);
@@ -298,7 +296,7 @@ impl SegmentReader {
         Ok(Some(ReadBatch { batch, frame, spans, head: self.head }))
     }
 
-    /// The next frame; `None` at the end of the file.
+    /// Returns the next frame, or `None` at the end of the file.
     fn frame(&mut self) -> Result<Option<Bytes>, ReadError> {
         if !self.fill(FRAME_HEADER_BYTES)? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(self.bad()) };
@@ -310,7 +308,7 @@ impl SegmentReader {
         Ok(Some(self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze()))
     }
 
-    /// Reads until the buffer holds `length` bytes; false if the file ends before.
+    /// Buffers at least `length` bytes. Returns `false` if the file ends first.
     fn fill(&mut self, length: usize) -> Result<bool, ReadError> {
         while self.buffer.remaining() < length {
             let part = self.files.read_at(&self.file.name, self.offset, READ_BYTES);

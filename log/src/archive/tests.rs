@@ -1,4 +1,4 @@
-//! Segments against flipped bits and cuts.
+//! Tests that segments detect corruption, truncation and missing files.
 
 use super::segment::{SegmentFile, SegmentReader, SegmentWriter, list, segment_name};
 use crate::files::{Files, RealFiles};
@@ -17,7 +17,7 @@ fn batches(count: u64) -> Vec<ReadBatch> {
         let batch = EventBatch { expected: head, at, salt, rules_version, facts: vec![fact; 2], decisions: Vec::new() };
         let frame = encode_batch(&batch);
         head = head.after(&frame, 2);
-        let (batch, spans, _) = decode_with_spans(&frame).expect("it was encoded just now");
+        let (batch, spans, _) = decode_with_spans(&frame).expect("decode");
         ReadBatch { batch, frame: frame.into(), spans, head }
     };
     (0..count).map(batch).collect()
@@ -33,47 +33,47 @@ fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadBatch>, Re
 }
 
 #[test]
-fn no_flipped_bit_and_no_cut_of_a_segment_is_read_as_something_else() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+fn bit_flips_and_truncation_are_detected() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let written = batches(30);
     let cluster = Digest::of(&written[0].frame);
     let name = segment_name(EventIndex(1));
-    let mut writer = SegmentWriter::create(&files, name.clone(), cluster, Head::default()).expect("created");
+    let mut writer = SegmentWriter::create(&files, name.clone(), cluster, Head::default()).expect("create");
     for batch in &written {
-        writer.push(batch).expect("written");
+        writer.push(batch).expect("write");
     }
-    let segment = writer.finish(&files, 30).expect("it verifies");
-    segment.write_note(&files).expect("noted");
+    let segment = writer.finish(&files, 30).expect("verify");
+    segment.write_sidecar(&files).expect("write the sidecar");
 
-    let listed = list(&files).expect("listed");
+    let listed = list(&files).expect("list");
     assert!(listed.partial.is_none() && listed.damaged.is_empty());
     assert_eq!(listed.segments.iter().map(|s| s.sealed).collect::<Vec<_>>(), [segment.sealed]);
     let frames = |batches: &[ReadBatch]| batches.iter().map(|t| t.frame.clone()).collect::<Vec<_>>();
-    assert_eq!(frames(&read(&files, &segment).expect("as written")), frames(&written));
+    assert_eq!(frames(&read(&files, &segment).expect("read back")), frames(&written));
 
     let mut rng = StdRng::seed_from_u64(1);
     let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
     let originals = [name.clone(), format!("{name}.note")].map(|n| (std::fs::read(folder.path().join(&n)), n));
     for round in 0..if full { 10_000 } else { 1_000 } {
         let (good, name) = &originals[usize::from(round % 4 == 0)];
-        let good = good.as_ref().expect("readable");
+        let good = good.as_ref().expect("read");
         let mut bad = good.clone();
         if round % 10 == 0 {
             bad.truncate(rng.random_range(0..good.len()));
         } else {
             bad[rng.random_range(0..good.len())] ^= 1 << rng.random_range(0..8);
         }
-        std::fs::write(folder.path().join(name), &bad).expect("overwritten");
-        let found = list(&files).expect("damage keeps no node from starting");
+        std::fs::write(folder.path().join(name), &bad).expect("overwrite");
+        let found = list(&files).expect("damage must not prevent startup");
         let is_known = found.segments.is_empty() || found.damaged.contains(&EventIndex(1));
         assert!(is_known || read(&files, &found.segments[0]).is_err(), "round {round}");
-        std::fs::write(folder.path().join(name), good).expect("restored");
+        std::fs::write(folder.path().join(name), good).expect("restore");
     }
     assert!(read(&files, &segment).is_ok());
 }
 
-/// Three segments of ten turns each, noted.
+/// Writes three segments of ten batches each, with sidecars.
 fn three(files: &Arc<dyn Files>) -> Vec<SegmentFile> {
     let written = batches(30);
     let cluster = Digest::of(&written[0].frame);
@@ -81,20 +81,20 @@ fn three(files: &Arc<dyn Files>) -> Vec<SegmentFile> {
     for (part, batches) in (1..).zip(written.chunks(10)) {
         let before = batches[0].batch.expected;
         let name = segment_name(EventIndex(before.events + 1));
-        let mut writer = SegmentWriter::create(files, name, cluster, before).expect("created");
+        let mut writer = SegmentWriter::create(files, name, cluster, before).expect("create");
         for batch in batches {
-            writer.push(batch).expect("written");
+            writer.push(batch).expect("write");
         }
-        let segment = writer.finish(files, 10 * part).expect("it verifies");
-        segment.write_note(files).expect("noted");
+        let segment = writer.finish(files, 10 * part).expect("verify");
+        segment.write_sidecar(files).expect("write the sidecar");
         segments.push(segment);
     }
     segments
 }
 
 #[test]
-fn a_missing_segment_is_said_and_a_missing_note_is_made_anew() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+fn missing_segment_is_reported_and_missing_sidecar_is_rebuilt() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let segments = three(&files);
     let middle = &segments[1];
@@ -103,32 +103,32 @@ fn a_missing_segment_is_said_and_a_missing_note_is_made_anew() {
     };
 
     let note = format!("{}.note", middle.name);
-    files.remove(&note).expect("removed");
-    let held = list(&files).expect("listed");
+    files.remove(&note).expect("remove");
+    let held = list(&files).expect("list");
     assert_eq!((spans(&held), held.segments.len()), (vec![], 3));
     assert_eq!(held.segments[1].sealed.digest, middle.sealed.digest);
-    assert!(files.length(&note).is_ok(), "it is noted again");
+    assert!(files.length(&note).is_ok(), "the sidecar was not rebuilt");
 
-    files.remove(&middle.name).expect("removed");
-    assert_eq!(spans(&list(&files).expect("listed")), [(21, 40)]);
-    files.remove(&note).expect("removed");
-    assert_eq!(spans(&list(&files).expect("listed")), [(21, 40)], "without its note as well");
+    files.remove(&middle.name).expect("remove");
+    assert_eq!(spans(&list(&files).expect("list")), [(21, 40)]);
+    files.remove(&note).expect("remove");
+    assert_eq!(spans(&list(&files).expect("list")), [(21, 40)], "segment and sidecar are both missing");
     for file in [&segments[0].name, &format!("{}.note", segments[0].name)] {
-        files.remove(file).expect("removed");
+        files.remove(file).expect("remove");
     }
-    assert_eq!(spans(&list(&files).expect("listed")), [(1, 40)], "what is missing in a row counts as one");
+    assert_eq!(spans(&list(&files).expect("list")), [(1, 40)], "consecutive gaps should be merged");
 }
 
 #[test]
-fn a_segment_of_another_log_is_refused_by_name() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+fn segment_from_a_different_log_is_rejected() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let segments = three(&files);
     let mut foreign = segments[2].clone();
     foreign.sealed.before.digest.0[0] ^= 1;
-    foreign.write_note(&files).expect("noted");
-    let refused = list(&files).map(drop).expect_err("it continues another segment");
-    assert!(refused.to_string().contains(&foreign.name), "{refused}");
+    foreign.write_sidecar(&files).expect("write the sidecar");
+    let rejected = list(&files).map(drop).expect_err("the chain is broken");
+    assert!(rejected.to_string().contains(&foreign.name), "{rejected}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The methods of [`Log`] on [`RaftLog`].
+//! The [`Log`] implementation for [`RaftLog`].
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
@@ -23,31 +23,28 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Deadline of a change of members.
 const MEMBERSHIP_DEADLINE: Duration = Duration::from_secs(30);
-/// Deadline of taking a snapshot.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(120);
-/// Deadline of a purge.
 const PURGE_DEADLINE: Duration = Duration::from_secs(30);
-/// Pause between two attempts at a read barrier.
+/// Delay between attempts to pass a read barrier.
 const BARRIER_PAUSE: Duration = Duration::from_millis(10);
-/// Longest frame: header and payload. Units: bytes.
+/// Maximum size of a frame, including its header.
 const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + FRAME_HEADER_BYTES;
 
 impl Log for RaftLog {
     fn append(&self, term: Term, frame: Vec<u8>) -> BoxFuture<'static, Appended> {
-        let refused = |refusal| ready(Appended::Rejected(refusal)).boxed();
+        let rejected = |rejection| ready(Appended::Rejected(rejection)).boxed();
         if frame.len() > FRAME_BYTES_MAX {
-            return refused(AppendRejection::TooLong);
+            return rejected(AppendRejection::TooLong);
         }
-        // An unreadable turn in the log would stop every node.
+        // A malformed frame in the log would halt every node.
         let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((BATCH_VERSION, _, [])));
-        assert!(whole, "an appended frame is one whole turn's");
+        assert!(whole, "append requires exactly one encoded batch");
         if self.core.space.is_degraded() {
-            return refused(AppendRejection::StorageDegraded);
+            return rejected(AppendRejection::StorageDegraded);
         }
         if *self.core.stopped.borrow() {
-            return refused(AppendRejection::Stopped);
+            return rejected(AppendRejection::Stopped);
         }
         propose(&self.core.raft, term, frame.into()).boxed()
     }
@@ -133,7 +130,7 @@ impl Log for RaftLog {
         Box::pin(async move {
             match fault.wait_for(Option::is_some).await.ok().and_then(|fault| fault.clone()) {
                 Some(fault) => fault,
-                // The log was shut down without an error.
+                // The log shut down cleanly.
                 None => std::future::pending().await,
             }
         })
@@ -144,7 +141,7 @@ impl Log for RaftLog {
     }
 }
 
-/// Gives up on a change of members after its deadline.
+/// Applies the timeout to a membership change.
 fn change(
     change: impl Future<Output = Result<(), MembershipError>> + Send + 'static,
 ) -> BoxFuture<'static, Result<(), MembershipError>> {
@@ -157,8 +154,8 @@ impl Core {
             if *self.stopped.borrow() {
                 return Err(NotReady::Stopped);
             }
-            let answer = read_index(&self.raft).await;
-            let leader = match answer {
+            let response = read_index(&self.raft).await;
+            let leader = match response {
                 Ok(Ok(index)) => return self.reach(index).await,
                 Ok(Err(leader)) => leader,
                 Err(_) => None,
@@ -167,8 +164,10 @@ impl Core {
             *last = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
                 let mut client = PeerClient::new(self.transport.clone(), NodeId(leader));
-                let patience = Duration::from_millis(self.timing.election_ms_max);
-                if let Ok(RaftResponse::ReadIndex(Ok(index))) = client.request(RaftRequest::ReadIndex, patience).await {
+                let rpc_timeout = Duration::from_millis(self.timing.election_ms_max);
+                if let Ok(RaftResponse::ReadIndex(Ok(index))) =
+                    client.request(RaftRequest::ReadIndex, rpc_timeout).await
+                {
                     return self.reach(index).await;
                 }
             }
@@ -201,7 +200,7 @@ impl Core {
         }
     }
 
-    /// Purges what is archived and far enough before the snapshot.
+    /// Purges entries that are archived and at least `purge_keep_entries` before the snapshot.
     async fn purge(&self, archived: EventIndex) -> Result<(), NotReady> {
         let mut metrics = self.raft.metrics();
         let snapshot = metrics.borrow_watched().snapshot.map_or(0, |id| id.index);

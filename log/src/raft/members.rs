@@ -1,4 +1,4 @@
-//! Changes of members, and the status of the cluster.
+//! Membership changes and cluster status.
 
 use super::Core;
 use super::roles::Metrics;
@@ -19,7 +19,7 @@ pub async fn bootstrap(raft: Raft<Types, Applier>, node: NodeId, address: String
     let members = BTreeMap::from([(node.0, BasicNode::new(address))]);
     raft.initialize(members).await.map_err(|error| match error {
         RaftError::APIError(InitializeError::NotAllowed(_)) => MembershipError::Formed,
-        RaftError::APIError(other) => MembershipError::Refused { why: other.to_string() },
+        RaftError::APIError(other) => MembershipError::Rejected { reason: other.to_string() },
         RaftError::Fatal(_) => MembershipError::Stopped,
     })
 }
@@ -29,7 +29,7 @@ pub async fn add_learner(raft: Raft<Types, Applier>, node: NodeId, address: Stri
     let nodes = BTreeMap::from([(node.0, BasicNode::new(address.clone()))]);
     let change = match known {
         Some((known, _)) if known == address => return Ok(()),
-        // openraft warns that SetNodes may direct messages to a wrong node. Here the wrong node would not have the right key.
+        // openraft warns that `SetNodes` can route messages to the wrong node. Pinned keys rule that out here.
         Some(_) => Change::SetNodes(nodes),
         None => Change::AddNodes(nodes),
     };
@@ -38,7 +38,7 @@ pub async fn add_learner(raft: Raft<Types, Applier>, node: NodeId, address: Stri
 
 pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
     let Some(first) = voters.first().copied() else {
-        return Err(MembershipError::Refused { why: "a cluster has at least one voter".into() });
+        return Err(MembershipError::Rejected { reason: "a cluster needs at least one voter".into() });
     };
     if let Some(error) = not_leading(&raft) {
         return Err(error);
@@ -71,7 +71,7 @@ pub async fn transfer(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), Me
     }
 }
 
-/// A member's address and whether it votes.
+/// Returns a member's address and whether it is a voter.
 fn member(metrics: &Metrics, node: NodeId) -> Option<(String, bool)> {
     let metrics = metrics.borrow_watched();
     let members = metrics.membership_config.membership();
@@ -100,11 +100,11 @@ fn outcome(node: NodeId, changed: Changed) -> Result<(), MembershipError> {
                 MembershipError::Busy
             }
             ChangeMembershipError::LearnerNotFound(_) => MembershipError::UnknownNode { node },
-            other => MembershipError::Refused { why: other.to_string() },
+            other => MembershipError::Rejected { reason: other.to_string() },
         }),
-        // The members were changed between the look at them and this change.
+        // The membership changed concurrently.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => Err(MembershipError::Busy),
-        Err(RaftError::APIError(other)) => Err(MembershipError::Refused { why: other.to_string() }),
+        Err(RaftError::APIError(other)) => Err(MembershipError::Rejected { reason: other.to_string() }),
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`Log`](crate::Log) by Raft.
+//! The Raft-based implementation of [`Log`](crate::Log).
 
 mod handle;
 mod members;
@@ -31,11 +31,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-/// Most entries of one append to another node. Their bytes are limited by the log reader.
+/// Maximum number of entries per append RPC. The log reader limits their total size.
 const APPEND_ENTRIES_MAX: u64 = 512;
-/// A node that is this many entries behind gets a snapshot instead.
+/// A peer that lags by this many entries is sent a snapshot instead.
 const SNAPSHOT_LAG_ENTRIES: u64 = 20_000;
-/// Free disk space is checked this often even when nothing is written.
+/// How often free disk space is checked while nothing is being written.
 const SPACE_CHECK: Duration = Duration::from_millis(250);
 
 /// A node's log could not be opened.
@@ -45,10 +45,10 @@ pub enum OpenError {
     Store(#[source] io::Error),
     #[error("cannot open the archive")]
     Archive(#[source] io::Error),
-    #[error("cannot start the thread of the log")]
+    #[error("cannot start the log thread")]
     Thread(#[source] io::Error),
-    #[error("raft did not start: {why}")]
-    Raft { why: String },
+    #[error("cannot start Raft: {reason}")]
+    Raft { reason: String },
 }
 
 /// The log of one node.
@@ -74,10 +74,10 @@ struct Core {
 }
 
 impl RaftLog {
-    /// Opens a node's log on the caller's runtime. The returned inbox gets the links that are for the hub.
+    /// Opens a node's log on the caller's runtime. The returned inbox receives the links meant for the hub.
     ///
     /// # Errors
-    /// [`OpenError`]. After an error of the store, this node must not vote again.
+    /// [`OpenError`]. After a store error, this node must not vote again.
     pub async fn start(
         options: Options,
         machine: Arc<dyn Machine>,
@@ -87,7 +87,7 @@ impl RaftLog {
         let fault = watch::Sender::new(None);
         let store = LogStore::open(&options, fault.clone()).map_err(OpenError::Store)?;
         let Options { node, files, executor, timing, segment_events, purge_keep_entries, .. } = options;
-        // Opening the store has locked the folder for this process.
+        // Opening the store locked the directory, so no other process is using these files.
         for leftover in files.list("received").map_err(OpenError::Store)? {
             files.remove(&format!("received/{leftover}")).map_err(OpenError::Store)?;
         }
@@ -107,7 +107,7 @@ impl RaftLog {
         let network = Network { transport: transport.clone(), ends: store.ends() };
         let raft = Raft::new(node.0, config, network, store.clone(), applier)
             .await
-            .map_err(|error| OpenError::Raft { why: error.to_string() })?;
+            .map_err(|error| OpenError::Raft { reason: error.to_string() })?;
 
         let space = store.space();
         let mut tasks = JoinSet::new();
@@ -157,7 +157,7 @@ impl RaftLog {
 
 impl Core {
     async fn stop(self: Arc<Self>) {
-        // An error means that Raft has stopped before.
+        // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
         self.store.close().await;
@@ -175,15 +175,15 @@ fn config(timing: &Timing) -> Result<Config, OpenError> {
         install_snapshot_timeout: timing.snapshot_ms_max,
         max_payload_entries: APPEND_ENTRIES_MAX,
         replication_lag_threshold: SNAPSHOT_LAG_ENTRIES,
-        // The hub decides when to snapshot and purge: openraft does not know the archive.
+        // The hub decides when to snapshot and purge, because openraft is unaware of the archive.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader must stand for election again: it may have entries that were never committed.
+        // A restarted leader must be re-elected, because it may have entries that were never committed.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
-    config.validate().map_err(|error| OpenError::Raft { why: error.to_string() })
+    config.validate().map_err(|error| OpenError::Raft { reason: error.to_string() })
 }
 
 async fn watch_space(space: Arc<Space>) {
@@ -193,7 +193,7 @@ async fn watch_space(space: Arc<Space>) {
     }
 }
 
-/// Runs the archive on a thread of its own, because it blocks on files.
+/// Runs the archive task on a dedicated thread, because it does blocking file I/O.
 fn start_archive(
     executor: &Executor,
     task: ArchiveTask,
@@ -217,7 +217,7 @@ fn start_archive(
     std::thread::Builder::new().name("forge-archive".into()).spawn(run).map(drop).map_err(OpenError::Thread)
 }
 
-/// Runs `work` with a deadline; gives the error `late` when it passes.
+/// Runs `work` with a timeout, returning the error `late` if it expires.
 async fn within<T, E>(deadline: Duration, late: E, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     tokio::time::timeout(deadline, work).await.unwrap_or(Err(late))
 }

@@ -1,4 +1,4 @@
-//! Appends turns to Raft and translates its answers.
+//! Proposes batches to Raft and maps its responses to [`Appended`].
 
 use crate::apply::Applier;
 use crate::log::{AppendRejection, Appended};
@@ -13,21 +13,21 @@ use std::future::IntoFuture;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 
-/// Passes a turn to Raft, in the order of the calls.
+/// Proposes a batch. Proposals are queued in call order.
 pub fn propose(raft: &Raft<Types, Applier>, term: Term, frame: Bytes) -> impl Future<Output = Appended> + Send + use<> {
-    let (done, became) = oneshot::channel();
+    let (done, outcome_rx) = oneshot::channel();
     let reply = WriteResponder::new(move |result| {
-        // The caller may have given up.
+        // The caller may have stopped waiting.
         let _ = done.send(outcome(result));
     });
-    // Refused if this node leads in another term by now.
+    // Raft rejects the write if the term has changed.
     let write = raft.write(Payload(frame)).with_leader(term).responder(reply);
-    // Raft's queue has room for far more turns than the hub has in flight. If it is full, or Raft has failed, the reply is
-    // dropped, and the outcome is unknown.
+    // Raft's queue holds far more batches than the hub keeps in flight. If it is full or Raft has failed, the
+    // responder is dropped and the outcome is unknown.
     if !matches!(unconstrained(write.into_future()).now_or_never(), Some(Ok(()))) {
-        tracing::debug!("a turn could not be proposed");
+        tracing::debug!("failed to propose a batch");
     }
-    became.map(|outcome| outcome.unwrap_or(Appended::Unknown))
+    outcome_rx.map(|outcome| outcome.unwrap_or(Appended::Unknown))
 }
 
 fn outcome(result: ClientWriteResult<Types>) -> Appended {
@@ -37,14 +37,14 @@ fn outcome(result: ClientWriteResult<Types>) -> Appended {
             ApplyOutcome::Ignored(head) => Appended::Rejected(AppendRejection::Ignored { head }),
             ApplyOutcome::Nothing => Appended::Unknown,
         },
-        Err(ClientWriteError::ForwardToLeader(forward)) => Appended::Rejected(refusal(&forward)),
-        // Another leader's entries replaced it here, but it may still be committed through other nodes.
+        Err(ClientWriteError::ForwardToLeader(forward)) => Appended::Rejected(rejection(&forward)),
+        // A new leader overwrote the entry locally, but it may still be committed through other nodes.
         Err(ClientWriteError::LogEntryDiscarded(_)) => Appended::Unknown,
         Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => Appended::Unknown,
     }
 }
 
-fn refusal(forward: &ForwardToLeader<Types>) -> AppendRejection {
+fn rejection(forward: &ForwardToLeader<Types>) -> AppendRejection {
     match forward.reason {
         ForwardReason::NotLeader => AppendRejection::NotLeader { leader: forward.leader_id.map(NodeId) },
         ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => AppendRejection::RetryHere,
@@ -68,18 +68,18 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_of_raft_is_one_of_three_outcomes() {
+    fn every_raft_response_maps_to_an_outcome() {
         let head = Head { batches: 1, events: 2, ..Head::default() };
         assert_eq!(outcome(written(ApplyOutcome::Accepted(head))), Appended::Committed { head, raft_index: 7 });
         assert_eq!(
             outcome(written(ApplyOutcome::Ignored(head))),
             Appended::Rejected(AppendRejection::Ignored { head })
         );
-        let refused = |reason| outcome(Err(ClientWriteError::ForwardToLeader(forward(reason))));
+        let rejected = |reason| outcome(Err(ClientWriteError::ForwardToLeader(forward(reason))));
         let elsewhere = AppendRejection::NotLeader { leader: Some(NodeId(2)) };
-        assert_eq!(refused(ForwardReason::NotLeader), Appended::Rejected(elsewhere));
-        assert_eq!(refused(ForwardReason::LeaseExpired), Appended::Rejected(AppendRejection::RetryHere));
-        assert_eq!(refused(ForwardReason::LeadershipTransfer), Appended::Rejected(AppendRejection::RetryHere));
+        assert_eq!(rejected(ForwardReason::NotLeader), Appended::Rejected(elsewhere));
+        assert_eq!(rejected(ForwardReason::LeaseExpired), Appended::Rejected(AppendRejection::RetryHere));
+        assert_eq!(rejected(ForwardReason::LeadershipTransfer), Appended::Rejected(AppendRejection::RetryHere));
         let discarded = ClientWriteError::LogEntryDiscarded(forward(ForwardReason::NotLeader));
         assert_eq!(outcome(Err(discarded)), Appended::Unknown);
     }

@@ -1,4 +1,4 @@
-//! Recovery of a cluster that lost its majority for good: makes one node the only voter.
+//! Recovers a cluster that has permanently lost its majority, by making one node the only voter.
 
 use crate::options::Options;
 use crate::store::LogStore;
@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tokio::sync::watch;
 
-/// Appends a membership entry with this node alone, in a new term. At the next start this node elects itself and commits
-/// everything in its log, including entries that no majority had acknowledged.
+/// Appends a membership entry, in a new term, that contains only this node. On its next start the node elects itself
+/// and commits its whole log, including entries that no majority ever acknowledged.
 ///
-/// The log must not be open, and must have been opened before.
+/// The log must exist and must not be open.
 ///
 /// # Errors
 /// If the store cannot be opened or written.

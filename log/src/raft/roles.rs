@@ -13,13 +13,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// The role is checked this often even without a notification.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// How often the role is polled in the absence of notifications.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub type Metrics = WatchReceiverOf<Types, RaftMetrics<Types>>;
 type ServerMetrics = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
-/// Runs until Raft stops. `metrics` change with every entry, `server` only with the role, so that this task rarely wakes.
+/// Runs until Raft stops. Waits on `server`, which changes only with the role, because `metrics` changes with every
+/// entry.
 pub async fn run(
     metrics: Metrics,
     mut server: ServerMetrics,
@@ -28,12 +29,12 @@ pub async fn run(
 ) {
     let mut gone = false;
     while !publish(&metrics, &role, &fault) && !gone {
-        gone = matches!(timeout(LOOK_AGAIN, server.changed()).await, Ok(Err(_)));
+        gone = matches!(timeout(POLL_INTERVAL, server.changed()).await, Ok(Err(_)));
     }
     role.send_modify(|role| role.state = RoleState::Stopped);
 }
 
-/// Publishes the present role; true if Raft has stopped.
+/// Publishes the current role. Returns `true` if Raft has stopped.
 fn publish(metrics: &Metrics, role: &watch::Sender<Role>, fault: &watch::Sender<Option<Fault>>) -> bool {
     let seen = metrics.borrow_watched();
     role.send_if_modified(|role| {
@@ -60,7 +61,7 @@ fn next_role(role: &Role, metrics: &RaftMetrics<Types>) -> Role {
         _ if metrics.running_state.is_err() => RoleState::Stopped,
         ServerState::Leader => match role.state {
             RoleState::Leader { .. } if role.term == term => role.state,
-            // Nothing is appended in a term before its leader is published here, so this is the last index at the election.
+            // Nothing is appended in a term until its leader is published here, so this is still the index at election.
             _ => {
                 RoleState::Leader { last_index_at_election: metrics.last_log_index.unwrap_or(0), since: Instant::now() }
             }

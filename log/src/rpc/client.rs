@@ -1,8 +1,8 @@
-//! Sends Raft's messages to other nodes. Heartbeats, appends, votes and snapshots have links of their own.
+//! The client side of Raft RPCs. Heartbeats, appends, votes and snapshots each use their own link.
 
 use super::wire::{
     AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, SnapshotOffer, SnapshotPart,
-    TransferRefused, decode_message, encode_append, invalid_data, recv_message, send_message,
+    TransferRejection, decode_message, encode_append, invalid_data, recv_message, send_message,
 };
 use crate::encoding::{EncodedVote, to_bytes};
 use crate::snapshot::SnapshotFile;
@@ -29,30 +29,30 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-/// Appends that may be sent before the first is answered.
+/// Maximum number of pipelined appends awaiting a response.
 const IN_FLIGHT_MAX: usize = 64;
-/// A new commit index is sent together with the next entries, or alone after this time. Under steady load this saves one of
-/// two messages a turn, and cut the latency of a lone writer by a quarter.
+/// A new commit index is piggybacked on the next entries, or sent alone after this delay. Under steady load this halves
+/// the number of messages per batch and cuts a single writer's latency by 25%.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
-/// Deadline of an append, in multiples of openraft's, because the follower must fsync before it answers.
-const APPEND_PATIENCE: u32 = 8;
-/// Bytes of a snapshot in one message.
+/// Multiplier for openraft's append timeout, to allow for the follower's fsync.
+const APPEND_TIMEOUT_FACTOR: u32 = 8;
+/// Bytes of snapshot data per message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Creates a client for each node and purpose.
+/// Creates one client per peer and purpose.
 pub struct Network {
     pub transport: Arc<dyn Transport>,
     /// The end of this node's log.
     pub ends: watch::Receiver<LogEnds>,
 }
 
-/// Sends one kind of messages to one node.
+/// Sends one kind of message to one peer.
 pub struct PeerClient {
     transport: Arc<dyn Transport>,
     to: NodeId,
-    /// The end of this node's log, for replication. `None` for heartbeats, which wait for each response.
+    /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
-    /// The link of the last exchange.
+    /// The link from the previous exchange, kept for reuse.
     kept: Option<Link>,
     number: u64,
 }
@@ -78,7 +78,7 @@ impl PeerClient {
         PeerClient { transport, to, ends: None, kept: None, number: 0 }
     }
 
-    /// Sends a numbered message and waits for its response. The link is kept for the next message unless something fails.
+    /// Sends a numbered request and waits for its response. The link is reused unless the exchange fails.
     async fn exchange<T: DeserializeOwned>(
         &mut self,
         kind: LinkKind,
@@ -100,7 +100,7 @@ impl PeerClient {
         let (link, message) = within(deadline, exchange).await?;
         let response: Numbered<T> = decode_message(&message, "a response")?;
         if response.number != number {
-            return Err(invalid_data("a response to another request"));
+            return Err(invalid_data("response does not match the request"));
         }
         self.kept = Some(link);
         Ok(response.body)
@@ -119,7 +119,7 @@ impl PeerClient {
     async fn request_vote(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<VoteResponse<Types>> {
         match self.request(request, deadline).await? {
             RaftResponse::Vote { vote, granted, last } => Ok(VoteResponse::new(Vote::from(vote), last, granted)),
-            _ => Err(invalid_data("a response that is no vote")),
+            _ => Err(invalid_data("expected a vote response")),
         }
     }
 
@@ -143,7 +143,7 @@ impl PeerClient {
         while at < bytes {
             let chunk = snapshot.files.read_at(&snapshot.name, at, CHUNK_BYTES)?;
             if chunk.is_empty() {
-                return Err(invalid_data("a snapshot file that became shorter"));
+                return Err(invalid_data("snapshot file was truncated during the transfer"));
             }
             at += chunk.len() as u64;
             hasher.update(&chunk);
@@ -151,7 +151,7 @@ impl PeerClient {
         }
         send_message(sender, &to_bytes(&SnapshotPart::End(*hasher.finalize().as_bytes()))).await?;
         let message = recv_message(receiver).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let response: Result<EncodedVote, String> = decode_message(&message, "a response to a snapshot")?;
+        let response: Result<EncodedVote, String> = decode_message(&message, "a snapshot response")?;
         response.map(Vote::from).map_err(io::Error::other)
     }
 }
@@ -188,9 +188,10 @@ impl RaftNetworkV2<Types> for PeerClient {
             return Box::pin(async move { Ok(one_by_one.boxed()) });
         };
         Box::pin(async move {
-            let patience = option.hard_ttl() * APPEND_PATIENCE;
-            let link = within(patience, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
-            Ok(pipeline(link, input, ends, patience).map(|item| item.map_err(unreachable)).boxed())
+            let rpc_timeout = option.hard_ttl() * APPEND_TIMEOUT_FACTOR;
+            let link =
+                within(rpc_timeout, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
+            Ok(pipeline(link, input, ends, rpc_timeout).map(|item| item.map_err(unreachable)).boxed())
         })
     }
 
@@ -239,15 +240,15 @@ impl RaftNetworkV2<Types> for PeerClient {
             last: request.last_log_id().copied(),
         };
         match self.request(transfer, option.soft_ttl()).await.map_err(unreachable)? {
-            RaftResponse::Transfer(result) => Ok(result.map_err(|refused| match refused {
-                TransferRefused::Vote { expected, actual } => {
+            RaftResponse::Transfer(result) => Ok(result.map_err(|rejected| match rejected {
+                TransferRejection::Vote { expected, actual } => {
                     TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() }
                 }
-                TransferRefused::NotFlushed { expected, actual } => {
+                TransferRejection::NotFlushed { expected, actual } => {
                     TransferLeaderError::LogNotFlushed { expected, actual }
                 }
             })),
-            _ => Err(unreachable(invalid_data("a response that is no transfer"))),
+            _ => Err(unreachable(invalid_data("expected a transfer response"))),
         }
     }
 }
@@ -260,7 +261,7 @@ fn encoded_vote(request: &VoteRequest<Types>) -> EncodedVoteRequest {
     }
 }
 
-/// Stops the sending task when the stream of responses is dropped.
+/// Aborts the sending task when the response stream is dropped.
 struct StopOnDrop(AbortHandle);
 
 impl Drop for StopOnDrop {
@@ -269,19 +270,18 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Sends appends without waiting for the responses, which it gives in order. Ends after the first response that is an error
-/// or does not match.
+/// Pipelines appends and yields their responses in order. The stream ends after the first error or conflict.
 fn pipeline<S>(
     link: Link,
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
-    patience: Duration,
+    rpc_timeout: Duration,
 ) -> impl Stream<Item = io::Result<StreamAppendResult<Types>>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
     let (mut sender, receiver) = link.split();
-    // Holds the number of each request that is not answered yet.
+    // The numbers of the requests that await a response.
     let (in_flight, requests) = mpsc::channel(IN_FLIGHT_MAX);
     let sending = tokio::spawn(async move {
         for number in 1.. {
@@ -289,13 +289,13 @@ where
             if in_flight.send(number).await.is_err() {
                 return;
             }
-            let sent = within(patience, send_message(&mut *sender, &encode_append(number, &request))).await;
+            let sent = within(rpc_timeout, send_message(&mut *sender, &encode_append(number, &request))).await;
             if let Err(error) = sent {
-                tracing::debug!(%error, "an append could not be sent");
+                tracing::debug!(%error, "failed to send an append");
                 return;
             }
             if let Some(last) = request.entries.last() {
-                wait_for_news(&mut ends, last.index() + 1).await;
+                wait_for_updates(&mut ends, last.index() + 1).await;
             }
         }
     });
@@ -304,9 +304,9 @@ where
         let (mut receiver, mut requests, sending) = state?;
         let number: u64 = requests.recv().await?;
         let result = async {
-            let message = within(patience, recv_message(&mut *receiver)).await?;
+            let message = within(rpc_timeout, recv_message(&mut *receiver)).await?;
             let message = message.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let response: Numbered<AppendResponse> = decode_message(&message, "a response to an append")?;
+            let response: Numbered<AppendResponse> = decode_message(&message, "an append response")?;
             if response.number != number {
                 return Err(invalid_data("an append was lost or duplicated"));
             }
@@ -318,18 +318,17 @@ where
     })
 }
 
-/// Waits until there are entries from `next` on, or a commit that the other node does not know and that has waited for
-/// [`COMMIT_WAIT`].
-async fn wait_for_news(ends: &mut watch::Receiver<LogEnds>, next: u64) {
+/// Waits until there are entries at or after `next`, or a new commit index has been pending for [`COMMIT_WAIT`].
+async fn wait_for_updates(ends: &mut watch::Receiver<LogEnds>, next: u64) {
     let more = |ends: &LogEnds| ends.written > next;
     let only_commit = ends.wait_for(|ends| more(ends) || ends.committed >= next).await.is_ok_and(|ends| !more(&ends));
     if only_commit {
-        // Whether entries came or the time is up, there is something to send.
+        // There is something to send whether or not this times out.
         let _ = timeout(COMMIT_WAIT, ends.wait_for(more)).await;
     }
 }
 
-/// Runs `work` with a deadline.
+/// Runs `work` with a timeout.
 pub async fn within<T>(deadline: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

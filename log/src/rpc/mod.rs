@@ -1,4 +1,4 @@
-//! Raft's messages between nodes.
+//! Raft RPCs between nodes.
 
 pub mod client;
 pub mod server;

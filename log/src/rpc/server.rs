@@ -1,9 +1,9 @@
-//! Answers Raft's messages: one task for each link that another node opened.
+//! The server side of Raft RPCs, with one task per incoming link.
 
 use super::client::within;
 use super::wire::{
     AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, SnapshotOffer, SnapshotPart,
-    TransferRefused, decode_append, decode_message, invalid_data, recv_message, send_message,
+    TransferRejection, decode_append, decode_message, invalid_data, recv_message, send_message,
 };
 use crate::apply::{AppliedPosition, Applier, as_snapshot};
 use crate::archive::Archive;
@@ -26,14 +26,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Deadline of each message.
+/// Timeout for each message.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
-/// How long a follower with a full disk delays an append before it breaks the link.
+/// How long a follower with a full disk stalls an append before it closes the link.
 const SPACE_WAIT: Duration = Duration::from_secs(2);
-/// Longest snapshot. Units: bytes.
+/// Maximum size of an incoming snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 36;
 
-/// Serves the links of a node.
+/// Serves a node's incoming links.
 #[derive(Clone)]
 pub struct Server {
     pub raft: Raft<Types, Applier>,
@@ -42,12 +42,12 @@ pub struct Server {
     pub space: Arc<Space>,
     pub archive: Arc<Archive>,
     pub applied: watch::Sender<AppliedPosition>,
-    /// Numbers the files of snapshots that are being received.
+    /// A counter that gives each incoming snapshot a unique file name.
     pub receiving: Arc<AtomicU64>,
 }
 
 impl Server {
-    /// Serves links until the inbox closes. Links for the hub go to `hub`.
+    /// Serves links until the inbox closes, forwarding those meant for the hub to `hub`.
     pub async fn run(self, mut inbox: Inbox, hub: mpsc::Sender<Incoming>) {
         let mut links = JoinSet::new();
         loop {
@@ -55,7 +55,7 @@ impl Server {
                 biased;
                 Some(ended) = links.join_next() => {
                     if let Err(error) = ended {
-                        tracing::warn!(%error, "a task that served a link panicked");
+                        tracing::warn!(%error, "link handler panicked");
                     }
                 }
                 incoming = inbox.recv() => match incoming {
@@ -69,7 +69,7 @@ impl Server {
     fn take(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
         if matches!(incoming.kind, LinkKind::Forward | LinkKind::Blob | LinkKind::Join) {
             if hub.try_send(incoming).is_err() {
-                tracing::warn!("a link for the hub was dropped: too many wait");
+                tracing::warn!("dropped an incoming link: the hub's queue is full");
             }
             return;
         }
@@ -85,20 +85,20 @@ impl Server {
                 LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
             };
             if let Err(error) = served {
-                tracing::debug!(%from, ?kind, %error, "a peer's link broke");
+                tracing::debug!(%from, ?kind, %error, "peer link failed");
             }
         });
     }
 
-    /// Answers appends in order, each when its entries are on disk. Later ones are read meanwhile.
+    /// Responds to appends in order, each once its entries are durable, while reading ahead.
     async fn appends(&self, link: Link) -> io::Result<()> {
         let (mut sender, receiver) = link.split();
-        // Raft reads a limited number of requests ahead, in a task that ends when this stream does.
+        // Raft reads a bounded number of requests ahead, in a task that ends with this stream.
         let requests = stream::unfold((self.space.clone(), receiver, 0), |(space, mut receiver, number)| async move {
             match next_append(&mut *receiver, number + 1, &space).await {
                 Ok(request) => request.map(|request| (request, (space, receiver, number + 1))),
                 Err(error) => {
-                    tracing::debug!(%error, "a link of appends broke");
+                    tracing::debug!(%error, "append link failed");
                     None
                 }
             }
@@ -150,12 +150,12 @@ impl Server {
             RaftRequest::TransferLeader { from, to, last } => {
                 let request = TransferLeaderRequest::new(from.into(), to, last);
                 let result = self.raft.handle_transfer_leader(request).await.map_err(other)?;
-                RaftResponse::Transfer(result.map_err(|refused| match refused {
+                RaftResponse::Transfer(result.map_err(|rejected| match rejected {
                     TransferLeaderError::VoteChanged { expected, actual } => {
-                        TransferRefused::Vote { expected: (&expected).into(), actual: (&actual).into() }
+                        TransferRejection::Vote { expected: (&expected).into(), actual: (&actual).into() }
                     }
                     TransferLeaderError::LogNotFlushed { expected, actual } => {
-                        TransferRefused::NotFlushed { expected, actual }
+                        TransferRejection::NotFlushed { expected, actual }
                     }
                 }))
             }
@@ -166,11 +166,11 @@ impl Server {
     async fn snapshot(&self, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         let message = within(MESSAGE_DEADLINE, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let offer: SnapshotOffer = decode_message(&message, "a snapshot's offer")?;
+        let offer: SnapshotOffer = decode_message(&message, "a snapshot offer")?;
         if offer.bytes > SNAPSHOT_BYTES_MAX {
-            return Err(invalid_data("a snapshot longer than the limit"));
+            return Err(invalid_data("snapshot exceeds 64 GiB"));
         }
-        // Not in the folder of snapshots: a restart must not load one that Raft did not install.
+        // Outside the snapshot directory, so that a restart never loads a snapshot that Raft did not install.
         let name = format!("received/{:06}.part", self.receiving.fetch_add(1, Ordering::Relaxed));
         let mut file = self.files.create(&name)?;
         let mut hasher = blake3::Hasher::new();
@@ -178,18 +178,18 @@ impl Server {
         loop {
             let message =
                 within(MESSAGE_DEADLINE, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            match decode_message(&message, "a snapshot's part")? {
+            match decode_message(&message, "a snapshot chunk")? {
                 SnapshotPart::Chunk(chunk) => {
                     received += chunk.len() as u64;
                     if received > offer.bytes {
-                        return Err(invalid_data("a snapshot longer than announced"));
+                        return Err(invalid_data("snapshot exceeds its advertised size"));
                     }
                     hasher.update(chunk);
                     file.write(chunk)?;
                 }
                 SnapshotPart::End(digest) => {
                     if received != offer.bytes || hasher.finalize().as_bytes() != &digest {
-                        return Err(invalid_data("a snapshot that was damaged on the way"));
+                        return Err(invalid_data("snapshot size or checksum mismatch"));
                     }
                     break;
                 }
@@ -212,7 +212,7 @@ impl Server {
     }
 }
 
-/// Reads the next append, which must have the number `expected`.
+/// Reads the next append, which must be numbered `expected`.
 async fn next_append(
     receiver: &mut dyn FrameReceiver,
     expected: u64,
@@ -227,7 +227,7 @@ async fn next_append(
     Ok(Some(request))
 }
 
-/// Delays entries while the disk is full. Heartbeats and votes go on, because they have links of their own.
+/// Stalls entries while the disk is full. Heartbeats and votes use separate links and are unaffected.
 async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
     if entries.is_empty() || !space.is_degraded() {
         return Ok(());
@@ -240,7 +240,7 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
     }
 }
 
-/// The Raft index that a linearizable read must wait for. `Err` holds the leader if it is another node.
+/// Returns the Raft index that a linearizable read must wait for, or `Err(leader)` if this node is not the leader.
 pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, Option<u64>>> {
     match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(linearizer) => Ok(Ok(linearizer.read_log_id().index())),

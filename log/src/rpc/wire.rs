@@ -1,7 +1,7 @@
-//! Raft's messages and their encoding.
+//! Raft RPC messages and their encoding.
 //!
-//! A message is one or more frames. The first byte of each frame says whether another one follows. A response repeats the
-//! number of its request.
+//! A message consists of one or more frames, each starting with a byte that says whether more follow. A response echoes
+//! its request's number.
 
 use crate::encoding::{EncodedVote, decode_entry, entry_pieces, from_bytes, to_bytes};
 use crate::types::{LogId, Types, Vote};
@@ -11,9 +11,9 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Longest message. Units: bytes.
+/// Maximum size of a message.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// First byte of a message's last frame, and of the others.
+/// The first byte of a frame: `LAST` ends the message, `MORE` continues it.
 const LAST: u8 = 0;
 const MORE: u8 = 1;
 
@@ -36,10 +36,10 @@ pub async fn send_message(sender: &mut dyn FrameSender, message: &[u8]) -> io::R
     }
 }
 
-/// Receives a message; `None` if the other end closed the link.
+/// Receives a message, or `None` if the peer closed the link.
 ///
 /// # Errors
-/// If the link is broken or the message too long.
+/// If the link is broken or the message is too large.
 pub async fn recv_message(receiver: &mut dyn FrameReceiver) -> io::Result<Option<Bytes>> {
     let mut whole: Vec<u8> = Vec::new();
     loop {
@@ -50,10 +50,10 @@ pub async fn recv_message(receiver: &mut dyn FrameReceiver) -> io::Result<Option
         match kind {
             LAST if whole.is_empty() => return Ok(Some(frame)),
             LAST | MORE => {}
-            _ => return Err(invalid_data("a frame that is no part of a message")),
+            _ => return Err(invalid_data("invalid frame marker")),
         }
         if whole.len() + frame.len() > MESSAGE_BYTES_MAX {
-            return Err(invalid_data("a message longer than the limit"));
+            return Err(invalid_data("message exceeds 8 MiB"));
         }
         whole.extend_from_slice(&frame);
         if kind == LAST {
@@ -71,7 +71,7 @@ pub enum RaftRequest {
         to: u64,
         last: Option<LogId>,
     },
-    /// Asks for the Raft index that a linearizable read must wait for.
+    /// Requests the Raft index that a linearizable read must wait for.
     ReadIndex,
 }
 
@@ -89,40 +89,40 @@ pub enum RaftResponse {
         granted: bool,
         last: Option<LogId>,
     },
-    Transfer(Result<(), TransferRefused>),
-    /// `Err` holds the leader, if known.
+    Transfer(Result<(), TransferRejection>),
+    /// `Err` contains the leader, if known.
     ReadIndex(Result<u64, Option<u64>>),
     /// The request failed for this reason.
     Failed(String),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TransferRefused {
+pub enum TransferRejection {
     Vote { expected: EncodedVote, actual: EncodedVote },
     NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
 }
 
-/// A request or response with the number of the request.
+/// A request or response, tagged with the request's number.
 #[derive(Serialize, Deserialize)]
 pub struct Numbered<T> {
     pub number: u64,
     pub body: T,
 }
 
-/// The start of an append; its entries follow.
+/// The header of an append, followed by its entries.
 #[derive(Serialize, Deserialize)]
 struct AppendHeader {
     number: u64,
     vote: EncodedVote,
     prev: Option<LogId>,
     commit: Option<LogId>,
-    /// Length of each entry. Units: bytes.
+    /// The size of each entry in bytes.
     lengths: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AppendResponse {
-    /// Both logs are equal up to this entry, and it is on disk.
+    /// The logs match up to this entry, which is durable.
     Matched(Option<LogId>),
     Conflict(LogId),
     HigherVote(EncodedVote),
@@ -133,7 +133,7 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>) -> Vec<
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
     let length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();
     let bytes: usize = pieces.iter().map(length).sum();
-    let lengths = pieces.iter().map(|p| u32::try_from(length(p)).expect("an entry is far below 4 GiB")).collect();
+    let lengths = pieces.iter().map(|p| u32::try_from(length(p)).expect("entry exceeds 4 GiB")).collect();
     let head = AppendHeader {
         number,
         vote: (&request.vote).into(),
@@ -150,24 +150,24 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>) -> Vec<
     message
 }
 
-/// Gives the number and the request.
+/// Decodes an append into its number and request.
 ///
 /// # Errors
-/// If the message is not an append.
+/// If the message is malformed.
 pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<Types>)> {
     let (head, rest): (AppendHeader, &[u8]) =
-        postcard::take_from_bytes(message).map_err(|_| invalid_data("an append that cannot be read"))?;
+        postcard::take_from_bytes(message).map_err(|_| invalid_data("malformed append header"))?;
     let mut rest = message.slice_ref(rest);
     let mut entries = Vec::with_capacity(head.lengths.len().min(1024));
     for length in head.lengths {
         if rest.len() < length as usize {
-            return Err(invalid_data("an append that is cut short"));
+            return Err(invalid_data("append is truncated"));
         }
         let entry = rest.split_to(length as usize);
         entries.push(decode_entry(&entry).map_err(io::Error::other)?);
     }
     if !rest.is_empty() {
-        return Err(invalid_data("an append with extra bytes"));
+        return Err(invalid_data("append has trailing bytes"));
     }
     let request =
         AppendEntriesRequest { vote: head.vote.into(), prev_log_id: head.prev, entries, leader_commit: head.commit };
@@ -186,13 +186,13 @@ impl From<StreamAppendResult<Types>> for AppendResponse {
 
 impl AppendResponse {
     /// # Errors
-    /// If the request failed on the other node.
+    /// If the request failed on the peer.
     pub fn into_result(self) -> io::Result<StreamAppendResult<Types>> {
         Ok(match self {
             AppendResponse::Matched(id) => Ok(id),
             AppendResponse::Conflict(id) => Err(StreamAppendError::Conflict(id)),
             AppendResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(Vote::from(vote))),
-            AppendResponse::Failed(why) => return Err(io::Error::other(why)),
+            AppendResponse::Failed(reason) => return Err(io::Error::other(reason)),
         })
     }
 }
@@ -204,7 +204,7 @@ pub struct SnapshotOffer {
     pub bytes: u64,
 }
 
-/// The later messages of a snapshot transfer.
+/// The messages that follow a [`SnapshotOffer`].
 #[derive(Serialize, Deserialize)]
 pub enum SnapshotPart<'a> {
     Chunk(#[serde(borrow)] &'a [u8]),
@@ -212,13 +212,13 @@ pub enum SnapshotPart<'a> {
     End([u8; 32]),
 }
 
-/// An error for a message that breaks the protocol.
+/// Builds the error for a protocol violation.
 pub fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// # Errors
-/// If the message is not exactly one value of the type; `what` names it.
+/// If the message is not exactly one value. `what` names the type in the error.
 pub fn decode_message<'a, T: Deserialize<'a>>(message: &'a [u8], what: &'static str) -> io::Result<T> {
     from_bytes(message, what).map_err(io::Error::other)
 }

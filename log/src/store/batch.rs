@@ -1,4 +1,4 @@
-//! A batch of changes, in the form in which the journal holds it and redb takes it over.
+//! A write batch: store changes, encoded as they are journaled and later applied to redb.
 
 use super::journal::HEADER_BYTES;
 use super::record::{self, ChainDigest};
@@ -8,24 +8,24 @@ use crate::types::LogId;
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// One change.
+/// One change to the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Step {
     Vote(EncodedVote),
-    /// Adds a record. Its bytes follow the step.
+    /// Adds a record, whose bytes follow the step.
     Put {
         index: u64,
         bytes: u32,
     },
-    /// Removes the records from `first` on.
+    /// Removes the records at and after `first`.
     Truncate {
         first: u64,
     },
-    /// Removes the records up to `upto`.
+    /// Removes the records up to and including `upto`.
     Purge {
         upto: u64,
     },
-    /// Ends a batch: the last purged record, the last record, and the last one that is known to be committed.
+    /// Ends a batch with the last purged record, the last record, and the last record known to be committed.
     Ends {
         purged: ChainEnd,
         tail: ChainEnd,
@@ -33,7 +33,7 @@ pub enum Step {
     },
 }
 
-/// The encoded steps, after room for the journal's header.
+/// Encoded steps, preceded by space for the journal header.
 #[derive(Debug)]
 pub struct Batch(Vec<u8>);
 
@@ -44,7 +44,7 @@ impl Batch {
         Batch(all)
     }
 
-    /// A batch from its bytes, including the header.
+    /// Wraps an encoded batch, including its header.
     pub fn read(bytes: Vec<u8>) -> Batch {
         Batch(bytes)
     }
@@ -55,20 +55,20 @@ impl Batch {
 
     pub fn push(&mut self, step: &Step) {
         let bytes = postcard::to_extend(step, std::mem::take(&mut self.0));
-        self.0 = bytes.expect("a step holds nothing that postcard cannot write");
+        self.0 = bytes.expect("steps are serializable");
     }
 
-    /// Adds the record of an entry, which comes in two pieces; gives the hash chain after it.
+    /// Adds a record for an entry given as header and payload. Returns the new chain digest.
     pub fn put(&mut self, index: u64, before: &ChainDigest, entry: (&[u8], &[u8])) -> ChainDigest {
-        let bytes = u32::try_from(record::length(entry.0.len() + entry.1.len())).expect("a record is below 4 GiB");
+        let bytes = u32::try_from(record::length(entry.0.len() + entry.1.len())).expect("record exceeds 4 GiB");
         self.push(&Step::Put { index, bytes });
         self.0.reserve(bytes as usize);
         record::append(&mut self.0, before, entry)
     }
 
-    /// The batch's number in the journal; `None` if it was not written there.
+    /// The batch's sequence number in the journal, or `None` if it was not journaled.
     pub fn number(&self) -> Option<u64> {
-        let number = u64::from_le_bytes(self.0[8..16].try_into().expect("a header holds a number"));
+        let number = u64::from_le_bytes(self.0[8..16].try_into().expect("the slice is 8 bytes long"));
         (number > 0).then_some(number)
     }
 
@@ -80,7 +80,7 @@ impl Batch {
         &mut self.0
     }
 
-    /// The steps in order, each with its record. Ends after the first one that cannot be decoded.
+    /// Iterates over the steps and their records, stopping after the first decoding error.
     pub fn steps(&self) -> impl Iterator<Item = io::Result<(Step, &[u8])>> {
         let mut rest = &self.0[HEADER_BYTES..];
         std::iter::from_fn(move || {
@@ -94,9 +94,9 @@ impl Batch {
     }
 }
 
-/// The first step, its record, and the remaining bytes.
+/// Splits off the first step, returning it with its record and the remaining bytes.
 fn step(bytes: &[u8]) -> io::Result<(Step, &[u8], &[u8])> {
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "the log's journal holds a step that cannot be read");
+    let bad = || io::Error::new(io::ErrorKind::InvalidData, "the journal contains a malformed step");
     let (step, rest) = postcard::take_from_bytes::<Step>(bytes).map_err(|_| bad())?;
     let length = if let Step::Put { bytes, .. } = step { bytes as usize } else { 0 };
     let (record, behind) = rest.split_at_checked(length).ok_or_else(bad)?;
@@ -108,12 +108,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_read_back_in_order_and_a_cut_batch_is_an_error() {
+    fn steps_round_trip_and_truncation_is_an_error() {
         let mut batch = Batch::with_capacity(0);
         assert!(batch.is_empty());
         batch.put(3, &[7; 32], (b"en", b"try"));
         batch.push(&Step::Purge { upto: 1 });
-        let steps: Vec<_> = batch.steps().collect::<io::Result<_>>().expect("readable");
+        let steps: Vec<_> = batch.steps().collect::<io::Result<_>>().expect("read");
         let mut record = Vec::new();
         record::append(&mut record, &[7; 32], (b"entry", b""));
         let put = Step::Put { index: 3, bytes: record.len() as u32 };

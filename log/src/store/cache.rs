@@ -1,25 +1,25 @@
-//! The part of the log that is in memory: its ends, the vote, and the latest entries.
+//! The in-memory part of the log: its bounds, the vote and the most recent entries.
 
 use crate::types::{Entry, LogId, Vote};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use std::collections::VecDeque;
 
-/// Entries that redb holds too stay in memory up to this size. Units: bytes.
+/// Entries that have been flushed to redb stay cached up to this total size.
 const CACHE_BYTES_MAX: usize = 32 << 20;
-/// Memory of an entry besides its payload. Units: bytes.
+/// Approximate memory overhead per entry, excluding its payload.
 const ENTRY_BYTES: usize = 128;
 
-/// Invariant: entries that are not in redb yet are always in `cache`.
+/// Invariant: every entry that has not been flushed to redb is in `cache`.
 #[derive(Default)]
 pub struct LogCache {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
-    /// The index of the first entry; the end if there is none.
+    /// The index of the first entry, or `end()` if the log is empty.
     pub first: u64,
-    /// The latest entries, up to `last`.
+    /// The most recent entries, ending at `last`.
     cache: VecDeque<Cached>,
     cache_bytes: usize,
 }
@@ -27,7 +27,7 @@ pub struct LogCache {
 struct Cached {
     entry: Entry,
     bytes: usize,
-    /// Number of the append that added the entry.
+    /// Sequence number of the append that added the entry.
     append: u64,
 }
 
@@ -37,7 +37,7 @@ impl LogCache {
         self.last.map_or(0, |id| id.index + 1)
     }
 
-    /// The index of the first entry in memory.
+    /// The index of the first cached entry.
     pub fn cached_from(&self) -> u64 {
         self.cache.front().map_or(self.end(), |c| c.entry.index())
     }
@@ -57,7 +57,7 @@ impl LogCache {
         self.cache.push_back(Cached { entry, bytes, append });
     }
 
-    /// Called when redb holds all appends up to `append`. Drops old ones of them from memory.
+    /// Notes that redb has all appends up to `append`, and evicts flushed entries beyond the size limit.
     pub fn flushed(&mut self, append: u64) {
         while self.cache_bytes > CACHE_BYTES_MAX
             && let Some(front) = self.cache.front()
@@ -68,10 +68,11 @@ impl LogCache {
         }
     }
 
-    /// Entries of `first..end`; stops after `bytes_max`, but gives at least one. `first` must be in memory.
+    /// Returns entries from `first..end`, stopping after `bytes_max` but returning at least one. `first` must be
+    /// cached.
     pub fn read(&self, first: u64, end: u64, bytes_max: usize) -> Vec<Entry> {
         let from = self.cached_from();
-        assert!(first >= from, "only entries from {from} on are in memory, not {first}");
+        assert!(first >= from, "entry {first} is not cached; the cache starts at {from}");
         let mut bytes = 0;
         let mut entries = Vec::new();
         for cached in self.cache.iter().skip((first - from) as usize).take_while(|c| c.entry.index() < end) {
@@ -84,7 +85,7 @@ impl LogCache {
         entries
     }
 
-    /// Removes the entries after `last`; all if it is `None`.
+    /// Removes the entries after `last`, or all entries if it is `None`.
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         self.last = last.or(self.purged);
         self.first = self.first.min(self.end());
@@ -93,7 +94,7 @@ impl LogCache {
         }
     }
 
-    /// Removes the entries up to `upto`.
+    /// Removes the entries up to and including `upto`.
     pub fn purge(&mut self, upto: LogId) {
         while self.cache.front().is_some_and(|c| c.entry.index() <= upto.index) {
             self.cache_bytes -= self.cache.pop_front().map_or(0, |c| c.bytes);

@@ -1,4 +1,4 @@
-//! Moves batches from the journal to redb, many in one transaction.
+//! Flushes journaled batches to redb, many per transaction.
 
 use super::batch::Batch;
 use super::{Shared, catch_panic};
@@ -7,28 +7,28 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use tokio::time::Instant;
 
-/// Batches that are in the journal and not in redb, in order.
+/// Journaled batches that have not been flushed to redb, in order.
 #[derive(Default)]
 pub struct PendingBatches {
     pub batches: Vec<Batch>,
-    /// Length of all batches, without padding.
+    /// Total size of the batches, excluding padding.
     pub bytes: usize,
-    /// Number of the last batch.
+    /// Sequence number of the last batch.
     pub upto: u64,
-    /// Number of the last append in the batches.
+    /// Sequence number of the last append in the batches.
     pub append: u64,
 }
 
-/// Writes to redb: on a thread, so that the journal's other half can be filled meanwhile, or in place in simulations.
+/// Writes to redb on a thread while the journal's other half fills up, or inline in simulations.
 pub enum Flusher {
     Thread { requests: mpsc::SyncSender<PendingBatches>, flushed: mpsc::Receiver<io::Result<u64>>, busy: bool },
     Caller,
 }
 
 impl Flusher {
-    /// Starts the thread; it ends with this value.
+    /// Starts the flush thread, which exits when this value is dropped.
     pub fn start(shared: Arc<Shared>) -> io::Result<Flusher> {
-        // One at a time: the writer waits for each before it starts the next.
+        // The writer waits for each flush before it starts the next.
         let (requests, queue) = mpsc::sync_channel::<PendingBatches>(1);
         let (results, flushed) = mpsc::sync_channel(1);
         let run = move || {
@@ -45,21 +45,18 @@ impl Flusher {
         Ok(Flusher::Thread { requests, flushed, busy: false })
     }
 
-    /// Waits for the running flush; gives the number of its last batch. `None` if none was running.
+    /// Waits for the running flush, if any, and returns the number of its last batch.
     pub fn wait(&mut self) -> io::Result<Option<u64>> {
         match self {
             Flusher::Thread { flushed, busy, .. } if *busy => {
                 *busy = false;
-                flushed
-                    .recv()
-                    .unwrap_or_else(|_| Err(io::Error::other("the thread that writes to redb has stopped")))
-                    .map(Some)
+                flushed.recv().unwrap_or_else(|_| Err(io::Error::other("the flush thread has stopped"))).map(Some)
             }
             _ => Ok(None),
         }
     }
 
-    /// As [`Flusher::wait`], but returns at once. `None` if the flush is not finished.
+    /// Like [`Flusher::wait`], but returns `None` immediately if the flush is still running.
     pub fn poll(&mut self) -> io::Result<Option<u64>> {
         let Flusher::Thread { flushed, busy, .. } = self else { return Ok(None) };
         match flushed.try_recv() {
@@ -68,9 +65,7 @@ impl Flusher {
                 done.map(Some)
             }
             Err(mpsc::TryRecvError::Empty) => Ok(None),
-            Err(mpsc::TryRecvError::Disconnected) => {
-                Err(io::Error::other("the thread that writes to redb has stopped"))
-            }
+            Err(mpsc::TryRecvError::Disconnected) => Err(io::Error::other("the flush thread has stopped")),
         }
     }
 
@@ -78,12 +73,12 @@ impl Flusher {
         matches!(self, Flusher::Thread { busy: true, .. })
     }
 
-    /// Starts a flush; the one before must be finished. Gives the number of the last batch if the flush is done at once.
+    /// Starts a flush; the previous one must have finished. Returns the last batch's number if it completes inline.
     pub fn start_flush(&mut self, shared: &Shared, pending: PendingBatches) -> io::Result<Option<u64>> {
         match self {
             Flusher::Thread { requests, busy, .. } => {
                 *busy = true;
-                requests.send(pending).map_err(|_| io::Error::other("the thread that writes to redb has stopped"))?;
+                requests.send(pending).map_err(|_| io::Error::other("the flush thread has stopped"))?;
                 Ok(None)
             }
             Flusher::Caller => {
@@ -95,7 +90,7 @@ impl Flusher {
     }
 }
 
-/// Writes batches to redb. An error stops the store at once, because the writer may be waiting for commands.
+/// Writes batches to redb. An error fails the store immediately, because the writer may be idle and not notice.
 pub fn flush(shared: &Shared, pending: PendingBatches) -> io::Result<()> {
     let started = Instant::now();
     let done = catch_panic(|| shared.table.flush(&pending.batches, pending.upto));
@@ -104,7 +99,7 @@ pub fn flush(shared: &Shared, pending: PendingBatches) -> io::Result<()> {
             shared.observe_fsync(started.elapsed(), 0);
             shared.flushed(pending.append);
         }
-        Err(error) => shared.fail(&format!("cannot move the log's journal to redb: {error}")),
+        Err(error) => shared.fail(&format!("cannot flush the journal to redb: {error}")),
     }
     done
 }

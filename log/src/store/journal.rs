@@ -1,16 +1,16 @@
-//! The journal: makes a batch of changes durable with one write and one fsync. redb takes the batches over later
-//! (`flusher.rs`). `log/DECISIONS.md` says why redb alone is too slow.
+//! The write-ahead journal, which makes a batch of changes durable with one write and one fsync. Batches are flushed to
+//! redb later (`flusher.rs`). `log/DECISIONS.md` explains why redb alone is too slow.
 //!
 //! ```text
-//! The journal has two halves, which are filled in turn. A batch starts at a multiple of 4096:
+//! The journal has two halves, which are filled alternately. Each batch starts at a multiple of 4096:
 //!   bytes 0-3    "FGJ1"
 //!   bytes 4-7    payload length, little-endian
-//!   bytes 8-15   number of the batch, from 1, little-endian
+//!   bytes 8-15   sequence number, starting at 1, little-endian
 //!   bytes 16-47  BLAKE3 of bytes 0-15 and the payload, keyed with the store's key
 //!   bytes 48-    payload (batch.rs), then zeros up to the next multiple of 4096
 //! ```
 //!
-//! Each store has its own key. So neither bytes from a client nor another store's journal can pass for a batch.
+//! Each store has its own key, so neither client data nor another store's journal can be mistaken for a valid batch.
 
 use super::batch::Batch;
 use redb::StorageBackend;
@@ -19,18 +19,18 @@ use std::sync::Arc;
 
 const MAGIC: [u8; 4] = *b"FGJ1";
 const DIGEST_BYTES: usize = 32;
-/// Bytes before a batch's payload.
+/// Size of the header that precedes a batch's payload.
 pub const HEADER_BYTES: usize = MAGIC.len() + 4 + 8 + DIGEST_BYTES;
-/// Batches start at multiples of this. A torn write can then only damage the batch that is being written.
+/// Batches are aligned to this size, so a torn write can only damage the batch being written.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The secret key of a store's journal.
 pub type Key = [u8; 32];
 
-/// The open journal.
+/// An open journal.
 #[derive(Debug)]
 pub struct Journal {
-    /// Its length never changes.
+    /// Fixed-size backing storage.
     device: Arc<dyn StorageBackend>,
     key: Key,
     half_bytes: usize,
@@ -40,18 +40,18 @@ pub struct Journal {
     next: u64,
 }
 
-/// A batch that was read back.
+/// A batch recovered from the journal.
 pub struct Found {
     pub number: u64,
     pub batch: Batch,
 }
 
 impl Journal {
-    /// Opens a journal with two halves of `half_bytes`. Gives the batches after `flushed`, which the caller must move to redb
-    /// before it writes. `written` is the last batch that redb took from this journal.
+    /// Opens a journal with two halves of `half_bytes` each. Returns the batches after `flushed`, which the caller must
+    /// flush to redb before writing. `written` is the last batch that redb received from this journal.
     ///
     /// # Errors
-    /// `InvalidData` if an acknowledged batch is missing. The last batch may be torn: it was never acknowledged.
+    /// `InvalidData` if an acknowledged batch is missing. A torn last batch is not an error: it was never acknowledged.
     pub fn open(
         device: Arc<dyn StorageBackend>,
         half_bytes: usize,
@@ -64,27 +64,27 @@ impl Journal {
         let newest = |found: &[Found]| found.iter().map(|f| f.number).max();
         let newest_of_first = newest(&found);
         found.append(&mut journal.scan(1)?);
-        // Writing continues in the half without the newest batch. That batch stays until a newer one is durable, because it
-        // tells this journal from an old copy.
+        // Continue in the half that does not contain the newest batch. That batch must survive until a newer one is
+        // durable, because it distinguishes this journal from a stale copy.
         if newest_of_first.is_some() && newest_of_first == newest(&found) {
             journal.half = 1;
         }
         if let Some(written) = written.filter(|written| newest(&found) < Some(*written)) {
-            let text = format!("the log's journal is another store's, or an old copy: batch {written} is not there");
+            let text = format!("the journal is stale or belongs to a different store: batch {written} is missing");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         found.retain(|f| f.number > flushed);
         found.sort_by_key(|f| f.number);
         let gap = (flushed + 1..).zip(&found).find(|(wanted, f)| *wanted != f.number);
         if let Some((wanted, f)) = gap {
-            let text = format!("the log's journal does not verify: batch {wanted} is not there, but {} is", f.number);
+            let text = format!("the journal is corrupt: expected batch {wanted}, found {}", f.number);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         journal.next = flushed + found.len() as u64 + 1;
         Ok((journal, found))
     }
 
-    /// All valid batches of a half, old ones too.
+    /// Returns every valid batch in one half, including those already flushed.
     fn scan(&self, half: usize) -> io::Result<Vec<Found>> {
         let mut bytes = vec![0; self.half_bytes];
         self.device.read((half * self.half_bytes) as u64, &mut bytes)?;
@@ -95,14 +95,14 @@ impl Journal {
                     at += padded(one.batch.written().len());
                     found.push(one);
                 }
-                // Torn or overwritten. Later blocks may still start a batch.
+                // Torn or overwritten, but a later block may still start a valid batch.
                 None => at += BLOCK_BYTES,
             }
         }
         Ok(found)
     }
 
-    /// The batch at the start of `bytes`, if there is a valid one.
+    /// Returns the batch at the start of `bytes`, if it is valid.
     fn verified(&self, bytes: &[u8]) -> Option<Found> {
         let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
         if header[..4] != MAGIC {
@@ -123,23 +123,23 @@ impl Journal {
         *hasher.finalize().as_bytes()
     }
 
-    /// The number of the next batch.
+    /// The sequence number of the next batch.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// Whether a batch has room in the half that is being filled.
+    /// Whether `batch` fits in the current half.
     pub fn has_room(&self, batch: &Batch) -> bool {
         self.filled + padded(batch.written().len()) <= self.half_bytes
     }
 
-    /// Continues in the other half. redb must hold its batches.
+    /// Switches to the other half, whose batches must already have been flushed.
     pub fn switch_half(&mut self) {
         self.half = 1 - self.half;
         self.filled = 0;
     }
 
-    /// Uses up a number, for a batch that goes straight to redb.
+    /// Consumes a sequence number for a batch that bypasses the journal.
     pub fn skip(&mut self) {
         self.next += 1;
     }
@@ -147,18 +147,18 @@ impl Journal {
     /// Makes a batch durable.
     ///
     /// # Panics
-    /// If there is no room for it.
+    /// If the batch does not fit in the current half.
     pub fn write(&mut self, batch: &mut Batch) -> io::Result<()> {
-        assert!(self.has_room(batch), "the writer makes room before it writes a batch");
+        assert!(self.has_room(batch), "the batch does not fit in the journal");
         let bytes = batch.bytes_mut();
-        let length = u32::try_from(bytes.len() - HEADER_BYTES).expect("a half is below 4 GiB");
+        let length = u32::try_from(bytes.len() - HEADER_BYTES).expect("batch exceeds 4 GiB");
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..8].copy_from_slice(&length.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.next.to_le_bytes());
         let digest = self.digest(&bytes[..16], &bytes[HEADER_BYTES..]);
         bytes[16..HEADER_BYTES].copy_from_slice(&digest);
         let end = bytes.len();
-        // Whole blocks: for a part of one, the file system would have to read the rest first.
+        // Write whole blocks to avoid a read-modify-write in the file system.
         bytes.resize(padded(end), 0);
         let offset = self.half * self.half_bytes + self.filled;
         self.device.write(offset as u64, bytes)?;
@@ -202,7 +202,7 @@ mod tests {
         }
 
         fn set_len(&self, _length: u64) -> io::Result<()> {
-            panic!("the length of a journal never changes")
+            panic!("a journal must never be resized")
         }
 
         fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -234,43 +234,43 @@ mod tests {
 
     fn written(count: u64) -> Ram {
         let ram = Ram::new();
-        let (mut journal, _) = open(&ram, 0).expect("it is new");
+        let (mut journal, _) = open(&ram, 0).expect("open a new store");
         for number in 1..=count {
             let mut batch = batch(number);
             if !journal.has_room(&batch) {
                 journal.switch_half();
             }
             assert_eq!(journal.next(), number);
-            journal.write(&mut batch).expect("written");
+            journal.write(&mut batch).expect("write");
         }
         ram
     }
 
     #[test]
-    fn batches_that_redb_lacks_are_found_in_order() {
+    fn unflushed_batches_are_recovered_in_order() {
         // Six batches: four in one half, two in the other.
         let ram = written(6);
-        assert_eq!(open(&ram, 0).expect("it verifies").1, [1, 2, 3, 4, 5, 6]);
-        assert_eq!(open(&ram, 5).expect("it verifies").1, [6]);
-        let (journal, found) = open(&ram, 6).expect("it verifies");
+        assert_eq!(open(&ram, 0).expect("verify").1, [1, 2, 3, 4, 5, 6]);
+        assert_eq!(open(&ram, 5).expect("verify").1, [6]);
+        let (journal, found) = open(&ram, 6).expect("verify");
         assert_eq!((journal.next(), found.len()), (7, 0));
     }
 
     #[test]
-    fn a_half_that_is_filled_again_hides_what_it_held() {
-        // The first half holds 9 and 10, and what is left of 3 and 4.
-        assert_eq!(open(&written(10), 4).expect("it verifies").1, [5, 6, 7, 8, 9, 10]);
+    fn stale_batches_in_a_reused_half_are_ignored() {
+        // The first half contains batches 9 and 10, followed by the stale 3 and 4.
+        assert_eq!(open(&written(10), 4).expect("verify").1, [5, 6, 7, 8, 9, 10]);
     }
 
     #[test]
-    fn a_torn_last_batch_was_never_there() {
+    fn torn_last_batch_is_discarded() {
         let ram = written(3);
         ram.change(|bytes| bytes[2 * BLOCK_BYTES + HEADER_BYTES] ^= 1);
-        assert_eq!(open(&ram, 0).expect("it verifies").1, [1, 2]);
+        assert_eq!(open(&ram, 0).expect("verify").1, [1, 2]);
     }
 
     #[test]
-    fn a_damaged_batch_before_the_last_is_an_error() {
+    fn damaged_batch_before_the_last_is_an_error() {
         for (at, flushed) in [(0, 0), (BLOCK_BYTES + 5, 1), (BLOCK_BYTES + HEADER_BYTES, 0)] {
             let ram = written(3);
             ram.change(|bytes| bytes[at] ^= 1);
@@ -283,31 +283,30 @@ mod tests {
     }
 
     #[test]
-    fn another_stores_journal_and_an_old_copy_are_errors() {
+    fn foreign_or_stale_journal_is_rejected() {
         let open =
             |ram: Ram, key, flushed, written| Journal::open(Arc::new(ram), HALF, key, flushed, written).map(drop);
         let kind = |opened: io::Result<()>| opened.map_err(|e| e.kind());
         assert_eq!(kind(open(written(3), KEY, 3, Some(3))), Ok(()));
-        assert_eq!(kind(open(written(3), [8; 32], 3, Some(3))), Err(io::ErrorKind::InvalidData), "another store's");
-        assert_eq!(kind(open(written(3), KEY, 5, Some(5))), Err(io::ErrorKind::InvalidData), "an old copy");
-        assert_eq!(kind(open(Ram::new(), KEY, 0, None)), Ok(()), "a new store has nothing in it yet");
+        assert_eq!(kind(open(written(3), [8; 32], 3, Some(3))), Err(io::ErrorKind::InvalidData), "foreign journal");
+        assert_eq!(kind(open(written(3), KEY, 5, Some(5))), Err(io::ErrorKind::InvalidData), "stale journal");
+        assert_eq!(kind(open(Ram::new(), KEY, 0, None)), Ok(()), "empty journal");
     }
 
     #[test]
-    fn a_torn_batch_does_not_hide_the_one_before_it() {
+    fn torn_batch_does_not_hide_the_one_before_it() {
         for count in 1..=9 {
             let ram = written(count);
-            let (mut journal, _) =
-                Journal::open(Arc::new(ram.clone()), HALF, KEY, count, Some(count)).expect("it verifies");
+            let (mut journal, _) = Journal::open(Arc::new(ram.clone()), HALF, KEY, count, Some(count)).expect("verify");
             let before = ram.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            journal.write(&mut batch(1)).expect("written");
-            // Torn in its first block, wherever that is.
+            journal.write(&mut batch(1)).expect("write");
+            // Tear the first block of the new batch.
             ram.change(|bytes| {
                 let at = (0..bytes.len()).find(|at| bytes[*at] != before[*at]).expect("something was written");
                 let block = at / BLOCK_BYTES * BLOCK_BYTES;
                 bytes[block..block + HEADER_BYTES].fill(0);
             });
-            assert!(Journal::open(Arc::new(ram), HALF, KEY, count, Some(count)).is_ok(), "behind batch {count}");
+            assert!(Journal::open(Arc::new(ram), HALF, KEY, count, Some(count)).is_ok(), "after batch {count}");
         }
     }
 }

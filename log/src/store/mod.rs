@@ -1,7 +1,7 @@
-//! The Raft log on disk: a journal that is fast to sync, and a redb database that takes over its contents.
+//! On-disk storage for the Raft log: a write-ahead journal in front of a redb database.
 //!
-//! One writer makes all changes in the order in which Raft asked for them. It acknowledges a change after the fsync that
-//! covers it.
+//! A single writer applies changes in the order that Raft requested them, and acknowledges each one after the fsync
+//! that covers it.
 
 mod batch;
 mod cache;
@@ -37,9 +37,9 @@ use table::Table;
 use tokio::sync::{mpsc, oneshot, watch};
 use writer::{COMMANDS_MAX, Callback, Command, Writer};
 
-/// Exists after a storage error. Such a store must never be opened again: it may have forgotten its vote or entries.
+/// Marker file written after a storage error. A poisoned store may have lost its vote or entries and is never reopened.
 pub const POISON_FILE: &str = "poisoned";
-/// How much of the reason in it is shown. Units: bytes.
+/// How much of the marker file is included in the error message.
 const POISON_BYTES_MAX: usize = 1024;
 
 /// A handle to the store. Cheap to clone.
@@ -49,7 +49,7 @@ pub struct LogStore {
     commands: mpsc::Sender<Command>,
 }
 
-/// The end of the log: the index after the last entry, and after the last one that is known to be committed.
+/// Exclusive end indices of the written and the committed entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogEnds {
     pub written: u64,
@@ -76,17 +76,18 @@ struct State {
 }
 
 impl LogStore {
-    /// Opens and verifies a store that [`create`] made, and starts its writer. Fatal errors go to `fault`.
+    /// Opens and verifies a store made by [`create`], and starts its writer. Fatal errors are sent to `fault`.
     ///
     /// # Errors
-    /// `NotFound` if a file is missing, `ResourceBusy` if another process has it open, `InvalidData` if the store failed before,
-    /// is damaged, or belongs to another node.
+    /// `NotFound` if a file is missing, `ResourceBusy` if another process has the store open, `Unsupported` if it has
+    /// a different format version, and `InvalidData` if it is poisoned, corrupt or belongs to another node.
     pub fn open(options: &Options, fault: watch::Sender<Option<Fault>>) -> io::Result<LogStore> {
         match options.files.read_at(POISON_FILE, 0, POISON_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
-            Ok(why) => {
-                let text = format!("a storage error stopped this store before: {}", String::from_utf8_lossy(&why));
+            Ok(reason) => {
+                let text =
+                    format!("the store is poisoned by an earlier storage error: {}", String::from_utf8_lossy(&reason));
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
@@ -137,28 +138,28 @@ impl LogStore {
         self.shared.state().log.purged.map(|id| id.index)
     }
 
-    /// Whether no entry from `index` on was purged, or replaced by a snapshot.
+    /// Whether all entries from `index` onwards are available, rather than purged or replaced by a snapshot.
     pub fn holds_from(&self, index: u64) -> bool {
         let state = self.shared.state();
         let gone = state.log.purged.map(|id| id.index).max(state.installed);
         gone.is_none_or(|gone| gone < index) || (state.log.first <= index && index < state.log.end())
     }
 
-    /// A snapshot takes the place of the entries up to `index`, which are purged next.
+    /// Notes that a snapshot has replaced the entries up to `index`, which are about to be purged.
     pub fn installed(&self, index: u64) {
         self.shared.state().installed = Some(index);
     }
 
-    /// Marks the store as failed and stops it, because another part of the log failed.
+    /// Poisons and stops the store because another part of the log failed.
     pub fn fail(&self, what: &str) {
         self.shared.fail(what);
     }
 
-    /// Writes everything that is queued, then closes the files.
+    /// Completes all queued writes, then closes the files.
     pub async fn close(&self) {
         let (closed, done) = oneshot::channel();
         if self.commands.send(Command::Close(closed)).await.is_ok() {
-            // An error means that the writer stopped earlier. It closed the files then.
+            // An error means that the writer has already stopped and closed the files.
             let _ = done.await;
         }
     }
@@ -170,7 +171,7 @@ impl LogStore {
     async fn change(&self, command: impl FnOnce(Callback) -> Command) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         let callback = Box::new(move |result| {
-            // Raft may have given up waiting.
+            // Raft may have stopped waiting.
             let _ = done.send(result);
         });
         self.queue(command(callback)).await?;
@@ -183,7 +184,7 @@ impl Shared {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Called when redb holds the entries of all appends up to `append`.
+    /// Notes that redb has the entries of all appends up to `append`.
     fn flushed(&self, append: u64) {
         self.state().log.flushed(append);
     }
@@ -195,7 +196,7 @@ impl Shared {
         }
     }
 
-    /// Reports a fatal error, and marks the store as failed for the next start.
+    /// Reports a fatal error and poisons the store so that it cannot be reopened.
     fn fail(&self, what: &str) {
         let first = self.fault.send_if_modified(|fault| {
             let first = fault.is_none();
@@ -206,25 +207,25 @@ impl Shared {
         });
         if first {
             tracing::error!(what, "the log store failed");
-            // Makes room for the mark if the disk is full. If this fails, so does the next step, which logs the error.
+            // Free the reserve in case the disk is full. If this fails, so does the next step, which logs the error.
             let _ = self.files.reserve(0);
             let marked = self.files.create(POISON_FILE).and_then(|mut file| {
                 file.write(what.as_bytes())?;
                 file.finish()
             });
             if let Err(error) = marked {
-                tracing::error!(%error, "the failed store could not be marked");
+                tracing::error!(%error, "failed to write the poison marker");
             }
         }
     }
 }
 
-/// Turns a panic of redb into an error.
+/// Converts a panic in redb into an error.
 fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(io::Error::other("the storage engine panicked")))
 }
 
-/// Length of an entry's payload. Units: bytes.
+/// Approximate size of an entry's payload.
 fn entry_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(payload) => payload.0.len(),

@@ -1,4 +1,4 @@
-//! Reads entries for openraft and the archive: from memory if possible, else from redb.
+//! Reads entries for openraft and the archive, from the cache if possible and otherwise from redb.
 
 use super::record::corrupt;
 use super::{LogStore, Shared, catch_panic};
@@ -9,14 +9,14 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 
-/// A read ends after this many bytes.
+/// A single read stops after this many bytes.
 const SLICE_BYTES_MAX: usize = 1 << 20;
 
 impl LogStore {
-    /// The first entries of `first..end`, about 1 MiB of them. Starts later if entries were purged; empty if there are none.
+    /// Returns up to about 1 MiB of entries from the start of `first..end`, skipping any that were purged.
     ///
     /// # Errors
-    /// If the disk fails or returns wrong bytes. The store stops then.
+    /// On I/O errors or corruption, which also poison the store.
     pub fn slice(&self, first: u64, end: u64) -> io::Result<Vec<Entry>> {
         let read = catch_panic(|| self.shared.slice(first, end));
         read.inspect_err(|error| self.shared.fail(&format!("cannot read the log: {error}")))
@@ -43,9 +43,9 @@ impl Shared {
                 return Ok(entries);
             }
             if self.state().log.first <= first && first < self.state().log.cached_from() {
-                return Err(corrupt(first, "it is missing"));
+                return Err(corrupt(first, "record is missing"));
             }
-            // The entries were purged meanwhile. Try again.
+            // The entries were purged concurrently; retry.
         }
     }
 }
@@ -89,7 +89,7 @@ impl RaftLogReader<Types> for LogStore {
         self.slice(start, end)
     }
 
-    /// Entries to apply: after a restart, everything since the last snapshot.
+    /// Streams the entries to apply, which after a restart means everything since the last snapshot.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,

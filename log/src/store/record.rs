@@ -1,24 +1,24 @@
-//! A record of the Raft log. Records form a hash chain.
+//! The stored form of a Raft entry. Records form a hash chain.
 //!
 //! ```text
-//! frame, version 1, around:
+//! frame, version 1, containing:
 //!   bytes 0-31   chain digest before this record
 //!   bytes 32-63  chain digest after it: BLAKE3(before ‖ entry)
 //!   bytes 64-    entry (encoding.rs)
 //! ```
 //!
-//! redb survives power cuts but does not notice flipped bits. The frame's checksum finds those. The chain finds an old record
-//! in the place of a newer one.
+//! redb survives power failures but does not detect bit flips; the frame's checksum does. The chain additionally
+//! detects a stale record returned in place of a newer one.
 
 use forge_event::codec::{FRAME_HEADER_BYTES, frame_in_place, unframe};
 use std::io;
 
-/// The digest of all records up to one.
+/// A digest of all records up to some point.
 pub type ChainDigest = [u8; 32];
 
 const VERSION: u8 = 1;
 const DIGESTS_BYTES: usize = 64;
-/// Longest record. Units: bytes.
+/// Maximum size of a record.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
 pub fn chain(before: &ChainDigest, entry: &[u8]) -> ChainDigest {
@@ -27,12 +27,12 @@ pub fn chain(before: &ChainDigest, entry: &[u8]) -> ChainDigest {
     *hasher.finalize().as_bytes()
 }
 
-/// Length of the record for an entry of `entry_bytes`.
+/// Returns the size of the record for an entry of `entry_bytes`.
 pub fn length(entry_bytes: usize) -> usize {
     FRAME_HEADER_BYTES + DIGESTS_BYTES + entry_bytes
 }
 
-/// Appends a record to `out`; gives the hash chain after it. The entry comes in two pieces to save a copy.
+/// Appends a record to `out` and returns the new chain digest. The entry is passed in two pieces to avoid a copy.
 pub fn append(out: &mut Vec<u8>, before: &ChainDigest, (head, rest): (&[u8], &[u8])) -> ChainDigest {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
@@ -47,45 +47,45 @@ pub fn append(out: &mut Vec<u8>, before: &ChainDigest, (head, rest): (&[u8], &[u
     after
 }
 
-/// A record that was verified.
+/// A verified record.
 pub struct Record<'a> {
     pub before: ChainDigest,
     pub after: ChainDigest,
     pub entry: &'a [u8],
 }
 
-/// Verifies checksum and digest of a record.
+/// Decodes a record, verifying its checksum and chain digest.
 ///
 /// # Errors
-/// `InvalidData` if the record is damaged.
+/// `InvalidData` if the record is corrupt.
 pub fn decode(index: u64, bytes: &[u8]) -> io::Result<Record<'_>> {
     let record = digests(index, bytes)?;
     if chain(&record.before, record.entry) != record.after {
-        return Err(corrupt(index, "its digest does not fit its bytes"));
+        return Err(corrupt(index, "digest mismatch"));
     }
     Ok(record)
 }
 
-/// Verifies only the checksum of a record, which is enough to read its digests.
+/// Decodes a record, verifying only its checksum, which is enough to read its digests.
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn digests(index: u64, bytes: &[u8]) -> io::Result<Record<'_>> {
     let (version, payload, rest) =
         unframe(bytes, RECORD_BYTES_MAX).map_err(|error| corrupt(index, &error.to_string()))?;
     if version != VERSION || !rest.is_empty() {
-        return Err(corrupt(index, "its frame is not one of this format"));
+        return Err(corrupt(index, "invalid frame"));
     }
-    let split = payload.split_at_checked(DIGESTS_BYTES).ok_or_else(|| corrupt(index, "it is cut short"))?;
+    let split = payload.split_at_checked(DIGESTS_BYTES).ok_or_else(|| corrupt(index, "record is truncated"))?;
     let (digests, entry) = split;
     let (before, after) = digests.split_at(DIGESTS_BYTES / 2);
-    let digest = |bytes: &[u8]| bytes.try_into().expect("half of the two digests is one digest");
+    let digest = |bytes: &[u8]| bytes.try_into().expect("the slice is 32 bytes long");
     Ok(Record { before: digest(before), after: digest(after), entry })
 }
 
-/// The error for a damaged record.
-pub fn corrupt(index: u64, why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("log record {index} does not verify: {why}"))
+/// Builds the error for a corrupt record.
+pub fn corrupt(index: u64, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("log record {index} is corrupt: {reason}"))
 }
 
 #[cfg(test)]
@@ -93,12 +93,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_reads_back_and_no_flipped_bit_passes() {
+    fn record_round_trips_and_detects_every_bit_flip() {
         let before = [7; 32];
         let mut bytes = Vec::new();
         let after = append(&mut bytes, &before, (b"ent", b"ry"));
         assert_eq!((after, bytes.len()), (chain(&before, b"entry"), length(5)));
-        let record = decode(1, &bytes).expect("as written");
+        let record = decode(1, &bytes).expect("read back");
         assert_eq!((record.before, record.after, record.entry), (before, after, b"entry".as_slice()));
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.clone();

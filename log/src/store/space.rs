@@ -1,6 +1,6 @@
-//! Watches free disk space, so that the log stops taking turns before the disk is full.
+//! Monitors free disk space so that the log stops accepting batches before the disk fills up.
 //!
-//! A preallocated reserve is freed when space gets short. Votes and entries under way still fit then.
+//! When space runs low, a preallocated reserve is released so that votes and in-flight entries still fit.
 
 use crate::files::{Files, is_disk_full};
 use std::io;
@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Shortest time between two checks of the disk.
-const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// Minimum interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Pause before a file that did not fit is written again.
-const WRITE_AGAIN: Duration = Duration::from_secs(1);
+/// Delay before retrying a file that did not fit.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Space {
     files: Arc<dyn Files>,
@@ -24,12 +24,12 @@ pub struct Space {
 
 impl Space {
     /// # Errors
-    /// If the disk fails. Too little space is no error: the storage starts degraded.
+    /// On I/O errors. Low disk space is not an error: the store starts in degraded mode.
     pub fn new(files: Arc<dyn Files>, reserve_bytes: u64) -> io::Result<Space> {
         let space = Space { files, reserve_bytes, degraded: watch::Sender::new(false), checked: Mutex::new(None) };
         if reserve_bytes > 0 && !space.take_reserve() {
             space.files.reserve(0)?;
-            tracing::warn!(wanted = reserve_bytes, "disk space is short: appends are refused until there is more");
+            tracing::warn!(wanted = reserve_bytes, "disk space is low; rejecting appends until space is freed");
             space.degraded.send_replace(true);
         }
         Ok(space)
@@ -43,29 +43,29 @@ impl Space {
         *self.degraded.borrow()
     }
 
-    /// Checks free space, if the last check is old enough. Below the reserve's size the storage is degraded and the reserve
-    /// is freed; above three times that size it is allocated again.
+    /// Checks free space, unless it was checked recently. Below the reserve's size, the store enters degraded mode
+    /// and releases the reserve; at three times that size, it recovers.
     pub fn check(&self) {
         if self.reserve_bytes == 0 || !self.due() {
             return;
         }
-        // If the file system does not tell, only allocating the reserve can fail.
+        // If the file system does not report free space, rely on allocating the reserve to detect a full disk.
         let free = self.files.free_bytes().unwrap_or(u64::MAX);
         let (degraded, enough) = (self.is_degraded(), 3 * self.reserve_bytes);
         if !degraded && free < self.reserve_bytes {
-            tracing::warn!(free, enough, "disk space is short: appends are refused until there is more");
+            tracing::warn!(free, enough, "disk space is low; rejecting appends until space is freed");
             self.degraded.send_replace(true);
             if let Err(error) = self.files.reserve(0) {
-                tracing::warn!(%error, "the reserve could not be freed");
+                tracing::warn!(%error, "failed to release the disk reserve");
             }
         } else if degraded && free >= enough && self.take_reserve() {
-            tracing::warn!(free, "disk space is enough again: appends go on");
+            tracing::warn!(free, "disk space recovered; accepting appends again");
             self.degraded.send_replace(false);
         }
     }
 
-    /// Writes a file of `bytes` as soon as it fits beside the reserve. Blocks until then, because openraft stops for good if a
-    /// snapshot fails.
+    /// Blocks until a file of `bytes` fits alongside the reserve, then writes it. Failing is not an option, because
+    /// openraft treats a failed snapshot as fatal.
     pub fn write<T>(&self, bytes: u64, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
         let mut is_logged = false;
         loop {
@@ -77,19 +77,19 @@ impl Space {
                 }
             }
             if !is_logged {
-                tracing::warn!(free, bytes, "a snapshot waits for disk space");
+                tracing::warn!(free, bytes, "waiting for disk space to write a snapshot");
                 is_logged = true;
             }
-            std::thread::sleep(WRITE_AGAIN);
+            std::thread::sleep(WRITE_RETRY_DELAY);
         }
     }
 
-    /// Allocates the reserve; false if it does not fit.
+    /// Allocates the reserve. Returns `false` if it does not fit.
     fn take_reserve(&self) -> bool {
         match self.files.reserve(self.reserve_bytes) {
             Err(error) if is_disk_full(&error) => false,
             Err(error) => {
-                tracing::warn!(%error, "this file system holds no space in reserve; the node does without");
+                tracing::warn!(%error, "failed to preallocate the disk reserve; continuing without it");
                 true
             }
             Ok(()) => true,
@@ -99,7 +99,7 @@ impl Space {
     fn due(&self) -> bool {
         let now = Instant::now();
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = checked.is_none_or(|at| now.duration_since(at) >= CHECK_EVERY);
+        let due = checked.is_none_or(|at| now.duration_since(at) >= CHECK_INTERVAL);
         if due {
             *checked = Some(now);
         }

@@ -1,9 +1,7 @@
-//! The redb database of the store.
+//! The store's redb database.
 
 use super::batch::{Batch, Step};
-use super::device::{
-    BehindJournal, HALF_BYTES, HALF_BYTES_SUPPLIED, create_journal, journal_path, named, open_journal,
-};
+use super::device::{AfterJournal, HALF_BYTES, HALF_BYTES_VIRTUAL, create_journal, journal_path, named, open_journal};
 use super::journal::{Journal, Key};
 use super::record::{self, ChainDigest, corrupt};
 use crate::encoding::{EncodedVote, check_format, decode_entry, from_bytes, to_bytes};
@@ -30,10 +28,10 @@ const META_VERSION: u8 = 1;
 /// Format version of the whole data directory. Raise it whenever the format of anything in it changes.
 const STORE_FORMAT: u8 = 3;
 const META_BYTES_MAX: usize = 4096;
-/// redb's page cache. It is small because recent entries are in [`super::cache`]. Units: bytes.
+/// Size of redb's page cache. It is small because recent entries are served from [`super::cache`].
 const PAGE_CACHE_BYTES: usize = 8 << 20;
 
-/// A record and the hash chain after it.
+/// A record's ID and the chain digest after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ChainEnd {
     pub log_id: Option<LogId>,
@@ -49,18 +47,18 @@ struct Owner {
 
 /// Key in `META`: the node's public key.
 const PUBLIC_KEY: &str = "public key";
-/// Key in `META`: number of the last batch that came from the journal.
+/// Key in `META`: the sequence number of the last batch flushed from the journal.
 const WRITTEN: &str = "written";
 
-/// What redb knows of the journal.
+/// The journal's state as recorded in redb.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct JournalState {
     key: Key,
-    /// Number of the last batch that redb holds.
+    /// Sequence number of the last batch that redb contains.
     flushed: u64,
 }
 
-/// The contents of a store when it is opened.
+/// The state recovered when opening a store.
 #[derive(Default)]
 pub struct Recovered {
     pub vote: Option<EncodedVote>,
@@ -69,11 +67,11 @@ pub struct Recovered {
     pub purged: ChainEnd,
     /// The last record.
     pub tail: ChainEnd,
-    /// The index of the first record; the end if there is none.
+    /// The index of the first record, or the end index if there are none.
     pub first: u64,
 }
 
-/// The open database; `None` once it is closed.
+/// The database, or `None` once it has been closed.
 pub struct Table(RwLock<Option<Database>>);
 
 /// The tables within a transaction.
@@ -83,23 +81,23 @@ pub struct Change<'t> {
 }
 
 impl Table {
-    /// Opens the store, moves the contents of the journal to redb, and verifies every record. Creates the store only on a
-    /// supplied disk.
+    /// Opens the store, replays the journal into redb, and verifies every record. Only a virtual disk is initialized
+    /// implicitly.
     ///
     /// # Errors
-    /// If a file is missing, damaged, or of another node, or the disk fails.
+    /// On I/O errors, or if a file is missing, corrupt or belongs to another node.
     pub fn open(disk: &Disk, node: u64, public_key: Option<PublicKey>) -> io::Result<(Table, Journal, Recovered)> {
         let mut builder = Database::builder();
         builder.set_cache_size(PAGE_CACHE_BYTES);
         let (database, device, half_bytes) = match disk {
             Disk::File(path) => (open_file(&builder, path), open_journal(&journal_path(path)), HALF_BYTES),
             Disk::Backend(disk) => {
-                let database = builder.create_with_backend(BehindJournal::on(disk.clone())?);
-                (database.map_err(io::Error::other), Ok(disk.clone()), HALF_BYTES_SUPPLIED)
+                let database = builder.create_with_backend(AfterJournal::on(disk.clone())?);
+                (database.map_err(io::Error::other), Ok(disk.clone()), HALF_BYTES_VIRTUAL)
             }
         };
         let table = Table(RwLock::new(Some(database?)));
-        // Before the journal is read, so that a foreign store is reported as such.
+        // Check ownership before reading the journal, so that a foreign store is reported as such.
         let (JournalState { key, flushed }, written) = table.check_owner(node, public_key)?;
         let (journal, found) = Journal::open(device?, half_bytes, key, flushed, written)?;
         if let Some(last) = found.last() {
@@ -111,10 +109,10 @@ impl Table {
         Ok((table, journal, recovered))
     }
 
-    /// Checks that the store belongs to the node, or assigns a new store to it. Gives what redb knows of the journal.
+    /// Checks that the store belongs to this node, claiming it if it is new. Returns the recorded journal state.
     ///
     /// # Errors
-    /// `InvalidData` if it is another node's, or of another format.
+    /// `InvalidData` if the store belongs to another node, or `Unsupported` if it has a different format version.
     fn check_owner(&self, node: u64, public_key: Option<PublicKey>) -> io::Result<(JournalState, Option<u64>)> {
         let mut owner = Owner { format: STORE_FORMAT, node };
         let mut journaled = JournalState { key: [0; 32], flushed: 0 };
@@ -150,10 +148,12 @@ impl Table {
         })?;
         let bad = |text: String| Err(io::Error::new(io::ErrorKind::InvalidData, text));
         if owner.node != node {
-            return bad(format!("the store belongs to node {}, not to {node}", owner.node));
+            return bad(format!("the store belongs to node {}, not node {node}", owner.node));
         }
         if public_key.is_some() && owners_key != public_key {
-            return bad(format!("the store belongs to another node {node}, whose key is not the one in this folder"));
+            return bad(format!(
+                "the store belongs to another node with ID {node}: its key does not match this data directory's key"
+            ));
         }
         Ok((journaled, written))
     }
@@ -164,7 +164,7 @@ impl Table {
         use_it(database)
     }
 
-    /// Writes batches, the last of which has the number `upto`, in one transaction.
+    /// Applies batches in one transaction. `upto` is the sequence number of the last one.
     pub fn flush(&self, batches: &[Batch], upto: u64) -> io::Result<()> {
         self.commit(|change| {
             for step in batches.iter().flat_map(Batch::steps) {
@@ -183,7 +183,7 @@ impl Table {
                 }
             }
             let journaled: Option<JournalState> = get_meta(&change.meta, "journal")?;
-            let journaled = journaled.ok_or_else(|| io::Error::other("the store does not say which journal is its"))?;
+            let journaled = journaled.ok_or_else(|| io::Error::other("the store has no journal metadata"))?;
             if let Some(written) = batches.iter().rev().find_map(Batch::number) {
                 change.set(WRITTEN, &written)?;
             }
@@ -191,7 +191,7 @@ impl Table {
         })
     }
 
-    /// Makes changes in one durable transaction.
+    /// Runs `changes` in one durable transaction.
     fn commit(&self, changes: impl FnOnce(&mut Change<'_>) -> io::Result<()>) -> io::Result<()> {
         self.with(|database| {
             let mut transaction = database.begin_write().map_err(io::Error::other)?;
@@ -204,8 +204,8 @@ impl Table {
         })
     }
 
-    /// Reads and verifies the records of `first..end`. Stops after `bytes_max`, but gives at least one, unless `first` is
-    /// missing.
+    /// Reads and verifies the records in `first..end`. Stops after `bytes_max`, but returns at least one record unless
+    /// `first` is missing.
     pub fn read(&self, first: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
@@ -236,7 +236,7 @@ impl Table {
         })
     }
 
-    /// The hash chain after the record at `index`; `None` if there is no such record.
+    /// Returns the chain digest after the record at `index`, if that record exists.
     pub fn digest_after(&self, index: u64) -> io::Result<Option<ChainDigest>> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
@@ -248,18 +248,18 @@ impl Table {
         })
     }
 
-    /// The record at `index` and the hash chain after it.
+    /// Returns the ID of the record at `index` and the chain digest after it.
     ///
     /// # Errors
     /// `InvalidData` if there is no such record.
     pub fn end_at(&self, index: u64) -> io::Result<ChainEnd> {
         let entries = self.read(index, index + 1, 0)?;
-        let entry = entries.first().ok_or_else(|| corrupt(index, "it is missing"))?;
-        let digest = self.digest_after(index)?.ok_or_else(|| corrupt(index, "it is missing"))?;
+        let entry = entries.first().ok_or_else(|| corrupt(index, "record is missing"))?;
+        let digest = self.digest_after(index)?.ok_or_else(|| corrupt(index, "record is missing"))?;
         Ok(ChainEnd { log_id: Some(entry.log_id), digest })
     }
 
-    /// Verifies all records, their hash chain and its end.
+    /// Verifies every record and the hash chain from end to end.
     fn verify(&self) -> io::Result<Recovered> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
@@ -272,34 +272,38 @@ impl Table {
                 ..Recovered::default()
             };
             let tail: ChainEnd = get_meta(&meta, "tail")?.unwrap_or_default();
-            let (mut at, noted) = (recovered.purged, recovered.committed);
+            let (mut at, saved_commit) = (recovered.purged, recovered.committed);
             recovered.first = at.log_id.map_or(0, |purged| purged.index + 1);
-            // The commit index is saved without waiting for its entry, so it counts only if that entry is here or was purged.
-            recovered.committed = noted.filter(|n| at.log_id.is_some_and(|purged| n.index <= purged.index));
+            // The commit index can be saved before its entry, so it is valid only if that entry is present or was
+            // purged.
+            recovered.committed = saved_commit.filter(|n| at.log_id.is_some_and(|purged| n.index <= purged.index));
             for item in log.range::<u64>(..).map_err(io::Error::other)? {
                 let (key, value) = item.map_err(io::Error::other)?;
                 let index = key.value();
                 if at.log_id.is_some_and(|id| id.index + 1 != index) {
-                    return Err(corrupt(index, "records before it are missing"));
+                    return Err(corrupt(index, "preceding records are missing"));
                 }
                 if at.log_id.is_none() {
                     recovered.first = index;
                 }
                 let (entry, digest) = verified(index, value.value(), Some(at.digest))?;
                 at = ChainEnd { log_id: Some(entry.log_id), digest };
-                if noted == at.log_id {
-                    recovered.committed = noted;
+                if saved_commit == at.log_id {
+                    recovered.committed = saved_commit;
                 }
             }
             if at != tail {
-                return Err(corrupt(tail.log_id.map_or(0, |id| id.index), "it should be the last record and is not"));
+                return Err(corrupt(
+                    tail.log_id.map_or(0, |id| id.index),
+                    "it does not match the recorded end of the log",
+                ));
             }
             recovered.tail = tail;
             Ok(recovered)
         })
     }
 
-    /// Closes the database; later calls fail.
+    /// Closes the database. Subsequent calls fail.
     pub fn close(&self) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -317,12 +321,12 @@ impl<'t> Change<'t> {
         self.log.insert(index, record).map_err(io::Error::other).map(drop)
     }
 
-    /// Removes the records from `first` on.
+    /// Removes the records at and after `first`.
     fn truncate(&mut self, first: u64) -> io::Result<()> {
         self.log.retain_in(first.., |_, _| false).map_err(io::Error::other)
     }
 
-    /// Removes the records up to `last`.
+    /// Removes the records up to and including `last`.
     fn purge(&mut self, last: u64) -> io::Result<()> {
         self.log.retain_in(..=last, |_, _| false).map_err(io::Error::other)
     }
@@ -332,18 +336,18 @@ impl<'t> Change<'t> {
     }
 }
 
-/// Opens redb's file.
+/// Opens the database file.
 ///
 /// # Errors
-/// `NotFound` if it is missing: an empty one would forget votes and acknowledged entries. `ResourceBusy` if another process has
-/// it open.
+/// `NotFound` if it is missing, because starting empty would forget votes and acknowledged entries. `ResourceBusy` if
+/// another process has it open.
 fn open_file(builder: &redb::Builder, path: &Path) -> io::Result<Database> {
     if !path.try_exists().map_err(|error| named(path, &error))? {
         return Err(io::Error::new(io::ErrorKind::NotFound, format!("{} is missing", path.display())));
     }
     builder.open(path).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => {
-            let text = format!("{} is in use: another process runs a node on this folder", path.display());
+            let text = format!("{} is in use: another process is running a node in this directory", path.display());
             io::Error::new(io::ErrorKind::ResourceBusy, text)
         }
         DatabaseError::Storage(redb::StorageError::Io(error)) => named(path, &error),
@@ -351,7 +355,7 @@ fn open_file(builder: &redb::Builder, path: &Path) -> io::Result<Database> {
     })
 }
 
-/// Creates a new, empty store. redb's file gets its name last, so that a crash leaves no half of a store.
+/// Creates an empty store. The database file is renamed into place last, so a crash never leaves a partial store.
 pub fn create(path: &Path, node: u64, public_key: Option<PublicKey>) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
@@ -371,11 +375,11 @@ pub fn create(path: &Path, node: u64, public_key: Option<PublicKey>) -> io::Resu
 fn verified(index: u64, bytes: &[u8], before: Option<ChainDigest>) -> io::Result<(Entry, ChainDigest)> {
     let record = record::decode(index, bytes)?;
     if before.is_some_and(|before| before != record.before) {
-        return Err(corrupt(index, "it does not continue the record before it"));
+        return Err(corrupt(index, "hash chain mismatch"));
     }
     let entry = decode_entry(&Bytes::copy_from_slice(record.entry)).map_err(|e| corrupt(index, &e.to_string()))?;
     if entry.log_id().index() != index {
-        return Err(corrupt(index, "it belongs to another index"));
+        return Err(corrupt(index, "index mismatch"));
     }
     Ok((entry, record.after))
 }
@@ -400,10 +404,10 @@ fn get_meta<T: for<'a> Deserialize<'a>>(
 }
 
 fn read_meta<T: for<'a> Deserialize<'a>>(bytes: &[u8], key: &'static str) -> io::Result<T> {
-    let bad = |why: &str| io::Error::new(io::ErrorKind::InvalidData, format!("log store field {key:?}: {why}"));
+    let bad = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("log store field {key:?}: {reason}"));
     let (version, payload, rest) = unframe(bytes, META_BYTES_MAX).map_err(|error| bad(&error.to_string()))?;
     if version != META_VERSION || !rest.is_empty() {
-        return Err(bad("its frame is not one of this format"));
+        return Err(bad("invalid frame"));
     }
     from_bytes(payload, key).map_err(|error| bad(&error.to_string()))
 }

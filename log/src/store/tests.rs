@@ -1,4 +1,4 @@
-//! Tests the store with openraft's suite, power cuts and flipped bits.
+//! Tests the store against openraft's conformance suite, power failures and bit flips.
 
 #[path = "../../tests/support/disk.rs"]
 mod disk;
@@ -45,7 +45,7 @@ impl Machine for Nothing {
     }
 }
 
-/// The store in a folder; created if there is none.
+/// Returns the store in `folder`, creating it if necessary.
 fn disk_in(folder: &Path) -> Disk {
     let path = folder.join("raft.redb");
     if !path.exists() {
@@ -70,7 +70,7 @@ struct Build;
 
 impl StoreBuilder<Types, LogStore, Applier, tempfile::TempDir> for Build {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Applier), StorageError<Types>> {
-        let folder = tempfile::tempdir().expect("a folder for the test");
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let disk = disk_in(folder.path());
         let store = open_store(disk, folder.path(), Executor::Threads).expect("a new store opens");
         let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
@@ -82,11 +82,11 @@ impl StoreBuilder<Types, LogStore, Applier, tempfile::TempDir> for Build {
 }
 
 #[tokio::test]
-async fn the_store_passes_openrafts_suite() {
+async fn store_passes_openrafts_suite() {
     Suite::<Types, LogStore, Applier, Build, tempfile::TempDir>::test_all(Build).await.expect("the suite passes");
 }
 
-/// Number of repetitions: `few`, or `full` if `FORGE_FULL=1`.
+/// Returns `full` if `FORGE_FULL=1`, and `few` otherwise.
 fn rounds(few: u64, full: u64) -> u64 {
     if std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1") { full } else { few }
 }
@@ -97,29 +97,29 @@ fn entry(term: u64, index: u64, rng: &mut StdRng) -> Entry {
     Entry::new(log_id(term, index), EntryPayload::Normal(Payload(bytes.into())))
 }
 
-/// The contents that a correct store must still have after a power cut.
+/// What a correct store must still contain after a power failure.
 #[derive(Default)]
 struct Model {
     term: u64,
-    /// Acknowledged entries. A truncation removes them here when it is requested, because it may or may not happen.
+    /// Acknowledged entries. A truncation removes them as soon as it is requested, because it may or may not persist.
     acknowledged: BTreeMap<u64, Entry>,
     /// All entries that were ever appended at an index.
     written: BTreeMap<u64, Vec<Entry>>,
     vote: Option<Vote>,
-    /// A vote that was saved without an answer.
-    unanswered: Option<Vote>,
+    /// A vote whose write was never acknowledged.
+    unacknowledged: Option<Vote>,
     next: u64,
     purged: Option<u64>,
 }
 
 async fn append(store: &mut LogStore, entries: Vec<Entry>) -> OneshotReceiverOf<Types, io::Result<()>> {
     let (done, outcome) = Types::oneshot();
-    // An error means that the power is off. The callback is dropped then.
+    // An error means that the power is off, in which case the callback is dropped.
     let _ = store.append(entries, IOFlushed::signal(done)).await;
     outcome
 }
 
-/// Uses the store until the power fails; gives the number of acknowledged appends.
+/// Exercises the store until the power fails. Returns the number of acknowledged appends.
 async fn work(store: &mut LogStore, disk: &VirtualDisk, model: &mut Model, rng: &mut StdRng) -> u64 {
     let mut acknowledged = 0;
     while !disk.is_dead() {
@@ -128,9 +128,9 @@ async fn work(store: &mut LogStore, disk: &VirtualDisk, model: &mut Model, rng: 
                 model.term += 1;
                 let vote =
                     Vote::from(crate::encoding::EncodedVote { term: model.term, node: 1, committed: rng.random() });
-                model.unanswered = Some(vote);
+                model.unacknowledged = Some(vote);
                 if store.save_vote(&vote).await.is_ok() {
-                    model.vote = model.unanswered.take();
+                    model.vote = model.unacknowledged.take();
                 }
             }
             1 if model.next > 3 => {
@@ -178,26 +178,26 @@ async fn work(store: &mut LogStore, disk: &VirtualDisk, model: &mut Model, rng: 
     acknowledged
 }
 
-/// Checks that all acknowledged entries are there, without gaps, and no others than were appended.
+/// Checks that every acknowledged entry is present, with no gaps and no entries that were never appended.
 async fn check(store: &mut LogStore, model: &mut Model, seed: u64) {
     let vote = store.read_vote().await.expect("the vote is readable");
-    assert!(vote == model.vote || vote == model.unanswered, "seed {seed}: vote {vote:?}");
+    assert!(vote == model.vote || vote == model.unacknowledged, "seed {seed}: vote {vote:?}");
     model.vote = vote;
-    model.unanswered = None;
-    let state = store.get_log_state().await.expect("the ends are known");
+    model.unacknowledged = None;
+    let state = store.get_log_state().await.expect("read the log state");
     let purged = state.last_purged_log_id.map(|id| id.index());
-    assert!(purged <= model.purged, "seed {seed}: purged more than was asked");
+    assert!(purged <= model.purged, "seed {seed}: purged more than requested");
     model.purged = purged;
     let entries = store.try_get_log_entries(..).await.expect("every record verifies");
     let first = purged.map_or(0, |p| p + 1);
     for (i, entry) in entries.iter().enumerate() {
-        assert_eq!(entry.index(), first + i as u64, "seed {seed}: a gap");
+        assert_eq!(entry.index(), first + i as u64, "seed {seed}: gap in the log");
         let known = model.written.get(&entry.index()).is_some_and(|all| all.contains(entry));
         assert!(known, "seed {seed}: entry {} was never written", entry.index());
     }
     for (index, wanted) in &model.acknowledged {
         let found = index.checked_sub(first).and_then(|i| entries.get(i as usize));
-        assert_eq!(found, Some(wanted), "seed {seed}: acknowledged entry {index} is lost");
+        assert_eq!(found, Some(wanted), "seed {seed}: acknowledged entry {index} was lost");
     }
     model.next = first + entries.len() as u64;
     model.acknowledged = entries.into_iter().map(|e| (e.index(), e)).collect();
@@ -205,32 +205,32 @@ async fn check(store: &mut LogStore, model: &mut Model, seed: u64) {
 }
 
 #[tokio::test]
-async fn a_commit_index_counts_only_if_its_entry_is_in_the_log() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn commit_index_is_restored_only_if_its_entry_is_in_the_log() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let open = || open_store(disk_in(folder.path()), folder.path(), Executor::Threads);
     let rng = &mut StdRng::seed_from_u64(1);
-    for (noted, counts) in [(log_id(1, 2), true), (log_id(2, 2), false), (log_id(1, 3), false)] {
+    for (recorded, counts) in [(log_id(1, 2), true), (log_id(2, 2), false), (log_id(1, 3), false)] {
         let mut store = open().expect("the store opens");
-        if store.get_log_state().await.expect("the ends are known").last_log_id.is_none() {
+        if store.get_log_state().await.expect("read the log state").last_log_id.is_none() {
             let entries = (0..3).map(|i| entry(1, i, rng)).collect();
-            append(&mut store, entries).await.await.expect("an answer").expect("durable");
+            append(&mut store, entries).await.await.expect("the callback is invoked").expect("the write succeeds");
         }
-        store.save_committed(Some(noted)).await.expect("it is only noted");
+        store.save_committed(Some(recorded)).await.expect("save the commit index");
         // The commit index is written together with the next change.
         store
             .save_vote(&Vote::from(crate::encoding::EncodedVote { term: 9, node: 1, committed: false }))
             .await
-            .expect("durable");
+            .expect("the write succeeds");
         store.close().await;
         let mut store = open().expect("the store opens");
-        assert_eq!(store.read_committed().await.expect("readable"), counts.then_some(noted));
+        assert_eq!(store.read_committed().await.expect("read"), counts.then_some(recorded));
         store.close().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_power_cut_loses_an_acknowledged_entry() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn acknowledged_entries_survive_power_failures() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let cuts = rounds(200, 2_000);
     let (mut cut, mut seed, mut acknowledged) = (0, 0, 0);
     while cut < cuts {
@@ -239,11 +239,11 @@ async fn no_power_cut_loses_an_acknowledged_entry() {
         let disk = VirtualDisk::new(seed);
         let mut model = Model::default();
         let path = folder.path().join(seed.to_string());
-        // Creates the store without power cuts. In real files, `create` protects this step.
-        let store = open_store(Disk::Backend(Arc::new(disk.clone())), &path, inline()).expect("it is new");
+        // Create the store without failures; on real files, `create` makes this step atomic.
+        let store = open_store(Disk::Backend(Arc::new(disk.clone())), &path, inline()).expect("open a new store");
         store.close().await;
         for _ in 0..4 {
-            // Half of all cuts come early, so that many of them hit the recovery from the cut before.
+            // Half of the failures come early, so that many of them interrupt recovery from the previous one.
             disk.cut_after(if rng.random() { rng.random_range(0..40) } else { rng.random_range(0..400) });
             let opened = open_store(Disk::Backend(Arc::new(disk.clone())), &path, inline());
             if let Ok(mut store) = opened {
@@ -262,7 +262,7 @@ async fn no_power_cut_loses_an_acknowledged_entry() {
         check(&mut store, &mut model, seed).await;
         store.close().await;
     }
-    assert!(acknowledged > cuts, "the cuts leave time for work: {acknowledged}");
+    assert!(acknowledged > cuts, "too few appends between failures: {acknowledged}");
 }
 
 async fn check_when_alive(store: &mut LogStore, disk: &VirtualDisk, model: &mut Model, seed: u64) {
@@ -271,18 +271,19 @@ async fn check_when_alive(store: &mut LogStore, disk: &VirtualDisk, model: &mut 
     }
 }
 
-/// A store with 60 entries and a vote. If it is not `closed`, the last entries are only in its journal, as after a crash.
+/// Builds a store with 60 entries and a vote. Unless `closed`, the last entries are only in the journal, as after a
+/// crash.
 async fn filled_disk(folder: &Path, closed: bool) -> (VirtualDisk, Vec<Entry>) {
     let disk = VirtualDisk::new(1);
     let mut rng = StdRng::seed_from_u64(1);
     let mut written = Vec::new();
-    let mut store = open_store(Disk::Backend(Arc::new(disk.clone())), folder, inline()).expect("it is new");
+    let mut store = open_store(Disk::Backend(Arc::new(disk.clone())), folder, inline()).expect("open a new store");
     let vote = Vote::from(crate::encoding::EncodedVote { term: 3, node: 1, committed: true });
     store.save_vote(&vote).await.expect("the vote is saved");
     for index in 0..60 {
         let entry = entry(3, index, &mut rng);
         written.push(entry.clone());
-        append(&mut store, vec![entry]).await.await.expect("answered").expect("durable");
+        append(&mut store, vec![entry]).await.await.expect("the callback is invoked").expect("the write succeeds");
     }
     let crashed = disk.image();
     store.close().await;
@@ -290,8 +291,8 @@ async fn filled_disk(folder: &Path, closed: bool) -> (VirtualDisk, Vec<Entry>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flipped_bit_is_never_read_as_something_else() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn bit_flips_never_yield_wrong_data() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     for closed in [true, false] {
         let (disk, written) = filled_disk(folder.path(), closed).await;
         let mut rng = StdRng::seed_from_u64(2);
@@ -311,7 +312,7 @@ async fn a_flipped_bit_is_never_read_as_something_else() {
             assert_eq!(vote.map(|v| v.leader_id.term), Some(3), "round {round}");
             match store.try_get_log_entries(..).await {
                 Err(_) => found += 1,
-                // A damaged last batch looks like one that a power cut tore, which is dropped.
+                // A corrupt last batch is indistinguishable from a torn write, and is discarded.
                 Ok(entries) if !closed && entries.len() + 1 == written.len() => {
                     assert_eq!(entries, written[..entries.len()], "round {round}");
                 }
@@ -319,22 +320,22 @@ async fn a_flipped_bit_is_never_read_as_something_else() {
             }
             store.close().await;
         }
-        assert!(found > 0, "no flipped bit was noticed");
+        assert!(found > 0, "no bit flip was detected");
     }
 }
 
 #[tokio::test]
-async fn a_store_without_its_journal_does_not_open() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn store_without_its_journal_does_not_open() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let open = || open_store(disk_in(folder.path()), folder.path(), Executor::Threads);
     open().expect("a new store opens").close().await;
-    std::fs::remove_file(folder.path().join("raft.journal")).expect("it was there");
+    std::fs::remove_file(folder.path().join("raft.journal")).expect("remove the journal");
     assert_eq!(open().map(drop).map_err(|e| e.kind()), Err(io::ErrorKind::InvalidData));
 }
 
 #[tokio::test]
-async fn an_old_entry_is_read_from_disk_and_links_to_its_neighbours() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn uncached_entries_are_read_from_disk() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let open = || {
         let disk = disk_in(folder.path());
         open_store(disk, folder.path(), Executor::Threads).expect("the store opens")
@@ -342,22 +343,22 @@ async fn an_old_entry_is_read_from_disk_and_links_to_its_neighbours() {
     let mut rng = StdRng::seed_from_u64(2);
     let entries: Vec<Entry> = (0..500).map(|i| entry(1 + i / 100, i, &mut rng)).collect();
     let mut store = open();
-    append(&mut store, entries.clone()).await.await.expect("answered").expect("durable");
+    append(&mut store, entries.clone()).await.await.expect("the callback is invoked").expect("the write succeeds");
     store.close().await;
     let mut store = open();
-    assert_eq!(store.try_get_log_entries(100..200).await.expect("readable"), entries[100..200]);
-    let keys = store.get_key_log_ids(log_id(1, 50)..=log_id(5, 450)).await.expect("known");
+    assert_eq!(store.try_get_log_entries(100..200).await.expect("read"), entries[100..200]);
+    let keys = store.get_key_log_ids(log_id(1, 50)..=log_id(5, 450)).await.expect("read the log IDs");
     let expected = [log_id(1, 99), log_id(2, 199), log_id(3, 299), log_id(4, 399), log_id(5, 450)];
     assert_eq!(keys, expected);
-    store.purge(log_id(2, 150)).await.expect("purged");
-    assert_eq!(store.slice(0, 1_000).expect("readable").first().map(RaftEntry::index), Some(151));
+    store.purge(log_id(2, 150)).await.expect("purge");
+    assert_eq!(store.slice(0, 1_000).expect("read").first().map(RaftEntry::index), Some(151));
     store.close().await;
 }
 
 #[tokio::test]
-async fn a_store_that_flushes_little_at_a_time_has_everything_after_a_crash() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
-    let crashed = tempfile::tempdir().expect("a folder for what a crash leaves");
+async fn no_entries_are_lost_in_a_crash_between_flushes() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let crashed = tempfile::tempdir().expect("create a temporary directory");
     let flushes = Arc::new(AtomicU64::new(0));
     let seen = flushes.clone();
     let mut settings = options(disk_in(folder.path()), folder.path(), Executor::Threads);
@@ -367,11 +368,11 @@ async fn a_store_that_flushes_little_at_a_time_has_everything_after_a_crash() {
     let mut store = LogStore::open(&settings, watch::Sender::new(None)).expect("a new store opens");
     let mut rng = StdRng::seed_from_u64(3);
     let mut written = Vec::new();
-    // Some 130 KB each: more than both halves of the journal hold.
+    // About 130 KB per round, which in total exceeds both halves of the journal.
     for round in 0..90 {
         let entries: Vec<Entry> = (0..64).map(|n| entry(1, round * 64 + n, &mut rng)).collect();
         written.extend(entries.clone());
-        append(&mut store, entries).await.await.expect("answered").expect("durable");
+        append(&mut store, entries).await.await.expect("the callback is invoked").expect("the write succeeds");
         if round == 24 {
             let flushed = async {
                 while flushes.load(Ordering::Relaxed) == 0 {
@@ -379,18 +380,18 @@ async fn a_store_that_flushes_little_at_a_time_has_everything_after_a_crash() {
                 }
             };
             let flushed = tokio::time::timeout(Duration::from_secs(20), flushed).await;
-            assert!(flushed.is_ok(), "redb got nothing, although the journal is long enough");
+            assert!(flushed.is_ok(), "the journal exceeded the threshold but was not flushed");
         }
         if round % 15 == 7 {
-            // The journal first: batches that leave it are in redb before.
+            // Copy the journal first: any batch that leaves it is already in redb.
             for file in ["raft.journal", "raft.redb"] {
-                std::fs::copy(folder.path().join(file), crashed.path().join(file)).expect("copied");
+                std::fs::copy(folder.path().join(file), crashed.path().join(file)).expect("copy");
             }
             let opened = open_store(disk_in(crashed.path()), crashed.path(), Executor::Threads);
             let left = opened.expect("a crashed store opens");
             let mut read = Vec::new();
             while read.len() < written.len() {
-                read.extend(left.slice(read.len() as u64, written.len() as u64).expect("readable"));
+                read.extend(left.slice(read.len() as u64, written.len() as u64).expect("read"));
             }
             assert!(read == written, "round {round}");
             left.close().await;
@@ -400,18 +401,18 @@ async fn a_store_that_flushes_little_at_a_time_has_everything_after_a_crash() {
 }
 
 #[tokio::test]
-async fn a_store_that_failed_does_not_open_again() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn poisoned_store_does_not_reopen() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let open = || open_store(disk_in(folder.path()), folder.path(), Executor::Threads);
     let store = open().expect("a new store opens");
-    store.fail("the test says so");
+    store.fail("injected failure");
     store.close().await;
-    assert!(open().is_err(), "a store that failed opens again");
+    assert!(open().is_err(), "a poisoned store was reopened");
 }
 
 #[tokio::test]
-async fn a_store_that_is_gone_open_elsewhere_or_another_nodes_does_not_open() {
-    let folder = tempfile::tempdir().expect("a folder for the test");
+async fn missing_locked_or_foreign_store_does_not_open() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let path = folder.path().join("raft.redb");
     create(&path, 1, Some([1; 32])).expect("a new store");
     let open = |public_key| {
@@ -419,18 +420,18 @@ async fn a_store_that_is_gone_open_elsewhere_or_another_nodes_does_not_open() {
         let options = Options { public_key, ..options(disk, folder.path(), Executor::Threads) };
         LogStore::open(&options, watch::Sender::new(None))
     };
-    let refused = |opened: io::Result<LogStore>| {
-        let error = opened.map(drop).expect_err("it does not open");
+    let rejected = |opened: io::Result<LogStore>| {
+        let error = opened.map(drop).expect_err("opening must fail");
         (error.kind(), error.to_string())
     };
     let store = open(Some([1; 32])).expect("it opens with its own key");
-    let (kind, said) = refused(open(Some([1; 32])));
-    assert!(kind == io::ErrorKind::ResourceBusy && said.contains("another process"), "{said}");
+    let (kind, message) = rejected(open(Some([1; 32])));
+    assert!(kind == io::ErrorKind::ResourceBusy && message.contains("another process"), "{message}");
     store.close().await;
-    let (kind, said) = refused(open(Some([2; 32])));
-    assert!(kind == io::ErrorKind::InvalidData && said.contains("another node"), "{said}");
-    std::fs::remove_file(&path).expect("removed");
-    let (kind, said) = refused(open(Some([1; 32])));
-    assert!(kind == io::ErrorKind::NotFound && said.contains("raft.redb is missing"), "{said}");
-    assert!(!path.exists(), "an empty store would forget what it voted and acknowledged");
+    let (kind, message) = rejected(open(Some([2; 32])));
+    assert!(kind == io::ErrorKind::InvalidData && message.contains("another node"), "{message}");
+    std::fs::remove_file(&path).expect("remove");
+    let (kind, message) = rejected(open(Some([1; 32])));
+    assert!(kind == io::ErrorKind::NotFound && message.contains("raft.redb is missing"), "{message}");
+    assert!(!path.exists(), "a missing store must not be recreated");
 }

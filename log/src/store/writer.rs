@@ -1,5 +1,4 @@
-//! The writer of the store. It collects everything that is queued into one batch, writes it with one fsync, then answers in
-//! order.
+//! The store's writer. It group-commits queued commands with one fsync, then acknowledges them in order.
 
 use super::batch::{Batch, Step};
 use super::flusher::{self, Flusher, PendingBatches};
@@ -17,16 +16,16 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Commands that may wait for the writer.
+/// Capacity of the writer's queue.
 pub const COMMANDS_MAX: usize = 4096;
-/// Commands of one batch.
+/// Maximum number of commands per batch.
 const BATCH_COMMANDS_MAX: usize = 1024;
-/// Entries of one batch, with the last command that exceeds it. Units: bytes.
+/// A batch is closed by the command that takes its entries past this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Rough overhead of a command in a batch. Units: bytes.
+/// Approximate encoding overhead per command.
 const STEP_BYTES: usize = 256;
-/// A flush to redb starts when this much is in the journal. Larger flushes would delay the journal's fsyncs; smaller ones
-/// would make redb commit too often. Padding does not count. Units: bytes.
+/// A flush starts once the journal holds this much, excluding padding. Larger flushes would delay the journal's fsyncs,
+/// and smaller ones would make redb commit too often.
 const FLUSH_BYTES: usize = 1 << 20;
 
 /// Called when the change is durable or has failed.
@@ -43,17 +42,17 @@ pub enum Command {
         vote: EncodedVote,
         done: Callback,
     },
-    /// Removes the entries from `first` on.
+    /// Removes the entries at and after `first`.
     Truncate {
         first: u64,
         done: Callback,
     },
-    /// Removes the entries up to `upto`.
+    /// Removes the entries up to and including `upto`.
     Purge {
         upto: LogId,
         done: Callback,
     },
-    /// Moves everything to redb, then closes the store.
+    /// Flushes everything to redb, then closes the store.
     Close(oneshot::Sender<()>),
 }
 
@@ -70,12 +69,12 @@ pub struct Writer {
     shared: Arc<Shared>,
     journal: Journal,
     flusher: Flusher,
-    /// The hash chain after the last purged record, and after the last record.
+    /// The chain after the last purged record; `tail` is the chain after the last record.
     purged: ChainEnd,
     tail: ChainEnd,
-    /// The hash chain after each record that may not be in redb yet, with the number of its batch.
+    /// The chain after each record that may not be in redb yet, with its batch's sequence number.
     unflushed: VecDeque<(u64, ChainEnd)>,
-    /// The batches in the half of the journal that is being filled.
+    /// The batches in the journal's current half.
     pending: PendingBatches,
 }
 
@@ -107,7 +106,7 @@ impl Writer {
         }
     }
 
-    /// As [`Writer::run_on_thread`], but as a task whose commits take `latency` of virtual time.
+    /// Like [`Writer::run_on_thread`], but as a task whose commits take `latency` of virtual time.
     pub async fn run_inline(
         mut self,
         mut commands: mpsc::Receiver<Command>,
@@ -124,7 +123,7 @@ impl Writer {
         }
     }
 
-    /// Carries out commands and answers them; false if the store is closed or failed.
+    /// Executes and acknowledges commands. Returns `false` if the store was closed or has failed.
     fn write(&mut self, batch: Vec<Command>) -> bool {
         let started = Instant::now();
         let error = match catch_panic(|| self.commit(&batch)) {
@@ -133,12 +132,12 @@ impl Writer {
                     self.shared.observe_fsync(started.elapsed(), count);
                 }
                 match catch_panic(|| self.acknowledge(batch)) {
-                    Ok(goes_on) => return goes_on,
+                    Ok(is_open) => return is_open,
                     Err(error) => error,
                 }
             }
             Err(error) => {
-                refuse(batch, &error);
+                fail_all(batch, &error);
                 error
             }
         };
@@ -147,7 +146,7 @@ impl Writer {
         false
     }
 
-    /// Writes all commands in one batch; gives the number of entries, `None` if there was nothing to write.
+    /// Writes all commands as one batch. Returns the number of entries, or `None` if there was nothing to write.
     fn commit(&mut self, commands: &[Command]) -> io::Result<Option<usize>> {
         let bytes: usize = commands.iter().map(|command| command.bytes() + STEP_BYTES).sum();
         let mut batch = Batch::with_capacity(bytes + BLOCK_BYTES);
@@ -168,14 +167,14 @@ impl Writer {
         if batch.is_empty() {
             return Ok(None);
         }
-        // The commit index is only written along with other changes: without it, the next start just takes longer.
+        // The commit index only piggybacks on other writes. A stale one merely slows down the next startup.
         let committed = self.shared.state().log.committed;
         batch.push(&Step::Ends { purged: self.purged, tail: self.tail, committed });
         self.persist(batch, last_append)?;
         Ok(Some(count))
     }
 
-    /// Makes a batch durable. `append` is the number of its last append.
+    /// Makes a batch durable. `append` is the sequence number of its last append.
     fn persist(&mut self, mut batch: Batch, append: u64) -> io::Result<()> {
         let flushed = self.flusher.poll()?;
         self.flushed(flushed);
@@ -191,7 +190,7 @@ impl Writer {
             (self.pending.upto, self.pending.append) = (upto, append);
             return Ok(());
         }
-        // The batch is larger than half of the journal: it goes straight to redb, after everything before it.
+        // The batch exceeds half of the journal, so it goes straight to redb once everything before it is flushed.
         self.wait_for_flush()?;
         self.journal.skip();
         (self.pending.upto, self.pending.append) = (upto, append);
@@ -201,7 +200,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Starts to flush the present half of the journal, and continues in the other one.
+    /// Starts flushing the journal's current half and switches to the other one.
     fn flush_half(&mut self) -> io::Result<()> {
         self.wait_for_flush()?;
         let (upto, append) = (self.pending.upto, self.pending.append);
@@ -214,7 +213,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits until redb holds everything.
+    /// Flushes everything to redb and waits for completion.
     fn flush_all(&mut self) -> io::Result<()> {
         self.flush_half()?;
         self.wait_for_flush()
@@ -258,7 +257,7 @@ impl Writer {
     }
 
     fn purge(&mut self, batch: &mut Batch, upto: LogId) -> io::Result<()> {
-        // If a snapshot replaced the whole log, the chain goes on from its end.
+        // If a snapshot replaced the whole log, the chain continues from the current tail.
         let digest = self.digest_after(upto.index)?.unwrap_or(self.tail.digest);
         batch.push(&Step::Purge { upto: upto.index });
         self.purged = ChainEnd { log_id: Some(upto), digest };
@@ -275,7 +274,7 @@ impl Writer {
         self.unflushed.front().and_then(|(_, end)| end.log_id).map(|id| id.index)
     }
 
-    /// The hash chain after a record, in memory or in redb.
+    /// Returns the chain digest after a record, whether or not it has been flushed.
     fn digest_after(&self, index: u64) -> io::Result<Option<ChainDigest>> {
         match self.first_unflushed().and_then(|first| index.checked_sub(first)) {
             Some(at) => Ok(self.unflushed.get(at as usize).map(|(_, end)| end.digest)),
@@ -283,7 +282,7 @@ impl Writer {
         }
     }
 
-    /// Answers the commands in order; false after a `Close`.
+    /// Acknowledges the commands in order. Returns `false` after a `Close`.
     fn acknowledge(&mut self, commands: Vec<Command>) -> io::Result<bool> {
         for command in commands {
             match command {
@@ -294,7 +293,7 @@ impl Writer {
                 Command::Close(closed) => {
                     self.flush_all()?;
                     self.shared.table.close();
-                    // The caller may have given up.
+                    // The caller may have stopped waiting.
                     let _ = closed.send(());
                     return Ok(false);
                 }
@@ -304,7 +303,7 @@ impl Writer {
     }
 }
 
-/// Collects queued commands up to the limits of a batch. `Close` is always the last.
+/// Collects queued commands up to the batch limits. A `Close` always ends the batch.
 fn drain(first: Command, commands: &mut mpsc::Receiver<Command>) -> Vec<Command> {
     let mut bytes = first.bytes();
     let mut batch = vec![first];
@@ -319,14 +318,14 @@ fn drain(first: Command, commands: &mut mpsc::Receiver<Command>) -> Vec<Command>
     batch
 }
 
-fn refuse(batch: Vec<Command>, error: &io::Error) {
+fn fail_all(batch: Vec<Command>, error: &io::Error) {
     for command in batch {
         match command {
             Command::Append { done, .. }
             | Command::Vote { done, .. }
             | Command::Truncate { done, .. }
             | Command::Purge { done, .. } => done(Err(io::Error::new(error.kind(), error.to_string()))),
-            // The caller learns from the closed channel that the store has stopped.
+            // Dropping the sender tells the caller that the store has stopped.
             Command::Close(_) => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Nodes for tests.
+//! Test nodes and clusters.
 
 use crate::machine::{Tally, frame};
 use forge_event::archive::Reader;
@@ -14,26 +14,26 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-/// Nothing in these tests takes longer on a busy machine.
+/// Generous enough for any step on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// Short segments, so that a few turns fill some.
+/// Small, so that a few batches fill several segments.
 pub const SEGMENT_EVENTS: u64 = 32;
 
 pub async fn within<T>(work: impl Future<Output = T>) -> T {
-    timeout(DEADLINE, work).await.expect("it happens within the deadline")
+    timeout(DEADLINE, work).await.expect("timed out")
 }
 
 /// Keys and addresses, shared by all nodes of a test.
 #[derive(Default)]
-pub struct Book(Mutex<BTreeMap<NodeId, (String, PublicKey)>>);
+pub struct AddressBook(Mutex<BTreeMap<NodeId, (String, PublicKey)>>);
 
-impl Book {
+impl AddressBook {
     fn get(&self, node: NodeId) -> Option<(String, PublicKey)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 }
 
-impl Directory for Book {
+impl Directory for AddressBook {
     fn public_key(&self, node: NodeId) -> Option<PublicKey> {
         self.get(node).map(|(_, key)| key)
     }
@@ -49,7 +49,7 @@ impl Directory for Book {
 }
 
 pub struct Cluster {
-    book: Arc<Book>,
+    book: Arc<AddressBook>,
     pub segment_events: u64,
 }
 
@@ -76,15 +76,15 @@ impl Cluster {
     }
 
     pub async fn start_new(&self, id: u64) -> Node {
-        self.start(NodeId(id), tempfile::tempdir().expect("a folder for the node")).await
+        self.start(NodeId(id), tempfile::tempdir().expect("create a temporary directory")).await
     }
 
     pub async fn start(&self, id: NodeId, folder: TempDir) -> Node {
         let identity = Arc::new(Identity::from_seed([id.0 as u8; 32]));
         let key = identity.public_key();
-        let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-        let (transport, inbox) = QuicTransport::bind(identity, any, self.book.clone()).expect("a free port");
-        let address = transport.local_addr().expect("bound").to_string();
+        let any: SocketAddr = "127.0.0.1:0".parse().expect("valid address");
+        let (transport, inbox) = QuicTransport::bind(identity, any, self.book.clone()).expect("bind a socket");
+        let address = transport.local_addr().expect("bind").to_string();
         self.book.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, (address, key));
         let machine = Arc::new(Tally::default());
         if !folder.path().join("raft.redb").exists() {
@@ -100,35 +100,35 @@ impl Cluster {
         Node { id, log, machine, transport, links, folder }
     }
 
-    /// Three voters.
+    /// Starts a cluster of three voters.
     pub async fn three(&self) -> Vec<Node> {
         let nodes = vec![self.start_new(1).await, self.start_new(2).await, self.start_new(3).await];
-        within(nodes[0].log.bootstrap("n1".into())).await.expect("formed");
+        within(nodes[0].log.bootstrap("n1".into())).await.expect("bootstrap");
         let mut role = nodes[0].log.role();
-        let role = *within(role.wait_for(|role| role.leads().is_some())).await.expect("the log lives");
-        // No change of members before the leader's first own entry is committed.
+        let role = *within(role.wait_for(|role| role.leads().is_some())).await.expect("the log is running");
+        // Membership cannot change until the leader has committed an entry in its own term.
         within(nodes[0].log.wait_applied(role.leads().unwrap_or(0))).await;
         for node in &nodes[1..] {
-            within(nodes[0].log.add_learner(node.id, "address".into())).await.expect("added");
+            within(nodes[0].log.add_learner(node.id, "address".into())).await.expect("add a learner");
         }
-        within(nodes[0].log.set_voters(nodes.iter().map(|node| node.id).collect())).await.expect("all vote");
+        within(nodes[0].log.set_voters(nodes.iter().map(|node| node.id).collect())).await.expect("promote the voters");
         nodes
     }
 }
 
 impl Node {
-    /// Appends one turn as the leader; tries again while the leader cannot take it yet.
+    /// Appends one batch as the leader, retrying until the leader is ready.
     pub async fn append(&self, head: Head) -> Head {
         let append = async {
             loop {
                 let mut role = self.log.role();
-                let term = role.wait_for(|role| role.leads().is_some()).await.expect("the log lives").term;
+                let term = role.wait_for(|role| role.leads().is_some()).await.expect("the log is running").term;
                 match self.log.append(term, frame(head, 3, 64, 1)).await {
                     Appended::Committed { head, .. } => return head,
                     Appended::Rejected(AppendRejection::RetryHere) => {
                         tokio::time::sleep(Duration::from_millis(5)).await
                     }
-                    other => panic!("a leader takes the turn: {other:?}"),
+                    other => panic!("the leader did not commit the batch: {other:?}"),
                 }
             }
         };
@@ -152,30 +152,30 @@ impl Node {
     }
 }
 
-/// Waits until one of the nodes leads; gives its place.
+/// Waits for a leader and returns its index in `nodes`.
 pub async fn leader(nodes: &[Node]) -> usize {
-    let waits = nodes.iter().enumerate().map(|(place, node)| {
+    let waits = nodes.iter().enumerate().map(|(index, node)| {
         let mut role = node.log.role();
-        Box::pin(async move { role.wait_for(|role| role.leads().is_some()).await.map(|_| place) })
+        Box::pin(async move { role.wait_for(|role| role.leads().is_some()).await.map(|_| index) })
     });
-    let (place, ..) = within(futures::future::select_all(waits)).await;
-    place.expect("the log lives")
+    let (index, ..) = within(futures::future::select_all(waits)).await;
+    index.expect("the log is running")
 }
 
 pub async fn export(node: &Node, from: EventIndex, to: EventIndex) -> Vec<u8> {
-    let genesis = node.log.read(EventIndex(1)).next().await.expect("a turn").expect("history is whole");
+    let genesis = node.log.read(EventIndex(1)).next().await.expect("a batch").expect("read history");
     let parts = node
         .log
         .export(Digest::of(&genesis.frame), from, to)
-        .map(|part| part.expect("history is whole"))
+        .map(|part| part.expect("read history"))
         .collect::<Vec<_>>();
     within(parts).await.concat()
 }
 
-/// An export is an archive file that verifies.
+/// Asserts that `bytes` is a valid archive file.
 pub fn verify_export(bytes: &[u8]) {
-    let mut reader = Reader::new(bytes).expect("a header");
-    while let Some(step) = reader.next() {
-        step.expect("a turn that verifies");
+    let mut reader = Reader::new(bytes).expect("valid header");
+    while let Some(batch) = reader.next() {
+        batch.expect("valid batch");
     }
 }

@@ -1,4 +1,4 @@
-//! A virtual disk that can lose power. Each sector that was not synced is then kept, lost or torn.
+//! A virtual disk that can lose power, after which each unsynced sector is kept, lost or torn.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -8,24 +8,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SECTOR: usize = 512;
 
-/// Clones share the disk.
+/// Clones share the same disk.
 #[derive(Clone, Debug)]
-pub struct VirtualDisk(Arc<Mutex<Platter>>);
+pub struct VirtualDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     synced: Vec<u8>,
     /// Sectors written since the last sync.
     pending: BTreeMap<usize, Vec<u8>>,
     length: usize,
     rng: StdRng,
-    /// The power fails within this many more writes or syncs.
-    fuse: Option<u64>,
+    /// Number of writes or syncs left before the power fails.
+    operations_left: Option<u64>,
     dead: bool,
 }
 
-impl Platter {
-    /// Copies synced bytes from `at` on; zeros after the end.
+impl DiskState {
+    /// Copies synced bytes starting at `at`, padding with zeros past the end.
     fn copy_synced(&self, at: usize, out: &mut [u8]) {
         let there = self.synced.len().saturating_sub(at).min(out.len());
         out.fill(0);
@@ -39,86 +39,93 @@ impl VirtualDisk {
     pub fn new(seed: u64) -> VirtualDisk {
         let rng = StdRng::seed_from_u64(seed);
         let (synced, pending) = (Vec::new(), BTreeMap::new());
-        VirtualDisk(Arc::new(Mutex::new(Platter { synced, pending, length: 0, rng, fuse: None, dead: false })))
+        VirtualDisk(Arc::new(Mutex::new(DiskState {
+            synced,
+            pending,
+            length: 0,
+            rng,
+            operations_left: None,
+            dead: false,
+        })))
     }
 
-    fn platter(&self) -> MutexGuard<'_, Platter> {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The power fails after `operations` more writes or syncs.
+    /// Schedules a power failure after `operations` more writes or syncs.
     pub fn cut_after(&self, operations: u64) {
-        self.platter().fuse = Some(operations);
+        self.state().operations_left = Some(operations);
     }
 
     pub fn is_dead(&self) -> bool {
-        self.platter().dead
+        self.state().dead
     }
 
-    /// Power returns: each sector that was not synced was kept, lost or torn.
+    /// Restores power. Each unsynced sector is randomly kept, lost or torn.
     pub fn restart(&self) {
-        let mut platter = self.platter();
-        let platter = &mut *platter;
-        for (sector, bytes) in std::mem::take(&mut platter.pending) {
+        let mut state = self.state();
+        let state = &mut *state;
+        for (sector, bytes) in std::mem::take(&mut state.pending) {
             let at = sector * SECTOR;
-            let keep = match platter.rng.random_range(0..5) {
+            let keep = match state.rng.random_range(0..5) {
                 0 | 1 => SECTOR,
                 2 | 3 => 0,
-                _ => platter.rng.random_range(1..SECTOR),
+                _ => state.rng.random_range(1..SECTOR),
             };
-            if platter.synced.len() < at + SECTOR {
-                platter.synced.resize(at + SECTOR, 0);
+            if state.synced.len() < at + SECTOR {
+                state.synced.resize(at + SECTOR, 0);
             }
-            platter.synced[at..at + keep].copy_from_slice(&bytes[..keep]);
+            state.synced[at..at + keep].copy_from_slice(&bytes[..keep]);
         }
-        platter.length = platter.synced.len();
-        platter.fuse = None;
-        platter.dead = false;
+        state.length = state.synced.len();
+        state.operations_left = None;
+        state.dead = false;
     }
 
-    /// Flips one bit; a number past the end wraps around.
+    /// Flips one bit. Offsets past the end wrap around.
     pub fn flip(&self, bit: u64) {
-        let mut platter = self.platter();
-        let bits = platter.synced.len() as u64 * 8;
+        let mut state = self.state();
+        let bits = state.synced.len() as u64 * 8;
         if bits > 0 {
             let bit = bit % bits;
-            platter.synced[(bit / 8) as usize] ^= 1 << (bit % 8);
+            state.synced[(bit / 8) as usize] ^= 1 << (bit % 8);
         }
     }
 
-    /// A new disk with the synced bytes of this one.
+    /// Returns a new disk containing only the synced bytes.
     pub fn image(&self) -> VirtualDisk {
-        let platter = self.platter();
+        let state = self.state();
         let copy = VirtualDisk::new(0);
         {
-            let mut to = copy.platter();
-            to.synced = platter.synced.clone();
-            to.length = platter.length;
+            let mut to = copy.state();
+            to.synced = state.synced.clone();
+            to.length = state.length;
         }
         copy
     }
 
-    fn operate(&self) -> io::Result<MutexGuard<'_, Platter>> {
-        let mut platter = self.platter();
-        if let Some(fuse) = &mut platter.fuse {
-            if *fuse == 0 {
-                platter.dead = true;
+    fn operate(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let mut state = self.state();
+        if let Some(operations_left) = &mut state.operations_left {
+            if *operations_left == 0 {
+                state.dead = true;
             } else {
-                *fuse -= 1;
+                *operations_left -= 1;
             }
         }
-        if platter.dead { Err(io::Error::other("the power is off")) } else { Ok(platter) }
+        if state.dead { Err(io::Error::other("the power is off")) } else { Ok(state) }
     }
 }
 
 impl redb::StorageBackend for VirtualDisk {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.platter().length as u64)
+        Ok(self.state().length as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let platter = self.platter();
-        if platter.dead {
+        let state = self.state();
+        if state.dead {
             return Err(io::Error::other("the power is off"));
         }
         let mut at = offset as usize;
@@ -127,9 +134,9 @@ impl redb::StorageBackend for VirtualDisk {
             let (sector, within) = (at / SECTOR, at % SECTOR);
             let step = rest.len().min(SECTOR - within);
             let (now, later) = rest.split_at_mut(step);
-            match platter.pending.get(&sector) {
+            match state.pending.get(&sector) {
                 Some(bytes) => now.copy_from_slice(&bytes[within..within + step]),
-                None => platter.copy_synced(at, now),
+                None => state.copy_synced(at, now),
             }
             at += step;
             rest = later;
@@ -138,46 +145,46 @@ impl redb::StorageBackend for VirtualDisk {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        let mut platter = self.operate()?;
+        let mut state = self.operate()?;
         let length = length as usize;
-        if length < platter.length {
+        if length < state.length {
             let first = length.div_ceil(SECTOR);
-            platter.pending.split_off(&first);
-            platter.synced.truncate(length);
+            state.pending.split_off(&first);
+            state.synced.truncate(length);
         }
-        platter.length = length;
+        state.length = length;
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut platter = self.operate()?;
-        let platter = &mut *platter;
-        for (sector, bytes) in std::mem::take(&mut platter.pending) {
+        let mut state = self.operate()?;
+        let state = &mut *state;
+        for (sector, bytes) in std::mem::take(&mut state.pending) {
             let at = sector * SECTOR;
-            if platter.synced.len() < at + SECTOR {
-                platter.synced.resize(at + SECTOR, 0);
+            if state.synced.len() < at + SECTOR {
+                state.synced.resize(at + SECTOR, 0);
             }
-            platter.synced[at..at + SECTOR].copy_from_slice(&bytes);
+            state.synced[at..at + SECTOR].copy_from_slice(&bytes);
         }
-        let length = platter.length;
-        platter.synced.resize(length.max(platter.synced.len()), 0);
+        let length = state.length;
+        state.synced.resize(length.max(state.synced.len()), 0);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut platter = self.operate()?;
+        let mut state = self.operate()?;
         let mut at = offset as usize;
         let mut rest = data;
         while !rest.is_empty() {
             let (sector, within) = (at / SECTOR, at % SECTOR);
             let step = rest.len().min(SECTOR - within);
             let (now, later) = rest.split_at(step);
-            if !platter.pending.contains_key(&sector) {
+            if !state.pending.contains_key(&sector) {
                 let mut bytes = vec![0; SECTOR];
-                platter.copy_synced(sector * SECTOR, &mut bytes);
-                platter.pending.insert(sector, bytes);
+                state.copy_synced(sector * SECTOR, &mut bytes);
+                state.pending.insert(sector, bytes);
             }
-            if let Some(bytes) = platter.pending.get_mut(&sector) {
+            if let Some(bytes) = state.pending.get_mut(&sector) {
                 bytes[within..within + step].copy_from_slice(now);
             }
             at += step;

@@ -1,15 +1,15 @@
-//! A state machine that counts events, and turns for tests.
+//! A state machine that counts events, and helpers that build test batches.
 
 use forge_event::codec::encode_batch;
 use forge_event::{Digest, EventBatch, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
 use forge_log::{CommittedBatch, Machine};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Counts events, and can call a function after each change.
+/// Counts events, and optionally runs a callback after each fold.
 #[derive(Default)]
 pub struct Tally(Mutex<Counted>, OnceLock<Folded>);
 
-/// Called with the new head right after turns were applied.
+/// Called with the new head immediately after batches are applied.
 pub type Folded = Box<dyn Fn(Head) + Send + Sync>;
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
@@ -23,9 +23,9 @@ impl Tally {
         *self.lock()
     }
 
-    #[allow(dead_code, reason = "only the tests of a cluster look")]
+    #[allow(dead_code, reason = "used only by the cluster tests")]
     pub fn on_fold(&self, folded: Folded) {
-        assert!(self.1.set(folded).is_ok(), "only one function can be called");
+        assert!(self.1.set(folded).is_ok(), "a callback is already set");
     }
 
     fn lock(&self) -> MutexGuard<'_, Counted> {
@@ -41,7 +41,7 @@ impl Machine for Tally {
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         let mut counted = self.lock();
         for batch in batches {
-            assert_eq!(batch.batch.expected, counted.head, "a turn does not follow the one before");
+            assert_eq!(batch.batch.expected, counted.head, "batches must be consecutive");
             counted.head = batch.head;
             counted.events += batch.batch.len();
         }
@@ -69,14 +69,14 @@ impl Machine for Tally {
         let digest = bytes.get(16..48).and_then(|b| b.try_into().ok()).map(Digest);
         let (Some(batches), Some(events), Some(digest), Some(count)) = (number(0), number(8), digest, number(48))
         else {
-            return Err("the state is cut short".into());
+            return Err("the state is truncated".into());
         };
         *self.lock() = Counted { head: Head { batches, events, digest }, events: count };
         Ok(())
     }
 }
 
-/// A turn of `count` events of about `bytes` bytes each.
+/// Builds a batch of `count` events of about `bytes` bytes each.
 pub fn batch(expected: Head, count: usize, bytes: usize, salt: u8) -> EventBatch {
     let name = "p".repeat(bytes.saturating_sub(10).max(1));
     let fact = Fact::from(ProjectCreated { name, quota: None, weight: 1 });
@@ -90,7 +90,7 @@ pub fn batch(expected: Head, count: usize, bytes: usize, salt: u8) -> EventBatch
     }
 }
 
-/// The frame of [`batch`].
+/// Like [`batch`], but encoded as a frame.
 pub fn frame(expected: Head, count: usize, bytes: usize, salt: u8) -> Vec<u8> {
     encode_batch(&batch(expected, count, bytes, salt))
 }

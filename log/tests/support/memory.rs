@@ -1,4 +1,4 @@
-//! A log in memory, for tests of crates that use the log.
+//! An in-memory [`Log`] for the tests of dependent crates.
 
 use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, NodeId, Term};
@@ -18,14 +18,14 @@ use tokio::time::Instant;
 /// A failure that a test injects into the next append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Injected {
-    Refuse(AppendRejection),
-    /// The turn is committed, but the answer says unknown.
+    Reject(AppendRejection),
+    /// The batch is committed, but the outcome is reported as unknown.
     UnknownButCommitted,
-    /// The turn is lost, and the answer says unknown.
+    /// The batch is lost, and the outcome is reported as unknown.
     UnknownAndLost,
 }
 
-/// The log of a node that is alone in its cluster. It leads in term 1 and applies turns at once.
+/// A single-node log that is the leader in term 1 and applies batches immediately.
 pub struct MemoryLog {
     machine: Arc<dyn Machine>,
     segment_events: u64,
@@ -46,12 +46,12 @@ struct State {
 const NODE: NodeId = NodeId(1);
 
 impl MemoryLog {
-    /// A log without archive files.
+    /// Creates a log that never seals a segment.
     pub fn new(machine: Arc<dyn Machine>) -> Arc<MemoryLog> {
         MemoryLog::sealing(machine, u64::MAX)
     }
 
-    /// A log whose archive files end at multiples of `segment_events`.
+    /// Creates a log that seals a segment at each multiple of `segment_events`.
     pub fn sealing(machine: Arc<dyn Machine>, segment_events: u64) -> Arc<MemoryLog> {
         let state = RoleState::Leader { last_index_at_election: 0, since: Instant::now() };
         Arc::new(MemoryLog {
@@ -70,7 +70,7 @@ impl MemoryLog {
         self.degraded.send_replace(degraded);
     }
 
-    /// Lets the next append fail. Several failures apply one after the other.
+    /// Queues a failure. Each append consumes one.
     pub fn inject(&self, injected: Injected) {
         self.state().injected.push_back(injected);
     }
@@ -84,8 +84,8 @@ impl MemoryLog {
     }
 
     fn commit(&self, state: &mut State, term: Term, frame: Vec<u8>) -> Appended {
-        let (batch, spans, length) = decode_with_spans(&frame).expect("an appended frame is one whole turn's");
-        assert_eq!(length, frame.len(), "an appended frame is one whole turn's");
+        let (batch, spans, length) = decode_with_spans(&frame).expect("append requires exactly one encoded batch");
+        assert_eq!(length, frame.len(), "append requires exactly one encoded batch");
         state.index += 1;
         let head = self.machine.head();
         if batch.expected != head {
@@ -120,7 +120,7 @@ impl Log for MemoryLog {
         }
         let outcome = match state.injected.pop_front() {
             None => self.commit(&mut state, term, frame),
-            Some(Injected::Refuse(refusal)) => Appended::Rejected(refusal),
+            Some(Injected::Reject(rejection)) => Appended::Rejected(rejection),
             Some(Injected::UnknownAndLost) => Appended::Unknown,
             Some(Injected::UnknownButCommitted) => {
                 self.commit(&mut state, term, frame);

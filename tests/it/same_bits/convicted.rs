@@ -37,7 +37,7 @@ async fn a_convicted_agent_does_not_show_in_any_adapter() {
     cluster.pause_reductions(&leader);
     let token = cluster.agent_token(&cluster.provider().await).await;
     let config = AgentConfig::new(cluster.enrol(&token).await.1);
-    let config = AgentConfig { registry: Registry::lying().with(OtherStorms), ..config };
+    let config = AgentConfig { registry: Registry::dishonest().with(OtherStorms), ..config };
     let liar = Fleet::default().start(config).await.expect("it dials");
 
     // The liar is alone, so nobody checks it.

@@ -1,4 +1,4 @@
-//! The agent with a real hub: enrolment, shards, seals, draining, lost agents.
+//! Tests the agent against a real hub: enrolment, shards, signatures, draining and agent loss.
 
 use super::counted::Counted;
 use super::support::TestHub;
@@ -12,17 +12,17 @@ fn config(folder: &tempfile::TempDir) -> AgentConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_enrols_runs_a_job_and_drains() {
+async fn agent_enrols_runs_a_job_and_drains() {
     let mut hub = TestHub::start().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let id = hub.enrol(folder.path()).await;
-    let agent = hub.fleet.start(config(&folder)).await.expect("started");
-    agent.ready().await.expect("a session");
+    let agent = hub.fleet.start(config(&folder)).await.expect("start");
+    agent.ready().await.expect("establish a session");
     assert_eq!(agent.agent_id(), id);
     let job = hub.submit("null", json!({"shards": 3000})).await;
     hub.succeeded(job).await;
     assert_eq!(agent.drain().await, Stopped::Drained);
-    hub.until("the agent's leaving", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
+    hub.until("the agent to leave", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
     let left = |e: &Event| matches!(e, Event::AgentLost(lost) if lost.reason == LostReason::Left);
     assert_eq!((hub.count(left), hub.sessions.count()), (1, 0));
     assert_eq!(hub.count(|e| matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_))), 0);
@@ -32,9 +32,9 @@ async fn an_agent_enrols_runs_a_job_and_drains() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_jobs_share_the_slots() {
     let mut hub = TestHub::start().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(folder.path()).await;
-    let agent = hub.fleet.start(config(&folder)).await.expect("started");
+    let agent = hub.fleet.start(config(&folder)).await.expect("start");
     let sleeping = hub.submit("null", json!({"shards": 20, "sleep_us": 2000, "payload_bytes": 30000})).await;
     let pi = hub.submit("monte_carlo", json!({"model": "pi", "samples": 200_000, "seed": 1})).await;
     hub.succeeded(sleeping).await;
@@ -46,13 +46,13 @@ async fn two_jobs_share_the_slots() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_are_sent_again_if_the_acknowledgement_is_lost() {
     let mut hub = TestHub::start().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(folder.path()).await;
-    let agent = hub.fleet.start(config(&folder)).await.expect("started");
-    agent.ready().await.expect("a session");
+    let agent = hub.fleet.start(config(&folder)).await.expect("start");
+    agent.ready().await.expect("establish a session");
     let job = hub.submit("null", json!({"shards": 5000})).await;
     for injected in [Injected::UnknownButCommitted, Injected::UnknownAndLost, Injected::UnknownButCommitted] {
-        hub.until("some progress", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count > 0)).await;
+        hub.until("the first result", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count > 0)).await;
         hub.log.inject(injected);
     }
     hub.succeeded(job).await;
@@ -62,76 +62,80 @@ async fn results_are_sent_again_if_the_acknowledgement_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_used_token_works_only_for_the_same_key() {
+async fn used_token_works_only_for_the_same_key() {
     let mut hub = TestHub::start().await;
-    let (first, second) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let (first, second) = (
+        tempfile::tempdir().expect("create a temporary directory"),
+        tempfile::tempdir().expect("create a temporary directory"),
+    );
     let token = hub.token().await;
-    let enrolled = hub.fleet.enrol(&token, first.path()).await.expect("enrolled");
-    std::fs::remove_file(first.path().join("agent.toml")).expect("the answer is lost");
-    assert_eq!(hub.fleet.enrol(&token, first.path()).await.expect("enrolled"), enrolled);
-    let refused = hub.fleet.enrol(&token, second.path()).await.expect_err("spent");
-    assert_eq!(refused.code(), Some("enrolment-spent"));
+    let enrolled = hub.fleet.enrol(&token, first.path()).await.expect("enrol");
+    std::fs::remove_file(first.path().join("agent.toml")).expect("simulate a lost response");
+    assert_eq!(hub.fleet.enrol(&token, first.path()).await.expect("enrol"), enrolled);
+    let rejected = hub.fleet.enrol(&token, second.path()).await.expect_err("the token is spent");
+    assert_eq!(rejected.code(), Some("enrolment-spent"));
     hub.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_agent_takes_over_from_a_lost_one() {
     let mut hub = TestHub::start().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let id = hub.enrol(folder.path()).await;
-    let agent = hub.fleet.start(config(&folder)).await.expect("started");
-    agent.ready().await.expect("a session");
+    let agent = hub.fleet.start(config(&folder)).await.expect("start");
+    agent.ready().await.expect("establish a session");
     let job = hub.submit("null", json!({"shards": 400, "sleep_us": 1000})).await;
     hub.until("leases", |w| w.scheduler.workers()[id].leases > 0).await;
     agent.abort();
-    hub.until("the loss", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
-    let again = hub.fleet.start(config(&folder)).await.expect("started");
+    hub.until("the agent to be lost", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
+    let again = hub.fleet.start(config(&folder)).await.expect("start");
     hub.succeeded(job).await;
     assert_eq!(again.drain().await, Stopped::Drained);
     hub.stop().await;
 }
 
-/// When an agent dies, another one continues from its last checkpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_shard_continues_from_its_checkpoint() {
+async fn lost_shard_continues_from_its_checkpoint() {
     const CELLS: u64 = 1_600_000;
     let mut hub = TestHub::start().await;
     let counted = Counted::of(CELLS, 1_150_000);
-    let folders = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
+    let folders = [(); 2].map(|()| tempfile::tempdir().expect("create a temporary directory"));
     let mut agents = Vec::new();
     for folder in &folders {
         hub.enrol(folder.path()).await;
         let registry = Registry::default().with(counted.clone());
         let config = AgentConfig { slots: 1, registry, checkpoint_interval: Counted::INTERVAL, ..config(folder) };
-        let agent = hub.fleet.start(config).await.expect("started");
-        agent.ready().await.expect("a session");
+        let agent = hub.fleet.start(config).await.expect("start");
+        agent.ready().await.expect("establish a session");
         agents.push(agent);
     }
-    let job = hub.submit_cut("monte_carlo", json!({"model": "pi", "samples": CELLS, "seed": 1}), Some(CELLS)).await;
-    let kept = |w: &forge_projections::World| w.aggregation.partial_shards().get(job, 0)?.checkpoint.clone();
-    hub.until("the checkpoint before its death", |w| kept(w).is_some_and(|kept| counted.last() == Some(kept.cells)))
+    let job = hub
+        .submit_with_shard_cells("monte_carlo", json!({"model": "pi", "samples": CELLS, "seed": 1}), Some(CELLS))
         .await;
-    let checkpoint = hub.handle.read(kept).expect("it is there");
-    let at = agents.iter().position(|agent| agent.agent_id() == checkpoint.agent).expect("it is one of them");
+    let kept = |w: &forge_projections::World| w.aggregation.partial_shards().get(job, 0)?.checkpoint.clone();
+    hub.until("the last checkpoint", |w| kept(w).is_some_and(|kept| counted.last() == Some(kept.cells))).await;
+    let checkpoint = hub.handle.read(kept).expect("it exists");
+    let at =
+        agents.iter().position(|agent| agent.agent_id() == checkpoint.agent).expect("the checkpoint's agent is known");
     let done = counted.run();
     agents.swap_remove(at).abort();
     hub.succeeded(job).await;
     assert_eq!(hub.count(|e| matches!(e, Event::ShardResumed(_))), 1);
     let again = counted.run() - CELLS;
-    assert_eq!(again, done - checkpoint.cells, "it goes on behind the checkpoint");
+    assert_eq!(again, done - checkpoint.cells, "the shard should resume from the checkpoint");
     assert!(again <= CELLS / 5, "{again} of {CELLS} cells ran twice");
     hub.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_process_takes_over_the_session() {
+async fn second_process_takes_over_the_session() {
     let mut hub = TestHub::start().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(folder.path()).await;
-    let first = hub.fleet.start(config(&folder)).await.expect("started");
-    first.ready().await.expect("a session");
-    let second = hub.fleet.start(config(&folder)).await.expect("started");
-    second.ready().await.expect("a session");
+    let first = hub.fleet.start(config(&folder)).await.expect("start");
+    first.ready().await.expect("establish a session");
+    let second = hub.fleet.start(config(&folder)).await.expect("start");
+    second.ready().await.expect("establish a session");
     assert_eq!(first.ended().await, Stopped::Superseded);
     let job = hub.submit("null", json!({"shards": 100})).await;
     hub.succeeded(job).await;
@@ -140,22 +144,28 @@ async fn a_second_process_takes_over_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_key_gets_no_session() {
+async fn unknown_key_gets_no_session() {
     let mut hub = TestHub::start().await;
-    let (folder, stranger) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let (folder, stranger) = (
+        tempfile::tempdir().expect("create a temporary directory"),
+        tempfile::tempdir().expect("create a temporary directory"),
+    );
     hub.enrol(folder.path()).await;
-    std::fs::copy(folder.path().join("agent.toml"), stranger.path().join("agent.toml")).expect("copied");
-    forge_agent::Identity::generate().save(&stranger.path().join("agent.key")).expect("saved");
-    let agent = hub.fleet.start(config(&stranger)).await.expect("started");
+    std::fs::copy(folder.path().join("agent.toml"), stranger.path().join("agent.toml")).expect("copy");
+    forge_agent::Identity::generate().save(&stranger.path().join("agent.key")).expect("save");
+    let agent = hub.fleet.start(config(&stranger)).await.expect("start");
     assert_eq!(agent.ended().await, Stopped::Unknown);
     hub.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_result_does_not_delay_others() {
+async fn stalled_result_does_not_delay_others() {
     const SHARDS: u64 = 40;
     let mut hub = TestHub::start().await;
-    let folders = [tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder")];
+    let folders = [
+        tempfile::tempdir().expect("create a temporary directory"),
+        tempfile::tempdir().expect("create a temporary directory"),
+    ];
     let mut one = hub.manual_agent(folders[0].path()).await;
     let mut other = hub.manual_agent(folders[1].path()).await;
     let job = hub.submit("null", json!({"shards": SHARDS, "payload_bytes": 20_000})).await;
@@ -170,7 +180,7 @@ async fn a_stalled_result_does_not_delay_others() {
     assert_eq!(live, stalled);
     assert!(one.is_connected() && other.is_connected());
     for release in [one.release, other.release] {
-        release.send(()).expect("it waits");
+        release.send(()).expect("the agent is waiting");
     }
     hub.succeeded(job).await;
     let harm = |e: &Event| {

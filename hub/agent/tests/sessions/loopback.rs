@@ -1,4 +1,4 @@
-//! The agent with a simulated hub, over QUIC on loopback.
+//! Tests the agent against a fake hub, over QUIC on loopback.
 
 use super::support::WAIT;
 use super::support::frames::read;
@@ -33,14 +33,17 @@ impl FakeHub {
         let identity = Identity::from_seed([seed; 32]);
         let mut config = identity.server_config(&[ALPN_AGENT, ALPN_ENROL]);
         config.transport_config(Arc::new(transport));
-        let endpoint = Endpoint::server(config, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
-        let address = endpoint.local_addr().expect("bound").to_string();
+        let endpoint = Endpoint::server(config, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("bind a socket");
+        let address = endpoint.local_addr().expect("bind").to_string();
         FakeHub { endpoint, address: HubAddress { address, public_key: identity.public_key() } }
     }
 
     async fn accept(&self) -> Connection {
-        let incoming = tokio::time::timeout(WAIT, self.endpoint.accept()).await.expect("in time").expect("open");
-        incoming.await.expect("a handshake")
+        let incoming = tokio::time::timeout(WAIT, self.endpoint.accept())
+            .await
+            .expect("accept in time")
+            .expect("the stream is open");
+        incoming.await.expect("complete the handshake")
     }
 
     fn token(&self) -> String {
@@ -48,14 +51,14 @@ impl FakeHub {
         Token { kind: TokenKind::Agent, cluster: Digest([1; 32]), secret: Secret([5; 32]), hubs }.encode()
     }
 
-    async fn answer_enrolment(&self, answer: HubToAgent) {
+    async fn respond_to_enrolment(&self, response: HubToAgent) {
         let connection = self.accept().await;
-        let (mut send, mut recv) = connection.accept_bi().await.expect("a stream");
+        let (mut send, mut recv) = connection.accept_bi().await.expect("open a stream");
         let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.expect("a frame");
-        let (message, _) = frame::decode::<AgentToHub>(&bytes).expect("whole").expect("one");
+        let (message, _) = frame::decode::<AgentToHub>(&bytes).expect("valid frame").expect("complete frame");
         assert_eq!(message, AgentToHub::Enrol { secret: Secret([5; 32]) });
-        send.write_all(&frame::encode(&answer)).await.expect("written");
-        send.finish().expect("open");
+        send.write_all(&frame::encode(&response)).await.expect("write");
+        send.finish().expect("the stream is open");
         connection.closed().await;
     }
 
@@ -64,18 +67,18 @@ impl FakeHub {
         let enrolled = Enrolled { agent: AGENT, provider: ProviderId(12), cluster: Digest([1; 32]), hubs };
         let token = self.token();
         let fleet = Fleet::default();
-        let (answer, ()) =
-            tokio::join!(fleet.enrol(&token, data), self.answer_enrolment(HubToAgent::Enrolled(enrolled)));
-        assert_eq!(answer.expect("enrolled").agent, AGENT);
+        let (response, ()) =
+            tokio::join!(fleet.enrol(&token, data), self.respond_to_enrolment(HubToAgent::Enrolled(enrolled)));
+        assert_eq!(response.expect("enrol").agent, AGENT);
     }
 
     /// Enrols an agent with its data in `folder`, and starts it.
     async fn agent(&self, folder: &TempDir, config: AgentConfig) -> AgentHandle {
         self.enrol(folder.path()).await;
-        Fleet::default().start(config).await.expect("started")
+        Fleet::default().start(config).await.expect("start")
     }
 
-    /// The next session, of an agent that holds no leases.
+    /// Accepts the next session from an agent that holds no leases.
     async fn session(&self, log: &Log) -> Session {
         let mut session = Session::accept(self).await;
         session.welcome(log, vec![]).await;
@@ -84,7 +87,7 @@ impl FakeHub {
 }
 
 fn folder() -> TempDir {
-    tempfile::tempdir().expect("a folder")
+    tempfile::tempdir().expect("create a temporary directory")
 }
 
 fn plain(folder: &TempDir) -> AgentConfig {
@@ -105,18 +108,18 @@ impl Session {
         let connection = hub.accept().await;
         let (control_send, mut control) = connection.accept_bi().await.expect("the control stream");
         let mut assembler = Assembler::new();
-        let AgentToHub::Hello(hello) = read(&mut control, &mut assembler).await else { panic!("hello comes first") };
+        let AgentToHub::Hello(hello) = read(&mut control, &mut assembler).await else { panic!("expected Hello") };
         Session { connection, control_send, control, assembler, hello }
     }
 
     async fn welcome(&mut self, log: &Log, leases: Vec<(LeaseId, LeaseState)>) {
         let (position, chain) = (log.position, log.chain);
-        let welcome = Welcome { epoch: 1, position, chain, signed: log.sealed, leases, hubs: vec![] };
+        let welcome = Welcome { epoch: 1, position, chain, signed: log.signed, leases, hubs: vec![] };
         self.send(&HubToAgent::Welcome(welcome)).await;
     }
 
     async fn send(&mut self, message: &HubToAgent) {
-        self.control_send.write_all(&frame::encode(message)).await.expect("written");
+        self.control_send.write_all(&frame::encode(message)).await.expect("write");
     }
 
     async fn receive(&mut self) -> AgentToHub {
@@ -129,31 +132,31 @@ impl Session {
     }
 
     async fn open(&self, assign: Assign) -> (SendStream, RecvStream) {
-        let (mut send, recv) = self.connection.open_bi().await.expect("a stream");
-        send.write_all(&frame::encode(&HubToAgent::Assign(assign))).await.expect("written");
+        let (mut send, recv) = self.connection.open_bi().await.expect("open a stream");
+        send.write_all(&frame::encode(&HubToAgent::Assign(assign))).await.expect("write");
         (send, recv)
     }
 
-    async fn sealed(&mut self, log: &mut Log, key: [u8; 32]) {
-        while log.sealed < log.position {
-            let AgentToHub::SignResults(seal) = self.receive().await else { panic!("a seal was due") };
-            assert!(seal.upto <= log.position);
-            let message = signing::message(AGENT, seal.upto, &seal.head);
-            assert!(verify(&key, &message, &seal.signature), "the signature of {seal:?} does not fit the agent's key");
-            if seal.upto == log.position {
-                assert_eq!(seal.head, log.chain);
+    async fn signed(&mut self, log: &mut Log, key: [u8; 32]) {
+        while log.signed < log.position {
+            let AgentToHub::SignResults(signature) = self.receive().await else { panic!("expected a signature") };
+            assert!(signature.upto <= log.position);
+            let message = signing::message(AGENT, signature.upto, &signature.head);
+            assert!(verify(&key, &message, &signature.signature), "invalid signature: {signature:?}");
+            if signature.upto == log.position {
+                assert_eq!(signature.head, log.chain);
             }
-            log.sealed = seal.upto;
+            log.signed = signature.upto;
         }
     }
 }
 
-/// What a hub would know about the agent.
+/// The hub's record of the agent's result chain.
 #[derive(Default)]
 struct Log {
     position: u64,
     chain: [u8; 32],
-    sealed: u64,
+    signed: u64,
 }
 
 impl Log {
@@ -186,28 +189,28 @@ async fn result_of(recv: &mut RecvStream, assembler: &mut Assembler) -> (Digest,
             assert_eq!(Digest::of(&bytes), digest);
             (digest, bytes)
         }
-        other => panic!("{other:?} instead of a result"),
+        other => panic!("expected a result, got {other:?}"),
     }
 }
 
 async fn acknowledge(send: &mut SendStream, position: u64) {
     let ack = HubToAgent::Ack { position, outcome: ResultOutcome::Accepted };
-    send.write_all(&frame::encode(&ack)).await.expect("written");
-    send.finish().expect("open");
+    send.write_all(&frame::encode(&ack)).await.expect("write");
+    send.finish().expect("the stream is open");
 }
 
 fn key_of(folder: &TempDir) -> [u8; 32] {
-    Identity::load(&folder.path().join("agent.key")).expect("the key").public_key()
+    Identity::load(&folder.path().join("agent.key")).expect("load the key").public_key()
 }
 
 #[tokio::test]
-async fn shards_are_acknowledged_and_sealed_before_the_agent_leaves() {
+async fn shards_are_acknowledged_and_signed_before_the_agent_leaves() {
     let hub = FakeHub::start(1);
     let folder = folder();
     let agent = hub.agent(&folder, plain(&folder)).await;
     let mut log = Log::default();
     let mut session = hub.session(&log).await;
-    agent.ready().await.expect("up");
+    agent.ready().await.expect("establish a session");
     let mut streams = vec![];
     for shard in 0..200 {
         streams.push((shard, session.open(null(shard)).await));
@@ -218,7 +221,7 @@ async fn shards_are_acknowledged_and_sealed_before_the_agent_leaves() {
         let position = log.record(lease(*shard), digest);
         acknowledge(send, position).await;
     }
-    session.sealed(&mut log, key_of(&folder)).await;
+    session.signed(&mut log, key_of(&folder)).await;
     let (stopped, ()) = tokio::join!(agent.drain(), async {
         assert_eq!(session.receive().await, AgentToHub::Draining);
         assert_eq!(session.receive().await, AgentToHub::Leaving);
@@ -227,7 +230,7 @@ async fn shards_are_acknowledged_and_sealed_before_the_agent_leaves() {
     assert_eq!(stopped, Stopped::Drained);
 }
 
-/// An executor whose shards end when a given bit is set. Counts the shards started.
+/// An executor whose shards finish once a given bit is set. It counts how many shards were started.
 struct Gate {
     opened: Arc<AtomicU32>,
     starts: Arc<AtomicU32>,
@@ -254,7 +257,7 @@ impl Executor for Gate {
     }
 }
 
-/// Configuration with one slot and only the gate, the bits that end its shards, and the number of starts.
+/// Returns a one-slot configuration that runs only [`Gate`], along with the gate's bits and start counter.
 fn gated(folder: &TempDir) -> (AgentConfig, Arc<AtomicU32>, Arc<AtomicU32>) {
     let (opened, starts) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
     let gate = Gate { opened: opened.clone(), starts: starts.clone() };
@@ -263,7 +266,7 @@ fn gated(folder: &TempDir) -> (AgentConfig, Arc<AtomicU32>, Arc<AtomicU32>) {
 }
 
 #[tokio::test]
-async fn a_reconnected_agent_keeps_its_leases() {
+async fn reconnected_agent_keeps_its_leases() {
     let hub = FakeHub::start(2);
     let folder = folder();
     let (config, opened, starts) = gated(&folder);
@@ -273,7 +276,7 @@ async fn a_reconnected_agent_keeps_its_leases() {
     let (_send, mut recv) = first.open(assign("gate", 1, vec![7])).await;
     let (_send2, mut recv2) = first.open(assign("gate", 2, vec![8])).await;
     opened.fetch_or(1 << 7, Ordering::SeqCst);
-    // One shard ends but is not acknowledged; the other one continues.
+    // One shard finishes but is not acknowledged, while the other keeps running.
     let mut assembler = Assembler::new();
     let (digest, _) = result_of(&mut recv, &mut assembler).await;
     drop((recv, &mut recv2));
@@ -291,15 +294,15 @@ async fn a_reconnected_agent_keeps_its_leases() {
     let (digest, bytes) = result_of(&mut recv, &mut assembler).await;
     assert_eq!(bytes, [8]);
     acknowledge(&mut send, log.record(lease(2), digest)).await;
-    second.sealed(&mut log, key_of(&folder)).await;
+    second.signed(&mut log, key_of(&folder)).await;
     assert_eq!(starts.load(Ordering::SeqCst), 2);
     agent.stop();
     assert_eq!(agent.ended().await, Stopped::Stopped);
 }
 
 #[tokio::test]
-async fn a_result_that_the_hub_does_not_read_blocks_no_other() {
-    // Accept only a small part of a result, so that most of it stays with the agent.
+async fn unread_result_does_not_block_other_streams() {
+    // Use a small receive window, so that most of a result stays buffered at the agent.
     let mut transport = TransportConfig::default();
     transport.stream_receive_window((8 * 1024_u32).into());
     let hub = FakeHub::start_with(9, transport);
@@ -309,12 +312,12 @@ async fn a_result_that_the_hub_does_not_read_blocks_no_other() {
     let mut session = hub.session(&log).await;
     let (mut stalled_send, mut stalled) = session.open(null_of(0, 20_000)).await;
     let mut half = Assembler::new();
-    half.push(&stalled.read_chunk(4096, true).await.expect("readable").expect("not over").bytes);
+    half.push(&stalled.read_chunk(4096, true).await.expect("read").expect("the stream has more data").bytes);
     let mut streams = vec![];
     for shard in 1..40 {
         streams.push((shard, session.open(null_of(shard, 20_000)).await));
     }
-    // In reverse order: no stream waits for another one.
+    // Read in reverse order to show that the streams are independent.
     for (shard, (send, recv)) in streams.iter_mut().rev() {
         let (digest, _) = result_of(recv, &mut Assembler::new()).await;
         acknowledge(send, log.record(lease(*shard), digest)).await;
@@ -322,13 +325,13 @@ async fn a_result_that_the_hub_does_not_read_blocks_no_other() {
     let (digest, bytes) = result_of(&mut stalled, &mut half).await;
     assert_eq!(bytes.len(), 20_000);
     acknowledge(&mut stalled_send, log.record(lease(0), digest)).await;
-    session.sealed(&mut log, key_of(&folder)).await;
+    session.signed(&mut log, key_of(&folder)).await;
     agent.stop();
     agent.ended().await;
 }
 
 #[tokio::test]
-async fn a_cancelled_shard_frees_its_slot() {
+async fn cancelled_shard_frees_its_slot() {
     let hub = FakeHub::start(3);
     let folder = folder();
     let (config, opened, _) = gated(&folder);
@@ -338,9 +341,9 @@ async fn a_cancelled_shard_frees_its_slot() {
     let (mut send, _recv) = session.open(assign("gate", 1, vec![1])).await;
     let (mut reset, _recv_reset) = session.open(assign("gate", 2, vec![2])).await;
     let cancel = HubToAgent::Cancel { reason: CancelReason::Expired };
-    send.write_all(&frame::encode(&cancel)).await.expect("written");
-    send.finish().expect("open");
-    reset.reset(CloseCode::Cancelled.number().into()).expect("open");
+    send.write_all(&frame::encode(&cancel)).await.expect("write");
+    send.finish().expect("the stream is open");
+    reset.reset(CloseCode::Cancelled.number().into()).expect("the stream is open");
     let (_send, mut recv) = session.open(assign("gate", 3, vec![3])).await;
     opened.fetch_or(1 << 3, Ordering::SeqCst);
     let (_, bytes) = result_of(&mut recv, &mut Assembler::new()).await;
@@ -359,11 +362,11 @@ async fn unsupported_shards_are_reported() {
         let (mut send, mut recv) = session.open(assign(kind, 1, payload)).await;
         match read(&mut recv, &mut Assembler::new()).await {
             AgentToHub::Failed { code, .. } => assert_eq!(code, expected),
-            other => panic!("{other:?} instead of a failure"),
+            other => panic!("expected a failure, got {other:?}"),
         }
-        send.write_all(&frame::encode(&HubToAgent::FailureRecorded)).await.expect("written");
-        send.finish().expect("open");
-        // Wait until the agent has read it, before it gets the same lease again.
+        send.write_all(&frame::encode(&HubToAgent::FailureRecorded)).await.expect("write");
+        send.finish().expect("the stream is open");
+        // Wait for the agent to read it before assigning the same lease again.
         let _ = send.stopped().await;
     }
     agent.stop();
@@ -371,41 +374,41 @@ async fn unsupported_shards_are_reported() {
 }
 
 #[tokio::test]
-async fn a_hub_with_another_key_is_rejected() {
+async fn hub_with_another_key_is_rejected() {
     let (hub, other) = (FakeHub::start(5), FakeHub::start(6));
     let folder = folder();
     let address = HubAddress { public_key: other.address.public_key, ..hub.address.clone() };
     let token =
         Token { kind: TokenKind::Agent, cluster: Digest([1; 32]), secret: Secret([5; 32]), hubs: vec![address] };
     let token = token.encode();
-    let refused = async {
+    let rejected = async {
         while let Some(incoming) = hub.endpoint.accept().await {
-            assert!(incoming.await.is_err(), "the agent broke off the handshake");
+            assert!(incoming.await.is_err(), "the agent should abort the handshake");
         }
     };
     let fleet = Fleet::default();
     tokio::select! {
         biased;
-        () = refused => panic!("the endpoint is open"),
-        answer = fleet.enrol(&token, folder.path()) => assert!(answer.is_err()),
+        () = rejected => panic!("the endpoint closed unexpectedly"),
+        response = fleet.enrol(&token, folder.path()) => assert!(response.is_err()),
     }
 }
 
 #[tokio::test]
-async fn a_used_token_is_refused() {
+async fn used_token_is_rejected() {
     let hub = FakeHub::start(7);
     let folder = folder();
     let token = hub.token();
-    let refusal = hub.answer_enrolment(HubToAgent::EnrolRejected(EnrolRejection::Spent));
+    let rejection = hub.respond_to_enrolment(HubToAgent::EnrolRejected(EnrolRejection::Spent));
     let data = folder.path().join("new");
     let fleet = Fleet::default();
-    let (answer, ()) = tokio::join!(fleet.enrol(&token, &data), refusal);
-    assert_eq!(answer.expect_err("refused").code(), Some("enrolment-spent"));
-    assert!(!data.exists(), "a refused token leaves nothing behind");
+    let (response, ()) = tokio::join!(fleet.enrol(&token, &data), rejection);
+    assert_eq!(response.expect_err("rejected").code(), Some("enrolment-spent"));
+    assert!(!data.exists(), "a rejected enrolment left files behind");
 }
 
 #[tokio::test]
-async fn a_removed_agent_does_not_reconnect() {
+async fn removed_agent_does_not_reconnect() {
     let hub = FakeHub::start(8);
     let folder = folder();
     let agent = hub.agent(&folder, plain(&folder)).await;

@@ -1,4 +1,4 @@
-//! Sessions of an agent with a simulated hub and with a real one.
+//! Agent sessions against a fake hub and a real one.
 
 mod counted;
 mod hub;

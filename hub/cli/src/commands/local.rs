@@ -353,7 +353,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
                 ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
-                ReplaceKeyError::Refused(refusal) => Failure::new(AUTH, refusal.code(), error.to_string()),
+                ReplaceKeyError::Rejected(refusal) => Failure::new(AUTH, refusal.code(), error.to_string()),
                 _ => Failure::from(anyhow::Error::from(error)),
             })?;
             output::json(&json!({"agent": stored.agent.to_string(), "provider": stored.provider.to_string()}));
@@ -374,7 +374,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             config.gpu = gpu.or_else(forge_agent::capabilities::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
             config.software = software;
             if lie {
-                config.registry = Registry::lying();
+                config.registry = Registry::dishonest();
             }
             Ok(block(agent::run(config))??)
         }
@@ -412,9 +412,9 @@ fn enrol_failure(error: EnrolError) -> Failure {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let detail = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
     match &error {
-        EnrolError::Refused(_) => Failure::new(AUTH, error.code().unwrap_or("refused"), detail),
+        EnrolError::Rejected(_) => Failure::new(AUTH, error.code().unwrap_or("refused"), detail),
         EnrolError::Token(_) | EnrolError::NodeToken | EnrolError::Enrolled { .. } => Failure::usage(detail),
-        EnrolError::Unreachable(_) | EnrolError::BrokenOff { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
+        EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
         _ => Failure::from(anyhow::Error::from(error)),
     }
 }

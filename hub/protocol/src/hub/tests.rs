@@ -1,4 +1,4 @@
-//! A session with an imitated leader.
+//! Tests `HubSession` against scripted leader replies.
 
 use super::*;
 use alloc::vec;
@@ -43,7 +43,7 @@ fn streams_follow_the_committed_set_of_live_leases() {
 }
 
 #[test]
-fn events_that_the_state_includes_are_ignored() {
+fn already_reconciled_events_are_ignored() {
     let mut session = with_live(&[]);
     session.handle_assigned(EventIndex(10), lease(1));
     assert_eq!(actions(&mut session), []);
@@ -53,7 +53,7 @@ fn events_that_the_state_includes_are_ignored() {
 }
 
 #[test]
-fn a_result_is_acknowledged_only_after_its_commit() {
+fn result_is_acknowledged_only_after_its_commit() {
     let mut session = with_live(&[1]);
     assert!(session.handle_result(delivery(1)));
     let (id, batch) = session.poll_submission(Now(0)).expect("a batch");
@@ -63,7 +63,7 @@ fn a_result_is_acknowledged_only_after_its_commit() {
 }
 
 #[test]
-fn a_batch_without_a_reply_is_sent_again_with_newer_results() {
+fn batch_without_a_reply_is_sent_again_with_newer_results() {
     let mut session = with_live(&[1, 2]);
     session.handle_result(delivery(1));
     let (id, _) = session.poll_submission(Now(0)).expect("a batch");
@@ -76,7 +76,7 @@ fn a_batch_without_a_reply_is_sent_again_with_newer_results() {
 }
 
 #[test]
-fn the_retry_timer_fires_once() {
+fn retry_timer_fires_once() {
     let mut session = with_live(&[1, 2, 3]);
     let mut batch = |shard| {
         session.handle_result(delivery(shard));
@@ -88,11 +88,11 @@ fn the_retry_timer_fires_once() {
     assert_eq!(session.retry_time(), Some(Now(125)));
     assert!(session.poll_submission(Now(125)).is_some());
     session.handle_draining();
-    assert_eq!(session.retry_time(), None, "a timer that fired must not fire again at once");
+    assert_eq!(session.retry_time(), None, "a timer that fired must not fire again immediately");
 }
 
 #[test]
-fn a_lease_with_a_result_is_not_cancelled() {
+fn lease_with_a_result_is_not_cancelled() {
     let mut session = with_live(&[1]);
     session.handle_result(delivery(1));
     session.handle_ended(EventIndex(12), lease(1), CancelReason::Expired);
@@ -101,7 +101,7 @@ fn a_lease_with_a_result_is_not_cancelled() {
 }
 
 #[test]
-fn a_result_after_the_lease_ended_is_dropped() {
+fn result_after_the_lease_ended_is_dropped() {
     let mut session = with_live(&[1]);
     session.handle_ended(EventIndex(12), lease(1), CancelReason::Expired);
     assert!(!session.handle_result(delivery(1)));
@@ -120,7 +120,7 @@ fn at_most_two_batches_are_in_flight() {
 }
 
 #[test]
-fn a_batch_stays_below_its_size_limit() {
+fn batch_stays_below_its_size_limit() {
     let mut session = with_live(&[1, 2, 3]);
     for shard in 1..=3 {
         session.handle_result(Delivery { bytes: vec![0; BATCH_BYTES_MAX], ..delivery(shard) });
@@ -130,7 +130,7 @@ fn a_batch_stays_below_its_size_limit() {
 }
 
 #[test]
-fn an_outdated_session_tells_the_agent_to_reconnect() {
+fn outdated_session_tells_the_agent_to_reconnect() {
     let mut session = with_live(&[1]);
     session.handle_result(delivery(1));
     let (id, _) = session.poll_submission(Now(0)).expect("a batch");
@@ -140,7 +140,7 @@ fn an_outdated_session_tells_the_agent_to_reconnect() {
 }
 
 #[test]
-fn an_agent_that_repeats_its_request_to_drain_is_reported_once() {
+fn repeated_drain_requests_are_submitted_once() {
     let mut session = with_live(&[]);
     (0..3).for_each(|_| session.handle_draining());
     assert!(matches!(session.poll_submission(Now(0)), Some((_, Submission::Draining))));
@@ -148,7 +148,7 @@ fn an_agent_that_repeats_its_request_to_drain_is_reported_once() {
 }
 
 #[test]
-fn an_agent_leaves_after_its_last_signature() {
+fn agent_leaves_after_its_last_signature() {
     let mut session = with_live(&[]);
     session.handle_signature(Signature { upto: 1, head: [1; 32], signature: [[2; 32]; 2] });
     session.handle_leaving();
@@ -156,19 +156,19 @@ fn an_agent_leaves_after_its_last_signature() {
     assert!(matches!(submission, Submission::SignResults(_)));
     assert_eq!(session.poll_submission(Now(0)), None);
     session.handle_reply(signature, LeaderReply::Committed, Now(1));
-    let (lost, submission) = session.poll_submission(Now(1)).expect("the end");
+    let (lost, submission) = session.poll_submission(Now(1)).expect("the departure");
     assert_eq!(submission, Submission::AgentLost(LostReason::Left));
     session.handle_reply(lost, LeaderReply::Committed, Now(2));
     assert_eq!(actions(&mut session), [Action::Close(CloseCode::Done)]);
 }
 
 #[test]
-fn a_session_works_again_after_it_released_its_memory() {
+fn session_remains_usable_after_releasing_memory() {
     let mut session = with_live(&[0]);
-    assert!(!session.is_idle(), "a live attempt is work");
+    assert!(!session.is_idle(), "idle despite a live attempt");
     session.handle_result(delivery(0));
     let (id, batch) = session.poll_submission(Now(0)).expect("a batch");
-    assert!(!session.is_idle(), "a batch under way is work");
+    assert!(!session.is_idle(), "idle despite a batch in flight");
     session.handle_reply(id, accepted(&batch, 1), Now(1));
     actions(&mut session);
     assert!(session.is_idle());

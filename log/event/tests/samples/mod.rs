@@ -1,6 +1,4 @@
-//! One value of every event type, with every optional field both present and absent somewhere.
-
-#![allow(dead_code)]
+//! A sample of every event type, shared by the golden and property tests.
 
 use forge_event::*;
 
@@ -62,7 +60,7 @@ fn paid() -> Vec<PaidResults> {
     vec![PaidResults { agent: AgentId(37), attempt: 2, shards: runs() }]
 }
 
-/// Facts, then decisions, in encoding order.
+/// One event of each type, in encoding order.
 pub fn events() -> Vec<Event> {
     let (job, agent, node) = (JobId(1842), AgentId(37), NodeId(2));
     let share = |num| Rate { num, den: 100 };
@@ -276,7 +274,7 @@ pub fn events() -> Vec<Event> {
     events
 }
 
-/// A turn with some events, with and without an origin.
+/// A batch containing every sample, with and without request origins.
 pub fn batch() -> EventBatch {
     let events = events().into_iter();
     let (facts, decisions): (Vec<Event>, Vec<Event>) = events.partition(|e| e.category() == Category::Fact);

@@ -218,7 +218,7 @@ fn run_limited(
             let reports_full_disk =
                 |ToolError(log): &ToolError| DISK_FULL_MESSAGES.iter().any(|message| log.contains(message));
             if disk::is_full(scratch.0.path()) || result.as_ref().is_err_and(reports_full_disk) {
-                return Err(disk::no_room(&format!("{tool} could not write its output")).into());
+                return Err(disk::full_fault(&format!("{tool} could not write its output")).into());
             }
             return Ok(result);
         }

@@ -1,4 +1,4 @@
-//! An executor for Monte Carlo shards that counts the cells it computes. Its first run stops in the middle.
+//! A Monte Carlo executor that counts the cells it computes, and stalls partway through its first run.
 
 use forge_agent::Executor;
 use forge_kernels::host::{Host, Stop};
@@ -12,9 +12,9 @@ use std::time::Duration;
 pub struct Counted(Arc<Shared>);
 
 struct Shared {
-    /// Cells of the shard.
+    /// Number of cells in the shard.
     cells: u64,
-    /// The first run stops at about this cell.
+    /// The first run stalls at about this cell.
     halt: u64,
     halted: AtomicBool,
     run: AtomicU64,
@@ -30,14 +30,14 @@ impl Counted {
         Counted(Arc::new(Shared { cells, halt, halted, run, last }))
     }
 
-    /// Cells computed so far, including repetitions.
+    /// Cells computed so far, including recomputed ones.
     pub fn run(&self) -> u64 {
         self.0.run.load(Ordering::SeqCst)
     }
 
-    /// Cells of the last checkpoint of the first run; `None` until that run stops.
+    /// The cell count of the first run's last checkpoint, or `None` until that run stalls.
     pub fn last(&self) -> Option<u64> {
-        let last = *self.0.last.lock().expect("nobody panics with it");
+        let last = *self.0.last.lock().expect("the lock is not poisoned");
         last.filter(|_| self.0.halted.load(Ordering::SeqCst))
     }
 }
@@ -69,7 +69,7 @@ impl Host for Counting<'_> {
     fn progress(&mut self, cells_done: u64) -> Result<(), Stop> {
         let before = std::mem::replace(&mut self.done, cells_done);
         self.shared.run.fetch_add(cells_done - before, Ordering::SeqCst);
-        // Checkpoints are taken only from shards that run for some time.
+        // Slow the shard down, because only long-running shards take checkpoints.
         let pauses = |cells: u64| cells / (self.shared.cells / 32);
         if pauses(cells_done) > pauses(before) {
             std::thread::sleep(Counted::INTERVAL);
@@ -91,7 +91,7 @@ impl Host for Counting<'_> {
 
     fn checkpoint(&mut self, cells_done: u64, result: Vec<u8>) {
         if self.is_first {
-            *self.shared.last.lock().expect("nobody panics with it") = Some(cells_done);
+            *self.shared.last.lock().expect("the lock is not poisoned") = Some(cells_done);
         }
         self.agent.checkpoint(cells_done, result);
     }

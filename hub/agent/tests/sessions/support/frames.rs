@@ -4,17 +4,17 @@ use super::WAIT;
 use forge_protocol::Assembler;
 use quinn::RecvStream;
 
-/// The next message.
+/// Reads the next message.
 ///
 /// # Panics
-/// If the stream ends, or after a timeout.
+/// If the stream ends or the read times out.
 pub async fn read<T: serde::de::DeserializeOwned>(recv: &mut RecvStream, assembler: &mut Assembler) -> T {
     let next = async {
         loop {
-            if let Some(message) = assembler.next().expect("frames") {
+            if let Some(message) = assembler.next().expect("valid frames") {
                 return message;
             }
-            let chunk = recv.read_chunk(usize::MAX, true).await.expect("readable").expect("not over");
+            let chunk = recv.read_chunk(usize::MAX, true).await.expect("read").expect("the stream has more data");
             assembler.push(&chunk.bytes);
         }
     };

@@ -20,15 +20,15 @@ struct Shared {
     machine: AgentSession,
     control: SendStream,
     key: Identity,
-    /// Advanced by each acknowledgement far enough that a seal is due. Units: milliseconds.
+    /// The clock in milliseconds. Each acknowledgement advances it far enough that a signature is due.
     now: u64,
 }
 
-/// The running agent; it stops on drop.
+/// The running agent, which stops on drop.
 pub struct ManualAgent {
     pub agent: AgentId,
     connection: Connection,
-    /// Continues the first result.
+    /// Resumes sending the first result.
     pub release: oneshot::Sender<()>,
     /// Receives the lease of the first result once half of it is sent.
     pub stalled: oneshot::Receiver<LeaseId>,
@@ -37,7 +37,7 @@ pub struct ManualAgent {
 }
 
 impl TestHub {
-    /// Enrols an agent that answers each `null` shard at once, except for the first result.
+    /// Enrols an agent that completes every `null` shard immediately, but stalls while sending its first result.
     pub async fn manual_agent(&mut self, folder: &Path) -> ManualAgent {
         let agent = self.enrol(folder).await;
         let key = Identity::load(&folder.join("agent.key")).expect("an enrolled agent has a key file");
@@ -47,14 +47,20 @@ impl TestHub {
             .max_concurrent_bidi_streams(ATTEMPT_STREAMS_MAX.into())
             .keep_alive_interval(Some(Duration::from_millis(KEEP_ALIVE_MS)));
         config.transport_config(Arc::new(transport));
-        let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
-        let at = self.address.address.parse().expect("an address");
-        let connection = endpoint.connect_with(config, at, "forge").expect("a name").await.expect("a handshake");
+        let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("bind a socket");
+        let at = self.address.address.parse().expect("valid address");
+        let connection = endpoint
+            .connect_with(config, at, "forge")
+            .expect("valid server name")
+            .await
+            .expect("complete the handshake");
         let mut machine = AgentSession::new(agent, 0, signing::START);
-        let (mut control, mut recv) = connection.open_bi().await.expect("a stream");
+        let (mut control, mut recv) = connection.open_bi().await.expect("open a stream");
         let hello = AgentToHub::Hello(machine.hello(1, detect("test", None, &[])));
-        control.write_all(&frame::encode(&hello)).await.expect("written");
-        let HubToAgent::Welcome(welcome) = read(&mut recv, &mut Assembler::new()).await else { panic!("no welcome") };
+        control.write_all(&frame::encode(&hello)).await.expect("write");
+        let HubToAgent::Welcome(welcome) = read(&mut recv, &mut Assembler::new()).await else {
+            panic!("expected Welcome")
+        };
         machine.handle_welcome(&welcome, Now(0)).expect("a new agent");
         let shared = Arc::new(Mutex::new(Shared { machine, control, key, now: 0 }));
         let ((release, released), (half, stalled)) = (oneshot::channel(), oneshot::channel());
@@ -80,11 +86,11 @@ async fn work(connection: Connection, _control: RecvStream, shared: Arc<Mutex<Sh
     }
 }
 
-/// Handles one shard from its assignment to the seal.
+/// Handles one shard from assignment to signature.
 async fn attempt(mut send: SendStream, mut recv: RecvStream, shared: Arc<Mutex<Shared>>, stall: Option<Stall>) {
     let mut assembler = Assembler::new();
-    let HubToAgent::Assign(assign) = read(&mut recv, &mut assembler).await else { panic!("no assignment") };
-    let payload = forge_adapters::null::Payload::decode(&assign.payload).expect("a shard of null");
+    let HubToAgent::Assign(assign) = read(&mut recv, &mut assembler).await else { panic!("expected Assign") };
+    let payload = forge_adapters::null::Payload::decode(&assign.payload).expect("decode the payload");
     let bytes = vec![0; payload.result_bytes as usize];
     let digest = Digest::of(&bytes);
     {
@@ -94,22 +100,22 @@ async fn attempt(mut send: SendStream, mut recv: RecvStream, shared: Arc<Mutex<S
     }
     let result = frame::encode(&AgentToHub::Result { digest, bytes });
     let (first, rest) = result.split_at(result.len() / 2);
-    send.write_all(first).await.expect("written");
+    send.write_all(first).await.expect("write");
     if let Some((half, released)) = stall {
-        half.send(assign.lease).expect("the test waits for it");
+        half.send(assign.lease).expect("the test is waiting");
         // The test has ended.
         let Ok(()) = released.await else { return };
     }
-    send.write_all(rest).await.expect("written");
-    send.finish().expect("open");
-    let HubToAgent::Ack { position, .. } = read(&mut recv, &mut assembler).await else { panic!("no answer") };
+    send.write_all(rest).await.expect("write");
+    send.finish().expect("the stream is open");
+    let HubToAgent::Ack { position, .. } = read(&mut recv, &mut assembler).await else { panic!("expected Ack") };
     let mut shared = shared.lock().await;
     shared.now += 1000;
     let now = shared.now;
-    shared.machine.handle_ack(assign.lease, position, Now(now)).expect("the hub's chain is ours");
+    shared.machine.handle_ack(assign.lease, position, Now(now)).expect("the chains match");
     if let Some(SignatureDue { upto, head }) = shared.machine.poll_signature(Now(now + 500)) {
         let signature = shared.key.sign(&signing::message(shared.machine.agent(), upto, &head));
-        let seal = frame::encode(&AgentToHub::SignResults(Signature { upto, head, signature }));
-        shared.control.write_all(&seal).await.expect("written");
+        let signature = frame::encode(&AgentToHub::SignResults(Signature { upto, head, signature }));
+        shared.control.write_all(&signature).await.expect("write");
     }
 }

@@ -2,7 +2,7 @@
 
 pub mod frames;
 mod manual_agent;
-#[allow(dead_code, reason = "one log for several tests")]
+#[allow(dead_code, reason = "shared with other crates' tests, which use the rest")]
 #[path = "../../../../../log/tests/support/memory.rs"]
 pub mod memory;
 
@@ -58,8 +58,8 @@ pub struct TestHub {
 impl TestHub {
     pub async fn start() -> TestHub {
         let identity = Arc::new(Identity::from_seed([3; 32]));
-        let listener =
-            dispatcher::AgentListener::bind(&identity, SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a socket");
+        let listener = dispatcher::AgentListener::bind(&identity, SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
+            .expect("bind a socket");
         let address = HubAddress { address: listener.address().to_string(), public_key: identity.public_key() };
         let committed = Arc::new(CommittedWorld::default());
         let log = MemoryLog::new(committed.clone());
@@ -69,7 +69,7 @@ impl TestHub {
         let genesis = Genesis { addresses, public_key, admin_key };
         let as_log: Arc<dyn Log> = log.clone();
         let adapters = &forge_adapters::Registry;
-        genesis::found(&as_log, &committed, &genesis, &clock, adapters).await.expect("founded");
+        genesis::found(&as_log, &committed, &genesis, &clock, adapters).await.expect("create the cluster");
         let (_inbox, inbox) = mpsc::channel(1);
         let stop = CancellationToken::new();
         let parts = CoreParts {
@@ -97,10 +97,10 @@ impl TestHub {
 
     pub async fn commit(&mut self, event: impl Into<Event>) -> Committed {
         let by = Some(RequestOrigin { key: Some(ADMIN), ..RequestOrigin::default() });
-        self.handle.command(Command::Fact(Fact { origin: by, event: event.into() })).await.expect("committed")
+        self.handle.command(Command::Fact(Fact { origin: by, event: event.into() })).await.expect("commit")
     }
 
-    /// A token for an agent of a new provider.
+    /// Creates a provider and returns an enrolment token for it.
     pub async fn token(&mut self) -> String {
         let provider = ProviderId::from_event(self.commit(ProviderCreated { name: "provider".into() }).await.index);
         self.secrets += 1;
@@ -114,17 +114,22 @@ impl TestHub {
 
     pub async fn enrol(&mut self, folder: &Path) -> AgentId {
         let token = self.token().await;
-        self.fleet.enrol(&token, folder).await.expect("enrolled").agent
+        self.fleet.enrol(&token, folder).await.expect("enrol").agent
     }
 
     pub async fn submit(&mut self, kind: &str, spec: serde_json::Value) -> JobId {
-        self.submit_cut(kind, spec, None).await
+        self.submit_with_shard_cells(kind, spec, None).await
     }
 
     /// Submits a job with a given number of cells per shard.
-    pub async fn submit_cut(&mut self, kind: &str, spec: serde_json::Value, shard_cells: Option<u64>) -> JobId {
-        let adapter = forge_adapters::Registry.newest(kind).expect("a kind");
-        let checked = adapter.check_spec(&spec, shard_cells).expect("a good spec");
+    pub async fn submit_with_shard_cells(
+        &mut self,
+        kind: &str,
+        spec: serde_json::Value,
+        shard_cells: Option<u64>,
+    ) -> JobId {
+        let adapter = forge_adapters::Registry.newest(kind).expect("known kind");
+        let checked = adapter.check_spec(&spec, shard_cells).expect("valid spec");
         let job = JobSubmitted {
             project: PROJECT,
             kind: kind.into(),
@@ -151,22 +156,22 @@ impl TestHub {
                 if self.handle.read(&holds) {
                     return;
                 }
-                applied.changed().await.expect("the hub runs");
+                applied.changed().await.expect("the hub is running");
             }
         };
-        tokio::time::timeout(WAIT, wait).await.unwrap_or_else(|_| panic!("{what} never came true"));
+        tokio::time::timeout(WAIT, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
     }
 
     pub async fn succeeded(&self, job: JobId) {
-        self.until("the job's success", |w| {
-            let job = w.jobs.get(job).expect("a job");
+        self.until("the job to succeed", |w| {
+            let job = w.jobs.get(job).expect("the job exists");
             assert!(job.error.is_none(), "{:?}", job.error);
             job.state == JobState::Succeeded
         })
         .await;
     }
 
-    /// Number of events in the log that match.
+    /// Counts the matching events in the log.
     pub fn count(&self, is: impl Fn(&Event) -> bool) -> usize {
         self.log
             .batches()
