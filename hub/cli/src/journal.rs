@@ -38,16 +38,20 @@ fn transaction(event: &LogEntry) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
     fn events_that_move_credits_become_transactions() {
-        let export = concat!(
-            r#"{"index":7,"at":"2026-12-20T09:00:00.000Z","type":"job.submitted","subject":"j7","data":{}}"#,
-            "\n",
-            r#"{"index":9,"at":"2026-12-20T09:00:01.000Z","type":"credit.held","subject":"j7","data":{"entries":"#,
-            r#"[{"account":"project:p4:available","amount":"-2.500000"},{"account":"job:j7:escrow","amount":"2.500000"}]}}"#,
-            "\n",
-        );
+        let line = |index: u64, kind: &str, data: Value| {
+            let entry = json!({"index": index, "batch": 1, "at": "2026-12-20T09:00:01.000Z", "rules_version": 1,
+                "type": kind, "derived": true, "subject": "j7", "data": data});
+            format!("{entry}\n")
+        };
+        let held = json!({"transfer": "t9", "job": "j7", "amount": "2.500000", "entries": [
+            {"account": "project:p4:available", "amount": "-2.500000"},
+            {"account": "job:j7:escrow", "amount": "2.500000"},
+        ]});
+        let export = line(7, "job.submitted", json!({})) + &line(9, "credit.held", held);
         let mut journal = Journal::default();
         let written: Vec<u8> = export.as_bytes().chunks(50).flat_map(|chunk| journal.convert(chunk)).collect();
         let expected = "2026-12-20 * (9) credit.held | j7  ; time:09:00:01.000Z\n    project:p4:available                           \

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 pub enum Verb {
     /// Upload a file and print its digest
     #[command(
-        after_help = "Examples:\n  forge blob put a.npy\n  forge submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    @ uploads implicitly"
+        after_help = "Examples:\n  forge blob put a.npy\n  forge submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    uploads both files"
     )]
     Put {
         /// File to upload

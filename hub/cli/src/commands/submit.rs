@@ -130,8 +130,6 @@ impl Submit {
             return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
         let options = JobRequest {
-            kind: String::new(),
-            spec: Value::Null,
             name: self.name.clone(),
             shard_cells: self.shard_cells,
             requirements: Some(RequirementsRequest {
@@ -151,6 +149,7 @@ impl Submit {
             labels: Some(labels(&self.labels)?),
             expect_plan: self.expect_plan.clone(),
             allow_wait: self.allow_wait.then_some(true),
+            ..JobRequest::default()
         };
         if let (Some(body), Some(Value::Object(options))) = (body.as_object_mut(), without_unset(to_json(&options))) {
             body.extend(options.into_iter().filter(|(name, _)| name != "kind"));

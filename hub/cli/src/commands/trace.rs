@@ -181,16 +181,13 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 mod tests {
     use super::*;
     use forge_api::shard::{AttemptSeconds, Role, ShardState};
-    use serde::Deserialize;
+    use forge_event::{JobId, JobSubmitted};
 
     fn job() -> Job {
-        let job = json!({"id": "j5", "project": "p4", "kind": "null", "name": null, "state": "succeeded", "waiting_reason": null,
-            "progress": {"planned": 1, "queued": 0, "running": 0, "verified": 1, "failed": 0, "failed_attempts": 1, "percent": 100},
-            "credits": {"escrow": "0.000000", "spent": "0.100000"}, "plan_digest": null, "result": null, "error": null,
-            "created_index": 5, "updated_index": 9, "created_at": "2026-12-20T12:00:00Z", "updated_at": "2026-12-22T12:00:00Z",
-            "ended_at": "2026-12-20T12:00:07Z",
-            "priority": 5, "labels": {"traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"}});
-        Job::deserialize(job).expect("a job")
+        let labels = vec![(TRACEPARENT.into(), "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into())];
+        let submitted = JobSubmitted { labels, ..JobSubmitted::default() };
+        let job = Job::at_submission(JobId(5), &submitted, time("2026-12-20T12:00:00Z").expect("valid timestamp"));
+        Job { ended_at: Some("2026-12-20T12:00:07Z".into()), ..job }
     }
 
     fn shard() -> Shard {

@@ -167,7 +167,7 @@ pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandRes
         }
         () = node.removed() => {
             let id = node.hub.node();
-            output::err(&format!("{id} was removed from the cluster and is shutting down; its data directory can be deleted"));
+            output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
             node.drain().await;
             Ok(0)
         }

@@ -113,26 +113,21 @@ fn section<R: Iterator<Item = String>>(heading: [&str; 3], rows: impl ExactSizeI
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::{Value, json};
+    use forge_api::job::{JobSummary, Progress};
+    use forge_event::{JobId, JobSubmitted, Timestamp};
 
     fn view(jobs: u64) -> View {
         let job = |id: u64| -> Job {
-            let none = json!({"escrow": "0", "spent": "0"});
-            let job = json!({"id": format!("j{id}"), "project": "p3", "kind": "monte_carlo", "name": "call \u{1b}[2J", "state": "running",
-                "waiting_reason": Value::Null, "credits": none, "plan_digest": Value::Null, "result": Value::Null, "error": Value::Null,
-                "progress": {"planned": 71, "queued": 20, "running": 4, "verified": 44, "failed": 0, "failed_attempts": 0,
-                    "percent": 62, "remaining_ms": 8300},
-                "created_index": id, "updated_index": id, "created_at": "", "updated_at": "", "priority": 5, "labels": {}});
-            serde_json::from_value(job).expect("a job")
+            let submitted = JobSubmitted { name: Some("call \u{1b}[2J".into()), ..JobSubmitted::default() };
+            let job = Job::at_submission(JobId(id), &submitted, Timestamp(0));
+            let progress = Progress { planned: 71, queued: 20, verified: 44, percent: 62, ..Progress::default() };
+            Job { state: JobState::Running, progress: Progress { remaining_ms: Some(8300), ..progress }, ..job }
         };
         let running: Vec<Job> = (0..jobs).map(job).collect();
         View {
             cluster: None,
             agents: None,
-            jobs: serde_json::from_value(
-                json!({"total": jobs, "by_state": {"running": jobs}, "by_kind": {}, "as_of_index": 1234}),
-            )
-            .expect("a summary"),
+            jobs: JobSummary { by_state: [(JobState::Running, jobs)].into(), ..JobSummary::default() },
             waiting: forge_api::overview::waiting(&running),
             running,
             activity: forge_api::activity::Activity { data: Vec::new(), as_of_index: 0 },
@@ -152,7 +147,7 @@ mod tests {
             "███████·····  62%",
             "44/71",
             "9 s",
-            "all matching agents are busy",
+            "All matching agents are busy",
             "REST request",
         ] {
             assert!(text.contains(shown), "{shown:?} is missing from\n{text}");
