@@ -2,7 +2,7 @@
 
 use crate::fields::formats::{self, format, line, valid, valid_duration};
 use crate::fields::{self, Request, filled, request};
-use forge_adapters::faults::{Faults, shown, suggestion};
+use forge_adapters::faults::{Faults, excerpt, suggestion};
 use forge_adapters::fields::{Type, list};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
 use forge_event::*;
@@ -209,7 +209,7 @@ fn check_spec<'a>(
     let kind = body["kind"].as_str()?;
     let Some(adapter) = adapters.newest(kind) else {
         let kinds = adapters.kinds();
-        let detail = format!("unknown kind `{}`; expected one of {}", shown(kind), kinds.join(", "));
+        let detail = format!("unknown kind `{}`; expected one of {}", excerpt(kind), kinds.join(", "));
         faults.add("/kind", "unknown-kind", detail, &suggestion(kind, &kinds));
         return None;
     };

@@ -6,17 +6,17 @@ use alloc::vec::Vec;
 use forge_projections::adapter::{Fault, SpecFault};
 
 /// Maximum length of client input quoted in a message.
-const SHOWN_CHARS_MAX: usize = 40;
+const EXCERPT_CHARS_MAX: usize = 40;
 
 /// Maximum number of faults reported per request.
 const FAULTS_MAX: usize = 64;
 
 /// Truncates client input for quoting in a message.
-pub fn shown(text: &str) -> String {
-    if text.chars().count() <= SHOWN_CHARS_MAX {
+pub fn excerpt(text: &str) -> String {
+    if text.chars().count() <= EXCERPT_CHARS_MAX {
         return text.into();
     }
-    text.chars().take(SHOWN_CHARS_MAX).chain(core::iter::once('…')).collect()
+    text.chars().take(EXCERPT_CHARS_MAX).chain(core::iter::once('…')).collect()
 }
 
 /// Returns "did you mean …?" if `word` is close to one of `known`, and lists them all otherwise.

@@ -2,7 +2,7 @@
 //!
 //! Supports 4- and 8-byte floats, integers and booleans in either byte order. Source: `numpy/lib/_format_impl.py`.
 
-use crate::faults::{FileFault, shown};
+use crate::faults::{FileFault, excerpt};
 use crate::json;
 use crate::number::Number;
 use alloc::format;
@@ -250,7 +250,8 @@ fn parse(text: &[u8], data_start: u64) -> Result<Header, FileFault> {
         }
     };
     let number = Number::of_descr(descr).ok_or_else(|| {
-        let detail = format!("unsupported dtype {}; expected float32, float64, an integer type or bool", shown(descr));
+        let detail =
+            format!("unsupported dtype {}; expected float32, float64, an integer type or bool", excerpt(descr));
         unusable("npy-dtype", detail)
     })?;
     Ok(Header { number, shape, fortran: fortran_order, data_start })

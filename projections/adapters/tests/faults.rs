@@ -54,7 +54,7 @@ fn faults(cases: &Cases, kind: &str, spec: &Value, shard_cells: Option<u64>) -> 
 fn every_invalid_input_yields_one_error_with_a_suggestion() {
     let cases = Cases::all();
     let mut wrong = Vec::new();
-    for case in &cases.refused {
+    for case in &cases.rejected {
         let found = faults(&cases, case.kind, &case.spec, case.shard_cells);
         let message = |f: &SpecFault| !f.detail.is_empty() && f.fix.as_ref().is_some_and(|fix| !fix.is_empty());
         let one = matches!(&found[..], [f] if f.pointer == case.pointer && f.code == case.code && message(f));
@@ -66,13 +66,13 @@ fn every_invalid_input_yields_one_error_with_a_suggestion() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(cases.refused.len() > 300, "{}", cases.refused.len());
+    assert!(cases.rejected.len() > 300, "{}", cases.rejected.len());
 }
 
 #[test]
 fn unusual_inputs_are_accepted() {
     let cases = Cases::all();
-    for case in &cases.taken {
+    for case in &cases.accepted {
         assert_eq!(faults(&cases, case.kind, &case.spec, None), [], "{}", case.what);
         let adapter = Registry.newest(case.kind).expect("built-in kind");
         let spec = adapter.check_spec(&case.spec, None).expect("valid spec").spec;

@@ -10,7 +10,7 @@
 #[path = "../../../projections/adapters/tests/bad_input/mod.rs"]
 mod bad_input;
 
-use bad_input::{Cases, Refused};
+use bad_input::{Cases, Rejected};
 use forge_tests::*;
 use futures::{StreamExt, stream};
 use reqwest::Method;
@@ -21,7 +21,7 @@ use std::path::Path;
 const AT_ONCE: usize = 8;
 
 /// What is wrong with the response to a bad input, if anything is.
-fn fault_of(answer: &Response, case: &Refused) -> Option<String> {
+fn fault_of(answer: &Response, case: &Rejected) -> Option<String> {
     answer.problem();
     let body = answer.json();
     let errors = body["errors"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -32,7 +32,7 @@ fn fault_of(answer: &Response, case: &Refused) -> Option<String> {
         && errors[0]["code"] == case.code
         && said(&errors[0]["detail"])
         && body["fix"].as_array().is_some_and(|fix| fix.len() == 1 && fix.iter().all(said));
-    let Refused { what, kind, pointer, code, .. } = case;
+    let Rejected { what, kind, pointer, code, .. } = case;
     (!sound).then(|| format!("{kind}, {what}: {pointer} {code} is due, the answer is {} {body}", answer.status))
 }
 
@@ -63,7 +63,7 @@ async fn a_bad_input_is_refused_at_its_field_and_leaves_nothing_behind() {
     };
     let before = stands().await;
     let index = client.get("/v1/jobs").await.is(200).index();
-    let asked = cases.refused.iter().flat_map(|case| ["/v1/jobs", "/v1/plans"].map(|path| (case, path)));
+    let asked = cases.rejected.iter().flat_map(|case| ["/v1/jobs", "/v1/plans"].map(|path| (case, path)));
     let answers = asked.map(|(case, path)| {
         let mut body = json!({"kind": case.kind, "spec": case.spec});
         if let Some(cells) = case.shard_cells {
@@ -75,7 +75,7 @@ async fn a_bad_input_is_refused_at_its_field_and_leaves_nothing_behind() {
     let wrong: Vec<String> =
         stream::iter(answers).buffer_unordered(AT_ONCE).filter_map(|fault| async { fault }).collect().await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    for case in &cases.taken {
+    for case in &cases.accepted {
         let plan = client.post("/v1/plans", json!({"kind": case.kind, "spec": case.spec})).await;
         assert_eq!(plan.status, 200, "{}: {}", case.what, plan.json());
     }

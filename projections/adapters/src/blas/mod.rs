@@ -169,7 +169,7 @@ impl Adapter for Blas {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known = json::object([("op", spec.op.word().into()), ("dtype", spec::dtype_word(spec.dtype).into())]);
+        let mut known = json::object([("op", spec.op.name().into()), ("dtype", spec::dtype_name(spec.dtype).into())]);
         let (shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
             None => return known,
             Some(Stage::Product(grid)) => {

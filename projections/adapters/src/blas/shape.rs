@@ -1,6 +1,6 @@
 //! Reads the operands' shapes from their headers and checks that they are conformable.
 
-use super::spec::{Op, Spec, dtype_word};
+use super::spec::{Op, Spec, dtype_name};
 use super::view::MatrixView;
 use crate::faults::Faults;
 use crate::npy::Header;
@@ -110,7 +110,7 @@ fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &m
         return None;
     }
     if !spec.dtype.holds(header.number) {
-        let (found, asked) = (header.number.descr(), dtype_word(spec.dtype));
+        let (found, asked) = (header.number.descr(), dtype_name(spec.dtype));
         let detail = format!("`{name}` has dtype {found}, but the job's dtype is {asked}");
         let fix = "convert it with a.astype('f8') for f64, or a.astype('f4') for f32";
         faults.add(pointer, "dtype-mismatch", detail, fix);
@@ -118,7 +118,7 @@ fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &m
     }
     let axes = spec.op.axes(name);
     if header.shape.len() != axes {
-        let detail = format!("{} requires `{name}` to be {axes}-D, got {}-D", spec.op.word(), header.shape.len());
+        let detail = format!("{} requires `{name}` to be {axes}-D, got {}-D", spec.op.name(), header.shape.len());
         faults.add(pointer, "shape-mismatch", detail, "reshape it with numpy.reshape");
         return None;
     }

@@ -32,7 +32,7 @@ pub enum Op {
 
 impl Op {
     /// Returns the name used in specs.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         OPS[self as usize]
     }
 }
@@ -83,7 +83,7 @@ impl Spec {
 
     /// Adds faults for operands that are missing or do not apply to the operation.
     fn check_operands(&self, faults: &mut Faults) {
-        let op = self.op.word();
+        let op = self.op.name();
         let mut unused = |name: &str, used: bool, why: &str| {
             if used {
                 let detail = format!("`{name}` does not apply to {op}: {why}");
@@ -112,6 +112,6 @@ impl Spec {
     }
 }
 
-pub fn dtype_word(dtype: Dtype) -> &'static str {
+pub fn dtype_name(dtype: Dtype) -> &'static str {
     DTYPES[dtype as usize]
 }

@@ -145,7 +145,7 @@ impl FormatReader for Reader {
                     return Ok(());
                 }
                 let forms = "expected `1992-08-16 18:00:00` or `1992081618`";
-                let detail = || format!("invalid time `{}`; {forms}", crate::faults::shown(text));
+                let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, "bad-time", &detail()))?)
             }
             (None, Some(at)) => match row.optional("tint", at, 0.0, super::tracks::STEP_H_MAX)? {

@@ -255,7 +255,7 @@ impl Row<'_> {
     /// # Errors
     /// Fails with `bad-number` or `not-finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
-        let shown = crate::faults::shown(text);
+        let shown = crate::faults::excerpt(text);
         let bad = |why: &str| Err(fault(self.line, "bad-number", &format!("`{name}` is `{shown}`, {why}")));
         let mark = text.chars().find(|c| matches!(c, '.' | ','));
         let is_comma = mark == Some(',');
@@ -351,7 +351,7 @@ impl Header {
             let detail = format!(
                 "missing column `{}`; the header has `{}`",
                 names.join("` or `"),
-                crate::faults::shown(&present.join("`, `"))
+                crate::faults::excerpt(&present.join("`, `"))
             );
             Fault::new("missing-column", detail)
         })

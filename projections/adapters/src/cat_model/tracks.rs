@@ -233,7 +233,7 @@ impl Builder {
     /// Fails with `duplicate-track`, or like [`Builder::resume`].
     pub fn start(&mut self, line: u64, id: &str) -> Result<(), Fault> {
         if self.ids.contains_key(id) {
-            let shown = crate::faults::shown(id);
+            let shown = crate::faults::excerpt(id);
             let detail =
                 format!("duplicate track `{shown}`; track IDs must be unique and each track's rows contiguous");
             return Err(fault(line, "duplicate-track", &detail));

@@ -4,7 +4,7 @@
 
 use super::ensemble::ValueRules;
 use super::netcdf::{AttributeValue, Variable};
-use crate::faults::{FileFault, shown};
+use crate::faults::{FileFault, excerpt};
 use crate::number::Number;
 use alloc::format;
 use alloc::string::String;
@@ -32,7 +32,7 @@ impl Decoding {
     /// # Errors
     /// Fails if the variable is not numeric or its packing attributes are invalid.
     pub fn of(variable: &Variable) -> Result<Decoding, FileFault> {
-        let name = shown(&variable.name);
+        let name = excerpt(&variable.name);
         let Some(number) = variable.kind else {
             return Err(FileFault::new(
                 "not-numeric",
@@ -130,7 +130,7 @@ impl Stored<'_> {
             if usable.is_none() {
                 warnings.push(format!(
                     "ignored attribute `{name}` of `{}`: expected {count} value(s) of the variable's type",
-                    shown(&self.variable.name)
+                    excerpt(&self.variable.name)
                 ));
             }
             usable
@@ -161,7 +161,7 @@ fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Resul
             Ok(Some((*kind, numbers[0])))
         }
         Some(_) => {
-            let detail = format!("`{name}` of `{}` must be a single finite number", shown(&variable.name));
+            let detail = format!("`{name}` of `{}` must be a single finite number", excerpt(&variable.name));
             let fix = "fix the attribute with `ncatted` or through xarray's `encoding`";
             Err(FileFault::new("bad-packing", detail, fix))
         }

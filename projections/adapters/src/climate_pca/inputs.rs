@@ -5,7 +5,7 @@ use super::blob_reader::HubBlobs;
 use super::ensemble::{Ensemble, Member, ValueRules};
 use super::netcdf::{Header, Variable};
 use super::spec::{Center, Latitude, Mask, Spec};
-use crate::faults::{Faults, FileFault, nearest, shown};
+use crate::faults::{Faults, FileFault, excerpt, nearest};
 use crate::npy;
 use alloc::format;
 use alloc::string::String;
@@ -303,7 +303,7 @@ fn read_netcdf(
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("available variables: {}", shown_names(&names)),
         };
-        let detail = format!("`{pointer}` has no variable `{}`", shown(var));
+        let detail = format!("`{pointer}` has no variable `{}`", excerpt(var));
         faults.add("/spec/var", "unknown-variable", detail, &fix);
         return None;
     };
@@ -311,7 +311,7 @@ fn read_netcdf(
 }
 
 fn shown_names(names: &[&str]) -> String {
-    names.iter().map(|n| shown(n)).collect::<Vec<_>>().join(", ")
+    names.iter().map(|n| excerpt(n)).collect::<Vec<_>>().join(", ")
 }
 
 fn read_variable(
@@ -326,7 +326,7 @@ fn read_variable(
     let kept: Vec<usize> =
         (0..shape.len()).filter(|i| shape[*i] != 1 || header.dimensions[variable.dimensions[*i]].record).collect();
     let wrong_rank = |what: &str| {
-        let detail = format!("`{}` has shape {shape:?}: {what}", shown(&variable.name));
+        let detail = format!("`{}` has shape {shape:?}: {what}", excerpt(&variable.name));
         FileFault::new(
             "wrong-rank",
             detail,
@@ -345,7 +345,7 @@ fn read_variable(
     }
     let is_time = |i: usize| is_time_axis(header, variable.dimensions[i]);
     if !is_time(kept[0]) && kept[1..].iter().any(|i| is_time(*i)) {
-        let first = shown(&header.dimensions[variable.dimensions[kept[0]]].name);
+        let first = excerpt(&header.dimensions[variable.dimensions[kept[0]]].name);
         return Err(wrong_rank(&format!(
             "the first dimension is `{first}`, not time; move time first, and store each ensemble member in its own file"
         )));
@@ -364,7 +364,7 @@ fn read_variable(
             Some(Latitudes { axis: k - 1, values: values(blobs, &list, count)? })
         }
         (Some(Latitude::FromFile), None) => {
-            let detail = format!("`{}` has no latitude coordinate", shown(&variable.name));
+            let detail = format!("`{}` has no latitude coordinate", excerpt(&variable.name));
             let fix = "set `lat` to a `.npy` blob of latitudes, or set `weights` to `none`";
             return Err(FileFault::new("no-latitude", detail, fix));
         }

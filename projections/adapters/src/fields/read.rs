@@ -1,7 +1,7 @@
 //! Validates JSON against field descriptions and fills in defaults.
 
 use super::{Entries, Field, Format, Kind, Presence, Type, Variant};
-use crate::faults::{Faults, shown, suggestion};
+use crate::faults::{Faults, excerpt, suggestion};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -108,7 +108,7 @@ impl<'a> Node<'a> {
 
     /// The node under `key`, which is truncated and escaped (RFC 6901) for the pointer.
     fn child<'c>(&self, key: &str, value: &'c Value) -> Node<'c> {
-        let pointer = format!("{}/{}", self.pointer, shown(key).replace('~', "~0").replace('/', "~1"));
+        let pointer = format!("{}/{}", self.pointer, excerpt(key).replace('~', "~0").replace('/', "~1"));
         Node { pointer, value, unit: self.unit, example: &Value::Null, keeps_null: self.keeps_null }
     }
 
@@ -188,7 +188,7 @@ impl<'a> Node<'a> {
         if (format.accepts)(text) {
             return Some(text.into());
         }
-        let detail = format!("`{}` must be {}, got {:?}", self.name(), format.expected, shown(text));
+        let detail = format!("`{}` must be {}, got {:?}", self.name(), format.expected, excerpt(text));
         self.reject("out-of-range", detail, &format!("use a value such as \"{}\"", format.example), faults)
     }
 
@@ -200,7 +200,7 @@ impl<'a> Node<'a> {
         };
         values.iter().position(|value| *value == text).or_else(|| {
             let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
-            let detail = format!("unknown {noun} `{}`; expected one of {}", shown(text), values.join(", "));
+            let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
             self.reject("unknown-value", detail, &suggestion(text, values), faults)
         })
     }
@@ -210,7 +210,7 @@ impl<'a> Node<'a> {
         if text.parse::<Digest>().is_ok() {
             return Some(text.into());
         }
-        let detail = format!("invalid digest `{}`; expected `blake3:` and 64 lowercase hex digits", shown(text));
+        let detail = format!("invalid digest `{}`; expected `blake3:` and 64 lowercase hex digits", excerpt(text));
         self.reject("bad-digest", detail, "use the digest that `forge blob put FILE` prints", faults)
     }
 
@@ -258,7 +258,7 @@ impl<'a> Node<'a> {
                 true => (format!("`{}` has no fields", self.name()), "remove it".into()),
                 false => (format!("expected one of {}", names.join(", ")), suggestion(key, &names)),
             };
-            let detail = format!("unknown field `{}`; {expected}", shown(key));
+            let detail = format!("unknown field `{}`; {expected}", excerpt(key));
             faults.add(self.child(key, value).pointer, "unknown-field", detail, &fix);
         }
         let valid: Option<Vec<_>> = collect_all(fields.iter().map(|field| {

@@ -3,7 +3,7 @@
 use super::covariance::{self, ASSETS_MAX};
 use super::expr::{self, Names, Program};
 use super::model::{Gbm, Heston, Model, volume};
-use crate::faults::{Faults, lengths_agree, shown};
+use crate::faults::{Faults, excerpt, lengths_agree};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -148,7 +148,7 @@ fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults:
     const CONSTANTS: &str = "/spec/params/constants";
     let bad_name = constants.keys().find_map(|name| Some((name, expr::check_name(name).err()?)));
     if let Some((name, rule)) = bad_name {
-        let detail = format!("invalid constant name `{}`: {rule}", shown(name));
+        let detail = format!("invalid constant name `{}`: {rule}", excerpt(name));
         faults.add(CONSTANTS, "bad-name", detail, "rename the constant");
     } else {
         let constants: Vec<(String, f64)> = constants.clone().into_iter().collect();

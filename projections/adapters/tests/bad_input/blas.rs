@@ -137,7 +137,7 @@ fn shapes(cases: &mut Cases) {
     cases.of(KIND, &factor).spec("empty m or n", factor.clone(), "/A", "empty");
     let sums = json!({"op": "gemm", "dtype": "f64", "A": zeros(cases, &[3, 0]), "B": null});
     let none = zeros(cases, &[0, 2]);
-    cases.of(KIND, &sums).taken("empty inner dimension", "/B", none);
+    cases.of(KIND, &sums).accepted("empty inner dimension", "/B", none);
 }
 
 fn tiles(cases: &mut Cases) {

@@ -28,7 +28,7 @@ fn storms(cases: &Cases, rows: &str) -> Value {
     cases.keep(format!("{HEADER}{rows}").as_bytes())
 }
 
-fn specs(of: &mut Of<'_>) {
+fn specs(of: &mut Variations<'_>) {
     let table = |v: Value, mdr: Value| json!({"kind": "table", "v": v, "mdr": mdr});
     of.fields(
         "missing, mistyped or unknown fields",
@@ -134,7 +134,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
     let still = storms(cases, "a,0,0,20,-70,,980,1010,\n");
     let mut of = cases.of(KIND, good);
     of.fields("wrong columns", [("/tracks", columns, "", "missing-column")]);
-    of.taken("vmax missing but pressure present", "/tracks", still.clone());
+    of.accepted("vmax missing but pressure present", "/tracks", still.clone());
     for wind in ["H80", "ER11"] {
         let spec = with(&with(good, "/tracks", still.clone()), "/wind", json!(wind));
         of.spec("vmax missing", with(&spec, "/strict", json!(true)), "/tracks", "missing-wind");
@@ -154,7 +154,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         ("trailing fields omitted", "a,0,0,25,-79,90,950\na,1,6,25,-80,90,950\n"),
     ] {
         let tracks = storms(cases, rows);
-        cases.of(KIND, good).taken(what, "/tracks", tracks);
+        cases.of(KIND, good).accepted(what, "/tracks", tracks);
     }
 }
 
@@ -207,6 +207,6 @@ fn exposures(cases: &mut Cases, good: &Value) {
         ("no exposure within reach", "lat,lon,value\n0,0,12\n"),
     ] {
         let exposure = cases.keep(text.as_bytes());
-        cases.of(KIND, good).taken(what, "/exposure", exposure);
+        cases.of(KIND, good).accepted(what, "/exposure", exposure);
     }
 }

@@ -105,7 +105,7 @@ fn arrays(cases: &mut Cases, good: &Value) {
         cases.of(KIND, good).fields(what, [("/members", json!([first, second]), "/1", code)]);
     }
     let members = json!([first, cases.keep(&npy(&[8, 4, 5], &hole))]);
-    cases.of(KIND, good).taken("mask varies between members", "/members", members.clone());
+    cases.of(KIND, good).accepted("mask varies between members", "/members", members.clone());
     let strict = with(good, "/strict", json!(true));
     let what = "mask varies between members, in a strict job";
     cases.of(KIND, &strict).fields(what, [("/members", members, "", "mask-differs")]);
@@ -142,7 +142,7 @@ fn numbers(cases: &mut Cases, good: &Value) {
     of.spec("no degrees of freedom", free, "/ddof", "out-of-range");
     let pair: Vec<Value> = [1, 2].map(|seed| kept(cases, &[2, 4, 5], &field(2, 4, 5, seed))).to_vec();
     let mut each = with(good, "/members", json!(pair));
-    cases.of(KIND, &each).taken("two-sample members with a grand mean", "/center", json!("grand"));
+    cases.of(KIND, &each).accepted("two-sample members with a grand mean", "/center", json!("grand"));
     each["center"] = json!("member");
     cases.of(KIND, good).spec(what, each, "/modes", "out-of-range");
 }
@@ -167,7 +167,7 @@ fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
     let exact = Variable::new("latitude", &[1], DOUBLE, latitudes(4));
     let exact = cases.keep(&netcdf(false, GRID, 0, &[exact, variable(&[0, 1, 2], FLOAT)]));
     let both = json!([good["members"][0], exact]);
-    cases.of(KIND, good).taken("latitudes that differ only in precision", "/members", both);
+    cases.of(KIND, good).accepted("latitudes that differ only in precision", "/members", both);
 }
 
 fn variables(cases: &mut Cases, good: &Value) {
@@ -194,7 +194,7 @@ fn variables(cases: &mut Cases, good: &Value) {
     }
     let loose = variable(&[0, 1, 2], SHORT).number("valid_min", DOUBLE, -0.5);
     let member = cases.keep(&netcdf(false, GRID, 0, &[north(), loose]));
-    cases.of(KIND, good).taken("unrepresentable valid_min", "/members", json!([member]));
+    cases.of(KIND, good).accepted("unrepresentable valid_min", "/members", json!([member]));
     let strict = with(good, "/strict", json!(true));
     let what = "unrepresentable valid_min, in a strict job";
     cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "/0", "attribute-not-applied")]);
@@ -204,7 +204,7 @@ fn variables(cases: &mut Cases, good: &Value) {
     let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);
     let member = cases.keep(&netcdf(false, GRID, 0, &[north(), filled]));
     let filled = with(good, "/members", json!([member]));
-    cases.of(KIND, &filled).taken("missing_value alone, without _FillValue", "/mask", json!("fill"));
+    cases.of(KIND, &filled).accepted("missing_value alone, without _FillValue", "/mask", json!("fill"));
     let spec = with(&filled, "/mask", json!("nan"));
     cases.of(KIND, good).spec("fill values with mask nan", spec, "/members/0", "infinite-value");
 }

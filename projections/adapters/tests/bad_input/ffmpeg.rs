@@ -108,7 +108,7 @@ fn specs(cases: &mut Cases, good: &Value) {
         );
     }
     let whole = json!({"codec": "libx264", "args": {"pix_fmt": "yuv444p"}, "filters": [{"scale": [63, 47]}]});
-    cases.of(KIND, good).taken("odd dimensions without chroma subsampling", "/video", whole);
+    cases.of(KIND, good).accepted("odd dimensions without chroma subsampling", "/video", whole);
     let lossy = with(good, "/video/args", json!({"lossless": false}));
     cases.of(KIND, good).spec("lossy ffv1", lossy, "/video/args/lossless", "out-of-range");
 }
@@ -179,8 +179,8 @@ fn inputs(cases: &mut Cases, good: &Value) {
     cases.of(KIND, good).fields("missing blob", [("/input", missing, "", "blob-missing")]);
     let both = cases.keep(&file(&[&movie(&[track(b"soun", 25), track(b"vide", 25)].concat()), &mdat()]));
     let mut of = cases.of(KIND, good);
-    of.taken("video is not the first stream", "/input", both);
+    of.accepted("video is not the first stream", "/input", both);
     let fragment = boxed(b"moof", &[0; 16]);
     let fragments = of.keep(&file(&[&fragmented, &fragment, &mdat()]));
-    of.taken("fragmented MP4", "/input", fragments);
+    of.accepted("fragmented MP4", "/input", fragments);
 }

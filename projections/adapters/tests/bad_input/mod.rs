@@ -15,7 +15,7 @@ use serde_json::Value;
 
 /// A submission that must be rejected.
 #[derive(Clone, Debug)]
-pub struct Refused {
+pub struct Rejected {
     /// Description of the problem.
     pub what: &'static str,
     pub kind: &'static str,
@@ -28,7 +28,7 @@ pub struct Refused {
 
 /// A submission that must be accepted.
 #[derive(Clone, Debug)]
-pub struct Taken {
+pub struct Accepted {
     pub what: &'static str,
     pub kind: &'static str,
     pub spec: Value,
@@ -38,8 +38,8 @@ pub struct Taken {
 #[derive(Debug, Default)]
 pub struct Cases {
     pub blobs: MemoryBlobs,
-    pub refused: Vec<Refused>,
-    pub taken: Vec<Taken>,
+    pub rejected: Vec<Rejected>,
+    pub accepted: Vec<Accepted>,
 }
 
 impl Cases {
@@ -56,8 +56,8 @@ impl Cases {
     }
 
     /// Adds cases that are variations of one valid spec.
-    fn of<'c>(&'c mut self, kind: &'static str, good: &Value) -> Of<'c> {
-        Of { cases: self, kind, good: good.clone() }
+    fn of<'c>(&'c mut self, kind: &'static str, good: &Value) -> Variations<'c> {
+        Variations { cases: self, kind, good: good.clone() }
     }
 
     /// Stores a blob and returns its digest as a JSON string.
@@ -67,13 +67,13 @@ impl Cases {
 }
 
 /// Adds variations of a valid spec.
-struct Of<'c> {
+struct Variations<'c> {
     cases: &'c mut Cases,
     kind: &'static str,
     good: Value,
 }
 
-impl Of<'_> {
+impl Variations<'_> {
     /// Adds one case per row: the field to change, its value, the path to the error within it, and the error code.
     fn fields<const N: usize>(&mut self, what: &'static str, rows: [(&str, Value, &str, &'static str); N]) {
         for (at, value, within, code) in rows {
@@ -84,20 +84,20 @@ impl Of<'_> {
     /// Adds an invalid spec whose error is at `at`.
     fn spec(&mut self, what: &'static str, spec: Value, at: &str, code: &'static str) {
         let pointer = format!("/spec{at}");
-        self.cases.refused.push(Refused { what, kind: self.kind, spec, shard_cells: None, pointer, code });
+        self.cases.rejected.push(Rejected { what, kind: self.kind, spec, shard_cells: None, pointer, code });
     }
 
     /// Adds the valid spec with an invalid `shard_cells`.
     fn shard_cells(&mut self, cells: u64, code: &'static str) {
         let (what, pointer) = ("invalid shard_cells", String::from("/shard_cells"));
         let spec = self.good.clone();
-        self.cases.refused.push(Refused { what, kind: self.kind, spec, shard_cells: Some(cells), pointer, code });
+        self.cases.rejected.push(Rejected { what, kind: self.kind, spec, shard_cells: Some(cells), pointer, code });
     }
 
     /// Adds the valid spec with one field changed, which must be accepted.
-    fn taken(&mut self, what: &'static str, at: &str, value: Value) {
+    fn accepted(&mut self, what: &'static str, at: &str, value: Value) {
         let spec = with(&self.good, at, value);
-        self.cases.taken.push(Taken { what, kind: self.kind, spec });
+        self.cases.accepted.push(Accepted { what, kind: self.kind, spec });
     }
 
     fn keep(&self, bytes: &[u8]) -> Value {

@@ -82,8 +82,8 @@ fn options(cases: &mut Cases) {
         ],
     );
     of.shard_cells(0, "out-of-range");
-    of.taken("a whole number with an exponent", "/samples", json!(1e5));
-    of.taken("no dividends", "/params/dividend_yield", json!(null));
+    of.accepted("a whole number with an exponent", "/samples", json!(1e5));
+    of.accepted("no dividends", "/params/dividend_yield", json!(null));
     let many = with(&european, "/samples", json!(1u64 << 40));
     cases.of(KIND, &many).shard_cells(255, "out-of-range");
     let asian = spec("asian", option(json!({"steps": 12, "averaging": "arithmetic"})));
@@ -105,7 +105,7 @@ fn options(cases: &mut Cases) {
         ],
     );
     let mut of = cases.of(KIND, &barrier);
-    of.taken("a barrier breached at the start", "/params/spot", json!(130));
+    of.accepted("a barrier breached at the start", "/params/spot", json!(130));
     of.spec(
         "a barrier breached at the start",
         with(&with(&barrier, "/params/spot", json!(130)), "/strict", json!(true)),
@@ -170,7 +170,7 @@ fn outputs(cases: &mut Cases) {
     );
     let edges: Vec<u32> = (0..5000).collect();
     of.fields("oversized result document", [("/hist/edges", json!(edges), "", "too-large-inline")]);
-    of.taken("a single sample", "/samples", json!(1));
+    of.accepted("a single sample", "/samples", json!(1));
     let tail = json!({"model": "pi", "samples": 1_000_000, "seed": 1, "outputs": ["quantiles"], "quantiles": [0.51],
         "exact_tail": true});
     cases.of(KIND, &tail).shard_cells(100_000, "too-large-inline");
@@ -206,7 +206,7 @@ fn expressions(cases: &mut Cases) {
             ("/params/constants", json!([1]), "", "wrong-type"),
         ],
     );
-    of.taken("NaN samples", "/params/expression", json!("ln(0 - u0)"));
+    of.accepted("NaN samples", "/params/expression", json!("ln(0 - u0)"));
     cases.of(KIND, &integral).fields(
         "invalid boxes",
         [
@@ -254,9 +254,9 @@ fn portfolios(cases: &mut Cases) {
         of.fields("invalid covariances", [("/params/covariance", covariance, "", code)]);
     }
     let whole = of.keep(&files::npy(&[3, 3], &[1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 1.0]));
-    of.taken("a covariance in a blob", "/params/covariance", whole);
-    of.taken("a lower-triangular covariance", "/params/covariance", json!([[1], [0, 1], [0, 0, 1]]));
-    of.taken(
+    of.accepted("a covariance in a blob", "/params/covariance", whole);
+    of.accepted("a lower-triangular covariance", "/params/covariance", json!([[1], [0, 1], [0, 0, 1]]));
+    of.accepted(
         "a covariance with rounding errors",
         "/params/covariance",
         json!([[1, 0.1, 0], [0.1 + 1e-12, 1, 0], [0, 0, 1]]),

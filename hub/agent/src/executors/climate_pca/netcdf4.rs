@@ -6,7 +6,7 @@
 use super::cdf5;
 use forge_adapters::climate_pca::convert::PIECES_MAX;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Variable};
-use forge_adapters::faults::{nearest, shown};
+use forge_adapters::faults::{excerpt, nearest};
 use forge_adapters::number::Number;
 use forge_projections::adapter::Fault;
 use hdf5_reader::FilterRegistry;
@@ -76,7 +76,7 @@ pub fn convert(bytes: u64, read: Arc<Read>, path: &str, keep: &mut dyn FnMut(Vec
         dimensions.push(Dimension { name: dimension.name.clone(), length: dimension.size, record });
     }
     if dimensions.iter().any(|dimension| dimension.length == 0) {
-        return Err(unreadable(format!("`{}` is empty", shown(path))));
+        return Err(unreadable(format!("`{}` is empty", excerpt(path))));
     }
     let (mut variables, mut before) = (Vec::new(), Vec::new());
     for (parents, coordinate, index) in coordinate_variables(root, path, variable) {
@@ -145,13 +145,13 @@ fn unknown(root: &NcGroup, path: &str) -> Fault {
     // Prefer an exact match in a subgroup over a similar name.
     let in_group = known.iter().find(|name| name.rsplit('/').next() == Some(path));
     let hint = match in_group.copied().or_else(|| nearest(path, &known)) {
-        Some(near) => format!("did you mean `{}`?", shown(near)),
+        Some(near) => format!("did you mean `{}`?", excerpt(near)),
         None => {
-            let names: Vec<String> = known.iter().take(NAMES_MAX).map(|name| shown(name)).collect();
+            let names: Vec<String> = known.iter().take(NAMES_MAX).map(|name| excerpt(name)).collect();
             format!("available variables: {}", names.join(", "))
         }
     };
-    Fault::new("unknown-variable", format!("the file has no variable `{}`; {hint}", shown(path)))
+    Fault::new("unknown-variable", format!("the file has no variable `{}`; {hint}", excerpt(path)))
 }
 
 /// Finds the coordinate variables of a variable's axes in its own and enclosing groups.
@@ -207,7 +207,7 @@ fn kind(dtype: &NcType) -> Option<Number> {
 fn classic_variable(name: &str, variable: &NcVariable, dimensions: Vec<usize>) -> Result<Variable, Fault> {
     let kind = kind(variable.dtype());
     if kind.is_none() {
-        return Err(Fault::new("not-numeric", format!("`{}` is not numeric", shown(name))));
+        return Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(name))));
     }
     let wanted = variable.attributes().iter().filter(|attribute| ATTRIBUTES.contains(&attribute.name.as_str()));
     let attributes =
@@ -244,7 +244,7 @@ fn runs(path: &str, dimensions: &[Dimension], number_bytes: u64) -> Result<Vec<s
     let run = (PIECE_BYTES / sample).max(samples.div_ceil(PIECES_MAX as u64 - 1)).max(1);
     if run.saturating_mul(sample) > PIECE_BYTES_MAX {
         let detail =
-            format!("`{}` has {samples} samples of {sample} bytes, which is too large for one member", shown(path));
+            format!("`{}` has {samples} samples of {sample} bytes, which is too large for one member", excerpt(path));
         return Err(Fault::new("variable-too-large", detail));
     }
     Ok((0..samples).step_by(run as usize).map(|first| first..samples.min(first + run)).collect())
@@ -278,6 +278,6 @@ fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Rang
         NcType::UInt => read!(u32),
         NcType::Int64 => read!(i64),
         NcType::UInt64 => read!(u64),
-        _ => return Err(Fault::new("not-numeric", format!("`{}` is not numeric", shown(path)))),
+        _ => return Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(path)))),
     })
 }

@@ -4,7 +4,7 @@
 
 use super::lexer::{Lexer, Token};
 use super::{DEPTH_MAX, ExprFault, FUNCTIONS, Names, OPS_MAX, Op, TEXT_BYTES_MAX, VARIABLES_MAX, Variable};
-use crate::faults::{nearest, shown};
+use crate::faults::{excerpt, nearest};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -180,7 +180,7 @@ impl<'a> Parser<'a> {
                 (_, Some(near)) => format!("did you mean `{near}`?"),
                 (_, None) => format!("available functions: {}", functions.join(", ")),
             };
-            let detail = format!("unknown function `{}`", shown(name));
+            let detail = format!("unknown function `{}`", excerpt(name));
             return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
         };
         let arity = op.arity();
@@ -223,7 +223,7 @@ impl<'a> Parser<'a> {
         let Some((number, variable)) = variable else { return Err(self.unknown(name, at)) };
         if number >= u64::from(limit) {
             let letter = &name[..1];
-            let detail = format!("variable `{}` is out of range", shown(name));
+            let detail = format!("variable `{}` is out of range", excerpt(name));
             let fix = format!("the last variable is {letter}{}", limit - 1);
             return Err(self.lexer.fault_of("unknown-name", at, detail, &fix));
         }
@@ -252,7 +252,7 @@ impl<'a> Parser<'a> {
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("available variables: {variables}"),
         };
-        self.lexer.fault_of("unknown-name", at, format!("unknown name `{}`", shown(name)), &fix)
+        self.lexer.fault_of("unknown-name", at, format!("unknown name `{}`", excerpt(name)), &fix)
     }
 
     fn emit(&mut self, op: Op) -> Result<(), ExprFault> {
@@ -290,7 +290,7 @@ impl<'a> Parser<'a> {
         match self.next {
             Token::End => "end of input".into(),
             Token::Symbol(symbol) => format!("`{symbol}`"),
-            Token::Name(name) => format!("`{}`", shown(name)),
+            Token::Name(name) => format!("`{}`", excerpt(name)),
             Token::Number(number) => format!("{number:?}"),
         }
     }
