@@ -1,4 +1,4 @@
-//! Blobs for tests.
+//! Blob fixtures.
 
 use crate::client::Client;
 use forge_adapters::npy::{Dtype, Header};
@@ -7,13 +7,13 @@ use reqwest::Method;
 /// Uploads a blob under its `digest`.
 ///
 /// # Panics
-/// If the hub refuses it.
+/// If the hub rejects the upload.
 pub async fn put_blob(client: &Client, digest: &str, bytes: Vec<u8>) {
-    let answer = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes)).await;
-    answer.expect("an answer").is(201);
+    let response = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes)).await;
+    response.expect("a response").is(201);
 }
 
-/// A matrix of doubles as `numpy.save` writes it.
+/// Encodes an `f64` matrix in the format of `numpy.save`.
 pub fn npy_matrix(rows: usize, columns: usize, entry: impl Fn(usize, usize) -> f64) -> Vec<u8> {
     let mut bytes = Header::c_order(Dtype::F64, &[rows as u64, columns as u64]).encode();
     let entries = (0..rows).flat_map(|row| (0..columns).map(move |column| (row, column)));

@@ -1,4 +1,4 @@
-//! A REST client that gives every response as it came, and sends requests that no good client sends.
+//! A REST client that exposes raw responses and can send malformed or incomplete requests.
 
 use crate::until::until;
 use bytes::Bytes;
@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Longer than any response may take.
-const RAW_WAIT: Duration = Duration::from_secs(80);
-/// A body is sent in pieces of this size.
-const PIECE_BYTES: usize = 64 * 1024;
+/// Socket timeout for raw requests; longer than any response should take.
+const RAW_TIMEOUT: Duration = Duration::from_secs(80);
+/// Chunk size for streamed request bodies.
+const CHUNK_BYTES: usize = 64 * 1024;
 
-/// A client of one node with one API key.
+/// A client for one node and one API key.
 #[derive(Clone)]
 pub struct Client {
     client: forge_local_cluster::Client,
@@ -41,22 +41,23 @@ impl Deref for Response {
     }
 }
 
-/// Chooses the cryptography of all clients of this process.
-pub(crate) fn choose_provider() {
-    // Fails if it is chosen already.
+/// Installs the process-wide rustls crypto provider.
+pub(crate) fn install_crypto_provider() {
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// Unless they say otherwise, functions panic only if no response comes.
+/// Unless documented otherwise, these methods panic only if there is no response.
 impl Client {
-    /// A client that trusts the cluster's own CA only.
+    /// Creates a client that trusts only the cluster's CA.
     pub fn new(url: &str, ca_pem: &str, key: &str) -> Client {
-        choose_provider();
-        let client = forge_local_cluster::Client::new(vec![url.to_owned()], ca_pem, key).expect("a client");
+        install_crypto_provider();
+        let client =
+            forge_local_cluster::Client::new(vec![url.to_owned()], ca_pem, key).expect("a valid client configuration");
         Client { client, ca_pem: ca_pem.to_owned(), url: url.to_owned(), key: key.to_owned() }
     }
 
-    /// The same node with another key.
+    /// Returns a client for the same node with a different key.
     pub fn with_key(&self, key: &str) -> Client {
         Client { client: self.client.with_key(key), key: key.to_owned(), ..self.clone() }
     }
@@ -73,17 +74,17 @@ impl Client {
         self.send(Method::DELETE, path, &[], None).await
     }
 
-    /// POST with an Idempotency-Key.
+    /// Sends a POST with an `Idempotency-Key`.
     pub async fn post_once(&self, path: &str, idempotency: &str, body: Value) -> Response {
         self.send(Method::POST, path, &[("idempotency-key", idempotency)], Some(body)).await
     }
 
-    /// As [`Client::post_once`], repeated with the same key while the hub asks for that.
-    pub async fn post_until_answered(&self, path: &str, idempotency: &str, body: Value) -> Response {
-        until(&format!("{path} is answered"), async || {
+    /// Like [`Client::post_once`], but retries with the same key while the error is retryable.
+    pub async fn post_with_retry(&self, path: &str, idempotency: &str, body: Value) -> Response {
+        until(&format!("{path} returns a final response"), async || {
             let response = self.post_once(path, idempotency, body.clone()).await;
-            let again = matches!(response.status, 500 | 503 | 504) || response.header("retry-after").is_some();
-            (!again).then_some(response)
+            let should_retry = matches!(response.status, 500 | 503 | 504) || response.header("retry-after").is_some();
+            (!should_retry).then_some(response)
         })
         .await
     }
@@ -93,10 +94,10 @@ impl Client {
         self.try_send(method, path, headers, body).await.unwrap_or_else(|e| panic!("{path}: {e:?}"))
     }
 
-    /// As [`Client::send`], with any body, and without a panic.
+    /// Like [`Client::send`], but takes a raw body and does not panic.
     ///
     /// # Errors
-    /// If no response comes.
+    /// If there is no response.
     pub async fn try_send(
         &self,
         method: Method,
@@ -107,7 +108,7 @@ impl Client {
         forge_local_cluster::Client::send(self.request(method, path, headers, body)).await.map(Response)
     }
 
-    /// Sends a request without a key, and does not follow redirects.
+    /// Sends a request without an API key and does not follow redirects.
     pub async fn send_as_browser(
         &self,
         method: Method,
@@ -117,40 +118,37 @@ impl Client {
     ) -> reqwest::Response {
         let ca = Certificate::from_pem(self.ca_pem.as_bytes()).expect("a certificate");
         let http = reqwest::Client::builder().tls_certs_only([ca]).redirect(Policy::none()).build();
-        let request = http.expect("the client is configured well").request(method, url).body(body.to_owned());
+        let request = http.expect("valid client configuration").request(method, url).body(body.to_owned());
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        request.send().await.expect("an answer")
+        request.send().await.expect("a response")
     }
 
-    /// The URL that a GET without a key is redirected to.
+    /// Returns the redirect target of an unauthenticated GET.
     pub async fn redirect_location(&self, url: &str, headers: &[(&'static str, &str)]) -> String {
         let response = self.send_as_browser(Method::GET, url, headers, "").await;
         assert_eq!(response.status(), 307);
         response.headers()["location"].to_str().expect("a URL is ASCII").to_owned()
     }
 
-    /// Starts to PUT a blob, sends only `part` of it, and cuts the connection when the node has that part.
+    /// Starts a blob upload, sends only `part`, and drops the connection once the node has received it.
     pub async fn put_partially(&self, path: &str, part: Vec<u8>) {
-        let all = part.len().to_string();
+        let total = part.len().to_string();
         let first = futures::stream::once(async { Ok::<_, std::io::Error>(Bytes::from(part)) });
         let body = reqwest::Body::wrap_stream(first.chain(futures::stream::pending()));
-        let begun = self.request(Method::PUT, path, &[], None).body(body);
-        let stuck = tokio::spawn(async move {
-            let sent = begun.send().await;
-            assert!(
-                !sent.is_ok_and(|answer| answer.status().is_success()),
-                "the node accepted a part as the whole blob"
-            );
+        let request = self.request(Method::PUT, path, &[], None).body(body);
+        let stalled = tokio::spawn(async move {
+            let sent = request.send().await;
+            assert!(!sent.is_ok_and(|response| response.status().is_success()), "the node accepted an incomplete blob");
         });
-        until("the part is there", async || {
+        until("the partial upload arrives", async || {
             let offset = self.send(Method::HEAD, path, &[], None).await;
-            (offset.header("upload-offset") == Some(&all)).then_some(())
+            (offset.header("upload-offset") == Some(&total)).then_some(())
         })
         .await;
-        stuck.abort();
+        stalled.abort();
     }
 
-    /// PUTs `first` and then `second` as one body. The first value given resolves between them.
+    /// Uploads `first` and `second` as one body. The returned receiver resolves once `first` has been sent.
     pub fn put_in_two_parts(
         &self,
         path: &str,
@@ -158,23 +156,23 @@ impl Client {
         second: Bytes,
     ) -> (oneshot::Receiver<()>, tokio::task::JoinHandle<()>) {
         let (sender, receiver) = oneshot::channel();
-        // The next piece is taken from the stream once the one before is sent.
-        let pieces = |bytes: Bytes| {
-            let starts = (0..bytes.len()).step_by(PIECE_BYTES);
-            starts.map(move |at| bytes.slice(at..(at + PIECE_BYTES).min(bytes.len())))
+        // Each chunk is pulled from the stream only after the previous one has been sent.
+        let chunks = |bytes: Bytes| {
+            let starts = (0..bytes.len()).step_by(CHUNK_BYTES);
+            starts.map(move |at| bytes.slice(at..(at + CHUNK_BYTES).min(bytes.len())))
         };
         let between = futures::stream::once(async move {
             let _ = sender.send(());
             Bytes::new()
         });
-        let all = futures::stream::iter(pieces(first)).chain(between).chain(futures::stream::iter(pieces(second)));
-        let body = reqwest::Body::wrap_stream(all.map(Ok::<_, std::io::Error>));
-        let begun = self.request(Method::PUT, path, &[], None).body(body);
-        // The caller provokes a cut connection or an early response.
-        (receiver, tokio::spawn(async move { drop(begun.send().await) }))
+        let chunks = futures::stream::iter(chunks(first)).chain(between).chain(futures::stream::iter(chunks(second)));
+        let body = reqwest::Body::wrap_stream(chunks.map(Ok::<_, std::io::Error>));
+        let request = self.request(Method::PUT, path, &[], None).body(body);
+        // The outcome is ignored, because the caller provokes a dropped connection or an early response.
+        (receiver, tokio::spawn(async move { drop(request.send().await) }))
     }
 
-    /// The body of a successful GET, in chunks.
+    /// Streams the body of a GET, or returns `None` if the request fails.
     pub async fn body_chunks(
         &self,
         path: &str,
@@ -184,32 +182,32 @@ impl Client {
         response.status().is_success().then(|| Box::pin(response.bytes_stream()))
     }
 
-    /// Writes `head` and `body` as an HTTP/1.1 request, then reads the response; gives its status. Blocking.
+    /// Writes a raw HTTP/1.1 request and returns the response status. Blocks the thread.
     ///
     /// # Errors
-    /// If the connection breaks, or no response comes.
+    /// If the connection fails or there is no response.
     pub fn send_raw(&self, head: &[u8], body: &[u8]) -> std::io::Result<u16> {
         let host = self.url.trim_start_matches("https://");
         let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']).to_owned();
         let name = rustls::pki_types::ServerName::try_from(name).map_err(std::io::Error::other)?;
         let mut roots = rustls::RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(self.ca_pem.as_bytes()).expect("a certificate");
-        roots.add(root).expect("a certificate of a CA");
+        roots.add(root).expect("valid CA certificate");
         let tls = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         let session = rustls::ClientConnection::new(Arc::new(tls), name).map_err(std::io::Error::other)?;
         let socket = std::net::TcpStream::connect(host)?;
-        socket.set_read_timeout(Some(RAW_WAIT))?;
-        socket.set_write_timeout(Some(RAW_WAIT))?;
+        socket.set_read_timeout(Some(RAW_TIMEOUT))?;
+        socket.set_write_timeout(Some(RAW_TIMEOUT))?;
         let mut stream = rustls::StreamOwned::new(session, socket);
         stream.write_all(head)?;
         stream.write_all(body)?;
         let mut line = [0; 12];
         stream.read_exact(&mut line)?;
         let status = line.strip_prefix(b"HTTP/1.1 ").and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
-        status.ok_or_else(|| std::io::Error::other(format!("no answer: {}", String::from_utf8_lossy(&line))))
+        status.ok_or_else(|| std::io::Error::other(format!("invalid status line: {}", String::from_utf8_lossy(&line))))
     }
 
-    /// A request with the client's key.
+    /// Builds a request with the client's key.
     pub(crate) fn request(
         &self,
         method: Method,
@@ -219,8 +217,8 @@ impl Client {
     ) -> reqwest::RequestBuilder {
         let mut request = self.client.request(method, path);
         for (name, value) in headers {
-            let name = HeaderName::from_bytes(name.as_bytes()).expect("a header's name");
-            request = request.header(name, HeaderValue::from_str(value).expect("a header's value"));
+            let name = HeaderName::from_bytes(name.as_bytes()).expect("valid header name");
+            request = request.header(name, HeaderValue::from_str(value).expect("valid header value"));
         }
         match body {
             Some(body) => request.header("content-type", "application/json").body(body),
@@ -230,10 +228,10 @@ impl Client {
 }
 
 impl Response {
-    /// Checks the status.
+    /// Asserts the status code.
     ///
     /// # Panics
-    /// With the body, if the status is another.
+    /// If the status differs. The message contains the body.
     #[track_caller]
     pub fn is(self, status: u16) -> Response {
         assert_eq!(self.status, status, "{}", String::from_utf8_lossy(&self.bytes));
@@ -242,23 +240,23 @@ impl Response {
 
     #[track_caller]
     pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.bytes).expect("the answer is JSON")
+        serde_json::from_slice(&self.bytes).expect("the response is JSON")
     }
 
-    /// `Forge-Log-Index`.
+    /// Returns the `Forge-Log-Index` header.
     #[track_caller]
     pub fn index(&self) -> u64 {
-        let index = self.header("forge-log-index").expect("every answer has Forge-Log-Index");
+        let index = self.header("forge-log-index").expect("every response has Forge-Log-Index");
         index.parse().expect("an index is a number")
     }
 
-    /// A text field of the JSON body.
+    /// Returns a string field of the JSON body.
     #[track_caller]
     pub fn text(&self, field: &str) -> String {
-        self.json()[field].as_str().unwrap_or_else(|| panic!("no text `{field}` in {}", self.json())).to_owned()
+        self.json()[field].as_str().unwrap_or_else(|| panic!("no string field `{field}` in {}", self.json())).to_owned()
     }
 
-    /// The problem's code. Checks the fields that every problem has.
+    /// Validates the fields common to all problem responses and returns the problem code.
     #[track_caller]
     pub fn problem(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"));

@@ -1,15 +1,15 @@
-//! Jobs for tests.
+//! Job fixtures.
 
 use crate::client::{Client, Response};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// A job of `shards` shards that each wait for `sleep_us` microseconds.
+/// Returns a `null` job whose shards each sleep for `sleep_us` microseconds.
 pub fn null_job(shards: u64, sleep_us: u64) -> Value {
     json!({"kind": "null", "spec": {"shards": shards, "sleep_us": sleep_us, "payload_bytes": 0}})
 }
 
-/// Prices a European call with `samples` paths and all outputs. `shard_cells` may be `null`.
+/// Returns a job that prices a European call with `samples` paths and all outputs. `shard_cells` may be `null`.
 pub fn call_option_job(samples: u64, shard_cells: Value) -> Value {
     let params = json!({"spot": 100, "strike": 100, "rate": 0.05, "dividend_yield": 0.0, "volatility": 0.2,
         "maturity": 1.0, "option": "call"});
@@ -29,13 +29,13 @@ pub struct Job {
 }
 
 impl Job {
-    /// Submits it.
+    /// Submits a job and asserts that it is accepted.
     pub async fn submit(client: &Client, body: Value) -> Job {
         Job { id: client.post("/v1/jobs", body).await.is(201).text("id") }
     }
 
-    /// Waits until it ends; gives the job.
-    pub async fn ended(&self, client: &Client) -> Value {
+    /// Waits for the job to reach a terminal state and returns it.
+    pub async fn finished(&self, client: &Client) -> Value {
         loop {
             let job = client.get(&format!("/v1/jobs/{}?wait=30s&until=terminal", self.id)).await.is(200).json();
             if matches!(job["state"].as_str(), Some("succeeded" | "failed" | "cancelled")) {
@@ -44,21 +44,21 @@ impl Job {
         }
     }
 
-    /// Waits until it succeeds; gives its result document.
+    /// Waits for the job to succeed and returns its result document.
     ///
     /// # Panics
-    /// If it fails or is cancelled.
+    /// If the job fails or is cancelled.
     pub async fn result(&self, client: &Client) -> Bytes {
-        let job = self.ended(client).await;
+        let job = self.finished(client).await;
         assert_eq!(job["state"], "succeeded", "{job}");
-        let answer: Response = client.get(&format!("/v1/jobs/{}/result", self.id)).await.is(200);
-        assert_eq!(answer.header("forge-result-digest"), job["result"]["digest"].as_str());
-        answer.bytes.clone()
+        let response: Response = client.get(&format!("/v1/jobs/{}/result", self.id)).await.is(200);
+        assert_eq!(response.header("forge-result-digest"), job["result"]["digest"].as_str());
+        response.bytes.clone()
     }
 
-    /// The number of accepted shards.
+    /// Returns the number of verified shards.
     pub async fn verified(&self, client: &Client) -> u64 {
         let job = client.get(&format!("/v1/jobs/{}", self.id)).await.is(200).json();
-        job["progress"]["verified"].as_u64().expect("progress counts")
+        job["progress"]["verified"].as_u64().expect("a shard count")
     }
 }

@@ -1,6 +1,6 @@
-//! Clusters, clients and agents for tests of the public interfaces.
+//! Clusters, clients and agents for black-box tests.
 //!
-//! These tests use a hub as its users do: through REST, QUIC and files. They do not access the inside of a node.
+//! Tests interact with a hub as users do, through REST, QUIC and files, and never access a node's internals.
 
 mod blob;
 mod client;
@@ -21,7 +21,7 @@ pub use s3::S3Server;
 pub use sse::{EventStream, Frame};
 pub use until::{until, within};
 
-/// Whether `FORGE_FULL=1` selects longer tests.
+/// Returns whether `FORGE_FULL=1` enables the longer test variants.
 pub fn is_full() -> bool {
     std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1")
 }

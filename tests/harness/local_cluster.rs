@@ -1,4 +1,4 @@
-//! A cluster for one test, in a temporary folder. Its functions panic where those of [`forge_local_cluster`] fail.
+//! A per-test cluster in a temporary directory. Wraps [`forge_local_cluster`] and panics on errors.
 
 use crate::client::Client;
 use crate::pause::PAUSED;
@@ -10,47 +10,47 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use tempfile::TempDir;
 
-/// The project that a new cluster has, and that the admin key is bound to.
+/// The default project of a new cluster, to which the admin key is bound.
 pub const PROJECT: &str = "p4";
-/// Enough for every job of a test.
+/// Initial credits, enough for any test.
 const CREDITS: &str = "1000000.000000";
 
-/// Nodes and agents, each a process of `forge-test-process`. They are killed, and their folder is removed, on drop.
+/// Nodes and agents, each running as a `forge-test-process`. Dropping it kills them and removes their directory.
 pub struct LocalCluster {
-    // Dropped first: processes before their folder.
+    // Declared first, so that the processes are killed before their directory is removed.
     cluster: Cluster,
-    _folder: TempDir,
+    _dir: TempDir,
     pub admin_key: String,
     /// Appended to the `node.toml` of each node.
     settings: String,
 }
 
-/// The value, or a panic with the error and its causes.
+/// Unwraps a result, panicking with the full error chain.
 #[track_caller]
 fn expect_ok<T>(result: Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// The binary lies beside the folder of the test binaries: `target/<profile>/deps`.
+/// Locates `forge-test-process` in `target/<profile>`, one level above the test binaries.
 fn program(environment: Vec<(String, String)>) -> Program {
-    let test = std::env::current_exe().expect("a test knows its own binary");
-    let folder = test.parent().and_then(Path::parent).expect("test binaries lie in target/<profile>/deps");
-    Program { path: folder.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX)), environment }
+    let test = std::env::current_exe().expect("path of the test binary");
+    let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
+    Program { path: dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX)), environment }
 }
 
 impl LocalCluster {
-    /// Starts a cluster of one node; its default project has credits.
+    /// Starts a single-node cluster whose default project has credits.
     pub async fn start() -> LocalCluster {
         LocalCluster::start_with(String::new(), Vec::new()).await
     }
 
-    /// As [`LocalCluster::start`], with more in the settings and the environment of each node.
+    /// Like [`LocalCluster::start`], with extra settings and environment variables for each node.
     pub async fn start_with(settings: String, environment: Vec<(String, String)>) -> LocalCluster {
-        crate::client::choose_provider();
-        let folder = tempfile::tempdir().expect("a folder for the test");
-        let cluster = expect_ok(Cluster::create(program(environment), folder.path(), None).await);
+        crate::client::install_crypto_provider();
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let cluster = expect_ok(Cluster::create(program(environment), dir.path(), None).await);
         let admin_key = cluster.admin_key.clone();
-        let mut cluster = LocalCluster { cluster, _folder: folder, admin_key, settings };
+        let mut cluster = LocalCluster { cluster, _dir: dir, admin_key, settings };
         cluster.append_settings("n1");
         cluster.start_node("n1").await;
         expect_ok(cluster.cluster.issue_credits(CREDITS).await);
@@ -66,37 +66,37 @@ impl LocalCluster {
     }
 
     fn append_settings(&self, node: &str) {
-        let path = format!("{}/node.toml", self.folder_of(node));
-        let settings = std::fs::read_to_string(&path).expect("a node has settings");
-        std::fs::write(&path, settings + &self.settings).expect("settings can be written");
+        let path = format!("{}/node.toml", self.data_dir(node));
+        let settings = std::fs::read_to_string(&path).expect("read node.toml");
+        std::fs::write(&path, settings + &self.settings).expect("write node.toml");
     }
 
-    /// A path that nothing uses yet.
-    pub fn new_folder(&mut self) -> PathBuf {
+    /// Returns an unused directory path.
+    pub fn new_dir(&mut self) -> PathBuf {
         self.cluster.new_directory("other")
     }
 
-    /// A client of the first node that runs, with the admin key.
+    /// Returns an admin client for the first running node.
     pub fn client(&self) -> Client {
-        self.client_of(self.running_nodes().first().expect("a node runs"))
+        self.client_of(self.running_nodes().first().expect("a node is running"))
     }
 
-    /// A client of one node, with the admin key.
+    /// Returns an admin client for the given node.
     pub fn client_of(&self, node: &str) -> Client {
         Client::new(&expect_ok(self.cluster.node(node)).url, &self.cluster.ca_pem, &self.admin_key)
     }
 
-    /// Ids of the nodes that run.
+    /// Returns the IDs of the running nodes.
     pub fn running_nodes(&self) -> Vec<String> {
         self.cluster.running_nodes()
     }
 
-    /// The data folder of a node.
-    pub fn folder_of(&self, node: &str) -> &str {
-        expect_ok(self.cluster.node(node)).directory.to_str().expect("temporary folders have UTF-8 names")
+    /// Returns a node's data directory.
+    pub fn data_dir(&self, node: &str) -> &str {
+        expect_ok(self.cluster.node(node)).directory.to_str().expect("temporary paths are UTF-8")
     }
 
-    /// Adds a node and waits until it votes; gives its id.
+    /// Adds a node, waits for it to catch up, and returns its ID.
     pub async fn add_node(&mut self) -> String {
         let token = self.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
         let node = self.add_node_with(&token).await;
@@ -104,50 +104,50 @@ impl LocalCluster {
         node
     }
 
-    /// Creates a node with a join token and starts it; gives its id.
+    /// Creates and starts a node from a join token, and returns its ID.
     pub async fn add_node_with(&mut self, token: &str) -> String {
         let node = self.create_node(token).await;
         self.start_node(&node).await;
         node
     }
 
-    /// Creates a node with a join token, and does not start it; gives its id.
+    /// Creates a node from a join token without starting it, and returns its ID.
     pub async fn create_node(&mut self, token: &str) -> String {
         let node = expect_ok(self.cluster.create_node(token).await);
         self.append_settings(&node);
         node
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub async fn start_node(&mut self, node: &str) {
         expect_ok(self.cluster.start_node(node).await);
     }
 
-    /// What a node that cannot start writes to stderr. It runs in `environment`.
+    /// Starts a node in `environment`, expecting it to fail, and returns its stderr.
     pub async fn failing_start(&mut self, node: &str, environment: Vec<(String, String)>) -> String {
-        let usual = std::mem::replace(&mut self.cluster.program.environment, environment);
+        let original = std::mem::replace(&mut self.cluster.program.environment, environment);
         let started = self.cluster.start_node(node).await;
-        self.cluster.program.environment = usual;
-        format!("{:#}", started.expect_err("the node started"))
+        self.cluster.program.environment = original;
+        format!("{:#}", started.expect_err("the node should fail to start"))
     }
 
-    /// Makes a node that does not run the only one of its cluster; gives the ids of the removed nodes, or why not.
+    /// Recovers a stopped node as a single-node cluster. Returns the IDs of the removed nodes, or the error message.
     pub async fn recover(&self, node: &str, force: bool) -> Result<Vec<String>, String> {
-        let recovered = forge_hub::node::recover::recover(Path::new(self.folder_of(node)), force).await;
+        let recovered = forge_hub::node::recover::recover(Path::new(self.data_dir(node)), force).await;
         recovered.map(|r| r.removed.iter().map(ToString::to_string).collect()).map_err(|error| error.to_string())
     }
 
-    /// Waits for a node that ends by itself.
+    /// Waits for a node to exit on its own.
     pub async fn wait_for_exit(&mut self, node: &str) {
         let status = expect_ok(expect_ok(self.cluster.take_node(node)).exit().await);
-        assert!(status.success(), "{node} ended with {status}");
+        assert!(status.success(), "{node} exited with {status}");
     }
 
     /// Kills a node and deletes its data.
     pub async fn destroy_node(&mut self, node: &str) {
         self.kill_node(node).await;
-        let node = self.cluster.nodes.remove(node).expect("there is such a node");
-        std::fs::remove_dir_all(node.directory).expect("a folder can be deleted");
+        let node = self.cluster.nodes.remove(node).expect("the node exists");
+        std::fs::remove_dir_all(node.directory).expect("remove the data directory");
     }
 
     /// Waits until a node is a voter and has caught up.
@@ -155,12 +155,12 @@ impl LocalCluster {
         expect_ok(self.cluster.wait_for_voter(node).await);
     }
 
-    /// The leader, once one is known to a node that runs.
+    /// Waits until a running node knows the leader, and returns the leader's ID.
     pub async fn leader(&self) -> String {
         expect_ok(self.cluster.leader().await)
     }
 
-    /// A running node that does not lead.
+    /// Returns a running node other than the leader.
     pub async fn follower(&self) -> String {
         let leader = self.leader().await;
         self.running_nodes().into_iter().find(|node| *node != leader).expect("the cluster has followers")
@@ -171,72 +171,72 @@ impl LocalCluster {
         expect_ok(self.cluster.kill_node(node).await);
     }
 
-    /// Pauses every reduction of a node when its document is made and not yet recorded, until the node is killed.
+    /// Makes a node pause each reduction after computing the result but before recording it, until the node is killed.
     pub fn pause_reductions(&self, node: &str) {
-        std::fs::create_dir(Path::new(self.folder_of(node)).join(PAUSED)).expect("a folder can be made");
+        std::fs::create_dir(Path::new(self.data_dir(node)).join(PAUSED)).expect("create the pause directory");
     }
 
-    /// The reductions of a node that are paused.
+    /// Returns the names of a node's paused reductions.
     pub fn paused_reductions(&self, node: &str) -> Vec<String> {
-        let paused = std::fs::read_dir(Path::new(self.folder_of(node)).join(PAUSED)).expect("the node pauses");
-        paused.map(|file| file.expect("it can be listed").file_name().to_string_lossy().into_owned()).collect()
+        let paused = std::fs::read_dir(Path::new(self.data_dir(node)).join(PAUSED)).expect("reductions are paused");
+        paused.map(|file| file.expect("a directory entry").file_name().to_string_lossy().into_owned()).collect()
     }
 
-    /// Lets a node finish its work and end.
+    /// Drains a node and waits for it to exit.
     pub async fn drain_node(&mut self, node: &str) {
         let status = drain(expect_ok(self.cluster.take_node(node))).await;
-        assert!(status.success(), "{node} ended with {status}");
+        assert!(status.success(), "{node} exited with {status}");
     }
 
-    /// Creates a provider; gives its id.
+    /// Creates a provider and returns its ID.
     pub async fn provider(&self) -> String {
         expect_ok(self.cluster.create_provider().await)
     }
 
-    /// A one-time token for an agent.
+    /// Creates a single-use enrolment token.
     pub async fn agent_token(&self, provider: &str) -> String {
         expect_ok(self.cluster.agent_token(provider, false).await)
     }
 
-    /// A token for an agent that the operator trusts, so that none of its results is computed again.
+    /// Creates an enrolment token for an anchor: an agent that the operator trusts.
     pub async fn anchor_token(&self, provider: &str) -> String {
         expect_ok(self.cluster.agent_token(provider, true).await)
     }
 
-    /// Tries to enrol an agent into a new folder, which is given too.
+    /// Tries to enrol an agent. Returns the outcome and the agent's data directory.
     pub async fn enrol(&mut self, token: &str) -> (Result<Enrolled, EnrolError>, PathBuf) {
-        let folder = self.new_folder();
-        (forge_agent::Fleet::default().enrol(token, &folder).await, folder)
+        let dir = self.new_dir();
+        (forge_agent::Fleet::default().enrol(token, &dir).await, dir)
     }
 
-    /// Enrols and starts agents; gives their ids.
+    /// Enrols and starts agents, and returns their IDs.
     pub async fn start_agents(&mut self, count: usize, slots: u32) -> Vec<String> {
         expect_ok(self.cluster.start_agents(count, slots).await)
     }
 
     /// Kills an agent with SIGKILL.
     pub async fn kill_agent(&mut self, agent: &str) {
-        expect_ok(self.cluster.agents.remove(agent).expect("the agent runs").kill().await);
+        expect_ok(self.cluster.agents.remove(agent).expect("the agent is running").kill().await);
     }
 
-    /// Lets an agent finish its work and end.
+    /// Drains an agent and waits for it to exit.
     pub async fn drain_agent(&mut self, agent: &str) {
-        let status = drain(self.cluster.agents.remove(agent).expect("the agent runs")).await;
-        assert!(status.success(), "{agent} ended with {status}");
+        let status = drain(self.cluster.agents.remove(agent).expect("the agent is running")).await;
+        assert!(status.success(), "{agent} exited with {status}");
     }
 
-    /// A key with these scopes for a project.
+    /// Creates an API key for a project with the given scopes.
     pub async fn key(&self, project: &str, scopes: &[&str]) -> String {
         let body = json!({"project": project, "label": "test", "scopes": scopes});
         self.client().post("/v1/keys", body).await.is(201).text("key")
     }
 
-    /// A new project without credits.
+    /// Creates a project without credits.
     pub async fn project(&self, name: &str) -> String {
         self.client().post("/v1/projects", json!({"name": name})).await.is(201).text("id")
     }
 
-    /// The whole log in the archive format.
+    /// Exports the whole log in the archive format.
     pub async fn export(&self, client: &Client) -> Vec<u8> {
         let index = client.get("/v1/jobs").await.is(200).index().to_string();
         let path = "/v1/log/export?format=forge";

@@ -1,4 +1,4 @@
-//! An agent whose messages the test sends one by one, also in orders that a real agent never uses.
+//! An agent driven message by message from a test, so it can send sequences that a real agent never would.
 
 use crate::until::within;
 use forge_agent::host::Bare;
@@ -10,15 +10,15 @@ use forge_protocol::{
 use quinn::{Connection, RecvStream, SendStream};
 use std::path::Path;
 
-/// A session of an agent that a test controls.
+/// An agent session controlled by a test.
 pub struct ManualAgent {
     connection: Connection,
     control: SendStream,
     agent: AgentId,
     key: Identity,
-    /// Number of signed results, and the hash of their chain.
+    /// The number of signed results and the head of their hash chain.
     chain: (u64, [u8; 32]),
-    /// Kept open: the hub ends the session when this stream ends.
+    /// Kept open because the hub terminates the session when this stream closes.
     _control: RecvStream,
 }
 
@@ -31,14 +31,14 @@ pub struct Attempt {
 }
 
 impl ManualAgent {
-    /// Connects the agent that was enrolled into `folder` to the first node that it knows.
+    /// Connects the agent enrolled in `dir` to the first node that it knows.
     ///
     /// # Panics
-    /// If the hub refuses the session.
-    pub async fn connect(folder: &Path, slots: u32) -> ManualAgent {
-        let stored = Stored::load(folder).expect("an enrolled agent's folder");
-        let key = Identity::load(&folder.join("agent.key")).expect("the agent's key");
-        let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("the hub answers");
+    /// If the hub rejects the session.
+    pub async fn connect(dir: &Path, slots: u32) -> ManualAgent {
+        let stored = Stored::load(dir).expect("an enrolled agent's data directory");
+        let key = Identity::load(&dir.join("agent.key")).expect("the agent's key");
+        let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
         let (mut send, mut recv) = connection.open_bi().await.expect("the control stream");
         let hello = Hello {
             protocol: PROTOCOL_VERSION,
@@ -57,14 +57,14 @@ impl ManualAgent {
         ManualAgent { connection, control: send, agent: stored.agent, key, chain, _control: recv }
     }
 
-    /// Signs an acknowledged result, with all earlier ones.
-    pub async fn seal(&mut self, lease: LeaseId, digest: &Digest) {
+    /// Signs the hash chain up to and including an acknowledged result.
+    pub async fn sign(&mut self, lease: LeaseId, digest: &Digest) {
         let (upto, before) = self.chain;
         self.chain = (upto + 1, signing::extend(&before, lease, digest));
         let (upto, head) = self.chain;
         let signature = self.key.sign(&signing::message(self.agent, upto, &head));
-        let seal = AgentToHub::SignResults(Signature { upto, head, signature });
-        self.control.write_all(&frame::encode(&seal)).await.expect("the session is up");
+        let message = AgentToHub::SignResults(Signature { upto, head, signature });
+        self.control.write_all(&frame::encode(&message)).await.expect("the session is up");
     }
 
     /// Waits for the next shard that the hub assigns.
@@ -74,34 +74,34 @@ impl ManualAgent {
         let mut assembler = Assembler::new();
         match next(&mut recv, &mut assembler).await {
             HubToAgent::Assign(assign) => Attempt { assign, send, recv, assembler },
-            other => panic!("{other:?} instead of an assignment"),
+            other => panic!("expected an assignment, got {other:?}"),
         }
     }
 }
 
 impl Attempt {
-    /// Computes the shard; gives the result's digest and the encoded message.
+    /// Computes the shard and returns the result's digest and the encoded message.
     pub fn result(&self) -> (Digest, Vec<u8>) {
         let Assign { kind, adapter_version, payload, .. } = &self.assign;
         let registry = Registry::standard();
-        let executor = registry.find(kind, *adapter_version).expect("a built-in workload");
-        let bytes = executor.run(payload, &mut Bare).expect("it computes");
+        let executor = registry.find(kind, *adapter_version).expect("a built-in kind");
+        let bytes = executor.run(payload, &mut Bare).expect("the shard succeeds");
         let digest = Digest::of(&bytes);
         (digest, frame::encode(&AgentToHub::Result { digest, bytes }))
     }
 
     pub async fn write(&mut self, bytes: &[u8]) {
-        within("the hub takes bytes", self.send.write_all(bytes)).await.expect("the stream is open");
+        within("the hub reads the stream", self.send.write_all(bytes)).await.expect("the stream is open");
     }
 
     /// Reports a failure and waits until it is recorded.
     pub async fn failed(mut self, code: &str, detail: &str) {
         self.write(&frame::encode(&AgentToHub::Failed { code: code.into(), detail: detail.into() })).await;
-        assert_eq!(self.answer().await, HubToAgent::FailureRecorded);
+        assert_eq!(self.response().await, HubToAgent::FailureRecorded);
     }
 
-    /// Closes the sending side and gives the hub's answer.
-    pub async fn answer(mut self) -> HubToAgent {
+    /// Closes the send side and returns the hub's response.
+    pub async fn response(mut self) -> HubToAgent {
         self.send.finish().expect("the stream is open");
         next(&mut self.recv, &mut self.assembler).await
     }
@@ -109,11 +109,11 @@ impl Attempt {
 
 async fn next(recv: &mut RecvStream, assembler: &mut Assembler) -> HubToAgent {
     loop {
-        if let Some(message) = assembler.next().expect("frames of the hub") {
+        if let Some(message) = assembler.next().expect("a valid frame") {
             return message;
         }
-        let chunk = within("the hub says something", recv.read_chunk(usize::MAX, true)).await;
-        let chunk = chunk.expect("the session is up").expect("the stream goes on");
+        let chunk = within("the hub sends a message", recv.read_chunk(usize::MAX, true)).await;
+        let chunk = chunk.expect("the session is up").expect("the stream is open");
         assembler.push(&chunk.bytes);
     }
 }

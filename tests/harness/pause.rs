@@ -1,4 +1,4 @@
-//! Pauses a node between computing a job's result and recording it, which is too short a time to kill the node in.
+//! Pauses a node between computing a job's result and recording it, a window too short to hit by timing alone.
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Folder in a node's data folder. While it exists, the node pauses every reduction and writes a file with the reduction's
-/// name to it. A paused node does not continue: kill it.
+/// A subdirectory of a node's data directory. While it exists, the node pauses every reduction and creates a file in it
+/// named after the reduction. A paused reduction never resumes, so the test must kill the node.
 pub const PAUSED: &str = "paused";
 
 /// Blocks the thread that logs the end of a reduction.
@@ -18,10 +18,10 @@ struct PauseLayer {
     paused: PathBuf,
 }
 
-/// The layer that pauses the node of this folder.
-pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(folder: &Path) -> impl Layer<S> {
+/// Returns the layer that pauses the node whose data directory is `dir`.
+pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(dir: &Path) -> impl Layer<S> {
     let target = Targets::new().with_target("forge_hub::planner::reduce", LevelFilter::DEBUG);
-    PauseLayer { paused: folder.join(PAUSED) }.with_filter(target)
+    PauseLayer { paused: dir.join(PAUSED) }.with_filter(target)
 }
 
 impl<S: Subscriber> Layer<S> for PauseLayer {
@@ -29,14 +29,14 @@ impl<S: Subscriber> Layer<S> for PauseLayer {
         let mut effect = Effect(None);
         event.record(&mut effect);
         let Some(effect) = effect.0.filter(|_| self.paused.exists()) else { return };
-        std::fs::write(self.paused.join(effect), []).expect("the test's folder can be written");
+        std::fs::write(self.paused.join(effect), []).expect("write the marker file");
         loop {
             std::thread::park();
         }
     }
 }
 
-/// The value of the field `effect`.
+/// Extracts an event's `effect` field.
 struct Effect(Option<String>);
 
 impl Visit for Effect {

@@ -1,11 +1,11 @@
-//! A node or an agent of a test, as a process of its own. It ends with its stdin, so it never outlives the test.
+//! Runs a node or an agent as a child process of a test. It exits when stdin closes, so it never outlives the test.
 //!
 //! ```text
-//! hub run -o json --data DIR            runs a node; prints {"url"} when REST listens; ends if it is removed from its cluster
-//! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} when its first session is up
+//! hub run -o json --data DIR            runs a node; prints {"url"} once REST is up; exits if removed from the cluster
+//! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
-//! The line `drain` on stdin lets a node or an agent finish its work and end.
-//! `FORGE_TEST_LOG` sets what is logged to stderr, in the syntax of `FORGE_LOG`.
+//! Writing `drain` to stdin triggers a graceful shutdown.
+//! `FORGE_TEST_LOG` is the log filter for stderr, with the same syntax as `FORGE_LOG`.
 
 use anyhow::{Context, anyhow, bail};
 use forge_agent::AgentConfig;
@@ -23,25 +23,25 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// Shards of tests are short.
+/// Short, because test shards finish quickly.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let folder = Path::new(arguments.last().map_or("", String::as_str));
+    let dir = Path::new(arguments.last().map_or("", String::as_str));
     let filter = EnvFilter::new(std::env::var("FORGE_TEST_LOG").unwrap_or_else(|_| "off".into()));
     let log = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(std::io::stderr).with_filter(filter);
-    tracing_subscriber::registry().with(log).with(pause::layer(folder)).init();
+    tracing_subscriber::registry().with(log).with(pause::layer(dir)).init();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["hub", "run", "-o", "json", "--data", _] => node(folder).await,
-        ["agent", "run", "--slots", slots, "--data", _] => agent(folder, slots.parse().context("--slots")?).await,
+        ["hub", "run", "-o", "json", "--data", _] => node(dir).await,
+        ["agent", "run", "--slots", slots, "--data", _] => agent(dir, slots.parse().context("--slots")?).await,
         _ => bail!("unknown arguments: {arguments:?}"),
     }
 }
 
-/// The first line of stdin; `None` when it ends. One task reads it, since a read cannot be cancelled.
+/// Reads the first line of stdin, or `None` at EOF. Runs in its own task because the read cannot be cancelled.
 fn first_line() -> JoinHandle<Option<String>> {
     tokio::spawn(async {
         let mut buffer = [0; 64];
@@ -52,8 +52,8 @@ fn first_line() -> JoinHandle<Option<String>> {
     })
 }
 
-async fn node(folder: &Path) -> anyhow::Result<ExitCode> {
-    let node = Node::start(folder, NodeFile::load(folder)?).await?;
+async fn node(dir: &Path) -> anyhow::Result<ExitCode> {
+    let node = Node::start(dir, NodeFile::load(dir)?).await?;
     println!("{}", json!({"url": node.url()}));
     let line = tokio::select! {
         biased;
@@ -64,7 +64,7 @@ async fn node(folder: &Path) -> anyhow::Result<ExitCode> {
         line = first_line() => line?,
         () = node.removed() => {
             node.drain().await;
-            // Returning would wait for the read of stdin.
+            // Returning would block on the pending stdin read.
             std::process::exit(0);
         }
     };
@@ -76,8 +76,8 @@ async fn node(folder: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn agent(folder: &Path, slots: u32) -> anyhow::Result<ExitCode> {
-    let config = AgentConfig { slots, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(folder) };
+async fn agent(dir: &Path, slots: u32) -> anyhow::Result<ExitCode> {
+    let config = AgentConfig { slots, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
     let agent = forge_agent::Fleet::default().start(config).await?;
     let mut line = first_line();
     let ready = tokio::select! {
@@ -85,17 +85,17 @@ async fn agent(folder: &Path, slots: u32) -> anyhow::Result<ExitCode> {
         _ = &mut line => std::process::exit(0),
         ready = agent.ready() => ready,
     };
-    ready.map_err(|why| anyhow!("the agent ended: {why}"))?;
+    ready.map_err(|reason| anyhow!("the agent stopped: {reason}"))?;
     println!("{}", json!({"agent": agent.agent_id().to_string()}));
     let line = tokio::select! {
         biased;
-        why = agent.ended() => bail!("the agent ended: {why}"),
+        reason = agent.ended() => bail!("the agent stopped: {reason}"),
         line = line => line?,
     };
     if line.as_deref() != Some("drain") {
         std::process::exit(0);
     }
-    let why = agent.drain().await;
-    anyhow::ensure!(why == forge_agent::Stopped::Drained, "{why}");
+    let reason = agent.drain().await;
+    anyhow::ensure!(reason == forge_agent::Stopped::Drained, "{reason}");
     Ok(ExitCode::SUCCESS)
 }

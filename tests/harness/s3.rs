@@ -1,6 +1,6 @@
-//! A real S3 server, behind a proxy that counts downloads by signed URL and can delay a DELETE.
+//! A real S3 server behind a proxy that counts presigned downloads and can delay a DELETE.
 
-use crate::client::choose_provider;
+use crate::client::install_crypto_provider;
 use crate::until::{until, within};
 use forge_hub::node::free_port::free_port;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 /// The only bucket.
 const BUCKET: &str = "forge";
 const ACCESS_KEY: &str = "forge-test";
-const SECRET: &str = "a-secret-that-nobody-may-write-down";
+const SECRET: &str = "a-secret-that-must-never-be-logged";
 
 /// SeaweedFS with one bucket and one user, who may read, write and list objects.
 pub struct S3Server {
@@ -30,17 +30,17 @@ pub struct S3Server {
     ports: Ports,
     url: String,
     proxy: JoinHandle<()>,
-    seen: Arc<ProxyState>,
-    folder: TempDir,
+    state: Arc<ProxyState>,
+    dir: TempDir,
     http: reqwest::Client,
 }
 
-/// What the proxy has seen, and the next DELETE to delay.
+/// State shared with the proxy.
 #[derive(Default)]
 struct ProxyState {
-    /// Number of GET requests with a signed URL.
+    /// Number of presigned GET requests.
     signed: AtomicUsize,
-    /// Announces the next DELETE, and delays it.
+    /// If set, the next DELETE is signalled through the sender and then delayed.
     delay: Mutex<Option<(oneshot::Sender<()>, Duration)>>,
 }
 
@@ -54,55 +54,55 @@ struct Ports {
 }
 
 impl S3Server {
-    /// Starts a server. `None`, with a message, if it is not installed.
+    /// Starts a server, or prints a message and returns `None` if SeaweedFS is not installed.
     pub async fn start(test: &str) -> Option<S3Server> {
         let Some(program) = program() else {
-            eprintln!("SKIPPED {test}: no S3 server; tests/s3-server installs one");
+            eprintln!("SKIPPED {test}: no S3 server; install one with tests/s3-server");
             return None;
         };
-        let folder = tempfile::tempdir().expect("a folder for the server");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let user = serde_json::json!({"identities": [{"name": "forge",
             "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET}],
             "actions": ["Read", "Write", "List"]}]});
-        std::fs::write(folder.path().join("users.json"), user.to_string()).expect("a file");
+        std::fs::write(dir.path().join("users.json"), user.to_string()).expect("a file");
         let [master, master_grpc, volume, volume_grpc, filer, filer_grpc, s3, s3_grpc] = free_ports();
         let ports = Ports { master, master_grpc, filer, filer_grpc, s3, s3_grpc };
         let storage = run(
             &program,
-            folder.path(),
+            dir.path(),
             &format!(
                 "server -dir={} -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.port={master} -master.port.grpc={master_grpc} \
              -volume.port={volume} -volume.port.grpc={volume_grpc} -volume.max=20 -volume.preStopSeconds=0 \
              -master.volumeSizeLimitMB=64 -filer -filer.port={filer} -filer.port.grpc={filer_grpc}",
-                folder.path().display()
+                dir.path().display()
             ),
         );
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let url = format!("http://{}", listener.local_addr().expect("it has an address"));
-        let seen = Arc::<ProxyState>::default();
-        let proxy = tokio::spawn(run_proxy(listener, s3, seen.clone()));
-        choose_provider();
+        let url = format!("http://{}", listener.local_addr().expect("a local address"));
+        let state = Arc::<ProxyState>::default();
+        let proxy = tokio::spawn(run_proxy(listener, s3, state.clone()));
+        install_crypto_provider();
         let http = reqwest::Client::new();
-        let mut server = S3Server { program, gateway: None, _storage: storage, ports, url, proxy, seen, folder, http };
+        let mut server = S3Server { program, gateway: None, _storage: storage, ports, url, proxy, state, dir, http };
         let filer = format!("http://127.0.0.1:{filer}");
-        until("the S3 server's disk takes files", async || {
+        until("the filer accepts uploads", async || {
             let sent = server.http.put(format!("{filer}/ready")).body("ready").send().await;
-            sent.is_ok_and(|answer| answer.status().is_success()).then_some(())
+            sent.is_ok_and(|response| response.status().is_success()).then_some(())
         })
         .await;
-        let made = server.http.post(format!("{filer}/buckets/{BUCKET}/")).send().await.expect("an answer");
-        assert!(made.status().is_success(), "{made:?}");
+        let created = server.http.post(format!("{filer}/buckets/{BUCKET}/")).send().await.expect("a response");
+        assert!(created.status().is_success(), "{created:?}");
         server.resume().await;
         Some(server)
     }
 
-    /// The table `[blobs]` for a node's settings.
+    /// Returns the `[blobs]` table for `node.toml`.
     pub fn settings(&self) -> String {
-        // A node deletes its own copies after a minute.
+        // With `cache_bytes = 0`, a node evicts its local copies after a minute.
         format!("\n[blobs]\nendpoint = \"{}\"\nbucket = \"{BUCKET}\"\nprefix = \"a/b\"\ncache_bytes = 0\n", self.url)
     }
 
-    /// Environment variables with the credentials.
+    /// Returns the credentials as environment variables.
     pub fn environment(&self) -> Vec<(String, String)> {
         let pairs = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", self.secret())];
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec()
@@ -112,112 +112,114 @@ impl S3Server {
         SECRET
     }
 
-    /// Base URL of the server.
+    /// Returns the server's base URL.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Number of GET requests with a signed URL so far.
-    pub fn signed(&self) -> usize {
-        self.seen.signed.load(Ordering::Relaxed)
+    /// Returns the number of presigned GET requests so far.
+    pub fn presigned_downloads(&self) -> usize {
+        self.state.signed.load(Ordering::Relaxed)
     }
 
-    /// Delays the next DELETE. The receiver resolves when it arrives.
-    pub fn delay_next_removal(&self, time: Duration) -> oneshot::Receiver<()> {
+    /// Delays the next DELETE. The receiver resolves when that request arrives.
+    pub fn delay_next_delete(&self, time: Duration) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        *self.seen.delay.lock().expect("the lock is not poisoned") = Some((sender, time));
+        *self.state.delay.lock().expect("the lock is not poisoned") = Some((sender, time));
         receiver
     }
 
-    /// Kills the server. Its objects remain.
+    /// Kills the S3 gateway. Stored objects are preserved.
     pub async fn kill(&mut self) {
-        self.gateway.take().expect("it runs").kill().await.expect("it can be killed");
+        self.gateway.take().expect("the gateway is running").kill().await.expect("kill the gateway");
     }
 
-    /// Starts it again.
+    /// Starts or restarts the S3 gateway.
     pub async fn resume(&mut self) {
         let Ports { filer, filer_grpc, s3, s3_grpc, .. } = self.ports;
-        let users = self.folder.path().join("users.json");
+        let users = self.dir.path().join("users.json");
         self.gateway = Some(run(
             &self.program,
-            self.folder.path(),
+            self.dir.path(),
             &format!(
                 "s3 -filer=127.0.0.1:{filer}.{filer_grpc} -ip.bind=127.0.0.1 -port={s3} -port.grpc={s3_grpc} \
              -port.iceberg=0 -port.lance=0 -config={} -iam=false -autoCreateBucket=false",
                 users.display()
             ),
         ));
-        until("the S3 server answers", async || {
-            let answer = self.http.get(&self.url).send().await;
-            answer.is_ok_and(|answer| !answer.status().is_server_error()).then_some(())
+        until("the S3 server responds", async || {
+            let response = self.http.get(&self.url).send().await;
+            response.is_ok_and(|response| !response.status().is_server_error()).then_some(())
         })
         .await;
     }
 
-    /// The keys of all objects.
+    /// Returns the keys of all objects.
     pub async fn keys(&self) -> Vec<String> {
         self.objects().await.into_iter().map(|(key, _)| key).collect()
     }
 
-    /// The keys and modification times of all objects.
+    /// Returns the key and modification time of every object.
     async fn objects(&self) -> Vec<(String, jiff::Timestamp)> {
-        let (root, mut objects, mut open) = (self.folder_url(), Vec::new(), vec![String::new()]);
-        while let Some(folder) = open.pop() {
-            let url = format!("{root}{folder}/?limit=10000");
-            let listing = self.http.get(url).header("accept", "application/json").send().await.expect("an answer");
+        let (root, mut objects, mut pending) = (self.bucket_url(), Vec::new(), vec![String::new()]);
+        while let Some(dir) = pending.pop() {
+            let url = format!("{root}{dir}/?limit=10000");
+            let listing = self.http.get(url).header("accept", "application/json").send().await.expect("a response");
             let listing: serde_json::Value = listing.json().await.expect("a listing");
             for entry in listing["Entries"].as_array().into_iter().flatten() {
                 let path = entry["FullPath"].as_str().expect("entries have paths");
-                let path = path.strip_prefix(&format!("/buckets/{BUCKET}")).expect("it lies in the bucket").to_owned();
-                // Folders have this bit in their mode.
+                let path =
+                    path.strip_prefix(&format!("/buckets/{BUCKET}")).expect("the path is in the bucket").to_owned();
+                // This mode bit marks a directory.
                 if entry["Mode"].as_u64().is_some_and(|mode| mode & (1 << 31) != 0) {
-                    open.push(path);
+                    pending.push(path);
                 } else {
-                    let came = entry["Mtime"].as_str().and_then(|text| text.parse().ok());
-                    objects.push((path, came.expect("entries have times")));
+                    let modified = entry["Mtime"].as_str().and_then(|text| text.parse().ok());
+                    objects.push((path, modified.expect("entries have modification times")));
                 }
             }
         }
         objects
     }
 
-    /// URL of the bucket in the server's file system.
-    fn folder_url(&self) -> String {
+    /// Returns the bucket's URL on the filer.
+    fn bucket_url(&self) -> String {
         format!("http://127.0.0.1:{}/buckets/{BUCKET}", self.ports.filer)
     }
 
-    /// Stores an object without a node.
+    /// Stores an object directly, bypassing the hub.
     pub async fn put(&self, key: &str, bytes: &[u8]) {
-        let sent = self.http.put(format!("{}{key}", self.folder_url())).body(bytes.to_vec()).send().await;
-        let answer = sent.expect("an answer");
-        assert!(answer.status().is_success(), "{answer:?}");
+        let sent = self.http.put(format!("{}{key}", self.bucket_url())).body(bytes.to_vec()).send().await;
+        let response = sent.expect("a response");
+        assert!(response.status().is_success(), "{response:?}");
     }
 
-    /// Makes all objects below a folder look older.
-    pub async fn set_back_times(&self, folder: &str, by: Duration) {
-        let below: Vec<_> = self.objects().await.into_iter().filter(|(key, _)| key.starts_with(folder)).collect();
-        let path = self.folder.path().join("older");
+    /// Moves the modification times of all objects under `dir` into the past.
+    pub async fn backdate(&self, dir: &str, by: Duration) {
+        let below: Vec<_> = self.objects().await.into_iter().filter(|(key, _)| key.starts_with(dir)).collect();
+        let path = self.dir.path().join("metadata");
         let file = path.display();
-        self.shell(&format!("fs.meta.save -o {file} /buckets/{BUCKET}{folder}")).await;
+        self.shell(&format!("fs.meta.save -o {file} /buckets/{BUCKET}{dir}")).await;
         let mut entries = std::fs::read(&path).expect("the server's metadata");
-        let times: BTreeSet<i64> = below.iter().map(|(_, came)| came.as_second()).collect();
-        // Starts with the earliest time, so that no time is changed twice.
-        for came in times {
-            let (from, to) = (time_field(came), time_field(came - by.as_secs() as i64));
+        let times: BTreeSet<i64> = below.iter().map(|(_, modified)| modified.as_second()).collect();
+        // Ascending order ensures that no timestamp is shifted twice.
+        for modified in times {
+            let (from, to) = (time_field(modified), time_field(modified - by.as_secs() as i64));
             for at in 0..entries.len() - from.len() {
                 if entries[at..].starts_with(&from) {
                     entries[at..at + to.len()].copy_from_slice(&to);
                 }
             }
         }
-        // Everything twice, because the server's command does not wait for the last entry.
+        // Duplicate the entries, because `fs.meta.load` does not wait for the last one to be applied.
         entries.extend_from_within(..);
         std::fs::write(&path, entries).expect("a file");
         self.shell(&format!("fs.meta.load {file}")).await;
         let before: BTreeMap<_, _> = below.into_iter().collect();
-        until("the server has the earlier times", async || {
+        until("the objects are backdated", async || {
             let now = self.objects().await;
-            let older = now.iter().filter(|(key, came)| before.get(key).is_some_and(|then| came < then)).count();
+            let older =
+                now.iter().filter(|(key, modified)| before.get(key).is_some_and(|then| modified < then)).count();
             (older == before.len()).then_some(())
         })
         .await;
@@ -229,24 +231,24 @@ impl S3Server {
         let mut shell = Command::new(&self.program)
             .args(["shell", &format!("-master=127.0.0.1:{master}.{master_grpc}")])
             .arg(format!("-filer=127.0.0.1:{filer}.{filer_grpc}"))
-            .current_dir(self.folder.path())
+            .current_dir(self.dir.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
-            .expect("the S3 server has a shell");
-        let mut input = shell.stdin.take().expect("it is piped");
-        input.write_all(format!("{line}\n").as_bytes()).await.expect("the shell reads");
+            .expect("start `weed shell`");
+        let mut input = shell.stdin.take().expect("stdin is piped");
+        input.write_all(format!("{line}\n").as_bytes()).await.expect("write to the shell");
         drop(input);
-        assert!(within("the shell ends", shell.wait()).await.expect("it can be waited for").success(), "{line}");
+        assert!(within("the shell exits", shell.wait()).await.expect("an exit status").success(), "{line}");
     }
 }
 
-/// A modification time in the server's metadata: field 2 of a protocol buffer, in seconds since 1970. Postcard encodes
-/// numbers in the same way.
+/// Encodes a modification time as the server's metadata stores it: protobuf field 2, in Unix seconds. Postcard uses the
+/// same varint encoding.
 fn time_field(seconds: i64) -> Vec<u8> {
-    postcard::to_stdvec(&(0x10_u8, seconds as u64)).expect("two numbers can be written")
+    postcard::to_stdvec(&(0x10_u8, seconds as u64)).expect("integers are serializable")
 }
 
 impl Drop for S3Server {
@@ -255,20 +257,20 @@ impl Drop for S3Server {
     }
 }
 
-/// Finds the program `weed`.
+/// Locates the `weed` binary.
 fn program() -> Option<PathBuf> {
-    let named = std::env::var_os("FORGE_S3_SERVER").map(PathBuf::from);
-    let own = std::env::current_exe().ok()?;
+    let configured = std::env::var_os("FORGE_S3_SERVER").map(PathBuf::from);
+    let test_binary = std::env::current_exe().ok()?;
     // target/<profile>/deps/<test>
-    let installed = own.ancestors().nth(3).map(|target| target.join("s3-server/bin/weed"));
+    let installed = test_binary.ancestors().nth(3).map(|target| target.join("s3-server/bin/weed"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).map(|folder| folder.join("weed"));
-    named.into_iter().chain(installed).chain(on_path).find(|file| file.is_file())
+    let on_path = std::env::split_paths(&path).map(|dir| dir.join("weed"));
+    configured.into_iter().chain(installed).chain(on_path).find(|file| file.is_file())
 }
 
-fn run(program: &Path, folder: &Path, words: &str) -> Child {
+fn run(program: &Path, dir: &Path, arguments: &str) -> Child {
     let mut command = Command::new(program);
-    command.args(words.split_whitespace()).current_dir(folder).kill_on_drop(true);
+    command.args(arguments.split_whitespace()).current_dir(dir).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().expect("the S3 server starts")
 }
@@ -278,25 +280,25 @@ fn free_ports<const N: usize>() -> [u16; N] {
 }
 
 /// Forwards all connections to the server.
-async fn run_proxy(listener: TcpListener, to: u16, seen: Arc<ProxyState>) {
+async fn run_proxy(listener: TcpListener, to: u16, state: Arc<ProxyState>) {
     while let Ok((client, _)) = listener.accept().await {
-        let seen = seen.clone();
+        let state = state.clone();
         tokio::spawn(async move {
             let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).await else { return };
             let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
                 (client.into_split(), server.into_split());
-            let back = tokio::spawn(async move {
-                // Both directions end together.
+            let responses = tokio::spawn(async move {
+                // Errors are ignored: both directions close together.
                 let _ = tokio::io::copy(&mut from_server, &mut to_client).await;
             });
             let mut buffer = vec![0; 64 * 1024];
             while let Ok(count @ 1..) = from_client.read(&mut buffer).await {
                 let line = String::from_utf8_lossy(&buffer[..count.min(2048)]);
                 if line.starts_with("GET ") && line.contains("X-Amz-Signature=") {
-                    seen.signed.fetch_add(1, Ordering::Relaxed);
+                    state.signed.fetch_add(1, Ordering::Relaxed);
                 }
                 if line.starts_with("DELETE ") {
-                    let delay = seen.delay.lock().expect("the lock is not poisoned").take();
+                    let delay = state.delay.lock().expect("the lock is not poisoned").take();
                     if let Some((sender, time)) = delay {
                         // The test may have stopped waiting.
                         let _ = sender.send(());
@@ -308,7 +310,7 @@ async fn run_proxy(listener: TcpListener, to: u16, seen: Arc<ProxyState>) {
                 }
             }
             drop(to_server);
-            let _ = back.await;
+            let _ = responses.await;
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Streams of server-sent events.
+//! A client for server-sent events.
 
 use crate::client::Client;
 use futures::StreamExt;
@@ -9,7 +9,7 @@ use serde_json::Value;
 /// One event of a stream.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Frame {
-    /// The index, if it is an event of the log.
+    /// The log index, if this is a log event.
     pub id: Option<u64>,
     pub event: String,
     pub data: String,
@@ -33,7 +33,7 @@ impl EventStream {
         EventStream::try_open(client, path, last_event_id).await.expect("a stream")
     }
 
-    /// Opens a stream; `None` if the node does not answer, or has a problem.
+    /// Opens a stream, or returns `None` if the node is unreachable or responds with an error.
     pub async fn try_open(client: &Client, path: &str, last_event_id: Option<u64>) -> Option<EventStream> {
         let last = last_event_id.map(|id| id.to_string());
         let mut headers = vec![("accept", "text/event-stream")];
@@ -47,7 +47,7 @@ impl EventStream {
         Some(EventStream { bytes: response.bytes_stream().boxed(), unread: String::new() })
     }
 
-    /// The next frame, without comments; `None` when the stream ends or breaks.
+    /// Returns the next frame, skipping comments, or `None` when the stream closes or fails.
     pub async fn next(&mut self) -> Option<Frame> {
         loop {
             if let Some(end) = self.unread.find("\n\n") {
@@ -62,7 +62,7 @@ impl EventStream {
         }
     }
 
-    /// All frames before the next one named `event`.
+    /// Collects frames up to, but not including, the next one named `event`.
     pub async fn until(&mut self, event: &str) -> Vec<Frame> {
         let mut frames = Vec::new();
         while let Some(frame) = self.next().await {

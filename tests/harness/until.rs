@@ -1,20 +1,20 @@
-//! Waiting for something that no response announces.
+//! Waiting and polling with a deadline.
 
 use forge_local_cluster::{WAIT, wait_until};
 
 /// Waits for a future.
 ///
 /// # Panics
-/// If it takes longer than 40 seconds; `what` names what was waited for.
+/// After 40 seconds, with `what` in the message.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = tokio::time::timeout(WAIT, future).await;
-    done.unwrap_or_else(|_| panic!("waited {} s in vain: {what}", WAIT.as_secs()))
+    done.unwrap_or_else(|_| panic!("timed out after {} s waiting for: {what}", WAIT.as_secs()))
 }
 
-/// Calls `look` until it gives a value.
+/// Calls `poll` until it returns `Some`.
 ///
 /// # Panics
-/// If that takes longer than 40 seconds; `what` names what was waited for.
-pub async fn until<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
-    wait_until(what, look).await.unwrap_or_else(|error| panic!("{error}"))
+/// After 40 seconds, with `what` in the message.
+pub async fn until<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> T {
+    wait_until(what, poll).await.unwrap_or_else(|error| panic!("{error}"))
 }

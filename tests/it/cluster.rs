@@ -1,4 +1,4 @@
-//! Clusters: adding, replacing and losing nodes, and changing the leader.
+//! Cluster membership and failover: adding, replacing and losing nodes, and changing the leader.
 
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::config::Listen;
@@ -7,25 +7,25 @@ use forge_tests::*;
 use futures::StreamExt;
 use serde_json::{Value, json};
 
-/// Index and digest of a node's state, at `index` or later.
+/// Returns the index and digest of a node's state, at `index` or later.
 async fn digest(cluster: &LocalCluster, node: &str, index: u64) -> (u64, String) {
     let headers = [("forge-min-index", &*index.to_string())];
-    let answer = cluster.client_of(node).send(reqwest::Method::GET, "/v1/state/digest", &headers, None).await.is(200);
-    assert_eq!(answer.header("forge-node"), Some(node), "answered by the node asked");
-    (answer.json()["index"].as_u64().expect("an index"), answer.text("digest"))
+    let response = cluster.client_of(node).send(reqwest::Method::GET, "/v1/state/digest", &headers, None).await.is(200);
+    assert_eq!(response.header("forge-node"), Some(node), "the request was forwarded to another node");
+    (response.json()["index"].as_u64().expect("an index"), response.text("digest"))
 }
 
-/// Checks that all running nodes have the same state and the same log.
-async fn agree(cluster: &LocalCluster) {
-    // Nodes may apply events between two requests: repeat until all respond for the same index.
-    until("all nodes were seen at one index", async || {
+/// Asserts that all running nodes have the same state and the same log.
+async fn assert_replicas_agree(cluster: &LocalCluster) {
+    // Nodes may apply events between requests, so retry until all report the same index.
+    until("all nodes report the same index", async || {
         let index = cluster.client().get("/v1/jobs").await.index();
         let mut seen = Vec::new();
         for node in cluster.running_nodes() {
             seen.push(digest(cluster, &node, index).await);
         }
-        let level = seen.iter().all(|(i, _)| *i == seen[0].0);
-        level.then(|| assert!(seen.iter().all(|(_, d)| *d == seen[0].1), "{seen:?}"))
+        let is_same_index = seen.iter().all(|(i, _)| *i == seen[0].0);
+        is_same_index.then(|| assert!(seen.iter().all(|(_, d)| *d == seen[0].1), "{seen:?}"))
     })
     .await;
     let to = cluster.client().get("/v1/jobs").await.index();
@@ -33,10 +33,10 @@ async fn agree(cluster: &LocalCluster) {
     let headers = [("forge-min-index", &*to.to_string())];
     let mut exports = Vec::new();
     for node in cluster.running_nodes() {
-        let answer = cluster.client_of(&node).send(reqwest::Method::GET, &path, &headers, None).await;
-        exports.push(answer.is(200).bytes.clone());
+        let response = cluster.client_of(&node).send(reqwest::Method::GET, &path, &headers, None).await;
+        exports.push(response.is(200).bytes.clone());
     }
-    assert!(exports.iter().all(|e| *e == exports[0] && e.len() > 500), "exports are equal for equal bounds");
+    assert!(exports.iter().all(|e| *e == exports[0] && e.len() > 500), "exports of the same range must be identical");
 }
 
 #[tokio::test]
@@ -48,40 +48,40 @@ async fn one_node_grows_to_three_and_keeps_its_log() {
     cluster.add_node().await;
     assert_eq!(cluster.running_nodes(), ["n1", "n2", "n3"]);
     let grown = cluster.export(&cluster.client_of("n3")).await;
-    // The trailer differs, because it has the number of events.
+    // The trailer differs because it contains the event count.
     let kept = log.len() - 128;
     assert_eq!(grown[..kept], log[..kept]);
     cluster.start_agents(2, 2).await;
     before.result(&cluster.client_of("n2")).await;
     let status = cluster.client_of("n3").get("/v1/cluster").await.is(200).json();
     assert_eq!((status["quorum"]["size"].as_u64(), status["members"].as_array().map(Vec::len)), (Some(2), Some(3)));
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_used_node_token_admits_nobody_else() {
+async fn join_token_is_single_use() {
     let mut cluster = LocalCluster::start().await;
     let token = cluster.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
     cluster.add_node_with(&token).await;
-    let folder = cluster.new_folder();
+    let dir = cluster.new_dir();
     let settings = Settings { listen: Listen::default(), advertise: None, plain_rest: false };
-    let joined = init::join(&folder, &token.parse().expect("a token"), settings).await;
+    let joined = init::join(&dir, &token.parse().expect("a token"), settings).await;
     assert!(matches!(joined, Err(InitError::Join(JoinError::Spent))), "{joined:?}");
-    assert!(!folder.exists(), "a refused join leaves a folder");
+    assert!(!dir.exists(), "a rejected join left a data directory behind");
     let members = cluster.client().get("/v1/cluster").await.is(200).json()["members"].clone();
     assert_eq!(members.as_array().map(Vec::len), Some(2));
 }
 
-/// A member's status, according to the node `asked`.
-async fn member(cluster: &LocalCluster, asked: &str, node: &str) -> Value {
-    let status = cluster.client_of(asked).get("/v1/cluster?consistency=local").await.is(200).json();
+/// Returns a member's status as reported by the node `via`.
+async fn member(cluster: &LocalCluster, via: &str, node: &str) -> Value {
+    let status = cluster.client_of(via).get("/v1/cluster?consistency=local").await.is(200).json();
     let found = status["members"].as_array().and_then(|all| all.iter().find(|m| m["id"] == node).cloned());
     found.unwrap_or_default()
 }
 
-/// Writes on one node until `seen`; each write must succeed.
-async fn write_until(cluster: &LocalCluster, asked: &str, what: &str, mut seen: impl AsyncFnMut() -> bool) {
-    let client = cluster.client_of(asked);
+/// Writes through one node until `seen` returns true. Every write must succeed.
+async fn write_until(cluster: &LocalCluster, via: &str, what: &str, mut seen: impl AsyncFnMut() -> bool) {
+    let client = cluster.client_of(via);
     until(what, async || {
         client.post("/v1/projects", json!({"name": "x"})).await.is(201);
         seen().await.then_some(())
@@ -90,39 +90,41 @@ async fn write_until(cluster: &LocalCluster, asked: &str, what: &str, mut seen: 
 }
 
 #[tokio::test]
-async fn a_second_node_counts_for_nothing_until_a_third_is_there() {
+async fn second_node_does_not_vote_until_a_third_joins() {
     let mut cluster = LocalCluster::start().await;
     let token = cluster.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
     let second = cluster.create_node(&token).await;
     // The node was admitted but never started.
-    write_until(&cluster, "n1", "the node that never ran is missed", async || {
+    write_until(&cluster, "n1", "the node that never started is marked lost", async || {
         member(&cluster, "n1", &second).await["state"] == "lost"
     })
     .await;
     assert_eq!(member(&cluster, "n1", &second).await["role"], "learner");
     cluster.start_node(&second).await;
     cluster.wait_for_voter(&second).await;
-    assert_eq!(member(&cluster, "n1", &second).await["voter"], false, "two voters would need each other");
+    assert_eq!(member(&cluster, "n1", &second).await["voter"], false, "a two-voter cluster would tolerate no failure");
     cluster.kill_node(&second).await;
-    write_until(&cluster, "n1", "the second node is missed", async || {
+    write_until(&cluster, "n1", "the second node is marked lost", async || {
         member(&cluster, "n1", &second).await["state"] == "lost"
     })
     .await;
     cluster.start_node(&second).await;
     let third = cluster.add_node().await;
     for node in ["n1", &second, &third] {
-        until(&format!("{node} votes"), async || (member(&cluster, "n1", node).await["voter"] == true).then_some(()))
-            .await;
+        until(&format!("{node} is a voter"), async || {
+            (member(&cluster, "n1", node).await["voter"] == true).then_some(())
+        })
+        .await;
     }
 }
 
 #[tokio::test]
-async fn every_node_shows_who_is_lost_and_whether_it_is_ready() {
+async fn every_node_reports_lost_members_and_its_readiness() {
     let mut cluster = LocalCluster::start_three().await;
     let lost = cluster.follower().await;
     cluster.kill_node(&lost).await;
     for node in cluster.running_nodes() {
-        until(&format!("{node} misses {lost}"), async || {
+        until(&format!("{node} marks {lost} as lost"), async || {
             (member(&cluster, &node, &lost).await["state"] == "lost").then_some(())
         })
         .await;
@@ -130,7 +132,7 @@ async fn every_node_shows_who_is_lost_and_whether_it_is_ready() {
     }
     cluster.start_node(&lost).await;
     for node in cluster.running_nodes() {
-        until(&format!("{node} sees {lost} again"), async || {
+        until(&format!("{node} marks {lost} as healthy"), async || {
             (member(&cluster, &node, &lost).await["state"] == "healthy").then_some(())
         })
         .await;
@@ -139,7 +141,7 @@ async fn every_node_shows_who_is_lost_and_whether_it_is_ready() {
     for node in cluster.running_nodes().into_iter().filter(|node| *node != last) {
         cluster.kill_node(&node).await;
     }
-    // For Raft this node is still the leader.
+    // Raft still considers this node the leader.
     until("a leader without a majority is not ready", async || {
         (cluster.client_of(&last).get("/readyz").await.status == 503).then_some(())
     })
@@ -149,25 +151,25 @@ async fn every_node_shows_who_is_lost_and_whether_it_is_ready() {
 }
 
 #[tokio::test]
-async fn a_state_that_lasts_is_logged_once() {
-    // As `forge hub run` logs.
+async fn persistent_condition_is_logged_once() {
+    // The default log filter of `forge hub run`.
     let environment = vec![("FORGE_TEST_LOG".to_owned(), "info,audit=warn,openraft=error".to_owned())];
     let mut cluster = LocalCluster::start_with(String::new(), environment).await;
     cluster.add_node().await;
     cluster.add_node().await;
     let leader = cluster.leader().await;
     let others: Vec<String> = cluster.running_nodes().into_iter().filter(|node| *node != leader).collect();
-    let file = format!("{}/stderr.log", cluster.folder_of(&leader));
-    let said = || std::fs::read_to_string(&file).expect("it was written");
-    let before = said().len();
+    let file = format!("{}/stderr.log", cluster.data_dir(&leader));
+    let read_log = || std::fs::read_to_string(&file).expect("read the node's stderr");
+    let before = read_log().len();
     for node in &others {
         cluster.kill_node(node).await;
     }
     let client = cluster.client_of(&leader);
-    // The request fails after some seconds. The leader retries meanwhile.
+    // The request fails after a few seconds, during which the leader keeps retrying.
     let (status, _) = tokio::join!(
         async { client.post("/v1/projects", json!({"name": "x"})).await.status },
-        until("the leader misses both", async || {
+        until("the leader marks both followers as lost", async || {
             let (one, two) = (member(&cluster, &leader, &others[0]).await, member(&cluster, &leader, &others[1]).await);
             (one["state"] == "lost" && two["state"] == "lost").then_some(())
         })
@@ -177,17 +179,17 @@ async fn a_state_that_lasts_is_logged_once() {
         cluster.start_node(node).await;
     }
     cluster.leader().await;
-    client.post_until_answered("/v1/projects", "after", json!({"name": "y"})).await.is(201);
-    let said = &said()[before..];
-    let count = |what: &str| said.lines().filter(|line| line.contains(what)).count();
-    assert_eq!(count("node is unreachable"), 2, "{said}");
-    // On a slow disk it may happen again, but each time has one line.
-    assert!(count("leader cannot commit batches") <= count("leader is committing batches again") + 1, "{said}");
-    assert!(said.lines().count() < 30, "{said}");
+    client.post_with_retry("/v1/projects", "after", json!({"name": "y"})).await.is(201);
+    let output = &read_log()[before..];
+    let count = |what: &str| output.lines().filter(|line| line.contains(what)).count();
+    assert_eq!(count("node is unreachable"), 2, "{output}");
+    // The condition may recur on a slow disk, but each occurrence is logged only once.
+    assert!(count("leader cannot commit batches") <= count("leader is committing batches again") + 1, "{output}");
+    assert!(output.lines().count() < 30, "{output}");
 }
 
 #[tokio::test]
-async fn any_node_takes_any_call() {
+async fn any_node_serves_any_request() {
     let mut cluster = LocalCluster::start_three().await;
     let follower = cluster.follower().await;
     let client = cluster.client_of(&follower);
@@ -199,78 +201,78 @@ async fn any_node_takes_any_call() {
     let index = created.index().to_string();
     for node in cluster.running_nodes() {
         let path = format!("/v1/jobs/{}?consistency=local", job.id);
-        let there = cluster.client_of(&node);
-        there.send(reqwest::Method::GET, &path, &[("forge-min-index", &index)], None).await.is(200);
-        there.get(&format!("/v1/jobs/{}", job.id)).await.is(200);
+        let on_node = cluster.client_of(&node);
+        on_node.send(reqwest::Method::GET, &path, &[("forge-min-index", &index)], None).await.is(200);
+        on_node.get(&format!("/v1/jobs/{}", job.id)).await.is(200);
     }
     job.result(&client).await;
     let project = client.post("/v1/projects", json!({"name": "x"})).await.is(201).text("id");
     cluster.client().get(&format!("/v1/projects/{project}")).await.is(200);
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
 }
 
 #[tokio::test]
-async fn leadership_is_handed_over_and_work_goes_on() {
+async fn jobs_continue_across_leadership_transfers() {
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_agents(2, 2).await;
     let job = Job::submit(&cluster.client(), null_job(400, 2000)).await;
     for round in 0..3 {
         let (leader, next) = (cluster.leader().await, cluster.follower().await);
-        // Ask the old leader, the new one, and the third node in turn.
-        let third = cluster.running_nodes().into_iter().find(|n| *n != leader && *n != next).expect("there are three");
-        let asked = [&leader, &next, &third][round];
+        // Send the request to the old leader, the new leader and the third node in turn.
+        let third = cluster.running_nodes().into_iter().find(|n| *n != leader && *n != next).expect("a third node");
+        let via = [&leader, &next, &third][round];
         let term = cluster.client().get("/v1/cluster").await.json()["term"].as_u64();
         let body = json!({"node": next});
-        let handed = cluster.client_of(asked).post("/v1/cluster/leader/transfer", body).await.is(200);
-        assert_eq!((handed.text("leader"), handed.header("forge-node")), (next.clone(), Some(&**asked)));
+        let transferred = cluster.client_of(via).post("/v1/cluster/leader/transfer", body).await.is(200);
+        assert_eq!((transferred.text("leader"), transferred.header("forge-node")), (next.clone(), Some(&**via)));
         let status = cluster.client_of(&next).get("/v1/cluster").await.is(200).json();
         assert_eq!(status["leader"], next.as_str());
-        assert!(status["term"].as_u64() > term, "the term is not later than {term:?}: {status}");
+        assert!(status["term"].as_u64() > term, "the term did not advance past {term:?}: {status}");
     }
     job.result(&cluster.client()).await;
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_killed_leader_is_replaced_and_returns_with_what_it_knew() {
+async fn killed_leader_is_replaced_and_rejoins() {
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_agents(2, 2).await;
     let job = Job::submit(&cluster.client(), null_job(600, 2000)).await;
     let acknowledged = cluster.client().post_once("/v1/projects", "kept", json!({"name": "kept"})).await.is(201);
     let leader = cluster.leader().await;
     cluster.kill_node(&leader).await;
-    let again = cluster.client().post_until_answered("/v1/projects", "kept", json!({"name": "kept"})).await.is(201);
+    let again = cluster.client().post_with_retry("/v1/projects", "kept", json!({"name": "kept"})).await.is(201);
     assert_eq!((again.bytes.clone(), again.header("idempotency-replayed")), (acknowledged.bytes.clone(), Some("true")));
     cluster.start_node(&leader).await;
     job.result(&cluster.client()).await;
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_lost_node_is_replaced_and_the_cluster_bears_the_next_loss() {
+async fn cluster_tolerates_another_failure_after_replacing_a_node() {
     let mut cluster = LocalCluster::start_three().await;
     let lost = cluster.follower().await;
     cluster.kill_node(&lost).await;
-    let two = cluster.running_nodes();
-    let risky = cluster.client_of(&two[0]).delete(&format!("/v1/cluster/members/{}", two[1])).await;
-    assert_eq!(risky.is(409).problem(), "quorum-at-risk", "one of the two that are left would be alone");
+    let remaining = cluster.running_nodes();
+    let risky = cluster.client_of(&remaining[0]).delete(&format!("/v1/cluster/members/{}", remaining[1])).await;
+    assert_eq!(risky.is(409).problem(), "quorum-at-risk", "removing a healthy node would lose the quorum");
     cluster.client().delete(&format!("/v1/cluster/members/{lost}")).await.is(200);
     let new = cluster.add_node().await;
-    assert_ne!(new, lost, "a node's id is not used twice");
-    until("the lost node is no member any longer", async || {
+    assert_ne!(new, lost, "node IDs must not be reused");
+    until("the lost node is no longer a member", async || {
         let members = cluster.client().get("/v1/cluster").await.json()["members"].clone();
         members.as_array()?.iter().all(|m| m["id"] != lost.as_str()).then_some(())
     })
     .await;
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
     let next = cluster.leader().await;
     cluster.kill_node(&next).await;
     cluster.leader().await;
-    cluster.client().post_until_answered("/v1/projects", "after", json!({"name": "x"})).await.is(201);
+    cluster.client().post_with_retry("/v1/projects", "after", json!({"name": "x"})).await.is(201);
 }
 
 #[tokio::test]
-async fn without_a_majority_writes_are_refused_and_local_reads_go_on() {
+async fn without_quorum_writes_fail_and_local_reads_succeed() {
     let mut cluster = LocalCluster::start_three().await;
     let written = cluster.client().post("/v1/projects", json!({"name": "x"})).await.is(201);
     let last = cluster.follower().await;
@@ -284,16 +286,16 @@ async fn without_a_majority_writes_are_refused_and_local_reads_go_on() {
     client.get("/v1/state/digest").await.is(200);
     client.get("/v1/log/export").await.is(200);
     client.get("/v1/cluster?consistency=local").await.is(200);
-    let (refused, unread) = tokio::join!(client.post("/v1/projects", json!({"name": "y"})), client.get("/v1/projects"));
+    let (rejected, read) = tokio::join!(client.post("/v1/projects", json!({"name": "y"})), client.get("/v1/projects"));
     assert!(
-        matches!((refused.status, refused.problem().as_str()), (503, "no-leader") | (504, "outcome-unknown")),
-        "a write without a majority got {refused:?}"
+        matches!((rejected.status, rejected.problem().as_str()), (503, "no-leader") | (504, "outcome-unknown")),
+        "a write without a majority got {rejected:?}"
     );
-    assert_eq!(unread.is(503).problem(), "no-leader");
+    assert_eq!(read.is(503).problem(), "no-leader");
 }
 
 #[tokio::test]
-async fn a_write_that_loses_its_majority_on_the_way_is_unknown_and_is_settled_by_its_key() {
+async fn write_interrupted_by_quorum_loss_is_resolved_by_its_idempotency_key() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
     let client = cluster.client_of(&leader);
@@ -302,17 +304,17 @@ async fn a_write_that_loses_its_majority_on_the_way_is_unknown_and_is_settled_by
         let (path, key) = ("/v1/projects", format!("write-{at}"));
         (at, client.post_once(path, &key, json!({"name": format!("x{at}")})).await)
     };
-    // A steady flow of writes, so that some are in progress when the majority is lost.
+    // Write continuously, so that some requests are in flight when the quorum is lost.
     let writes = async {
-        let mut under_way = futures::stream::iter(0..).map(post).buffer_unordered(8);
-        while let Some((at, answer)) = under_way.next().await {
-            match answer.status {
+        let mut in_flight = futures::stream::iter(0..).map(post).buffer_unordered(8);
+        while let Some((at, response)) = in_flight.next().await {
+            match response.status {
                 201 => {}
-                503 => assert_eq!(answer.problem(), "no-leader"),
-                _ => return (at, answer),
+                503 => assert_eq!(response.problem(), "no-leader"),
+                _ => return (at, response),
             }
         }
-        unreachable!("writes are endless")
+        unreachable!("the stream of writes is infinite")
     };
     let killed = async {
         for node in &others {
@@ -327,13 +329,13 @@ async fn a_write_that_loses_its_majority_on_the_way_is_unknown_and_is_settled_by
     }
     cluster.leader().await;
     let (path, key) = ("/v1/projects", format!("write-{at}"));
-    cluster.client().post_until_answered(path, &key, json!({"name": format!("x{at}")})).await.is(201);
+    cluster.client().post_with_retry(path, &key, json!({"name": format!("x{at}")})).await.is(201);
     let page = cluster.client().get(&format!("/v1/projects?name=x{at}")).await.is(200).json();
-    assert_eq!(page["data"].as_array().map(Vec::len), Some(1), "applied once, whatever became of the first try");
+    assert_eq!(page["data"].as_array().map(Vec::len), Some(1), "the write must be applied exactly once");
 }
 
 #[tokio::test]
-async fn all_nodes_lose_power_and_nothing_acknowledged_is_lost() {
+async fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     let mut cluster = LocalCluster::start_three().await;
     let mut kept = Vec::new();
     for at in 0..10 {
@@ -350,18 +352,18 @@ async fn all_nodes_lose_power_and_nothing_acknowledged_is_lost() {
     for project in kept {
         cluster.client().get(&format!("/v1/projects/{project}")).await.is(200);
     }
-    agree(&cluster).await;
+    assert_replicas_agree(&cluster).await;
 }
 
 #[tokio::test]
-async fn submissions_retried_across_leader_kills_make_one_job_each() {
+async fn submissions_retried_across_failovers_create_one_job_each() {
     let (kills, submissions) = if is_full() { (20, 1000) } else { (2, 40) };
     let mut cluster = LocalCluster::start_three().await;
     for round in 0..kills {
         let leader = cluster.leader().await;
         let clients: Vec<Client> = cluster.running_nodes().iter().map(|n| cluster.client_of(n)).collect();
         let share = round * submissions / kills..(round + 1) * submissions / kills;
-        let retried = futures::future::join_all(share.map(|at| submit_until_answered(clients.clone(), at)));
+        let retried = futures::future::join_all(share.map(|at| submit_with_retry(clients.clone(), at)));
         let (_, ()) = tokio::join!(retried, cluster.kill_node(&leader));
         cluster.start_node(&leader).await;
     }
@@ -377,41 +379,41 @@ async fn submissions_retried_across_leader_kills_make_one_job_each() {
     assert_eq!(jobs, submissions);
 }
 
-/// Sends one submission to the nodes in turn until one responds with 201, always with the same Idempotency-Key.
-async fn submit_until_answered(clients: Vec<Client>, at: usize) {
+/// Retries a submission round-robin across the nodes, with the same `Idempotency-Key`, until one responds with 201.
+async fn submit_with_retry(clients: Vec<Client>, at: usize) {
     let key = format!("submission-{at}");
     let body = null_job(1, 0).to_string().into_bytes();
     let mut next = at;
-    until(&format!("{key} is answered"), async || {
+    until(&format!("{key} is accepted"), async || {
         next += 1;
         let client = &clients[next % clients.len()];
         let headers = [("idempotency-key", &*key)];
-        let answer = client.try_send(reqwest::Method::POST, "/v1/jobs", &headers, Some(body.clone())).await.ok()?;
-        assert!(matches!(answer.status, 201 | 409 | 429 | 500 | 503 | 504), "{answer:?}");
-        (answer.status == 201).then_some(())
+        let response = client.try_send(reqwest::Method::POST, "/v1/jobs", &headers, Some(body.clone())).await.ok()?;
+        assert!(matches!(response.status, 201 | 409 | 429 | 500 | 503 | 504), "{response:?}");
+        (response.status == 201).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn agents_that_died_with_their_leader_are_missed() {
+async fn new_leader_detects_a_node_that_died_with_its_agents() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
-    let mut there = Vec::new();
+    let mut on_node = Vec::new();
     // Agents choose their node at random.
-    while there.is_empty() {
+    while on_node.is_empty() {
         cluster.start_agents(1, 1).await;
         let agents = cluster.client().get("/v1/agents").await.is(200).json();
         let on_leader = agents["data"].as_array().expect("a list").iter().filter(|agent| agent["node"] == *leader);
-        there.extend(on_leader.filter_map(|agent| agent["id"].as_str().map(str::to_owned)));
+        on_node.extend(on_leader.filter_map(|agent| agent["id"].as_str().map(str::to_owned)));
     }
     cluster.kill_node(&leader).await;
-    for agent in there {
+    for agent in on_node {
         cluster.kill_agent(&agent).await;
     }
     cluster.leader().await;
     let client = cluster.client();
-    until("the new leader misses the node", async || {
+    until("the new leader marks the node as lost", async || {
         let events = client.get("/v1/events?type=node.lost").await.is(200).json();
         events["data"].as_array().is_some_and(|found| !found.is_empty()).then_some(())
     })

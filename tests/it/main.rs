@@ -1,8 +1,8 @@
-//! Tests of running hubs and agents. They share one program, because most of them wait most of the time.
+//! Integration tests against running hubs and agents. They mostly wait, so they share one binary.
 
 mod cluster;
+mod determinism;
 mod quic;
 mod recover;
 mod rest;
-mod same_bits;
 mod verify_log;

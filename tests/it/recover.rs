@@ -1,4 +1,4 @@
-//! A cluster that has lost most of its nodes is recovered from one of the others.
+//! Disaster recovery from a single surviving node after the quorum is lost.
 
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
@@ -6,7 +6,7 @@ use forge_tests::*;
 use serde_json::json;
 
 #[tokio::test]
-async fn the_last_of_three_nodes_serves_again_and_its_log_verifies() {
+async fn sole_survivor_is_recovered_and_its_log_verifies() {
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_agents(1, 2).await;
     let before = Job::submit(&cluster.client(), null_job(20, 0)).await;
@@ -36,14 +36,14 @@ async fn the_last_of_three_nodes_serves_again_and_its_log_verifies() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_may_live_is_not_recovered_and_old_nodes_take_no_part_in_the_new_one() {
+async fn live_cluster_is_not_recovered_and_removed_nodes_cannot_rejoin() {
     let mut cluster = LocalCluster::start_three().await;
     let survivor = cluster.follower().await;
     let mut old = cluster.running_nodes();
     old.retain(|node| *node != survivor);
     cluster.kill_node(&survivor).await;
-    let refused = cluster.recover(&survivor, false).await.expect_err("the other nodes run");
-    assert!(old.iter().all(|node| refused.contains(node.as_str())), "{refused}");
+    let rejected = cluster.recover(&survivor, false).await.expect_err("the other nodes are running");
+    assert!(old.iter().all(|node| rejected.contains(node.as_str())), "{rejected}");
     cluster.start_node(&survivor).await;
     cluster.leader().await;
     cluster.kill_node(&survivor).await;
@@ -63,21 +63,21 @@ async fn a_cluster_that_may_live_is_not_recovered_and_old_nodes_take_no_part_in_
     }
     cluster.client_of(&survivor).post("/v1/projects", json!({"name": "x"})).await.is(201);
     cluster.kill_node(&survivor).await;
-    cluster.recover(&survivor, false).await.expect_err("the new cluster has lost nothing");
+    cluster.recover(&survivor, false).await.expect_err("the recovered cluster has no lost nodes");
 }
 
 #[tokio::test]
-async fn the_only_node_goes_on_after_a_failure_of_its_disk_once_its_data_is_checked() {
+async fn single_node_recovers_from_a_disk_failure() {
     let mut cluster = LocalCluster::start().await;
     let project = cluster.client().post("/v1/projects", json!({"name": "kept"})).await.is(201).text("id");
     cluster.kill_node("n1").await;
-    let mark = format!("{}/log/poisoned", cluster.folder_of("n1"));
-    std::fs::write(&mark, "an fsync failed").expect("written as the log writes it");
-    let refused = cluster.failing_start("n1", Vec::new()).await;
-    assert!(refused.contains("an fsync failed"), "{refused}");
+    let marker = format!("{}/log/poisoned", cluster.data_dir("n1"));
+    std::fs::write(&marker, "an fsync failed").expect("write the poison marker");
+    let rejected = cluster.failing_start("n1", Vec::new()).await;
+    assert!(rejected.contains("an fsync failed"), "{rejected}");
     assert_eq!(cluster.recover("n1", false).await, Ok(Vec::new()));
     cluster.start_node("n1").await;
     cluster.leader().await;
     cluster.client().get(&format!("/v1/projects/{project}")).await.is(200);
-    assert!(!std::path::Path::new(&mark).exists(), "the mark of the failure is still there");
+    assert!(!std::path::Path::new(&marker).exists(), "the poison marker was not removed");
 }

@@ -80,23 +80,23 @@ fn relative_links_resolve() {
 #[test]
 fn no_file_contains_machine_specific_settings() {
     // Built at run time, so that this file does not match itself.
-    let marks: Vec<String> = ["home", "root", "work", "Users"].iter().map(|f| format!("/{f}/")).collect();
+    let prefixes: Vec<String> = ["home", "root", "work", "Users"].iter().map(|f| format!("/{f}/")).collect();
     let mut violations = Vec::new();
     for file in &TREE.files {
         for (at, line) in file.text.lines().enumerate() {
-            for mark in &marks {
-                let starts_path = line.match_indices(mark.as_str()).any(|(p, _)| {
+            for prefix in &prefixes {
+                let starts_path = line.match_indices(prefix.as_str()).any(|(p, _)| {
                     let before = line[..p].chars().next_back();
                     before
                         .is_none_or(|c| !(c.is_alphanumeric() || matches!(c, '/' | '_' | '-' | '.' | '}' | '$' | ')')))
                 });
                 if starts_path {
-                    violations.push(Violation::at(&file.path, at + 1, format!("machine-specific path ({mark}…)")));
+                    violations.push(Violation::at(&file.path, at + 1, format!("machine-specific path ({prefix}…)")));
                 }
             }
             for host in ["index-url", "extra-index", "replace-with", "registry-index"] {
-                let says = line.contains(host) && file.path != "tests/tidy/prose.rs";
-                if says {
+                let overrides = line.contains(host) && file.path != "tests/tidy/prose.rs";
+                if overrides {
                     violations.push(Violation::at(
                         &file.path,
                         at + 1,

@@ -1,23 +1,23 @@
-//! A blob store in memory.
+//! An in-memory blob store.
 
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// A blob store in memory.
+/// An in-memory blob store.
 #[derive(Default, Debug)]
 pub struct MemoryBlobs(RefCell<BTreeMap<Digest, Vec<u8>>>);
 
 impl MemoryBlobs {
-    /// Stores bytes and gives their digest.
+    /// Stores a blob and returns its digest.
     pub fn keep(&self, bytes: &[u8]) -> Digest {
         let digest = Digest::of(bytes);
         self.0.borrow_mut().insert(digest, bytes.to_vec());
         digest
     }
 
-    /// Digests of all blobs, ascending.
+    /// Returns the digests of all blobs in ascending order.
     pub fn digests(&self) -> Vec<Digest> {
         self.0.borrow().keys().copied().collect()
     }
@@ -30,14 +30,14 @@ impl MemoryBlobs {
 impl Blobs for MemoryBlobs {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
         let found = self.0.borrow().get(digest).map(|b| b.len() as u64);
-        found.ok_or_else(|| Fault::new("blob-missing", format!("there is no blob {digest}")))
+        found.ok_or_else(|| Fault::new("blob-missing", format!("blob {digest} not found")))
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         self.bytes(digest)?;
         let blobs = self.0.borrow();
         let part = blobs.get(digest).and_then(|b| b.get(first as usize..)?.get(..buffer.len()));
-        let part = part.ok_or_else(|| Fault::new("blob-unreadable", format!("{digest} ends before that")))?;
+        let part = part.ok_or_else(|| Fault::new("blob-unreadable", format!("read past the end of blob {digest}")))?;
         buffer.copy_from_slice(part);
         Ok(())
     }

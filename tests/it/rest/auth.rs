@@ -6,11 +6,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// All routes that need a key, from the OpenAPI description: method, path, and the scopes of which one is required.
-async fn guarded(cluster: &LocalCluster) -> Vec<(Method, String, Vec<String>)> {
-    let description = cluster.client().with_key("").get("/openapi.json").await.is(200).json();
+/// Returns the method, path and accepted scopes of every authenticated route in the OpenAPI document.
+async fn protected_routes(cluster: &LocalCluster) -> Vec<(Method, String, Vec<String>)> {
+    let openapi = cluster.client().with_key("").get("/openapi.json").await.is(200).json();
     let mut found = Vec::new();
-    for (path, item) in description["paths"].as_object().expect("a description has paths") {
+    for (path, item) in openapi["paths"].as_object().expect("the OpenAPI document has paths") {
         for (method, operation) in item.as_object().expect("a path has operations") {
             let Ok(method) = method.to_uppercase().parse::<Method>() else { continue };
             let scopes = operation["security"].as_array().into_iter().flatten();
@@ -21,7 +21,7 @@ async fn guarded(cluster: &LocalCluster) -> Vec<(Method, String, Vec<String>)> {
             }
         }
     }
-    assert!(found.len() > 30, "the description names the routes");
+    assert!(found.len() > 30, "too few routes in the OpenAPI document");
     found
 }
 
@@ -30,55 +30,61 @@ fn body(method: &Method) -> Option<Value> {
 }
 
 #[tokio::test]
-async fn every_route_refuses_a_caller_without_a_good_key() {
+async fn every_route_rejects_missing_and_invalid_keys() {
     let cluster = LocalCluster::start().await;
     let good = cluster.key("p4", &["jobs:read"]).await;
     let mut misspelt = good.clone();
-    let last = misspelt.pop().expect("a key has characters");
+    let last = misspelt.pop().expect("the key is not empty");
     misspelt.push(if last == 'a' { 'b' } else { 'a' });
     let revoked =
         cluster.client().post("/v1/keys", json!({"project": "p4", "label": "r", "scopes": ["jobs:read"]})).await;
     let (id, revoked) = (revoked.text("id"), revoked.text("key"));
     cluster.client().delete(&format!("/v1/keys/{id}")).await.is(200);
     let admin = cluster.client();
-    for (method, path, _) in guarded(&cluster).await {
+    for (method, path, _) in protected_routes(&cluster).await {
         let keys = ["", "fk_nonsense", &misspelt, &revoked];
-        let answers = keys.map(|key| {
+        let responses = keys.map(|key| {
             let (client, method, path) = (admin.with_key(key), method.clone(), &path);
             async move { client.send(method.clone(), path, &[], body(&method)).await }
         });
-        for (key, answer) in keys.iter().zip(futures::future::join_all(answers).await) {
-            assert_eq!((answer.status, &*answer.problem()), (401, "unauthenticated"), "{method} {path} with {key:?}");
-            assert!(answer.header("www-authenticate").is_some(), "{method} {path}: {:?}", answer.headers);
+        for (key, response) in keys.iter().zip(futures::future::join_all(responses).await) {
+            assert_eq!(
+                (response.status, &*response.problem()),
+                (401, "unauthenticated"),
+                "{method} {path} with {key:?}"
+            );
+            assert!(response.header("www-authenticate").is_some(), "{method} {path}: {:?}", response.headers);
         }
     }
 }
 
 #[tokio::test]
-async fn every_route_names_the_scope_that_a_key_lacks() {
+async fn every_route_reports_the_missing_scope() {
     let cluster = LocalCluster::start().await;
     let all = ["jobs:read", "jobs:write", "blobs", "ledger:read", "audit:read", "agents:admin", "cluster:admin"];
-    let mut asked = 0;
-    for (method, path, wanted) in guarded(&cluster).await.into_iter().filter(|(_, _, scopes)| !scopes.is_empty()) {
+    let mut tested = 0;
+    for (method, path, required) in
+        protected_routes(&cluster).await.into_iter().filter(|(_, _, scopes)| !scopes.is_empty())
+    {
         // `cluster:admin` also allows some reads.
         let others: Vec<&str> =
-            all.into_iter().filter(|s| !wanted.iter().any(|w| w == s) && *s != "cluster:admin").collect();
+            all.into_iter().filter(|s| !required.iter().any(|w| w == s) && *s != "cluster:admin").collect();
         let key = cluster.key("p4", &others).await;
-        let answer = cluster.client().with_key(&key).send(method.clone(), &path, &[], body(&method)).await;
-        if answer.status == 404 && path.starts_with("/v1/projects/") {
-            // A project of others gives 404 before scopes are checked.
+        let response = cluster.client().with_key(&key).send(method.clone(), &path, &[], body(&method)).await;
+        if response.status == 404 && path.starts_with("/v1/projects/") {
+            // Another project's routes return 404 before scopes are checked.
             continue;
         }
-        assert_eq!((answer.status, &*answer.problem()), (403, "forbidden"), "{method} {path} with {others:?}");
-        let missing = answer.json()["missing_scope"].as_str().map(str::to_owned).expect("it names the scope");
-        assert!(wanted.contains(&missing), "{method} {path} wants {wanted:?}, says {missing}");
-        asked += 1;
+        assert_eq!((response.status, &*response.problem()), (403, "forbidden"), "{method} {path} with {others:?}");
+        let missing = response.json()["missing_scope"].as_str().map(str::to_owned).expect("a missing scope");
+        assert!(required.contains(&missing), "{method} {path} requires {required:?} but reports {missing}");
+        tested += 1;
     }
-    assert!(asked > 20, "only {asked} routes were tested");
+    assert!(tested > 20, "only {tested} routes were tested");
 }
 
 #[tokio::test]
-async fn a_secret_is_shown_once_and_a_revoked_key_ends_at_once() {
+async fn secret_is_shown_once_and_revocation_is_immediate() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let body = json!({"project": "p4", "label": "ci", "scopes": ["jobs:read"]});
@@ -86,7 +92,7 @@ async fn a_secret_is_shown_once_and_a_revoked_key_ends_at_once() {
     let again = client.post_once("/v1/keys", "once", body).await.is(201);
     assert_eq!(first.text("id"), again.text("id"));
     assert_eq!(again.header("idempotency-replayed"), Some("true"));
-    assert!(again.json()["key"].is_null(), "a replay does not show the secret");
+    assert!(again.json()["key"].is_null(), "a replay must not reveal the secret");
     let key = client.with_key(&first.text("key"));
     key.get("/v1/jobs").await.is(200);
     let shown = client.get(&format!("/v1/keys/{}", first.text("id"))).await.is(200);
@@ -100,46 +106,46 @@ async fn a_secret_is_shown_once_and_a_revoked_key_ends_at_once() {
 }
 
 #[tokio::test]
-async fn health_and_documents_need_no_key() {
+async fn health_checks_and_docs_need_no_key() {
     let cluster = LocalCluster::start().await;
-    let anyone = cluster.client().with_key("");
+    let anonymous = cluster.client().with_key("");
     for path in ["/livez", "/readyz", "/version", "/openapi.json", "/docs/errors", "/docs/errors/not-found"] {
-        anyone.get(path).await.is(200);
+        anonymous.get(path).await.is(200);
     }
-    let metrics = anyone.get("/metrics").await.is(200);
+    let metrics = anonymous.get("/metrics").await.is(200);
     let text = String::from_utf8_lossy(&metrics.bytes).into_owned();
     assert!(text.contains("http_server_request_duration_seconds") && text.trim_end().ends_with("# EOF"), "{text}");
     assert!(text.contains("forge_kv_blobs 0"), "{text}");
-    assert_eq!(anyone.get("/nothing/here").await.is(404).problem(), "not-found");
+    assert_eq!(anonymous.get("/nothing/here").await.is(404).problem(), "not-found");
 }
 
 #[tokio::test]
-async fn metrics_of_the_cluster_need_a_key_that_may_see_it() {
+async fn cluster_metrics_require_an_authorized_key() {
     let cluster = LocalCluster::start().await;
     let [reader, auditor] = [cluster.key("p4", &["jobs:read"]).await, cluster.key("p4", &["audit:read"]).await];
-    let ask = async |key: &str| cluster.client().with_key(key).get("/metrics").await;
+    let scrape = async |key: &str| cluster.client().with_key(key).get("/metrics").await;
     let names = async |key: &str| {
-        let text = String::from_utf8(ask(key).await.is(200).bytes.to_vec()).expect("metrics are text");
+        let text = String::from_utf8(scrape(key).await.is(200).bytes.to_vec()).expect("metrics are text");
         let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next().map(str::to_owned));
         names.collect::<BTreeSet<String>>()
     };
     let (open, all) = (names("").await, names(&auditor).await);
     assert_eq!(all, names(&cluster.admin_key).await);
     assert!(open.is_subset(&all));
-    let about_the_node = ["process", "http", "forge_raft", "forge_log", "forge_disk", "forge_kv", "forge_blobs"];
-    assert!(about_the_node.iter().all(|start| open.iter().any(|name| name.starts_with(start))), "{open:?}");
+    let node_prefixes = ["process", "http", "forge_raft", "forge_log", "forge_disk", "forge_kv", "forge_blobs"];
+    assert!(node_prefixes.iter().all(|start| open.iter().any(|name| name.starts_with(start))), "{open:?}");
     let guarded =
         ["forge_credits", "forge_spot_checks", "forge_job", "forge_shard", "forge_queue", "forge_agent", "forge_vmem"];
     for start in guarded {
         assert!(all.iter().any(|name| name.starts_with(start)), "{start} is missing in {all:?}");
-        assert!(!open.iter().any(|name| name.starts_with(start)), "everybody sees {start}: {open:?}");
+        assert!(!open.iter().any(|name| name.starts_with(start)), "{start} is exposed without a key: {open:?}");
     }
-    assert_eq!(ask(&reader).await.is(403).problem(), "forbidden");
-    assert_eq!(ask("fk_nonsense").await.is(401).problem(), "unauthenticated");
+    assert_eq!(scrape(&reader).await.is(403).problem(), "forbidden");
+    assert_eq!(scrape("fk_nonsense").await.is(401).problem(), "unauthenticated");
 }
 
 #[tokio::test]
-async fn no_secret_is_in_the_log_nor_in_a_nodes_files_nor_in_its_metrics() {
+async fn secrets_do_not_leak_into_the_log_files_or_metrics() {
     let mut cluster = LocalCluster::start().await;
     let key = cluster.key("p4", &["jobs:read"]).await;
     let provider = cluster.provider().await;
@@ -153,47 +159,46 @@ async fn no_secret_is_in_the_log_nor_in_a_nodes_files_nor_in_its_metrics() {
     let texts = [key.as_bytes(), cluster.admin_key.as_bytes(), token.as_bytes(), invite.as_bytes()];
     let canaries: Vec<&[u8]> = secrets.iter().map(|s| &s[..]).chain(texts).collect();
 
-    let mut places = vec![("the export".to_owned(), cluster.export(&cluster.client()).await)];
+    let mut haystacks = vec![("the export".to_owned(), cluster.export(&cluster.client()).await)];
     for path in ["/v1/log/export?format=ndjson", "/metrics", "/v1/keys", "/v1/events"] {
-        places.push((path.to_owned(), cluster.client().get(path).await.is(200).bytes.to_vec()));
+        haystacks.push((path.to_owned(), cluster.client().get(path).await.is(200).bytes.to_vec()));
     }
-    for file in files(std::path::Path::new(cluster.folder_of("n1"))) {
-        // The first key is stored here on purpose.
+    for file in files(std::path::Path::new(cluster.data_dir("n1"))) {
+        // The initial admin key is stored here by design.
         if !file.ends_with("admin.key") {
-            places
-                .push((file.display().to_string(), without_zeros(&std::fs::read(&file).expect("a file can be read"))));
+            haystacks.push((file.display().to_string(), without_zeros(&std::fs::read(&file).expect("read the file"))));
         }
     }
-    assert!(places.len() > 6, "only {} places were searched", places.len());
-    // Searching text is much faster than searching bytes, in a build without optimisation.
+    assert!(haystacks.len() > 6, "only {} locations were searched", haystacks.len());
+    // In unoptimized builds, searching a string is much faster than searching a byte slice.
     let canaries: Vec<String> = canaries.into_iter().map(hex).collect();
-    for (place, bytes) in places {
+    for (name, bytes) in haystacks {
         let bytes = hex(&bytes);
-        assert!(!canaries.iter().any(|canary| bytes.contains(canary)), "a secret lies in {place}");
+        assert!(!canaries.iter().any(|canary| bytes.contains(canary)), "a secret leaked into {name}");
     }
 }
 
-/// Without blocks of zeros: a node reserves 64 MiB of them.
+/// Drops all-zero blocks, of which a node preallocates 64 MiB.
 fn without_zeros(bytes: &[u8]) -> Vec<u8> {
     let is_used = |block: &&[u8]| **block != [0; 4096][..block.len()];
     bytes.chunks(4096).filter(is_used).collect::<Vec<_>>().concat()
 }
 
-fn files(folder: &std::path::Path) -> Vec<std::path::PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("a folder can be listed");
+fn files(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
+    let entries = std::fs::read_dir(dir).expect("list the directory");
     let paths = entries.map(|e| e.expect("an entry").path());
     paths.flat_map(|p| if p.is_dir() { files(&p) } else { vec![p] }).collect()
 }
 
 #[tokio::test]
-async fn a_key_that_expires_in_use_ends_its_streams_and_is_refused() {
+async fn expired_key_is_rejected_and_its_streams_close() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();
-    // Relative to the hub's clock: three seconds after the last event.
-    let born = admin.get("/v1/log?order=desc&limit=1").await.is(200).json()["data"][0]["at"].clone();
-    let born: jiff::Timestamp = born.as_str().expect("a time").parse().expect("RFC 3339");
-    let ends = born.checked_add(jiff::SignedDuration::from_secs(3)).expect("a time").to_string();
-    let body = json!({"project": PROJECT, "label": "short", "scopes": ["jobs:read"], "expires_at": ends});
+    // Expire three seconds after the last event, by the hub's clock.
+    let last_event = admin.get("/v1/log?order=desc&limit=1").await.is(200).json()["data"][0]["at"].clone();
+    let last_event: jiff::Timestamp = last_event.as_str().expect("a timestamp").parse().expect("RFC 3339");
+    let expires_at = last_event.checked_add(jiff::SignedDuration::from_secs(3)).expect("a timestamp").to_string();
+    let body = json!({"project": PROJECT, "label": "short", "scopes": ["jobs:read"], "expires_at": expires_at});
     let created = admin.post("/v1/keys", body).await.is(201);
     let client = admin.with_key(&created.text("key"));
     client.get("/v1/jobs").await.is(200);
@@ -206,7 +211,7 @@ async fn a_key_that_expires_in_use_ends_its_streams_and_is_refused() {
 }
 
 #[tokio::test]
-async fn a_revoked_keys_streams_end() {
+async fn revoking_a_key_closes_its_streams() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();
     let body = json!({"project": PROJECT, "label": "gone", "scopes": ["jobs:read"]});
@@ -214,5 +219,5 @@ async fn a_revoked_keys_streams_end() {
     let mut stream = EventStream::open(&admin.with_key(&created.text("key")), "/v1/events", None).await;
     admin.delete(&format!("/v1/keys/{}", created.text("id"))).await.is(200);
     stream.until("bye").await;
-    until("the stream is over", async || stream.next().await.is_none().then_some(())).await;
+    until("the stream closes", async || stream.next().await.is_none().then_some(())).await;
 }

@@ -1,4 +1,4 @@
-//! Blobs: upload and download, signed URLs, isolation of projects, and copies on several nodes.
+//! Blob uploads and downloads, signed URLs, project isolation and replication.
 
 use bytes::Bytes;
 use forge_event::Digest;
@@ -15,35 +15,35 @@ fn bytes(count: usize, seed: u8) -> Vec<u8> {
     (0..count as u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed).collect()
 }
 
-async fn kept(client: &Client, blob: &[u8]) -> String {
+async fn upload(client: &Client, blob: &[u8]) -> String {
     let digest = Digest::of(blob).to_string();
-    let answer =
-        client.try_send(PUT, &format!("/v1/blobs/{digest}"), &[], Some(blob.to_vec())).await.expect("an answer");
-    let kept = answer.is(201).json();
-    assert_eq!((&kept["digest"], kept["bytes"].as_u64()), (&json!(digest), Some(blob.len() as u64)));
+    let response =
+        client.try_send(PUT, &format!("/v1/blobs/{digest}"), &[], Some(blob.to_vec())).await.expect("a response");
+    let stored = response.is(201).json();
+    assert_eq!((&stored["digest"], stored["bytes"].as_u64()), (&json!(digest), Some(blob.len() as u64)));
     digest
 }
 
-/// A request to a signed URL, without an API key.
-async fn by_url(
+/// Sends a request to a signed URL without an API key.
+async fn send_signed(
     client: &Client,
     method: Method,
     url: &str,
     headers: &[(&str, &str)],
     body: Option<Vec<u8>>,
 ) -> Response {
-    let path = url.strip_prefix(&client.url).expect("a URL of the node that signed it");
-    client.with_key("").try_send(method, path, headers, body).await.expect("an answer")
+    let path = url.strip_prefix(&client.url).expect("the URL points to the signing node");
+    client.with_key("").try_send(method, path, headers, body).await.expect("a response")
 }
 
 #[tokio::test]
-async fn what_is_put_is_got_whole_and_in_parts() {
+async fn uploaded_blob_is_downloadable_in_full_and_by_range() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(1_000_003, 1);
-    let digest = kept(&client, &blob).await;
+    let digest = upload(&client, &blob).await;
     let path = format!("/v1/blobs/{digest}");
-    let again = client.try_send(PUT, &path, &[], Some(blob.clone())).await.expect("an answer");
+    let again = client.try_send(PUT, &path, &[], Some(blob.clone())).await.expect("a response");
     assert_eq!(again.is(200).json()["bytes"], 1_000_003);
     let got = client.get(&path).await.is(200);
     assert_eq!(got.bytes, blob);
@@ -59,35 +59,35 @@ async fn what_is_put_is_got_whole_and_in_parts() {
     assert_eq!((part.header("repr-digest"), part.header("content-digest")), (Some(repr.as_str()), None));
     let etag = format!("\"{digest}\"");
     assert_eq!(got.header("etag"), Some(etag.as_str()));
-    let known = client.send(Method::GET, &path, &[("if-none-match", &etag)], None).await.is(304);
-    assert_eq!((known.bytes.len(), known.header("etag")), (0, Some(etag.as_str())));
+    let cached = client.send(Method::GET, &path, &[("if-none-match", &etag)], None).await.is(304);
+    assert_eq!((cached.bytes.len(), cached.header("etag")), (0, Some(etag.as_str())));
     client.send(Method::GET, &path, &[("if-none-match", "\"blake3:00\"")], None).await.is(200);
     assert_eq!(client.send(Method::GET, &path, &[("range", "bytes=1000003-")], None).await.status, 416);
     let length = client.send(HEAD, &path, &[], None).await.is(200);
     assert_eq!(length.header("content-length"), Some("1000003"));
-    let empty = kept(&client, b"").await;
+    let empty = upload(&client, b"").await;
     assert_eq!(client.get(&format!("/v1/blobs/{empty}")).await.is(200).bytes.len(), 0);
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_where_it_was_cut_and_wrong_bytes_are_not_kept() {
+async fn interrupted_upload_resumes_and_corrupt_bytes_are_discarded() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(300_000, 2);
     let path = format!("/v1/blobs/{}", Digest::of(&blob));
-    let trust_level = client.send(HEAD, &path, &[], None).await.is(404);
-    assert_eq!(trust_level.header("upload-offset"), Some("0"));
-    // A complete request with only a part of the bytes is rejected, and nothing is kept.
-    let part = client.try_send(PUT, &path, &[], Some(blob[..100_000].to_vec())).await.expect("an answer");
+    let head = client.send(HEAD, &path, &[], None).await.is(404);
+    assert_eq!(head.header("upload-offset"), Some("0"));
+    // A complete request with a truncated body is rejected, and nothing is stored.
+    let part = client.try_send(PUT, &path, &[], Some(blob[..100_000].to_vec())).await.expect("a response");
     assert_eq!(part.is(422).problem(), "digest-mismatch");
     assert_eq!(client.send(HEAD, &path, &[], None).await.header("upload-offset"), Some("0"));
     let ahead = client.try_send(PUT, &path, &[("upload-offset", "7")], Some(blob[7..].to_vec())).await;
-    let ahead = ahead.expect("an answer").is(409);
+    let ahead = ahead.expect("a response").is(409);
     assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset-mismatch".into(), Some(0)));
     client.put_partially(&path, blob[..100_000].to_vec()).await;
-    until("the rest is taken", async || {
+    until("the upload resumes", async || {
         let rest = client.try_send(PUT, &path, &[("upload-offset", "100000")], Some(blob[100_000..].to_vec())).await;
-        let rest = rest.expect("an answer");
+        let rest = rest.expect("a response");
         // The hub may not have noticed yet that the connection was closed.
         (rest.status != 429).then(|| rest.is(201))
     })
@@ -96,7 +96,7 @@ async fn an_upload_goes_on_where_it_was_cut_and_wrong_bytes_are_not_kept() {
 }
 
 #[tokio::test]
-async fn a_signed_url_allows_one_thing_and_nothing_that_was_altered() {
+async fn signed_url_allows_one_operation_and_rejects_tampering() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(5000, 3);
@@ -105,24 +105,24 @@ async fn a_signed_url_allows_one_thing_and_nothing_that_was_altered() {
     let signed = sign(json!({"digest": digest, "bytes": 5000, "op": "put", "ttl": "5m"})).await;
     assert_eq!((&signed["method"], &signed["exists"]), (&json!("PUT"), &json!(false)));
     let url = signed["url"].as_str().expect("a URL").to_string();
-    let short = by_url(&client, PUT, &url, &[], Some(blob[..4999].to_vec())).await;
+    let short = send_signed(&client, PUT, &url, &[], Some(blob[..4999].to_vec())).await;
     assert_eq!(short.is(422).problem(), "digest-mismatch");
-    let long = by_url(&client, PUT, &url, &[], Some([&blob[..], b"more"].concat())).await;
+    let long = send_signed(&client, PUT, &url, &[], Some([&blob[..], b"more"].concat())).await;
     assert_eq!(long.is(422).problem(), "digest-mismatch");
-    let ahead = by_url(&client, PUT, &url, &[("upload-offset", "7")], Some(blob.clone())).await.is(409);
+    let ahead = send_signed(&client, PUT, &url, &[("upload-offset", "7")], Some(blob.clone())).await.is(409);
     assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset-mismatch".into(), Some(0)));
-    by_url(&client, PUT, &url, &[], Some(blob.clone())).await.is(201);
-    let put_only = by_url(&client, Method::GET, &url, &[], None).await;
+    send_signed(&client, PUT, &url, &[], Some(blob.clone())).await.is(201);
+    let put_only = send_signed(&client, Method::GET, &url, &[], None).await;
     assert_eq!(put_only.is(403).problem(), "bad-signature");
 
     let signed = sign(json!({"digest": digest, "op": "get", "range": [10, 19]})).await;
     let url = signed["url"].as_str().expect("a URL").to_string();
-    assert_eq!(by_url(&client, Method::GET, &url, &[], None).await.is(206).bytes, blob[10..20]);
-    let inner = by_url(&client, Method::GET, &url, &[("range", "bytes=12-13")], None).await;
+    assert_eq!(send_signed(&client, Method::GET, &url, &[], None).await.is(206).bytes, blob[10..20]);
+    let inner = send_signed(&client, Method::GET, &url, &[("range", "bytes=12-13")], None).await;
     assert_eq!(inner.is(206).bytes, blob[12..14]);
-    let outer = by_url(&client, Method::GET, &url, &[("range", "bytes=0-13")], None).await;
+    let outer = send_signed(&client, Method::GET, &url, &[("range", "bytes=0-13")], None).await;
     assert_eq!(outer.is(403).problem(), "bad-signature");
-    let other = kept(&client, &bytes(5000, 4)).await;
+    let other = upload(&client, &bytes(5000, 4)).await;
     let altered = [
         url.replace(&digest, &other),
         url.replace("op=get", "op=put"),
@@ -139,16 +139,16 @@ async fn a_signed_url_allows_one_thing_and_nothing_that_was_altered() {
         format!("{url}00"),
     ];
     for url in altered {
-        let refused = by_url(&client, Method::GET, &url, &[], None).await;
-        assert_eq!(refused.is(403).problem(), "bad-signature", "{url}");
+        let rejected = send_signed(&client, Method::GET, &url, &[], None).await;
+        assert_eq!(rejected.is(403).problem(), "bad-signature", "{url}");
     }
-    let late = sign(json!({"digest": digest, "op": "get", "ttl": "1ms"})).await;
-    let late = until("it is late", async || {
-        let answer = by_url(&client, Method::GET, late["url"].as_str().expect("a URL"), &[], None).await;
-        (answer.status != 200).then_some(answer)
+    let expired = sign(json!({"digest": digest, "op": "get", "ttl": "1ms"})).await;
+    let expired = until("the URL expires", async || {
+        let response = send_signed(&client, Method::GET, expired["url"].as_str().expect("a URL"), &[], None).await;
+        (response.status != 200).then_some(response)
     })
     .await;
-    assert_eq!(late.is(403).problem(), "bad-signature");
+    assert_eq!(expired.is(403).problem(), "bad-signature");
     for (body, code) in [
         (json!({"digest": digest, "op": "put"}), "missing-field"),
         (json!({"digest": "abc", "op": "get"}), "bad-digest"),
@@ -157,30 +157,30 @@ async fn a_signed_url_allows_one_thing_and_nothing_that_was_altered() {
         (json!({"digest": digest, "op": "get", "ttl": "25h"}), "out-of-range"),
         (json!({"digest": digest, "op": "look"}), "unknown-value"),
     ] {
-        let refused = client.post("/v1/blobs/sign", body).await.is(422).json();
-        assert_eq!(refused["errors"][0]["code"], code, "{refused}");
+        let rejected = client.post("/v1/blobs/sign", body).await.is(422).json();
+        assert_eq!(rejected["errors"][0]["code"], code, "{rejected}");
     }
 }
 
 #[tokio::test]
-async fn a_signed_url_ends_with_the_key_that_asked_for_it() {
+async fn revoking_a_key_invalidates_its_signed_urls() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();
     let created = json!({"project": PROJECT, "label": "gone", "scopes": ["blobs"]});
     let created = admin.post("/v1/keys", created).await.is(201);
     let client = admin.with_key(&created.text("key"));
-    let digest = kept(&client, b"shared").await;
+    let digest = upload(&client, b"shared").await;
     let long = client.post("/v1/blobs/sign", json!({"digest": digest, "op": "get", "ttl": "61m"})).await.is(422);
     assert_eq!(long.json()["errors"][0]["code"], "out-of-range");
     let url = client.post("/v1/blobs/sign", json!({"digest": digest, "op": "get", "ttl": "1h"})).await;
     let url = url.is(200).text("url");
-    assert_eq!(&by_url(&client, Method::GET, &url, &[], None).await.is(200).bytes[..], b"shared");
+    assert_eq!(&send_signed(&client, Method::GET, &url, &[], None).await.is(200).bytes[..], b"shared");
     admin.delete(&format!("/v1/keys/{}", created.text("id"))).await.is(200);
-    assert_eq!(by_url(&client, Method::GET, &url, &[], None).await.is(403).problem(), "bad-signature");
+    assert_eq!(send_signed(&client, Method::GET, &url, &[], None).await.is(403).problem(), "bad-signature");
 }
 
-/// Sends headers for a body of `length` bytes, then `body`, and only then reads the response, as simple clients do. Returns its status.
-async fn sent(client: &Client, path: &str, headers: &str, length: usize, body: Vec<u8>) -> std::io::Result<u16> {
+/// Sends the headers and the whole body before reading the response, as simple clients do. Returns the status.
+async fn put_raw(client: &Client, path: &str, headers: &str, length: usize, body: Vec<u8>) -> std::io::Result<u16> {
     let host = client.url.trim_start_matches("https://").to_owned();
     let head = format!("PUT {path} HTTP/1.1\r\nhost: {host}\r\n{headers}content-length: {length}\r\n\r\n");
     let client = client.clone();
@@ -189,11 +189,11 @@ async fn sent(client: &Client, path: &str, headers: &str, length: usize, body: V
 }
 
 #[tokio::test]
-async fn an_early_answer_reaches_those_who_send_their_whole_body_first() {
+async fn early_response_reaches_clients_that_send_the_whole_body_first() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(6_000_000, 9);
-    let digest = kept(&client, &blob).await;
+    let digest = upload(&client, &blob).await;
     let path = format!("/v1/blobs/{digest}");
     let key = format!("authorization: Bearer {}\r\n", client.key);
     let new = bytes(6_000_000, 10);
@@ -204,106 +204,106 @@ async fn an_early_answer_reaches_those_who_send_their_whole_body_first() {
     let altered = signed.replace("bytes=6000000", "bytes=6000001");
     let ahead = "upload-offset: 7\r\n";
     let all = [
-        ("it is there", 200, &path, key.clone()),
+        ("already uploaded", 200, &path, key.clone()),
         ("no key", 401, &path, String::new()),
         ("an altered URL", 403, &altered, String::new()),
-        ("a wrong offset", 409, &signed, ahead.into()),
-        ("a wrong offset by key", 409, &other_path, format!("{key}{ahead}")),
+        ("wrong offset with a signed URL", 409, &signed, ahead.into()),
+        ("wrong offset with a key", 409, &other_path, format!("{key}{ahead}")),
         ("no such path", 404, &"/v1/blob".to_owned(), key.clone()),
     ];
     for (what, status, path, headers) in all {
-        let answered = sent(&client, path, &headers, new.len(), new.clone()).await;
-        assert_eq!(answered.unwrap_or_else(|e| panic!("{what}: {e}")), status, "{what}");
+        let response = put_raw(&client, path, &headers, new.len(), new.clone()).await;
+        assert_eq!(response.unwrap_or_else(|e| panic!("{what}: {e}")), status, "{what}");
     }
     client
         .send(PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], Some(json!({"blob_bytes": 7_000_000})))
         .await
         .is(200);
-    let full = sent(&client, &other_path, &key, new.len(), new.clone()).await;
-    assert_eq!(full.expect("an answer"), 409, "over the quota");
+    let full = put_raw(&client, &other_path, &key, new.len(), new.clone()).await;
+    assert_eq!(full.expect("a response"), 409, "the upload exceeds the quota");
     // A client that waits for `100 Continue` need not send the body.
-    let asks = sent(&client, &path, &format!("{key}expect: 100-continue\r\n"), new.len(), Vec::new()).await;
-    assert_eq!(asks.expect("an answer"), 200);
+    let continued = put_raw(&client, &path, &format!("{key}expect: 100-continue\r\n"), new.len(), Vec::new()).await;
+    assert_eq!(continued.expect("a response"), 200);
 }
 
 #[tokio::test]
-async fn a_blob_is_of_one_project_alone() {
+async fn blobs_are_scoped_to_a_project() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(1000, 5);
-    let digest = kept(&client, &blob).await;
+    let digest = upload(&client, &blob).await;
     let project = cluster.project("other").await;
     let other = client.with_key(&cluster.key(&project, &["blobs"]).await);
-    let asked = json!({"digests": [digest]});
-    assert_eq!(client.post("/v1/blobs/exists", asked.clone()).await.is(200).json()["missing"], json!([]));
-    assert_eq!(other.post("/v1/blobs/exists", asked).await.is(200).json()["missing"], json!([digest]));
+    let exists = json!({"digests": [digest]});
+    assert_eq!(client.post("/v1/blobs/exists", exists.clone()).await.is(200).json()["missing"], json!([]));
+    assert_eq!(other.post("/v1/blobs/exists", exists).await.is(200).json()["missing"], json!([digest]));
     assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(404).problem(), "not-found");
-    // Another project gets the blob by sending its bytes, not by knowing its digest.
+    // Knowing the digest is not enough: another project must upload the bytes to gain access.
     let wrong = other.try_send(PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes(1000, 6))).await;
-    assert_eq!(wrong.expect("an answer").is(422).problem(), "digest-mismatch");
-    kept(&other, &blob).await;
+    assert_eq!(wrong.expect("a response").is(422).problem(), "digest-mismatch");
+    upload(&other, &blob).await;
     assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(200).bytes, blob);
-    let blind = client.with_key(&cluster.key(&project, &["jobs:read"]).await);
-    assert_eq!(blind.get(&format!("/v1/blobs/{digest}")).await.is(403).problem(), "forbidden");
+    let unscoped = client.with_key(&cluster.key(&project, &["jobs:read"]).await);
+    assert_eq!(unscoped.get(&format!("/v1/blobs/{digest}")).await.is(403).problem(), "forbidden");
 }
 
 #[tokio::test]
-async fn a_blob_whose_file_is_gone_is_taken_again() {
+async fn blob_with_a_missing_file_can_be_uploaded_again() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(1000, 8);
-    let digest = kept(&client, &blob).await;
+    let digest = upload(&client, &blob).await;
     let path = format!("/v1/blobs/{digest}");
-    let blobs = format!("{}/blobs", cluster.folder_of(&cluster.running_nodes()[0]));
-    std::fs::remove_dir_all(&blobs).expect("a disk");
-    // The upload succeeds only because the blob is stored again.
-    assert_eq!(kept(&client, &blob).await, digest);
+    let blobs = format!("{}/blobs", cluster.data_dir(&cluster.running_nodes()[0]));
+    std::fs::remove_dir_all(&blobs).expect("remove the blob directory");
+    // The 201 shows that the blob was stored again.
+    assert_eq!(upload(&client, &blob).await, digest);
     assert_eq!(client.get(&path).await.is(200).bytes, blob);
-    std::fs::remove_dir_all(&blobs).expect("a disk");
+    std::fs::remove_dir_all(&blobs).expect("remove the blob directory");
     client.get(&path).await.is(404);
-    let asked = client.post("/v1/blobs/exists", json!({"digests": [digest]})).await.is(200).json();
-    assert_eq!(asked["missing"], json!([digest]), "whoever asks is told to put it again");
+    let exists = client.post("/v1/blobs/exists", json!({"digests": [digest]})).await.is(200).json();
+    assert_eq!(exists["missing"], json!([digest]), "a lost blob should be reported as missing");
 }
 
 #[tokio::test]
-async fn a_blob_outlives_a_node_and_a_flipped_byte() {
+async fn blob_survives_node_loss_and_disk_corruption() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
     let blob = bytes(3_000_000, 7);
-    let digest = kept(&cluster.client_of(&leader), &blob).await;
+    let digest = upload(&cluster.client_of(&leader), &blob).await;
     cluster.kill_node(&leader).await;
     let client = cluster.client();
     let path = format!("/v1/blobs/{digest}");
-    assert_eq!(client.get(&path).await.is(200).bytes, blob, "a majority had it before it was named");
+    assert_eq!(client.get(&path).await.is(200).bytes, blob, "a blob must reach a majority before it is recorded");
     cluster.start_node(&leader).await;
-    // A byte changes on one disk. The damaged blob is never served, and is replaced by a copy from another node.
+    // Corrupt one replica. The node must never serve it, and must repair it from a peer.
     let node = cluster.follower().await;
     let hex = digest.trim_start_matches("blake3:");
-    let file = format!("{}/blobs/{}/{hex}", cluster.folder_of(&node), &hex[..2]);
-    until("the follower has it", async || std::fs::metadata(&file).ok()).await;
+    let file = format!("{}/blobs/{}/{hex}", cluster.data_dir(&node), &hex[..2]);
+    until("the follower has the blob", async || std::fs::metadata(&file).ok()).await;
     let mut damaged = blob.clone();
     damaged[1_234_567] ^= 1;
-    std::fs::write(&file, &damaged).expect("a disk");
+    std::fs::write(&file, &damaged).expect("overwrite the blob");
     let client = cluster.client_of(&node);
-    until("it is whole again", async || {
-        let answer = client.try_send(Method::GET, &path, &[], None).await;
-        // The response may be cut short, but never has wrong bytes.
-        let got = answer.ok().filter(|answer| answer.status == 200)?;
+    until("the blob is repaired", async || {
+        let response = client.try_send(Method::GET, &path, &[], None).await;
+        // The response may be truncated, but never contains corrupt bytes.
+        let got = response.ok().filter(|response| response.status == 200)?;
         assert_eq!(got.bytes, blob);
         Some(())
     })
     .await;
-    assert_eq!(std::fs::read(&file).expect("it is there"), blob);
+    assert_eq!(std::fs::read(&file).expect("read the blob"), blob);
 }
 
 /// Resumes an upload until it succeeds.
-async fn uploaded(client: &Client, path: &str, blob: &Bytes) {
-    until("the upload ends", async || {
-        let trust_level = client.try_send(HEAD, path, &[], None).await.ok()?;
-        if trust_level.status == 200 {
+async fn resume_upload(client: &Client, path: &str, blob: &Bytes) {
+    until("the upload completes", async || {
+        let head = client.try_send(HEAD, path, &[], None).await.ok()?;
+        if head.status == 200 {
             return Some(());
         }
-        let from: usize = trust_level.header("upload-offset")?.parse().ok()?;
+        let from: usize = head.header("upload-offset")?.parse().ok()?;
         let offset = from.to_string();
         let rest = client.try_send(PUT, path, &[("upload-offset", &offset)], Some(blob[from..].to_vec())).await.ok()?;
         matches!(rest.status, 200 | 201).then_some(())
@@ -312,28 +312,28 @@ async fn uploaded(client: &Client, path: &str, blob: &Bytes) {
 }
 
 #[tokio::test]
-async fn a_large_blob_goes_up_and_comes_down_while_nodes_die() {
+async fn large_blob_transfers_survive_node_failures() {
     let size = if is_full() { 1 << 30 } else { 24 << 20 };
     let mut cluster = LocalCluster::start_three().await;
-    let (leader, taker) = (cluster.leader().await, cluster.follower().await);
+    let (leader, receiver) = (cluster.leader().await, cluster.follower().await);
     let blob = Bytes::from(bytes(size, 11));
     let path = format!("/v1/blobs/{}", Digest::of(&blob));
     // Upload through a follower. The leader is killed when half of the blob has arrived.
-    let client = cluster.client_of(&taker);
+    let client = cluster.client_of(&receiver);
     let (half, sending) = client.put_in_two_parts(&path, blob.slice(..size / 2), blob.slice(size / 2..));
-    half.await.expect("half of it went");
+    half.await.expect("the first half was sent");
     cluster.kill_node(&leader).await;
     sending.await.expect("the sender does not panic");
-    uploaded(&client, &path, &blob).await;
-    // Download through the restarted node, which must fetch the blob itself. The node that received it is killed meanwhile.
+    resume_upload(&client, &path, &blob).await;
+    // Download through the restarted node, which must fetch the blob from a peer, while the receiving node is killed.
     cluster.start_node(&leader).await;
     let client = cluster.client_of(&leader);
     let digest = path.rsplit_once(':').map_or("", |(_, hex)| hex).to_owned();
-    let blobs = format!("{}/blobs", cluster.folder_of(&leader));
+    let blobs = format!("{}/blobs", cluster.data_dir(&leader));
     let (part, whole) = (format!("{blobs}/incoming/peers-{digest}.part"), format!("{blobs}/{}/{digest}", &digest[..2]));
-    let getting = async {
+    let download = async {
         let mut got = Vec::with_capacity(size);
-        until("all of it came", async || {
+        until("the download completes", async || {
             let range = format!("bytes={}-", got.len());
             let mut parts = client.body_chunks(&path, &[("range", &range)]).await?;
             while let Some(Ok(part)) = parts.next().await {
@@ -344,22 +344,22 @@ async fn a_large_blob_goes_up_and_comes_down_while_nodes_die() {
         .await;
         got
     };
-    let there = |file: &str| std::fs::metadata(file).is_ok_and(|file| file.len() > 0);
-    let dying = async {
-        until("it begins to come", async || (there(&part) || there(&whole)).then_some(())).await;
-        cluster.kill_node(&taker).await;
+    let has_data = |file: &str| std::fs::metadata(file).is_ok_and(|file| file.len() > 0);
+    let kill = async {
+        until("replication starts", async || (has_data(&part) || has_data(&whole)).then_some(())).await;
+        cluster.kill_node(&receiver).await;
     };
-    let (got, ()) = tokio::join!(getting, dying);
-    assert!(got == blob, "its bytes are those that were sent");
+    let (got, ()) = tokio::join!(download, kill);
+    assert!(got == blob, "the download differs from the upload");
 }
 
 #[tokio::test]
-async fn two_matrices_go_in_and_their_product_comes_out() {
+async fn gemm_job_reads_and_writes_blobs() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
     let (a, b) = (|i: usize, j: usize| (i * 3 + j) as f64, |i: usize, j: usize| (i as f64) - (j as f64) * 2.0);
-    let (left, right) = (kept(&client, &npy_matrix(37, 21, a)).await, kept(&client, &npy_matrix(21, 29, b)).await);
+    let (left, right) = (upload(&client, &npy_matrix(37, 21, a)).await, upload(&client, &npy_matrix(21, 29, b)).await);
     let product = |i: usize, j: usize| (0..21).map(|k| a(i, k) * b(k, j)).sum::<f64>();
     let expected = npy_matrix(37, 29, product);
     let mut documents = Vec::new();
@@ -368,67 +368,71 @@ async fn two_matrices_go_in_and_their_product_comes_out() {
         let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await;
         documents.push(job.result(&client).await);
     }
-    assert!(documents.windows(2).all(|pair| pair[0] == pair[1]), "the document does not depend on the tiles");
+    assert!(documents.windows(2).all(|pair| pair[0] == pair[1]), "the result must not depend on the tile size");
     let document: Value = serde_json::from_slice(&documents[0]).expect("JSON");
     assert_eq!(document["C"]["digest"], Digest::of(&expected).to_string());
     let got = client.get(&format!("/v1/blobs/{}", document["C"]["digest"].as_str().expect("a digest"))).await.is(200);
     assert_eq!(got.bytes, expected);
     // The ledger is balanced.
-    let books = client.get("/v1/ledger/trial-balance").await.is(200).json();
-    assert_eq!(books["sum"], "0.000000");
+    let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
+    assert_eq!(trial_balance["sum"], "0.000000");
 }
 
 #[tokio::test]
-async fn an_agent_does_not_learn_what_others_have_uploaded() {
+async fn agent_cannot_probe_for_existing_blobs() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let provider = cluster.provider().await;
     let token = cluster.agent_token(&provider).await;
-    let (_, place) = cluster.enrol(&token).await;
-    let agent = ManualAgent::connect(Path::new(&place), 1).await;
-    let matrix = kept(&client, &npy_matrix(4, 4, |i, j| (i + j) as f64)).await;
+    let (_, dir) = cluster.enrol(&token).await;
+    let agent = ManualAgent::connect(Path::new(&dir), 1).await;
+    let matrix = upload(&client, &npy_matrix(4, 4, |i, j| (i + j) as f64)).await;
     let spec = json!({"op": "gemm", "dtype": "f64", "A": matrix, "B": matrix});
     Job::submit(&client, json!({"kind": "blas", "spec": spec})).await;
     let access = agent.attempt().await.assign.blobs.expect("the job has inputs");
     let output = bytes(5000, 5);
     let url = format!("{}/v1/blobs/{}?{}", client.url, Digest::of(&output), access.write_query);
     for upload in ["first", "second"] {
-        let status = by_url(&client, PUT, &url, &[], Some(output.clone())).await.status;
+        let status = send_signed(&client, PUT, &url, &[], Some(output.clone())).await.status;
         assert_eq!(status, 201, "the {upload} upload of the same bytes");
     }
-    assert_eq!(by_url(&client, HEAD, &url, &[], None).await.status, 403, "whether it is there is not said either");
+    assert_eq!(
+        send_signed(&client, HEAD, &url, &[], None).await.status,
+        403,
+        "HEAD must not reveal whether the blob exists"
+    );
 }
 
 #[tokio::test]
-async fn inputs_at_fault_are_refused_before_anything_is_held() {
+async fn invalid_input_blobs_are_rejected_before_the_job_is_created() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
     let before = client.get("/v1/jobs").await.index();
-    let matrix = kept(&client, &npy_matrix(4, 4, |i, j| (i + j) as f64)).await;
-    let cut = kept(&client, &npy_matrix(4, 4, |_, _| 1.0)[..100]).await;
-    let text = kept(&client, b"these are no numbers").await;
+    let matrix = upload(&client, &npy_matrix(4, 4, |i, j| (i + j) as f64)).await;
+    let truncated = upload(&client, &npy_matrix(4, 4, |_, _| 1.0)[..100]).await;
+    let text = upload(&client, b"not a matrix").await;
     let unknown = Digest([9; 32]).to_string();
-    for (bad, code) in [(&unknown, "blob-missing"), (&cut, ""), (&text, "")] {
+    for (bad, code) in [(&unknown, "blob-missing"), (&truncated, ""), (&text, "")] {
         let spec = json!({"op": "gemm", "dtype": "f64", "A": matrix, "B": bad});
-        let refused = client.post("/v1/jobs", json!({"kind": "blas", "spec": spec})).await.is(422).json();
-        let fault = &refused["errors"][0];
-        assert_eq!(fault["pointer"], "#/spec/B", "{refused}");
-        assert!(code.is_empty() || fault["code"] == code, "{refused}");
+        let rejected = client.post("/v1/jobs", json!({"kind": "blas", "spec": spec})).await.is(422).json();
+        let fault = &rejected["errors"][0];
+        assert_eq!(fault["pointer"], "#/spec/B", "{rejected}");
+        assert!(code.is_empty() || fault["code"] == code, "{rejected}");
     }
     let events = client.get(&format!("/v1/log?from={}", before + 1)).await.is(200).json();
-    assert!(!events["data"].to_string().contains("job.submitted"), "nothing was committed for them");
+    assert!(!events["data"].to_string().contains("job.submitted"), "a rejected job was committed");
 }
 
 #[tokio::test]
-async fn the_hub_tells_the_digest_of_a_blob() {
+async fn upload_without_a_digest_returns_the_digest() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let blob = bytes(300_001, 9);
     for status in [201, 200] {
-        let answer = client.try_send(Method::POST, "/v1/blobs", &[], Some(blob.clone())).await.expect("an answer");
-        let kept = answer.is(status).json();
-        assert_eq!(kept, json!({"digest": Digest::of(&blob).to_string(), "bytes": 300_001}));
+        let response = client.try_send(Method::POST, "/v1/blobs", &[], Some(blob.clone())).await.expect("a response");
+        let stored = response.is(status).json();
+        assert_eq!(stored, json!({"digest": Digest::of(&blob).to_string(), "bytes": 300_001}));
     }
     assert_eq!(client.get(&format!("/v1/blobs/{}", Digest::of(&blob))).await.is(200).bytes, blob);
 }

@@ -1,11 +1,11 @@
-//! Request bodies, problems and common headers.
+//! Request bodies, problem responses and common headers.
 
 use forge_tests::*;
 use reqwest::Method;
 use serde_json::json;
 
 #[tokio::test]
-async fn every_post_refuses_a_field_it_does_not_know_and_points_at_it() {
+async fn every_post_rejects_unknown_fields_with_a_pointer() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
@@ -27,9 +27,9 @@ async fn every_post_refuses_a_field_it_does_not_know_and_points_at_it() {
     for (path, good) in posts {
         let mut bad = good;
         bad["surprise"] = json!(1);
-        let answer = client.post(&path, bad).await.is(422);
-        assert_eq!(answer.problem(), "unknown-field", "{path}");
-        let errors = answer.json()["errors"].clone();
+        let response = client.post(&path, bad).await.is(422);
+        assert_eq!(response.problem(), "unknown-field", "{path}");
+        let errors = response.json()["errors"].clone();
         assert_eq!(
             (errors[0]["pointer"].as_str(), errors[0]["code"].as_str()),
             (Some("#/surprise"), Some("unknown-field"))
@@ -38,21 +38,21 @@ async fn every_post_refuses_a_field_it_does_not_know_and_points_at_it() {
 }
 
 #[tokio::test]
-async fn a_fault_in_the_spec_is_pointed_at_and_a_spelling_is_suggested() {
+async fn spec_errors_have_pointers_and_spelling_suggestions() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut body = call_option_job(1000, json!(null));
     body["spec"]["sample"] = json!(5);
     body["priority"] = json!(11);
-    let answer = client.post("/v1/jobs", body).await.is(422);
-    answer.problem();
-    let problem = answer.json();
+    let response = client.post("/v1/jobs", body).await.is(422);
+    response.problem();
+    let problem = response.json();
     let pointers: Vec<&str> =
         problem["errors"].as_array().expect("a list").iter().filter_map(|e| e["pointer"].as_str()).collect();
-    assert!(pointers.contains(&"#/spec/sample") && pointers.contains(&"#/priority"), "every fault at once: {problem}");
+    assert!(pointers.contains(&"#/spec/sample") && pointers.contains(&"#/priority"), "expected both errors: {problem}");
     assert!(problem["fix"].to_string().contains("samples"), "{problem}");
-    let calro = client.post("/v1/jobs", json!({"kind": "monte_calro", "spec": {}})).await.is(422);
-    assert_eq!(calro.problem(), "unknown-kind");
+    let misspelt = client.post("/v1/jobs", json!({"kind": "monte_calro", "spec": {}})).await.is(422);
+    assert_eq!(misspelt.problem(), "unknown-kind");
     let mut wasm = call_option_job(1000, json!(null));
     wasm["spec"]["model"] = json!("wasm");
     assert_eq!(client.post("/v1/jobs", wasm).await.is(422).problem(), "unknown-model");
@@ -65,19 +65,19 @@ async fn a_fault_in_the_spec_is_pointed_at_and_a_spelling_is_suggested() {
 }
 
 #[tokio::test]
-async fn what_is_not_json_is_400_what_is_too_large_413_what_is_another_type_415() {
+async fn malformed_requests_get_the_matching_4xx_status() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let send = async |kind: &str, body: Vec<u8>| {
         let headers = [("content-type", kind)];
-        let answer = client.try_send(Method::POST, "/v1/jobs", &headers, Some(body)).await;
-        answer.expect("an answer")
+        let response = client.try_send(Method::POST, "/v1/jobs", &headers, Some(body)).await;
+        response.expect("a response")
     };
     assert_eq!(send("application/json", b"{".to_vec()).await.is(400).problem(), "invalid-request");
     assert_eq!(send("application/json", Vec::new()).await.is(400).problem(), "invalid-request");
-    let twice = br#"{"kind":"null","kind":"null","spec":{"shards":1}}"#.to_vec();
-    assert_eq!(send("application/json", twice).await.is(400).problem(), "invalid-request");
-    // A client that is still sending gets the response, not a broken pipe.
+    let duplicate_key = br#"{"kind":"null","kind":"null","spec":{"shards":1}}"#.to_vec();
+    assert_eq!(send("application/json", duplicate_key).await.is(400).problem(), "invalid-request");
+    // A client that is still sending receives the response rather than a broken pipe.
     assert_eq!(send("application/json", vec![b'x'; 8 << 20]).await.is(413).problem(), "payload-too-large");
     let large = format!("{{\"kind\":\"{}\"}}", "x".repeat(1 << 20));
     assert_eq!(send("application/json", large.into_bytes()).await.is(413).problem(), "payload-too-large");
@@ -94,7 +94,7 @@ async fn what_is_not_json_is_400_what_is_too_large_413_what_is_another_type_415(
 }
 
 #[tokio::test]
-async fn every_code_has_its_page_and_every_answer_its_headers() {
+async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let list = client.get("/docs/errors").await.is(200);
@@ -102,14 +102,15 @@ async fn every_code_has_its_page_and_every_answer_its_headers() {
     for code in ["quota-exceeded", "outcome-unknown", "enrolment-spent", "not-finished"] {
         assert!(text.contains(code), "{code} is missing in {text}");
         let page = client.get(&format!("/docs/errors/{code}")).await.is(200);
-        assert!(String::from_utf8_lossy(&page.bytes).contains(code), "the page of {code} does not name it");
+        assert!(String::from_utf8_lossy(&page.bytes).contains(code), "the page for {code} does not mention it");
     }
     for path in ["/v1/jobs", "/v1/jobs/j77", "/nowhere", "/livez"] {
         let headers = [("x-request-id", "mine-7")];
-        let answer = client.send(Method::GET, path, &headers, None).await;
-        assert_eq!(answer.header("forge-request-id"), Some("mine-7"), "{path}");
-        assert_eq!(answer.header("forge-node"), Some("n1"), "{path}");
-        let told = ["forge-log-index", "forge-term", "forge-version"].iter().all(|h| answer.header(h).is_some());
-        assert!(told, "{path}: {:?}", answer.headers);
+        let response = client.send(Method::GET, path, &headers, None).await;
+        assert_eq!(response.header("forge-request-id"), Some("mine-7"), "{path}");
+        assert_eq!(response.header("forge-node"), Some("n1"), "{path}");
+        let has_headers =
+            ["forge-log-index", "forge-term", "forge-version"].iter().all(|h| response.header(h).is_some());
+        assert!(has_headers, "{path}: {:?}", response.headers);
     }
 }

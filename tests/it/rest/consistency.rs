@@ -1,22 +1,22 @@
-//! Log indexes, freshness and ETags of responses.
+//! Log indexes, read consistency and ETags.
 
 use forge_tests::*;
 use reqwest::Method;
 use serde_json::json;
 
 #[tokio::test]
-async fn an_answer_says_which_state_it_reflects() {
+async fn responses_report_their_log_index() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let before = client.get("/v1/jobs").await.index();
     let written = client.post("/v1/jobs", null_job(1, 0)).await.is(201);
-    let born: u64 = written.text("id")[1..].parse().expect("an id is a position");
+    let created_index: u64 = written.text("id")[1..].parse().expect("a job ID contains its log index");
     assert!(
-        born > before && written.index() >= born,
-        "the job has index {born}, the response {}, the read before it {before}",
+        created_index > before && written.index() >= created_index,
+        "job index {created_index}, response index {}, index of the preceding read {before}",
         written.index()
     );
-    assert_eq!(written.json()["created_index"], born);
+    assert_eq!(written.json()["created_index"], created_index);
     let read = client.get("/v1/jobs").await.is(200);
     assert!(
         read.index() >= written.index() && read.header("forge-age-ms").is_none(),
@@ -27,47 +27,47 @@ async fn an_answer_says_which_state_it_reflects() {
     let local = client.get("/v1/jobs?consistency=local").await.is(200);
     assert!(
         local.header("forge-age-ms").is_some_and(|ms| ms.parse::<u64>().is_ok()),
-        "a local read does not tell its age: {:?}",
+        "a local read has no Forge-Age-Ms header: {:?}",
         local.headers
     );
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_reach_the_index_asked_for_says_so() {
+async fn unreachable_min_index_returns_replica_behind() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let here = client.get("/v1/jobs").await.index();
-    let ask = async |index: u64, path: &str| {
+    let current = client.get("/v1/jobs").await.index();
+    let get_at_least = async |index: u64, path: &str| {
         client.send(Method::GET, path, &[("forge-min-index", &index.to_string())], None).await
     };
-    ask(here, "/v1/jobs").await.is(200);
-    ask(here, "/v1/state/digest").await.is(200);
-    let behind = ask(here + 1_000_000, "/v1/jobs?consistency=local").await.is(503);
+    get_at_least(current, "/v1/jobs").await.is(200);
+    get_at_least(current, "/v1/state/digest").await.is(200);
+    let behind = get_at_least(current + 1_000_000, "/v1/jobs?consistency=local").await.is(503);
     assert_eq!(behind.problem(), "replica-behind");
 }
 
 #[tokio::test]
-async fn an_etag_names_a_version_of_a_job() {
+async fn etag_identifies_a_job_version() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(2, 0)).await;
     let path = format!("/v1/jobs/{}", job.id);
     cluster.start_agents(1, 1).await;
-    job.ended(&client).await;
+    job.finished(&client).await;
     let shown = client.get(&path).await.is(200);
-    let etag = shown.header("etag").expect("a job has an etag").to_owned();
+    let etag = shown.header("etag").expect("an ETag").to_owned();
     assert!(etag.starts_with(&format!("\"{}@", job.id)), "{etag}");
     let same = client.send(Method::GET, &path, &[("if-none-match", &etag)], None).await;
     assert!(same.is(304).bytes.is_empty());
     client.send(Method::GET, &path, &[("if-none-match", "\"j1@1\"")], None).await.is(200);
     let result = client.get(&format!("{path}/result")).await.is(200);
-    let digest = result.header("etag").expect("a result has an etag").to_owned();
+    let digest = result.header("etag").expect("an ETag").to_owned();
     let same = client.send(Method::GET, &format!("{path}/result"), &[("if-none-match", &digest)], None).await;
     same.is(304);
 }
 
 #[tokio::test]
-async fn the_state_digest_names_its_index_and_moves_with_the_state() {
+async fn state_digest_reports_its_index_and_tracks_the_state() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let one = client.get("/v1/state/digest").await.is(200).json();

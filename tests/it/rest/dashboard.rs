@@ -75,7 +75,7 @@ async fn all_links_are_local_and_resolve() {
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
     let job = Job::submit(&client, call_option_job(100_000, json!(null))).await;
-    job.ended(&client).await;
+    job.finished(&client).await;
     Job::submit(&client, null_job(50, 20_000)).await;
     let browser = Browser::log_in(&client).await;
     let (mut known, mut open) = (BTreeSet::new(), VecDeque::from(["/".to_owned()]));
@@ -112,7 +112,7 @@ async fn pages_show_a_past_state_and_links_preserve_it() {
     let client = cluster.client();
     let job = Job::submit(&client, null_job(5, 0)).await;
     let created = &job.id[1..];
-    job.ended(&client).await;
+    job.finished(&client).await;
     let browser = Browser::log_in(&client).await;
     let page = format!("/jobs/{}", job.id);
     for path in ["/", "/jobs", &page, &format!("{page}/shards"), "/agents", "/log", "/ledger", "/cluster"] {

@@ -1,10 +1,10 @@
-//! A request with an Idempotency-Key is applied once, however often it is sent.
+//! A request with an `Idempotency-Key` is applied once, no matter how often it is sent.
 
 use forge_tests::*;
 use serde_json::json;
 
 #[tokio::test]
-async fn a_replay_gives_the_first_answer_to_the_byte() {
+async fn replay_returns_the_original_response_byte_for_byte() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let first = client.post_once("/v1/jobs", "a-b-c", null_job(4, 0)).await.is(201);
@@ -16,8 +16,8 @@ async fn a_replay_gives_the_first_answer_to_the_byte() {
         first.headers
     );
     cluster.start_agents(1, 1).await;
-    Job { id: id.clone() }.ended(&client).await;
-    // The job has ended meanwhile, but the repeated request gets the first response.
+    Job { id: id.clone() }.finished(&client).await;
+    // The job has since finished, but the replay still returns the original response.
     let again = client.post_once("/v1/jobs", "a-b-c", null_job(4, 0)).await.is(201);
     assert_eq!(again.header("idempotency-replayed"), Some("true"));
     assert_eq!(again.bytes, first.bytes);
@@ -25,14 +25,14 @@ async fn a_replay_gives_the_first_answer_to_the_byte() {
 }
 
 #[tokio::test]
-async fn the_order_of_fields_is_not_another_request_but_another_value_is() {
+async fn replay_ignores_field_order_but_not_field_values() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let first = client.post_once("/v1/projects", "k", json!({"name": "x", "weight": 7})).await.is(201);
     let headers = [("idempotency-key", "k")];
     let swapped = Some(br#" {"weight":7, "name":"x"} "#.to_vec());
     let swapped = client.try_send(reqwest::Method::POST, "/v1/projects", &headers, swapped).await;
-    assert_eq!(swapped.expect("an answer").is(201).text("id"), first.text("id"));
+    assert_eq!(swapped.expect("a response").is(201).text("id"), first.text("id"));
     let other = client.post_once("/v1/projects", "k", json!({"name": "y", "weight": 7})).await.is(422);
     assert_eq!(other.problem(), "idempotency-key-reuse");
     let elsewhere = client.post_once("/v1/providers", "k", json!({"name": "x"})).await.is(422);
@@ -40,24 +40,24 @@ async fn the_order_of_fields_is_not_another_request_but_another_value_is() {
 }
 
 #[tokio::test]
-async fn a_refused_request_leaves_its_key_free() {
+async fn rejected_request_does_not_consume_its_key() {
     let cluster = LocalCluster::start().await;
-    let poor = cluster.project("poor").await;
-    let client = cluster.client().with_key(&cluster.key(&poor, &["jobs:read", "jobs:write"]).await);
+    let unfunded = cluster.project("poor").await;
+    let client = cluster.client().with_key(&cluster.key(&unfunded, &["jobs:read", "jobs:write"]).await);
     client.post_once("/v1/jobs", "k", json!({"kind": "null", "spec": {"shards": 0}})).await.is(422);
     client.post_once("/v1/jobs", "k", null_job(2, 0)).await.is(201);
 }
 
 #[tokio::test]
-async fn forty_at_once_make_one_job() {
+async fn concurrent_requests_with_one_key_create_one_job() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let all = futures::future::join_all((0..40).map(|_| client.post_once("/v1/jobs", "crowd", null_job(2, 0)))).await;
     let mut ids = Vec::new();
-    for answer in all {
-        match answer.status {
-            201 => ids.push(answer.text("id")),
-            _ => assert_eq!(answer.is(409).problem(), "idempotency-in-flight"),
+    for response in all {
+        match response.status {
+            201 => ids.push(response.text("id")),
+            _ => assert_eq!(response.is(409).problem(), "idempotency-in-flight"),
         }
     }
     ids.sort();
@@ -67,7 +67,7 @@ async fn forty_at_once_make_one_job() {
 }
 
 #[tokio::test]
-async fn keys_survive_the_death_of_the_node() {
+async fn idempotency_keys_survive_a_node_crash() {
     let mut cluster = LocalCluster::start().await;
     let first = cluster.client().post_once("/v1/jobs", "k", null_job(2, 0)).await.is(201);
     cluster.kill_node("n1").await;
@@ -78,7 +78,7 @@ async fn keys_survive_the_death_of_the_node() {
 }
 
 #[tokio::test]
-async fn a_cancellation_is_replayed_too() {
+async fn cancellation_is_replayed() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let path = format!("/v1/jobs/{}/cancel", Job::submit(&client, null_job(4, 0)).await.id);
@@ -95,7 +95,7 @@ async fn a_cancellation_is_replayed_too() {
 }
 
 #[tokio::test]
-async fn an_agent_is_drained_once() {
+async fn agent_drain_is_replayed() {
     let mut cluster = LocalCluster::start().await;
     let agent = cluster.start_agents(1, 1).await.remove(0);
     let client = cluster.client();

@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn a_job_goes_in_and_its_result_comes_out() {
+async fn submitted_job_produces_a_result() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
@@ -15,12 +15,12 @@ async fn a_job_goes_in_and_its_result_comes_out() {
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
     assert_eq!((shown["progress"]["verified"].as_u64(), shown["progress"]["percent"].as_u64()), (Some(500), Some(100)));
     assert_eq!(shown["credits"]["escrow"], "0.000000");
-    let books = client.get("/v1/ledger/trial-balance").await.is(200).json();
-    assert_eq!(books["sum"], "0.000000");
+    let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
+    assert_eq!(trial_balance["sum"], "0.000000");
 }
 
 #[tokio::test]
-async fn a_plan_commits_nothing_and_a_changed_one_is_refused() {
+async fn planning_commits_nothing_and_a_changed_plan_is_rejected() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
@@ -40,7 +40,7 @@ async fn a_plan_commits_nothing_and_a_changed_one_is_refused() {
 }
 
 #[tokio::test]
-async fn progress_over_many_stages_never_falls_and_the_plan_stays_the_first() {
+async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
@@ -50,61 +50,61 @@ async fn progress_over_many_stages_never_falls_and_the_plan_stays_the_first() {
     let body = json!({"kind": "blas", "spec": {"op": "cholesky", "dtype": "f64", "A": digest, "tile": [8, 8]}});
     let plan = client.post("/v1/plans", body.clone()).await.is(200).json();
     let job = Job::submit(&client, body).await;
-    let (mut least, mut seen) = (0, Vec::new());
-    until("it ends", async || {
+    let (mut highest, mut seen) = (0, Vec::new());
+    until("the job finishes", async || {
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
         let listed = client.get("/v1/jobs").await.is(200).json()["data"][0].clone();
         for job in [shown, listed] {
             let percent = job["progress"]["percent"].as_u64().expect("a number");
-            assert!(percent >= least, "{percent} after {least}");
+            assert!(percent >= highest, "{percent} after {highest}");
             assert_eq!(percent == 100, job["state"] == "succeeded", "{job}");
             assert!(job["plan_digest"].is_null() || job["plan_digest"] == plan["digest"], "{job}");
-            least = percent;
+            highest = percent;
             seen.push(percent);
         }
-        (least == 100).then_some(())
+        (highest == 100).then_some(())
     })
     .await;
     assert!(seen.iter().any(|percent| (1..100).contains(percent)), "{seen:?}");
 }
 
 #[tokio::test]
-async fn a_cancelled_job_is_cancelled_when_the_answer_comes() {
+async fn cancellation_takes_effect_before_the_response() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(100_000, 1000)).await;
     let path = format!("/v1/jobs/{}", job.id);
     assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "not-finished");
     cluster.start_agents(1, 2).await;
-    until("some shard is done", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("a shard is verified", async || (job.verified(&client).await > 0).then_some(())).await;
     let cancelled = client.post(&format!("{path}/cancel"), json!({"reason": "enough"})).await.is(200);
     assert_eq!(cancelled.text("state"), "cancelled");
     let events = client.get(&format!("{path}/events?type=job.cancelled")).await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1));
     assert_eq!(client.post(&format!("{path}/cancel"), json!({})).await.is(200).text("state"), "cancelled");
     assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "no-result");
-    let held = client.get(&path).await.json()["credits"]["escrow"].clone();
-    assert_eq!(held, "0.000000");
+    let escrow = client.get(&path).await.json()["credits"]["escrow"].clone();
+    assert_eq!(escrow, "0.000000");
     let other = Job::submit(&client, null_job(1, 0)).await;
-    other.ended(&client).await;
+    other.finished(&client).await;
     let late = client.post(&format!("/v1/jobs/{}/cancel", other.id), json!({})).await.is(409);
     assert_eq!(late.problem(), "invalid-transition");
 }
 
 #[tokio::test]
-async fn a_project_without_credits_is_told_the_numbers() {
+async fn job_without_enough_credits_fails_with_quota_exceeded() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let poor = cluster.project("poor").await;
+    let unfunded = cluster.project("poor").await;
     let admin = cluster.client();
-    let client = admin.with_key(&cluster.key(&poor, &["jobs:read", "jobs:write"]).await);
+    let client = admin.with_key(&cluster.key(&unfunded, &["jobs:read", "jobs:write"]).await);
     let job = client.post("/v1/jobs", call_option_job(100_000, json!(100))).await;
-    // The job is rejected at once, or fails when its plan is known. It never runs.
+    // The job is either rejected immediately or fails after planning. It never runs.
     match job.status {
         201 => {
-            let ended = Job { id: job.text("id") }.ended(&client).await;
+            let finished = Job { id: job.text("id") }.finished(&client).await;
             assert_eq!(
-                (ended["state"].as_str(), ended["error"]["code"].as_str()),
+                (finished["state"].as_str(), finished["error"]["code"].as_str()),
                 (Some("failed"), Some("quota-exceeded"))
             );
         }
@@ -112,19 +112,19 @@ async fn a_project_without_credits_is_told_the_numbers() {
     }
     let mut capped = call_option_job(100_000, json!(100));
     capped["limits"] = json!({"max_credits": "0.000001"});
-    let capped = Job::submit(&admin, capped).await.ended(&admin).await;
+    let capped = Job::submit(&admin, capped).await.finished(&admin).await;
     assert_eq!(capped["error"]["code"], "quota-exceeded", "{capped}");
 }
 
 #[tokio::test]
-async fn a_project_keeps_to_its_quota() {
+async fn project_quotas_are_enforced() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 8).await;
     let admin = cluster.client();
     let path = format!("/v1/projects/{PROJECT}/quota");
     let first = admin.get(&path).await.is(200);
     assert_eq!((&first.json()["limits"]["shards"], &first.json()["used"]["shards"]), (&json!(null), &json!(0)));
-    let seen = first.header("etag").expect("a tag").to_owned();
+    let seen = first.header("etag").expect("an ETag").to_owned();
     let set = |body: Value, etag: &str| {
         let (admin, path, etag) = (&admin, &path, etag.to_owned());
         async move { admin.send(Method::PUT, path, &[("if-match", &*etag)], Some(body)).await }
@@ -143,49 +143,52 @@ async fn a_project_keeps_to_its_quota() {
 
     let blob = b"eleven bytes".to_vec();
     let digest = Digest::of(&blob).to_string();
-    let refused = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(blob)).await;
-    assert_eq!(refused.expect("an answer").is(409).problem(), "quota-exceeded");
+    let rejected = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(blob)).await;
+    assert_eq!(rejected.expect("a response").is(409).problem(), "quota-exceeded");
     set(json!({"shards": 2, "uploads": 0}), "*").await.is(200);
     let digest = Digest::of(b"small").to_string();
-    let refused = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"small".to_vec())).await;
-    assert_eq!(refused.expect("an answer").is(429).problem(), "rate-limited");
+    let rejected = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"small".to_vec())).await;
+    assert_eq!(rejected.expect("a response").is(429).problem(), "rate-limited");
     let job = Job::submit(&client, null_job(6, 50_000)).await;
-    let waits = until("two shards are under way", async || {
+    let reason = until("two shards are running", async || {
         let used = client.get(&path).await.is(200).json()["used"]["shards"].as_u64();
-        let why = client.get(&format!("/v1/shards/{}.5/explain", job.id)).await;
-        (used == Some(2) && why.status == 200).then(|| why.json()["reason"].clone())
+        let explanation = client.get(&format!("/v1/shards/{}.5/explain", job.id)).await;
+        (used == Some(2) && explanation.status == 200).then(|| explanation.json()["reason"].clone())
     });
-    assert_eq!(waits.await, "project-limit");
+    assert_eq!(reason.await, "project-limit");
     job.result(&client).await;
     assert_eq!(client.get(&path).await.is(200).json()["used"]["shards"], 0);
 }
 
 #[tokio::test]
-async fn a_deadline_ends_a_job_that_waits() {
+async fn deadline_fails_a_queued_job() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut body = null_job(5, 0);
     body["limits"] = json!({"deadline": "1s"});
     body["allow_wait"] = json!(true);
-    let ended = Job::submit(&client, body).await.ended(&client).await;
-    assert_eq!(ended["state"], "failed", "{ended}");
-    assert_eq!(ended["credits"]["escrow"], "0.000000");
+    let finished = Job::submit(&client, body).await.finished(&client).await;
+    assert_eq!(finished["state"], "failed", "{finished}");
+    assert_eq!(finished["credits"]["escrow"], "0.000000");
 }
 
 #[tokio::test]
-async fn explain_says_why_nothing_runs() {
+async fn explain_reports_why_a_job_is_queued() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut body = null_job(5, 0);
     body["allow_wait"] = json!(true);
     let job = Job::submit(&client, body).await;
     let path = format!("/v1/jobs/{}/explain", job.id);
-    let why = until("the job is planned and waits", async || {
-        let why = client.get(&path).await.is(200).json();
-        (why["state"] == "queued").then_some(why)
+    let explanation = until("the job is queued", async || {
+        let explanation = client.get(&path).await.is(200).json();
+        (explanation["state"] == "queued").then_some(explanation)
     })
     .await;
-    assert!(why["headline"].is_string() && why["funnel"].is_array() && why["reason"].is_string(), "{why}");
+    assert!(
+        explanation["headline"].is_string() && explanation["funnel"].is_array() && explanation["reason"].is_string(),
+        "{explanation}"
+    );
     let shard = client.get(&format!("/v1/shards/{}.0/explain", job.id)).await.is(200).json();
     assert_eq!(shard["subject"], format!("{}.0", job.id));
     let job = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
@@ -193,42 +196,45 @@ async fn explain_says_why_nothing_runs() {
 }
 
 #[tokio::test]
-async fn a_waiting_read_answers_when_the_job_ends_or_the_time_passes() {
+async fn long_poll_returns_when_the_job_finishes_or_on_timeout() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(20, 0)).await;
     let path = format!("/v1/jobs/{}", job.id);
-    let passed = client.get(&format!("{path}?wait=1s&until=terminal")).await.is(200);
+    let timed_out = client.get(&format!("{path}?wait=1s&until=terminal")).await.is(200);
     assert_eq!(
-        (passed.json()["meta"]["timed_out"].as_bool(), passed.header("preference-applied")),
+        (timed_out.json()["meta"]["timed_out"].as_bool(), timed_out.header("preference-applied")),
         (Some(true), Some("wait=1"))
     );
     cluster.start_agents(1, 1).await;
     let headers = [("prefer", "wait=30")];
-    let ended = client.send(Method::GET, &format!("{path}?until=terminal"), &headers, None).await.is(200);
-    assert_eq!((ended.text("state").as_str(), ended.json()["meta"]["timed_out"].as_bool()), ("succeeded", Some(false)));
+    let finished = client.send(Method::GET, &format!("{path}?until=terminal"), &headers, None).await.is(200);
+    assert_eq!(
+        (finished.text("state").as_str(), finished.json()["meta"]["timed_out"].as_bool()),
+        ("succeeded", Some(false))
+    );
 }
 
 #[tokio::test]
-async fn a_job_is_cancelled_only_as_the_caller_saw_it() {
+async fn cancellation_honours_if_match() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let id = Job::submit(&client, null_job(4, 0)).await.id;
     let path = format!("/v1/jobs/{id}/cancel");
     let stale = [("if-match", "\"j1-0\"")];
-    let refused = client.send(reqwest::Method::POST, &path, &stale, Some(json!({}))).await.is(412);
-    assert_eq!(refused.problem(), "stale-etag");
-    // Without agents nothing changes once it waits.
-    let etag = until("the job waits", async || {
+    let rejected = client.send(reqwest::Method::POST, &path, &stale, Some(json!({}))).await.is(412);
+    assert_eq!(rejected.problem(), "stale-etag");
+    // Without agents, the job does not change once it is queued.
+    let etag = until("the job is queued", async || {
         let job = client.get(&format!("/v1/jobs/{id}")).await;
-        (job.json()["state"] == "queued").then(|| job.header("etag").expect("a tag").to_owned())
+        (job.json()["state"] == "queued").then(|| job.header("etag").expect("an ETag").to_owned())
     })
     .await;
     client.send(reqwest::Method::POST, &path, &[("if-match", &etag)], Some(json!({}))).await.is(200);
 }
 
 #[tokio::test]
-async fn a_job_keeps_the_trace_of_the_request_that_submitted_it() {
+async fn job_records_the_trace_context_of_its_submission() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -241,7 +247,7 @@ async fn a_job_keeps_the_trace_of_the_request_that_submitted_it() {
     };
     let first = submit("00f067aa0ba902b7").await;
     assert_eq!(first["labels"]["traceparent"], format!("00-{trace}-00f067aa0ba902b7-01"));
-    assert_eq!(submit("aaaaaaaaaaaaaaaa").await, first, "a repeated request has another span, and gets the same job");
+    assert_eq!(submit("aaaaaaaaaaaaaaaa").await, first, "a retry with a different span must return the same job");
     client.post("/v1/jobs", null_job(2, 0)).await.is(201);
     let found = client.get(&format!("/v1/jobs?search={trace}")).await.is(200).json();
     let found: Vec<&Value> = found["data"].as_array().expect("a list").iter().map(|job| &job["id"]).collect();

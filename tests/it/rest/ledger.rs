@@ -1,15 +1,15 @@
-//! Accounts and their history.
+//! Ledger accounts, statements and payouts.
 
 use forge_tests::*;
 use serde_json::{Value, json};
 
-/// Millionths of a credit.
+/// Parses an amount as microcredits.
 fn micro(amount: &Value) -> i64 {
-    amount.as_str().expect("an amount is a text").replace('.', "").parse().expect("an amount is a number")
+    amount.as_str().expect("an amount is a string").replace('.', "").parse().expect("an amount is a number")
 }
 
 #[tokio::test]
-async fn a_statement_adds_up_and_agrees_with_the_balance() {
+async fn statement_reconciles_with_the_balance() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
@@ -24,7 +24,7 @@ async fn a_statement_adds_up_and_agrees_with_the_balance() {
         assert_eq!(entries.last().expect("an entry")["balance"], statement["closing"]);
         let listed = client.get(&format!("/v1/ledger/accounts/{account}/entries?limit=1")).await.is(200).json();
         assert_eq!(listed["data"][0]["index"], entries.last().expect("an entry")["index"]);
-        let token = listed["next_page_token"].as_str().unwrap_or_else(|| panic!("more pages: {listed}"));
+        let token = listed["next_page_token"].as_str().unwrap_or_else(|| panic!("expected another page: {listed}"));
         let next = client.get(&format!("/v1/ledger/accounts/{account}/entries?page_token={token}")).await.is(200);
         assert_eq!(next.json()["data"].as_array().map(Vec::len), Some(entries.len() - 1));
     }
@@ -43,53 +43,53 @@ async fn a_statement_adds_up_and_agrees_with_the_balance() {
 }
 
 #[tokio::test]
-async fn accounts_of_others_do_not_exist() {
+async fn accounts_of_other_projects_are_not_found() {
     let cluster = LocalCluster::start().await;
     let other = cluster.project("other").await;
-    let stranger = cluster.client().with_key(&cluster.key(&other, &["ledger:read"]).await);
+    let outsider = cluster.client().with_key(&cluster.key(&other, &["ledger:read"]).await);
     for account in [format!("project:{PROJECT}:available"), "hub:fee".into(), "provider:v1:held".into(), "x".into()] {
         for path in ["accounts/ID/entries", "statements?account=ID"] {
-            let seen = stranger.get(&format!("/v1/ledger/{}", path.replace("ID", &account))).await.is(404);
+            let seen = outsider.get(&format!("/v1/ledger/{}", path.replace("ID", &account))).await.is(404);
             assert_eq!(seen.problem(), "not-found");
         }
     }
     assert_eq!(
-        stranger.get("/v1/ledger/statements").await.is(200).text("account"),
+        outsider.get("/v1/ledger/statements").await.is(200).text("account"),
         format!("project:{other}:available")
     );
 }
 
 #[tokio::test]
-async fn a_provider_is_paid_in_two_steps() {
+async fn payout_is_requested_then_confirmed() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
     body["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
     Job::submit(&client, body.clone()).await.result(&client).await;
-    // What the first job paid is safe once later results are confirmed.
+    // The holdback from the first job is released once later results are confirmed.
     body["spec"]["seed"] = json!(2);
     Job::submit(&client, body).await.result(&client).await;
     let providers = client.get("/v1/providers").await.is(200).json();
-    let is_owed = |provider: &&Value| micro(&provider["payable"]) > 0;
-    let provider = providers["data"].as_array().expect("a list").iter().find(is_owed);
-    let provider = provider.unwrap_or_else(|| panic!("later results were confirmed: {providers}"));
-    let (id, payable) = (provider["id"].as_str().expect("an id"), provider["payable"].clone());
+    let has_payable = |provider: &&Value| micro(&provider["payable"]) > 0;
+    let provider = providers["data"].as_array().expect("a list").iter().find(has_payable);
+    let provider = provider.unwrap_or_else(|| panic!("no provider has a payable balance: {providers}"));
+    let (id, payable) = (provider["id"].as_str().expect("an ID"), provider["payable"].clone());
     let payouts = format!("/v1/providers/{id}/payouts");
     client.post(&payouts, json!({"amount": "1000000"})).await.is(422);
 
-    let little = client.post(&payouts, json!({"amount": "0.000001"})).await.is(201).text("id");
+    let small = client.post(&payouts, json!({"amount": "0.000001"})).await.is(201).text("id");
     client.post(&payouts, json!({"amount": "0.000001"})).await.is(409);
-    client.post(&format!("/v1/payouts/{little}/return"), json!({"reason": "too little"})).await.is(200);
-    let ask = async || client.post(&payouts, json!({"amount": payable})).await.is(201).text("id");
-    let first = ask().await;
+    client.post(&format!("/v1/payouts/{small}/return"), json!({"reason": "too little"})).await.is(200);
+    let request_payout = async || client.post(&payouts, json!({"amount": payable})).await.is(201).text("id");
+    let first = request_payout().await;
     client.post(&payouts, json!({"amount": "0.000001"})).await.is(422);
     let open = client.get("/v1/payouts").await.is(200).json();
     assert_eq!((&open["data"][0]["id"], &open["data"][0]["amount"]), (&json!(first), &payable));
     let returned = client.post(&format!("/v1/payouts/{first}/return"), json!({"reason": "wrong account"})).await;
     assert_eq!(returned.is(200).text("state"), "returned");
 
-    let second = ask().await;
+    let second = request_payout().await;
     let confirm = format!("/v1/payouts/{second}/confirm");
     assert_eq!(client.post(&confirm, json!({"reference": "bank 4711"})).await.is(200).text("state"), "paid");
     client.post(&confirm, json!({"reference": "bank 4712"})).await.is(404);
@@ -97,7 +97,7 @@ async fn a_provider_is_paid_in_two_steps() {
     assert_eq!((&paid["paid"], &paid["payable"]), (&payable, &json!("0.000000")));
     for account in [format!("provider:{id}:held"), format!("provider:{id}:payable"), "equity:issued".into()] {
         let statement = client.get(&format!("/v1/ledger/statements?account={account}")).await.is(200).json();
-        assert_eq!(statement["opening"], "0.000000", "{account} names every change: {statement}");
+        assert_eq!(statement["opening"], "0.000000", "{account} has changes missing from its statement: {statement}");
     }
     assert_eq!(client.get("/v1/ledger/trial-balance").await.is(200).text("sum"), "0.000000");
 }

@@ -1,11 +1,11 @@
-//! Lists: pages, filters and order.
+//! Pagination, filtering and ordering of lists.
 
 use forge_tests::*;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 #[tokio::test]
-async fn pages_show_every_job_once_also_while_more_are_submitted() {
+async fn pagination_returns_each_job_once_despite_concurrent_submissions() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut all = Vec::new();
@@ -51,7 +51,7 @@ async fn a_page_token_is_bound_to_its_list() {
 }
 
 #[tokio::test]
-async fn filters_choose_by_state_kind_name_and_label() {
+async fn jobs_are_filtered_by_state_kind_name_and_label() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut labelled = null_job(1, 0);
@@ -66,12 +66,12 @@ async fn filters_choose_by_state_kind_name_and_label() {
     assert_eq!(ids("label.team=ocean").await, std::slice::from_ref(&ocean));
     assert_eq!(ids("search=ocean").await, std::slice::from_ref(&ocean));
     assert_eq!(ids("search=team%3Docean").await, std::slice::from_ref(&ocean));
-    assert_eq!(ids("search=team%3Doce").await, Vec::<String>::new(), "a label is searched as a whole");
+    assert_eq!(ids("search=team%3Doce").await, Vec::<String>::new(), "a label must match exactly");
     assert_eq!(ids("kind=monte_carlo").await, Vec::<String>::new());
     assert_eq!(ids("name_prefix=sst").await, std::slice::from_ref(&ocean));
     assert_eq!(ids("name_prefix=1998").await, Vec::<String>::new());
     let begun = format!("/v1/jobs/{ocean}/shards?begun=true");
-    assert_eq!(client.get(&begun).await.is(200).json()["data"], json!([]), "no agent is there yet");
+    assert_eq!(client.get(&begun).await.is(200).json()["data"], json!([]), "no shard can start without an agent");
     let summary = until("both jobs wait for an agent", async || {
         let summary = client.get("/v1/jobs/summary").await.is(200).json();
         (summary["waiting"]["no-agents"]["jobs"] == 2).then_some(summary)
@@ -79,8 +79,8 @@ async fn filters_choose_by_state_kind_name_and_label() {
     .await;
     assert!(summary["waiting"]["no-agents"]["shards"].as_u64() > Some(1), "{summary}");
     cluster.start_agents(1, 1).await;
-    waiting.ended(&client).await;
-    Job { id: ocean }.ended(&client).await;
+    waiting.finished(&client).await;
+    Job { id: ocean }.finished(&client).await;
     assert_eq!(client.get(&begun).await.is(200).json()["data"].as_array().map(Vec::len), Some(1));
     assert_eq!(ids("state=succeeded").await.len(), 2);
     assert_eq!(ids("state=running,queued").await.len(), 0);
@@ -88,14 +88,14 @@ async fn filters_choose_by_state_kind_name_and_label() {
     assert!(summary.to_string().contains("\"succeeded\":2") && summary["waiting"] == json!({}), "{summary}");
 }
 
-/// The field that identifies an object of a list.
-fn mark(object: &Value) -> String {
-    let named = ["id", "account", "index"].iter().find(|f| !object[f].is_null()).expect("an object has a name");
-    object[named].to_string()
+/// Returns the value that identifies a list item.
+fn identifier(object: &Value) -> String {
+    let field_name = ["id", "account", "index"].iter().find(|f| !object[f].is_null()).expect("an identifying field");
+    object[field_name].to_string()
 }
 
-/// All objects of a list, read in pages of two.
-async fn walk(client: &Client, path: &str, order: &str) -> Vec<String> {
+/// Returns the identifiers of all items in a list, fetched in pages of two.
+async fn list_all(client: &Client, path: &str, order: &str) -> Vec<String> {
     let mut seen = Vec::new();
     let first = format!("{path}{}limit=2&order={order}", if path.contains('?') { '&' } else { '?' });
     let mut next = first.clone();
@@ -103,14 +103,14 @@ async fn walk(client: &Client, path: &str, order: &str) -> Vec<String> {
         let page = client.get(&next).await.is(200).json();
         let data = page["data"].as_array().expect("a list");
         assert!(data.len() <= 2 && page["as_of_index"].is_u64(), "{page}");
-        seen.extend(data.iter().map(mark));
+        seen.extend(data.iter().map(identifier));
         let Some(token) = page["next_page_token"].as_str() else { return seen };
         next = format!("{first}&page_token={token}");
     }
 }
 
 #[tokio::test]
-async fn every_list_gives_all_it_has_page_by_page_in_either_order() {
+async fn every_list_paginates_completely_in_both_orders() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     for name in ["a", "b", "c"] {
@@ -143,28 +143,32 @@ async fn every_list_gives_all_it_has_page_by_page_in_either_order() {
         ("/v1/agents?region=nowhere".to_owned(), 0),
         ("/v1/ledger/accounts?all=true".to_owned(), 5),
     ];
-    for (path, least) in lists {
-        let (mut up, down) = (walk(&client, &path, "asc").await, walk(&client, &path, "desc").await);
-        assert!(up.len() >= least && (least > 1 || up.len() == least), "{path}: {up:?}");
-        assert_eq!(up.iter().collect::<BTreeSet<_>>().len(), up.len(), "{path} gives nothing twice");
-        up.reverse();
-        assert_eq!(up, down, "{path}");
+    for (path, count_min) in lists {
+        let (mut ascending, descending) =
+            (list_all(&client, &path, "asc").await, list_all(&client, &path, "desc").await);
+        assert!(
+            ascending.len() >= count_min && (count_min > 1 || ascending.len() == count_min),
+            "{path}: {ascending:?}"
+        );
+        assert_eq!(ascending.iter().collect::<BTreeSet<_>>().len(), ascending.len(), "{path} returned duplicates");
+        ascending.reverse();
+        assert_eq!(ascending, descending, "{path}");
         let other = client.get(&format!("{path}{}limit=501", if path.contains('?') { '&' } else { '?' })).await;
         assert_eq!(other.is(400).problem(), "invalid-request", "{path}");
     }
 }
 
 #[tokio::test]
-async fn an_unknown_filter_or_state_is_refused_by_name() {
+async fn unknown_filter_or_value_is_rejected_by_name() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(1, 0)).await.id;
-    let description = client.get("/openapi.json").await.is(200).json();
-    let paths = description["paths"].as_object().expect("a description has paths");
+    let openapi = client.get("/openapi.json").await.is(200).json();
+    let paths = openapi["paths"].as_object().expect("the OpenAPI document has paths");
     let reads = paths.iter().filter(|(path, item)| path.starts_with("/v1/") && item["get"].is_object());
     for (path, _) in reads {
-        let refused = client.get(&format!("{}?stat=running", path.replace("{id}", &job))).await.is(400);
-        assert!(refused.problem() == "invalid-request" && refused.text("detail").starts_with("stat:"), "{path}");
+        let rejected = client.get(&format!("{}?stat=running", path.replace("{id}", &job))).await.is(400);
+        assert!(rejected.problem() == "invalid-request" && rejected.text("detail").starts_with("stat:"), "{path}");
     }
     for (path, name, fix) in [
         ("/v1/jobs?state=runing", "runing", "did you mean `running`?"),
@@ -178,14 +182,14 @@ async fn an_unknown_filter_or_state_is_refused_by_name() {
         (&*format!("/v1/jobs/{job}/events?type=shard"), "shard", "such as job.submitted"),
         ("/v1/ledger/accounts?all=yes", "yes", "use one of: true"),
     ] {
-        let refused = client.get(path).await.is(400).json();
-        let said = |field: &str, text: &str| refused[field].to_string().contains(text);
-        assert!(said("detail", &format!("`{name}`")) && said("fix", fix), "{path}: {refused}");
+        let rejected = client.get(path).await.is(400).json();
+        let mentions = |field: &str, text: &str| rejected[field].to_string().contains(text);
+        assert!(mentions("detail", &format!("`{name}`")) && mentions("fix", fix), "{path}: {rejected}");
     }
 }
 
 #[tokio::test]
-async fn jobs_are_found_by_their_model_and_their_cost_is_added_up() {
+async fn search_matches_the_model_and_the_summary_totals_the_cost() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
@@ -195,7 +199,7 @@ async fn jobs_are_found_by_their_model_and_their_cost_is_added_up() {
     let micro = |amount: &str| amount.replace('.', "").parse::<u64>().expect("an amount");
     let found = client.get("/v1/jobs?search=european").await.is(200).json();
     let jobs = found["data"].as_array().expect("a list");
-    let each = jobs.iter().map(|job| micro(job["credits"]["spent"].as_str().expect("a text")));
-    let together = client.get("/v1/jobs/summary?search=european").await.is(200).text("credits_spent");
-    assert_eq!((jobs.len(), micro(&together)), (2, each.sum()));
+    let each = jobs.iter().map(|job| micro(job["credits"]["spent"].as_str().expect("a string")));
+    let total = client.get("/v1/jobs/summary?search=european").await.is(200).text("credits_spent");
+    assert_eq!((jobs.len(), micro(&total)), (2, each.sum()));
 }

@@ -1,26 +1,26 @@
-//! Metrics, and the alerts and the dashboard that are made of them.
+//! Metrics, and the alerting rules and Grafana dashboard built on them.
 
 use forge_tests::*;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn folder() -> PathBuf {
+fn monitoring_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../hub/docs/monitoring")
 }
 
 fn read(file: &str) -> String {
-    std::fs::read_to_string(folder().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
+    std::fs::read_to_string(monitoring_dir().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-/// All words of a text that look like names of the hub's metrics.
+/// Returns every word in `text` that looks like the name of a hub metric.
 fn metrics_in(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
     words.filter(|word| ["forge_", "http_server_", "process_"].iter().any(|start| word.starts_with(start))).collect()
 }
 
 #[tokio::test]
-async fn every_metric_of_the_reference_the_alerts_and_the_dashboard_is_served() {
+async fn every_documented_metric_is_exported() {
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
@@ -46,13 +46,13 @@ async fn every_metric_of_the_reference_the_alerts_and_the_dashboard_is_served() 
         let text = read(file);
         let missing: Vec<&str> =
             metrics_in(&text).into_iter().filter(|name| !names.contains(name) && !histograms.contains(name)).collect();
-        assert!(missing.is_empty(), "no node serves {missing:?}, which {file} names");
+        assert!(missing.is_empty(), "{file} mentions {missing:?}, which no node exports");
     }
-    promtool(&["check", "metrics"], &in_older_format(&served));
+    promtool(&["check", "metrics"], &to_prometheus_format(&served));
 }
 
-/// The format that Prometheus's tool reads. There, a counter has its whole name everywhere.
-fn in_older_format(text: &str) -> String {
+/// Converts OpenMetrics to the Prometheus text format that `promtool` reads, where counter metadata includes `_total`.
+fn to_prometheus_format(text: &str) -> String {
     let counters: BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
     let lines = text.lines().filter(|line| !line.starts_with("# UNIT") && !line.starts_with("# EOF"));
@@ -63,30 +63,30 @@ fn in_older_format(text: &str) -> String {
     lines.collect()
 }
 
-/// Runs Prometheus's tool on `input`, if it is installed.
+/// Runs `promtool` on `input`, if it is installed.
 fn promtool(arguments: &[&str], input: &str) {
     let stdin = tempfile::tempfile().and_then(|mut file| {
         std::io::Write::write_all(&mut file, input.as_bytes())?;
         std::io::Seek::rewind(&mut file)?;
         Ok(file)
     });
-    let stdin = stdin.expect("a file can be written");
-    match Command::new("promtool").args(arguments).current_dir(folder()).stdin(stdin).output() {
-        Err(_) => eprintln!("SKIPPED promtool {arguments:?}: it is not on PATH; the package `prometheus` has it"),
+    let stdin = stdin.expect("write a temporary file");
+    match Command::new("promtool").args(arguments).current_dir(monitoring_dir()).stdin(stdin).output() {
+        Err(_) => eprintln!("SKIPPED promtool {arguments:?}: not on PATH; install the `prometheus` package"),
         Ok(output) => {
-            let said = [output.stdout, output.stderr].concat();
-            assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&said));
+            let printed = [output.stdout, output.stderr].concat();
+            assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&printed));
         }
     }
 }
 
 #[test]
-fn each_alert_fires_when_it_should_and_not_before() {
+fn every_alerting_rule_is_tested() {
     promtool(&["check", "rules", "alerts.yml"], "");
     promtool(&["test", "rules", "alerts.test.yml"], "");
     let alerts = read("alerts.yml");
     let tests = read("alerts.test.yml");
     for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(tests.contains(&format!("alertname=\"{name}\"")), "no test fires {name}");
+        assert!(tests.contains(&format!("alertname=\"{name}\"")), "no test covers the alert {name}");
     }
 }

@@ -1,4 +1,4 @@
-//! Event streams have no gaps, can be resumed, and end with their job.
+//! Event streams are gapless and resumable, and close when their job finishes.
 
 use forge_tests::*;
 use futures::future::join_all;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 #[tokio::test]
-async fn a_stream_gives_every_event_of_a_job_once_in_order_and_ends() {
+async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(300, 0)).await;
@@ -14,7 +14,7 @@ async fn a_stream_gives_every_event_of_a_job_once_in_order_and_ends() {
     let mut live = EventStream::open(&client, &path, None).await;
     cluster.start_agents(2, 2).await;
     let frames = live.until("end").await;
-    assert_eq!(live.next().await, None, "nothing follows the end");
+    assert_eq!(live.next().await, None, "the stream should close after `end`");
     let ids: Vec<u64> = frames.iter().filter_map(|f| f.id).collect();
     assert!(
         ids.is_sorted() && ids.iter().collect::<BTreeSet<_>>().len() == ids.len() && ids.len() == frames.len(),
@@ -34,7 +34,7 @@ async fn a_stream_gives_every_event_of_a_job_once_in_order_and_ends() {
     // A stream opened later has the same events.
     let mut later = EventStream::open(&client, &path, None).await;
     assert_eq!(later.until("end").await, frames);
-    // So do the pages of the list, which may go on after the end of the job.
+    // The paginated list has them too, and may continue past the job's completion.
     let mut paged: Vec<String> = Vec::new();
     let mut next = format!("/v1/jobs/{}/events?limit=7", job.id);
     loop {
@@ -45,11 +45,11 @@ async fn a_stream_gives_every_event_of_a_job_once_in_order_and_ends() {
         let Some(token) = page["next_page_token"].as_str() else { break };
         next = format!("/v1/jobs/{}/events?limit=7&page_token={token}", job.id);
     }
-    assert!(paged.starts_with(&ids.iter().map(u64::to_string).collect::<Vec<_>>()), "{paged:?} instead of {ids:?}");
+    assert!(paged.starts_with(&ids.iter().map(u64::to_string).collect::<Vec<_>>()), "expected {ids:?}, got {paged:?}");
 }
 
 #[tokio::test]
-async fn a_stream_goes_on_behind_the_last_event_seen() {
+async fn stream_resumes_after_the_last_event_id() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
@@ -58,24 +58,24 @@ async fn a_stream_goes_on_behind_the_last_event_seen() {
     let all = EventStream::open(&client, &path, None).await.until("end").await;
     for at in [0, all.len() / 2, all.len() - 1] {
         let rest = EventStream::open(&client, &path, all[at].id).await.until("end").await;
-        assert_eq!(rest, all[at + 1..], "behind frame {at}");
+        assert_eq!(rest, all[at + 1..], "resumed after frame {at}");
     }
     let after = format!("{path}&after={}", all[2].id.expect("an index"));
     assert_eq!(EventStream::open(&client, &after, None).await.until("end").await, all[3..]);
-    let chosen = format!("{path}&type=job.*");
-    let chosen = EventStream::open(&client, &chosen, None).await.until("end").await;
+    let filtered = format!("{path}&type=job.*");
+    let filtered = EventStream::open(&client, &filtered, None).await.until("end").await;
     let expected: Vec<Frame> = all.into_iter().filter(|f| f.event.starts_with("job.")).collect();
-    assert_eq!(chosen, expected);
+    assert_eq!(filtered, expected);
 }
 
 #[tokio::test]
-async fn a_node_that_drains_says_goodbye_and_the_stream_goes_on_after_its_return() {
+async fn draining_node_sends_bye_and_the_stream_resumes_after_restart() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(50, 0)).await;
     let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
     let mut live = EventStream::open(&client, &path, None).await;
-    let first = live.next().await.expect("the job's birth is history");
+    let first = live.next().await.expect("the stream replays job.submitted");
     cluster.drain_node("n1").await;
     let rest = live.until("bye").await;
     assert_eq!(live.next().await, None);
@@ -90,16 +90,16 @@ async fn a_node_that_drains_says_goodbye_and_the_stream_goes_on_after_its_return
     assert_eq!(joined, all);
 }
 
-/// A client that reads all events, at one node after the other.
+/// A client that reads the event stream, switching nodes between connections.
 #[derive(Default)]
 struct Reader(Vec<Frame>);
 
 impl Reader {
-    /// Goes on behind the last event that it saw, until the stream breaks or `is_last` names its end.
+    /// Resumes after the last event seen and reads until the stream breaks or `is_last` returns true.
     async fn read(&mut self, client: &Client, is_last: impl Fn(&Frame) -> bool) {
         let last = self.0.last().and_then(|frame| frame.id);
         let mut stream =
-            until("a node streams", async || EventStream::try_open(client, "/v1/events", last).await).await;
+            until("the stream opens", async || EventStream::try_open(client, "/v1/events", last).await).await;
         while let Some(frame) = stream.next().await {
             let ends = is_last(&frame);
             self.0.push(frame);
@@ -111,7 +111,7 @@ impl Reader {
 }
 
 #[tokio::test]
-async fn streams_have_every_event_once_though_leaders_are_killed() {
+async fn streams_deliver_every_event_once_across_failovers() {
     let kills = if is_full() { 20 } else { 2 };
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_agents(2, 2).await;
@@ -119,7 +119,7 @@ async fn streams_have_every_event_once_though_leaders_are_killed() {
     let mut readers = [(); 3].map(|()| Reader::default());
     for round in 0..kills {
         let leader = cluster.leader().await;
-        // There is a reader at each node. Each goes on at another node in the next round.
+        // Each node has one reader, and the readers rotate every round.
         let reading =
             readers.iter_mut().enumerate().map(|(at, reader)| reader.read(&nodes[(at + round) % 3], |_| false));
         let work = async {
@@ -128,11 +128,11 @@ async fn streams_have_every_event_once_though_leaders_are_killed() {
             until("half of the job is done", half).await;
             cluster.kill_node(&leader).await;
             cluster.leader().await;
-            job.ended(&cluster.client()).await;
+            job.finished(&cluster.client()).await;
             cluster.start_node(&leader).await;
         };
         tokio::select! { biased;
-            _ = join_all(reading) => panic!("streams broke at nodes that live"),
+            _ = join_all(reading) => panic!("streams on healthy nodes were closed"),
             () = work => {}
         }
     }
@@ -149,32 +149,32 @@ async fn streams_have_every_event_once_though_leaders_are_killed() {
         reader.read(&nodes[0], |frame| frame.id.is_some_and(|id| format!("p{id}") == end)).await;
         let seen: Vec<Value> = reader.0.iter().map(Frame::json).collect();
         let at = seen.iter().zip(&all).take_while(|(seen, event)| seen == event).count();
-        assert_eq!(seen.get(at), None, "a reader saw this instead of {:?}", all.get(at));
+        assert_eq!(seen.get(at), None, "expected {:?}", all.get(at));
     }
 }
 
 #[tokio::test]
-async fn the_clusters_stream_tells_auditors_of_everything() {
+async fn cluster_stream_shows_auditors_all_projects() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut live = EventStream::open(&client, "/v1/events", None).await;
     let project = cluster.project("seen").await;
-    let told = loop {
-        let frame = live.next().await.expect("the stream goes on");
+    let frame = loop {
+        let frame = live.next().await.expect("the stream is open");
         if frame.event == "project.created" && frame.json()["data"]["name"] == "seen" {
             break frame;
         }
     };
-    assert_eq!(told.id.map(|i| format!("p{i}")), Some(project));
+    assert_eq!(frame.id.map(|i| format!("p{i}")), Some(project));
 }
 
 #[tokio::test]
-async fn entries_of_the_log_say_all_that_the_fold_knows() {
+async fn log_entries_exports_and_events_agree() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(4, 0)).await;
-    job.ended(&client).await;
+    job.finished(&client).await;
     let export = client.get("/v1/log/export?format=ndjson").await.is(200);
     let text = String::from_utf8(export.bytes.to_vec()).expect("UTF-8");
     let lines: Vec<Value> = text.lines().map(|l| serde_json::from_str(l).expect("JSON")).collect();
@@ -183,14 +183,14 @@ async fn entries_of_the_log_say_all_that_the_fold_knows() {
         let object = entry.as_object_mut().expect("an object");
         assert!(
             object.remove("hash").is_some() && object.remove("previous_hash").is_some(),
-            "an entry without its hashes: {object:?}"
+            "the entry has no hashes: {object:?}"
         );
         assert_eq!(&entry, line);
     }
     let accrued = lines.iter().find(|l| l["type"] == "credit.accrued").expect("an accrual");
     let one = client.get(&format!("/v1/log/{}", accrued["index"])).await.is(200).json();
     assert_eq!((&one["data"], &one["cause"]), (&accrued["data"], &accrued["cause"]));
-    // An export that begins later has the same lines. The last one sums up.
+    // An export from a later index has the same lines, except for the final summary.
     let path = format!("/v1/log/export?format=ndjson&from={}", accrued["index"]);
     let later = String::from_utf8(client.get(&path).await.is(200).bytes.to_vec()).expect("UTF-8");
     let known: Vec<&Value> =
@@ -206,29 +206,29 @@ async fn entries_of_the_log_say_all_that_the_fold_knows() {
 }
 
 #[tokio::test]
-async fn a_compressed_export_is_the_export() {
+async fn compressed_export_matches_the_plain_export() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     for format in ["ndjson", "forge"] {
         let path = format!("/v1/log/export?format={format}&to=6");
         let plain = client.get(&path).await.is(200).bytes.clone();
-        let packed = client.send(reqwest::Method::GET, &path, &[("accept-encoding", "gzip")], None).await.is(200);
+        let compressed = client.send(reqwest::Method::GET, &path, &[("accept-encoding", "gzip")], None).await.is(200);
         if format == "forge" {
-            assert_eq!((packed.header("content-encoding"), &packed.bytes), (None, &plain));
+            assert_eq!((compressed.header("content-encoding"), &compressed.bytes), (None, &plain));
             continue;
         }
-        assert_eq!(packed.header("content-encoding"), Some("gzip"));
-        // A gzip stream ends with the CRC-32 and the length of what is in it. Source: RFC 1952, section 2.3.1.
+        assert_eq!(compressed.header("content-encoding"), Some("gzip"));
+        // A gzip stream ends with the CRC-32 and length of the uncompressed data (RFC 1952, section 2.3.1).
         let end = [crc32fast::hash(&plain).to_le_bytes(), (plain.len() as u32).to_le_bytes()].concat();
-        assert!(packed.bytes.ends_with(&end), "the compressed export has another content");
+        assert!(compressed.bytes.ends_with(&end), "the compressed export has different contents");
     }
 }
 
 #[tokio::test]
-async fn exports_that_nobody_reads_hold_nobody_up() {
+async fn stalled_exports_do_not_block_other_requests() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    // Each job adds 30 KiB to the log, so that the export exceeds what a connection buffers.
+    // Each job adds 30 KiB to the log, so the export exceeds the connection's buffers.
     let labels: serde_json::Map<String, Value> =
         (0..60).map(|n| (format!("{n:0250}"), "x".repeat(250).into())).collect();
     for _ in 0..150 {

@@ -1,4 +1,4 @@
-//! How far agents are trusted: what operators decide about it, and who sees what.
+//! Agent trust levels and verification settings: operator actions, and what each role can see.
 
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
@@ -8,83 +8,87 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Enrols an agent that the hub does not know yet; gives its folder.
-async fn stranger(cluster: &mut LocalCluster) -> PathBuf {
+/// Enrols an agent that starts on probation, and returns its data directory.
+async fn enrol_untrusted(cluster: &mut LocalCluster) -> PathBuf {
     let provider = cluster.provider().await;
     let token = cluster.agent_token(&provider).await;
-    let (agent, folder) = cluster.enrol(&token).await;
+    let (agent, dir) = cluster.enrol(&token).await;
     agent.expect("the hub enrols the agent");
-    folder
+    dir
 }
 
-async fn started(folder: &PathBuf) -> AgentHandle {
-    let agent = Fleet::default().start(AgentConfig::new(folder)).await.expect("it dials");
-    agent.ready().await.expect("its session is up");
+async fn start_agent(dir: &PathBuf) -> AgentHandle {
+    let agent = Fleet::default().start(AgentConfig::new(dir)).await.expect("the agent starts");
+    agent.ready().await.expect("the session is up");
     agent
 }
 
 #[tokio::test]
-async fn a_removed_agent_is_cut_off_and_ends_when_it_returns() {
+async fn removed_agent_is_disconnected_and_cannot_reconnect() {
     let mut cluster = LocalCluster::start().await;
-    let folder = stranger(&mut cluster).await;
-    let agent = started(&folder).await;
+    let dir = enrol_untrusted(&mut cluster).await;
+    let agent = start_agent(&dir).await;
     let (client, path) = (cluster.client(), format!("/v1/agents/{}/remove", agent.agent_id()));
     let reason = json!({"reason": "its results differ from day to day"});
     let removed = client.post_once(&path, "once", reason.clone()).await.is(200);
     assert_eq!((removed.text("trust_level"), removed.json()["lease_limit"].as_u64()), ("removed".into(), Some(0)));
-    let why = tokio::time::timeout(Duration::from_secs(2), agent.ended()).await.expect("it is cut off within 2 s");
-    assert!(matches!(&why, Stopped::Removed(why) if why.contains("differ from day to day")), "{why:?}");
-    let returned = Fleet::default().start(AgentConfig::new(&folder)).await.expect("it dials");
-    assert_eq!(returned.ended().await, why);
+    let stopped = tokio::time::timeout(Duration::from_secs(2), agent.ended())
+        .await
+        .expect("the agent is disconnected within 2 s");
+    assert!(matches!(&stopped, Stopped::Removed(text) if text.contains("differ from day to day")), "{stopped:?}");
+    let restarted = Fleet::default().start(AgentConfig::new(&dir)).await.expect("the agent starts");
+    assert_eq!(restarted.ended().await, stopped);
 
     let again = client.post_once(&path, "once", reason.clone()).await.is(200);
     assert_eq!(again.header("idempotency-replayed"), Some("true"));
     assert_eq!(client.post(&path, reason).await.is(409).problem(), "invalid-transition");
-    // Its owner has no API key, and may still ask.
-    let status: Value =
-        serde_json::from_str(&Fleet::default().status(&folder).await.expect("an answer")).expect("JSON");
+    // The agent's owner can still query its status without an API key.
+    let status: Value = serde_json::from_str(&Fleet::default().status(&dir).await.expect("a response")).expect("JSON");
     let (trust_level, explanation) = (&status["trust_level_change"], &status["explanation"]);
     assert_eq!((&trust_level["code"], &explanation["reason"]), (&json!("requested"), &json!("removed")));
 }
 
 #[tokio::test]
-async fn an_operator_sandboxes_and_releases_an_agent_and_says_why() {
+async fn operator_quarantines_and_releases_an_agent_with_a_reason() {
     let mut cluster = LocalCluster::start().await;
     let agent = cluster.start_agents(1, 2).await.remove(0);
     let client = cluster.client();
-    let ask = async |verb: &str, body: Value| client.post(&format!("/v1/agents/{agent}/{verb}"), body).await;
-    assert_eq!(ask("release", json!({"reason": "r"})).await.is(409).problem(), "invalid-transition");
-    assert_eq!(ask("quarantine", json!({})).await.is(422).json()["errors"][0]["pointer"], "#/reason");
-    let quarantined = ask("quarantine", json!({"reason": "it was late"})).await.is(200).json();
+    let request = async |verb: &str, body: Value| client.post(&format!("/v1/agents/{agent}/{verb}"), body).await;
+    assert_eq!(request("release", json!({"reason": "r"})).await.is(409).problem(), "invalid-transition");
+    assert_eq!(request("quarantine", json!({})).await.is(422).json()["errors"][0]["pointer"], "#/reason");
+    let quarantined = request("quarantine", json!({"reason": "it was late"})).await.is(200).json();
     assert_eq!((&quarantined["trust_level"], &quarantined["lease_limit"]), (&json!("quarantined"), &json!(1)));
     assert_eq!(quarantined["trust_level_change"]["text"], "an operator quarantined it: it was late");
-    let asked = client.get("/v1/events?type=agent.trust_level_requested").await.is(200).json();
-    let key = forge_api::key::parse(&client.key).expect("it is a key").id;
-    assert_eq!(asked["data"][0]["authid"], key.to_string(), "the log says who decided");
+    let events = client.get("/v1/events?type=agent.trust_level_requested").await.is(200).json();
+    let key = forge_api::key::parse(&client.key).expect("a valid key").id;
+    assert_eq!(events["data"][0]["authid"], key.to_string(), "the log must record who made the request");
     let listed = client.get("/v1/agents?trust_level=quarantined").await.is(200).json();
     assert_eq!(listed["data"][0]["id"], agent);
-    assert_eq!(ask("release", json!({"reason": "it was the network"})).await.is(200).text("trust_level"), "probation");
+    assert_eq!(
+        request("release", json!({"reason": "it was the network"})).await.is(200).text("trust_level"),
+        "probation"
+    );
     let unknown = client.post("/v1/agents/a999999/remove", json!({"reason": "r"})).await;
     assert_eq!(unknown.is(404).problem(), "not-found");
 }
 
 #[tokio::test]
-async fn only_operators_see_which_results_are_computed_again() {
+async fn only_operators_see_spot_checks() {
     let mut cluster = LocalCluster::start().await;
-    // One agent takes a shard and never answers. So nobody is free to compute the other's results again.
-    let busy = ManualAgent::connect(&stranger(&mut cluster).await, 1).await;
-    let agent = started(&stranger(&mut cluster).await).await;
+    // One agent takes a shard and never responds, so no agent is free to spot-check the other's results.
+    let busy = ManualAgent::connect(&enrol_untrusted(&mut cluster).await, 1).await;
+    let agent = start_agent(&enrol_untrusted(&mut cluster).await).await;
     let operator = cluster.client();
     let client = operator.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
     let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "high"}});
     let job = Job::submit(&operator, job).await;
     let events = format!("/v1/jobs/{}/events?type=spot_check.*", job.id);
-    let chosen =
+    let selected =
         async || operator.get(&events).await.json()["data"].as_array().filter(|events| !events.is_empty()).cloned();
-    let chosen = until("a result is chosen", chosen).await;
+    let selected = until("a result is selected for a spot check", selected).await;
     assert_eq!(client.get(&events).await.is(200).json()["data"], json!([]));
 
-    let shard = format!("{}.{}", job.id, chosen[0]["data"]["shards"][0][0]);
+    let shard = format!("{}.{}", job.id, selected[0]["data"]["shards"][0][0]);
     let (shown, explained) = (format!("/v1/shards/{shard}"), format!("/v1/shards/{shard}/explain"));
     assert_eq!(operator.get(&shown).await.is(200).text("state"), "verifying");
     assert_eq!(operator.get(&explained).await.is(200).json()["reason"], "verifying");
@@ -95,9 +99,12 @@ async fn only_operators_see_which_results_are_computed_again() {
 }
 
 #[tokio::test]
-async fn an_operator_sets_how_many_results_are_computed_again() {
+async fn operator_sets_and_resets_the_spot_check_rate() {
     let mut cluster = LocalCluster::start().await;
-    let agents = [started(&stranger(&mut cluster).await).await, started(&stranger(&mut cluster).await).await];
+    let agents = [
+        start_agent(&enrol_untrusted(&mut cluster).await).await,
+        start_agent(&enrol_untrusted(&mut cluster).await).await,
+    ];
     let client = cluster.client();
     let change = async |body: Value| client.send(Method::PATCH, "/v1/verification", &[], Some(body)).await;
     assert_eq!(
@@ -120,7 +127,7 @@ async fn spot_check_rate_follows_the_setting() {
     let mut cluster = LocalCluster::start().await;
     let mut honest = Vec::new();
     for _ in 0..3 {
-        honest.push(started(&stranger(&mut cluster).await).await);
+        honest.push(start_agent(&enrol_untrusted(&mut cluster).await).await);
     }
     let client = cluster.client();
     let spot_checked = async || {
@@ -143,20 +150,20 @@ async fn spot_check_rate_follows_the_setting() {
 }
 
 #[tokio::test]
-async fn a_critical_job_is_refused_until_two_providers_are_there() {
+async fn critical_job_requires_two_providers() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "critical"}});
-    let refused = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
-    assert_eq!(refused.json()["errors"][0]["pointer"], "#/verify/assurance");
+    let rejected = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
+    assert_eq!(rejected.json()["errors"][0]["pointer"], "#/verify/assurance");
     cluster.start_agents(1, 1).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
 }
 
-/// Takes much longer than other agents.
-struct Slow;
+/// Runs each shard 30 times, to be much slower than other agents.
+struct SlowExecutor;
 
-impl Executor for Slow {
+impl Executor for SlowExecutor {
     fn kind(&self) -> &str {
         "null"
     }
@@ -166,22 +173,22 @@ impl Executor for Slow {
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-        let usual = Registry::standard();
-        let runs = (0..30).map(|_| usual.find("null", 1).expect("it is built in").run(payload, host));
-        runs.last().expect("it ran")
+        let standard = Registry::standard();
+        let runs = (0..30).map(|_| standard.find("null", 1).expect("a built-in kind").run(payload, host));
+        runs.last().expect("at least one run")
     }
 }
 
 #[tokio::test]
-async fn an_operator_sees_who_is_slow() {
+async fn slow_agents_are_flagged() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 1).await;
-    let config = AgentConfig::new(stranger(&mut cluster).await);
-    let config = AgentConfig { registry: Registry::standard().with(Slow), ..config };
-    let slow = Fleet::default().start(config).await.expect("it dials");
+    let config = AgentConfig::new(enrol_untrusted(&mut cluster).await);
+    let config = AgentConfig { registry: Registry::standard().with(SlowExecutor), ..config };
+    let slow = Fleet::default().start(config).await.expect("the agent starts");
     let client = cluster.client();
-    let listed = until("the hub notices", async || {
-        Job::submit(&client, null_job(40, 25_000)).await.ended(&client).await;
+    let listed = until("the hub flags the agent as slow", async || {
+        Job::submit(&client, null_job(40, 25_000)).await.finished(&client).await;
         let listed = client.get("/v1/agents?slow=true").await.is(200).json();
         listed["data"].as_array()?.iter().find(|agent| agent["id"] == slow.agent_id().to_string()).cloned()
     });

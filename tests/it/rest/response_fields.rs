@@ -1,43 +1,45 @@
-//! Fields of plans, shards with their attempts, and cluster members.
+//! Response fields of plans, shards, attempts and cluster members.
 
 use forge_tests::*;
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn a_plan_says_what_it_costs_how_long_it_takes_and_who_cannot_help() {
+async fn plan_reports_cost_eta_and_rejected_agents() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let alone = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
-    assert_eq!((&alone["eta"], &alone["rejected_agents"]), (&Value::Null, &json!([])));
+    let without_agents = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
+    assert_eq!((&without_agents["eta"], &without_agents["rejected_agents"]), (&Value::Null, &json!([])));
     let agents = cluster.start_agents(2, 2).await;
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
     let (p50, p95) = (&plan["shards"]["est_seconds"]["p50"], &plan["shards"]["est_seconds"]["p95"]);
     assert!(p50.as_f64() >= Some(0.5) && p95.as_f64() >= p50.as_f64(), "{plan}");
     assert_eq!(plan["replication"], json!({"floor": 0.0, "expected_overhead": 0.05}));
-    // Eight shards on four slots: two rounds of half a second.
+    // Eight shards on four slots take two waves of half a second each.
     for percentile in ["p50", "p95"] {
         let eta = plan["eta"][percentile].as_str().and_then(|t| t.strip_suffix("ms")).and_then(|t| t.parse().ok());
         assert!(eta >= Some(1000u64), "{plan}");
     }
     assert_eq!((plan["capacity"]["matching_agents"].as_u64(), &plan["rejected_agents"]), (Some(2), &json!([])));
     assert!(plan["digest"].is_string() && plan["credits"]["low"].is_string() && plan["warnings"].is_array(), "{plan}");
-    let mut far = null_job(8, 0);
-    far["requirements"] = json!({"regions": ["nowhere"]});
-    let far = client.post("/v1/plans", far).await.is(200).json();
+    let mut remote = null_job(8, 0);
+    remote["requirements"] = json!({"regions": ["nowhere"]});
+    let remote = client.post("/v1/plans", remote).await.is(200).json();
     let expected: Vec<Value> = agents.iter().map(|a| json!({"agent": a, "code": "region"})).collect();
-    assert_eq!(far["rejected_agents"], Value::from(expected));
-    let plain = client.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
+    assert_eq!(remote["rejected_agents"], Value::from(expected));
+    let unprivileged = client.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
     let mut gpu = null_job(8, 0);
     gpu["requirements"] = json!({"gpu": "h100"});
-    let gpu = plain.post("/v1/plans", gpu).await.is(200).json();
-    let nameless = json!({"agent": null, "code": "gpu"});
-    assert_eq!(gpu["rejected_agents"], json!([nameless, nameless]), "a client does not learn whose agents there are");
+    let gpu = unprivileged.post("/v1/plans", gpu).await.is(200).json();
+    let redacted = json!({"agent": null, "code": "gpu"});
+    assert_eq!(gpu["rejected_agents"], json!([redacted, redacted]), "agent IDs must be hidden from clients");
     // A finished job has metadata, and its timing improves later estimates.
     assert_eq!(plan["shards"]["est_basis"], "model");
     let job = Job::submit(&client, null_job(8, 100_000)).await;
-    let keeps = |project: Value| project["vmem"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
+    let if_charged =
+        |project: Value| project["vmem"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
     let project = format!("/v1/projects/{PROJECT}");
-    let project = until("it is charged", async || keeps(client.get(&project).await.is(200).json())).await;
+    let project =
+        until("the project is charged for VMem", async || if_charged(client.get(&project).await.is(200).json())).await;
     assert!(project["vmem"]["used_bytes"].as_u64() <= project["vmem"]["charged_bytes"].as_u64(), "{project}");
     assert_eq!(project["vmem"]["budget_bytes"], 256 << 20);
     job.result(&client).await;
@@ -54,20 +56,20 @@ async fn a_plan_says_what_it_costs_how_long_it_takes_and_who_cannot_help() {
 }
 
 #[tokio::test]
-async fn a_shard_keeps_its_attempts_when_it_is_verified() {
+async fn verified_shard_retains_its_attempts() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(60, 20_000)).await;
     let queued = until("the job is planned", async || {
-        let answer = client.get(&format!("/v1/shards/{}.7", job.id)).await;
-        (answer.status == 200).then(|| answer.json())
+        let response = client.get(&format!("/v1/shards/{}.7", job.id)).await;
+        (response.status == 200).then(|| response.json())
     })
     .await;
     assert_eq!((queued["state"].as_str(), &queued["attempts"]), (Some("queued"), &json!([])));
     let lost = cluster.start_agents(1, 1).await.remove(0);
-    until("work has begun", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("the job makes progress", async || (job.verified(&client).await > 0).then_some(())).await;
     cluster.kill_agent(&lost).await;
-    let heir = cluster.start_agents(1, 2).await.remove(0);
+    let replacement = cluster.start_agents(1, 2).await.remove(0);
     job.result(&client).await;
     let page = client.get(&format!("/v1/jobs/{}/shards?limit=100", job.id)).await.is(200).json();
     let shards = page["data"].as_array().expect("a list");
@@ -80,25 +82,25 @@ async fn a_shard_keeps_its_attempts_when_it_is_verified() {
         assert!(["started", "finished"].iter().all(|f| last[f].is_string()), "{last}");
         let seconds = &last["seconds"];
         assert!(seconds["run"].as_f64() >= Some(0.0), "{last}");
-        // A backup starts while another attempt runs, so it never waited in the queue.
+        // A speculative attempt starts while another attempt is running, so it is never queued.
         let was_queued = last["role"] != "speculative";
         assert_eq!((last["queued"].is_string(), seconds["queue"].is_number()), (was_queued, was_queued), "{last}");
     }
-    // Shards of the dead agent went to the other one. Both attempts are listed, in order.
+    // The dead agent's shards were reassigned. Both attempts are listed in order.
     let lease_lost = |s: &&Value| s["attempts"][0]["outcome"] == "revoked";
-    let twice = shards.iter().find(lease_lost).expect("a lease was lost");
-    let of = |n: usize, field: &str| twice["attempts"][n][field].as_str().map(str::to_owned);
+    let retried = shards.iter().find(lease_lost).expect("a lease was lost");
+    let of = |n: usize, field: &str| retried["attempts"][n][field].as_str().map(str::to_owned);
     assert_eq!((of(0, "agent"), of(0, "outcome")), (Some(lost), Some("revoked".into())));
-    // The other agent may have finished its backup before the dead one was given up.
-    assert!(matches!(of(0, "reason").as_deref(), Some("lost" | "raced")), "{twice}");
-    assert_eq!((of(1, "agent"), of(1, "outcome")), (Some(heir), Some("accepted".into())));
-    let one = client.get(&format!("/v1/shards/{}", twice["id"].as_str().expect("an id"))).await.is(200).json();
-    assert_eq!(&one, twice, "the shard alone is shown as in the list");
+    // The speculative attempt may finish before the dead agent is marked lost.
+    assert!(matches!(of(0, "reason").as_deref(), Some("lost" | "raced")), "{retried}");
+    assert_eq!((of(1, "agent"), of(1, "outcome")), (Some(replacement), Some("accepted".into())));
+    let one = client.get(&format!("/v1/shards/{}", retried["id"].as_str().expect("an ID"))).await.is(200).json();
+    assert_eq!(&one, retried, "a shard must look the same on its own as in the list");
     assert_eq!(client.get(&format!("/v1/shards/{}.60", job.id)).await.is(404).problem(), "not-found");
 }
 
 #[tokio::test]
-async fn members_say_how_near_they_are_what_they_run_and_what_room_they_have() {
+async fn members_report_rtt_version_and_free_disk_space() {
     let mut cluster = LocalCluster::start().await;
     cluster.add_node().await;
     for node in cluster.running_nodes() {
@@ -113,7 +115,7 @@ async fn members_say_how_near_they_are_what_they_run_and_what_room_they_have() {
         for member in members.as_array().expect("members") {
             assert_eq!(member["version"], *version, "{member}");
             assert!(member["disk_free"].as_u64() > Some(0), "{member}");
-            assert_eq!(member["rtt_ms"].is_null(), member["id"] == *node, "a node is no way from itself: {member}");
+            assert_eq!(member["rtt_ms"].is_null(), member["id"] == *node, "only remote members have an RTT: {member}");
             assert!(member["rtt_ms"].is_null() || member["rtt_ms"].as_f64() > Some(0.0), "{member}");
             assert!(["addr", "role", "state"].iter().all(|f| member[f].is_string()), "{member}");
         }

@@ -1,11 +1,11 @@
-//! A job of each kind, cut into shards in four ways.
+//! A job of each kind, sharded in four different ways.
 
 use forge_event::Digest;
 use forge_tests::{Client, call_option_job, is_full, npy_matrix, put_blob};
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 
-/// The demo's input: a storm that crosses a coast with towns.
+/// The demo's input: a storm track and the coastal towns that it crosses.
 const STORM: &[u8] = include_bytes!("../../../hub/cli/src/local/demo/storm.csv");
 const TOWNS: &[u8] = include_bytes!("../../../hub/cli/src/local/demo/towns.csv");
 
@@ -13,23 +13,23 @@ const TOWNS: &[u8] = include_bytes!("../../../hub/cli/src/local/demo/towns.csv")
 const FIELDS: [&[u8]; 2] =
     [include_bytes!("../../oracles/data/netcdf/packed.nc"), include_bytes!("../../oracles/data/netcdf/classic.nc")];
 
-/// Submissions of the same job that differ only in how it is cut into shards.
+/// Submissions of the same job that differ only in their sharding.
 pub struct Case {
     pub name: &'static str,
     pub jobs: Vec<Value>,
 }
 
 /// Sets the number of cells per shard; with `null` the planner chooses.
-pub fn cut(mut body: Value, shard_cells: Value) -> Value {
+pub fn sharded(mut body: Value, shard_cells: Value) -> Value {
     if !shard_cells.is_null() {
         body["shard_cells"] = shard_cells;
     }
     body
 }
 
-/// A storm and its perturbed copies over some towns.
+/// Returns a `cat_model` job for a storm and `members` perturbed copies of it.
 pub async fn storms(client: &Client, members: u64) -> Value {
-    let (tracks, exposure) = (keep(client, STORM.to_vec()).await, keep(client, TOWNS.to_vec()).await);
+    let (tracks, exposure) = (upload(client, STORM.to_vec()).await, upload(client, TOWNS.to_vec()).await);
     json!({"kind": "cat_model", "spec": {"tracks": tracks, "tracks_format": "csv", "exposure": exposure,
         "members": members, "include_original": true, "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3,
         "max_ddirection": 0.00873, "autocorr_dspeed": 0.85, "autocorr_ddirection": 0.5}, "dt_h": 1, "wind": "H08",
@@ -38,17 +38,17 @@ pub async fn storms(client: &Client, members: u64) -> Value {
 }
 
 /// Uploads a blob and returns its digest.
-async fn keep(client: &Client, bytes: Vec<u8>) -> String {
+async fn upload(client: &Client, bytes: Vec<u8>) -> String {
     let digest = Digest::of(&bytes).to_string();
     put_blob(client, &digest, bytes).await;
     digest
 }
 
-/// Jobs of all kinds. Uploads their inputs through `client`. Leaves out `ffmpeg` if it is not installed.
+/// Returns jobs of every kind and uploads their inputs. Omits `ffmpeg` jobs if FFmpeg is not installed.
 pub async fn cases(client: &Client) -> Vec<Case> {
-    let keep = async |bytes: Vec<u8>| keep(client, bytes).await;
+    let upload = async |bytes: Vec<u8>| upload(client, bytes).await;
     let cells = |name, body: Value, cells: [Value; 4]| {
-        let jobs = cells.into_iter().map(|cells| cut(body.clone(), cells)).collect();
+        let jobs = cells.into_iter().map(|cells| sharded(body.clone(), cells)).collect();
         Case { name, jobs }
     };
     let tiles = |name, spec: Value, tiles: [[usize; 2]; 4]| {
@@ -61,19 +61,19 @@ pub async fn cases(client: &Client) -> Vec<Case> {
     };
     let size = if is_full() { 512 } else { 192 };
     let wave = |i: usize, j: usize| ((i * 31 + j * 17) % 101) as f64 / 7.0 - 6.5;
-    let matrix = keep(npy_matrix(size, size, wave)).await;
+    let matrix = upload(npy_matrix(size, size, wave)).await;
     // A dominant diagonal makes the matrix positive definite.
     let definite =
-        keep(npy_matrix(size, size, |i, j| if i == j { 900.0 } else { wave(i.min(j), i.max(j)) / 50.0 })).await;
+        upload(npy_matrix(size, size, |i, j| if i == j { 900.0 } else { wave(i.min(j), i.max(j)) / 50.0 })).await;
     let field =
-        keep(npy_matrix(48, 400, |i, j| (i as f64 * 0.3).sin() * (j as f64 * 0.05).cos() + wave(i, j) / 90.0)).await;
+        upload(npy_matrix(48, 400, |i, j| (i as f64 * 0.3).sin() * (j as f64 * 0.05).cos() + wave(i, j) / 90.0)).await;
     let climate = json!({"kind": "climate_pca", "spec": {"members": [field], "layout": "npy", "var": null, "lat": null,
         "weights": "none", "modes": 3, "mask": "nan", "outputs": ["eigenvalues", "eofs", "pcs"]}});
-    let [netcdf4, classic] = [keep(FIELDS[0].to_vec()).await, keep(FIELDS[1].to_vec()).await].map(|member| {
+    let [netcdf4, classic] = [upload(FIELDS[0].to_vec()).await, upload(FIELDS[1].to_vec()).await].map(|member| {
         json!({"kind": "climate_pca", "spec": {"members": [member], "layout": "netcdf", "var": "t", "lat": "from_file",
             "weights": "sqrt_cos_lat", "modes": 3, "mask": "fill", "outputs": ["eigenvalues", "eofs", "pcs"]}})
     });
-    let netcdf = vec![netcdf4.clone(), cut(netcdf4, json!(11)), classic.clone(), cut(classic, json!(4))];
+    let netcdf = vec![netcdf4.clone(), sharded(netcdf4, json!(11)), classic.clone(), sharded(classic, json!(4))];
     let mut cat = storms(client, 40).await;
     cat["spec"]["years_simulated"] = json!(200);
     let mut cases = vec![
@@ -89,40 +89,40 @@ pub async fn cases(client: &Client) -> Vec<Case> {
     ];
     match video() {
         Some(video) => {
-            let input = keep(video).await;
+            let input = upload(video).await;
             let video = json!({"codec": "libx264", "args": {"crf": 30, "preset": "ultrafast"}, "filters": [], "cell_frames": 15});
             let spec = json!({"input": input, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
             let body = json!({"kind": "ffmpeg", "spec": spec});
             cases.push(cells("ffmpeg", body, [json!(null), json!(1), json!(2), json!(3)]));
-            // A broadcast with sound, tags, an own clock and lost packets.
-            let recording = keep(recording()).await;
+            // A broadcast recording with audio, metadata, timestamp discontinuities and lost packets.
+            let recording = upload(recording()).await;
             let video = json!({"codec": "libx264", "args": {"preset": "ultrafast"}, "cell_frames": 20});
             let body = json!({"kind": "ffmpeg", "spec": {"input": recording, "video": video, "container": "mp4"}});
             cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(1), json!(2)]));
         }
-        None => eprintln!("SKIPPED ffmpeg among the families: no ffmpeg on PATH"),
+        None => eprintln!("SKIPPED the ffmpeg cases: ffmpeg is not on PATH"),
     }
-    cases.push(Case { name: "climate_pca of NetCDF", jobs: netcdf });
+    cases.push(Case { name: "climate_pca, NetCDF input", jobs: netcdf });
     cases
 }
 
-/// A video of three seconds; `None` if ffmpeg is not installed.
+/// Generates a three-second video, or returns `None` if FFmpeg is not installed.
 fn video() -> Option<Vec<u8>> {
     ffmpeg("-f lavfi -i testsrc2=s=160x90:r=25:d=3 -c:v ffv1 -f matroska -")
 }
 
-/// Two recordings joined, with three packets of the second one missing.
+/// Generates two concatenated MPEG-TS recordings, the second of which is missing three packets.
 fn recording() -> Vec<u8> {
     let streams = "-f lavfi -i testsrc2=s=64x48:r=25:d=1 -f lavfi -i sine=d=1 -c:v libx264 -preset veryfast -c:a aac";
-    let whole = ffmpeg(&format!("{streams} -f mpegts -")).expect("it ran before");
+    let whole = ffmpeg(&format!("{streams} -f mpegts -")).expect("ffmpeg is installed");
     let lost = whole.len() / 188 / 2 * 188;
     [&whole[..], &whole[..lost], &whole[lost + 3 * 188..]].concat()
 }
 
-/// The output of ffmpeg; `None` if it is not installed.
+/// Runs `ffmpeg` and returns its stdout, or `None` if it is not installed.
 fn ffmpeg(line: &str) -> Option<Vec<u8>> {
     let mut command = Command::new("ffmpeg");
-    let made = command.args(["-nostdin", "-v", "error"]).args(line.split(' ')).stdin(Stdio::null()).output().ok()?;
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    Some(made.stdout)
+    let output = command.args(["-nostdin", "-v", "error"]).args(line.split(' ')).stdin(Stdio::null()).output().ok()?;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Some(output.stdout)
 }

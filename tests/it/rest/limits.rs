@@ -1,4 +1,4 @@
-//! Clients without an API key cannot slow down others.
+//! Connection, size and rate limits that stop one client from degrading the service for others.
 
 use forge_tests::*;
 use reqwest::Method;
@@ -10,7 +10,7 @@ async fn limited(limits: &str) -> LocalCluster {
     LocalCluster::start_with(format!("\n[limits]\n{limits}\n"), Vec::new()).await
 }
 
-/// True if the node has closed this non-blocking connection.
+/// Returns whether the node has closed this non-blocking connection.
 fn is_closed(stream: &mut TcpStream) -> bool {
     match stream.read(&mut [0; 16]) {
         Ok(count) => count == 0,
@@ -19,7 +19,7 @@ fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn idle_strangers_make_room_for_whoever_comes() {
+async fn idle_unauthenticated_connections_are_evicted() {
     let cluster = limited("connections = 64\nconnections_per_address = 64").await;
     let client = cluster.client();
     let host = client.url.trim_start_matches("https://").to_owned();
@@ -31,7 +31,7 @@ async fn idle_strangers_make_room_for_whoever_comes() {
         let _ = stream.write_all(&[22, 3, 1]);
         held.push(stream);
     }
-    until("those beyond the limit were closed", async || {
+    until("the excess connections are closed", async || {
         (held.iter_mut().filter_map(|stream| is_closed(stream).then_some(())).count() >= 36).then_some(())
     })
     .await;
@@ -42,42 +42,49 @@ async fn idle_strangers_make_room_for_whoever_comes() {
 }
 
 #[tokio::test]
-async fn a_query_is_read_only_with_a_key_and_only_if_it_is_short() {
+async fn query_is_parsed_only_if_authenticated_and_short() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let names = |count: usize| (0..count).map(|n| format!("n{n}")).collect::<Vec<_>>().join("&");
     let (some, many) = (format!("/v1/jobs?{}", names(1000)), format!("/v1/jobs?{}", names(1700)));
-    let stranger = client.with_key("");
-    assert_eq!(stranger.get(&some).await.is(401).problem(), "unauthenticated");
-    assert_eq!(stranger.get(&many).await.is(414).problem(), "invalid-request");
+    let anonymous = client.with_key("");
+    assert_eq!(anonymous.get(&some).await.is(401).problem(), "unauthenticated");
+    assert_eq!(anonymous.get(&many).await.is(414).problem(), "invalid-request");
     for start in ["/", "/docs/errors/"] {
-        let nowhere = stranger.get(&format!("{start}{}", "a".repeat(3900))).await.is(404);
-        assert!(nowhere.bytes.len() < 1024, "a problem repeats little of a path: {}", nowhere.bytes.len());
+        let not_found = anonymous.get(&format!("{start}{}", "a".repeat(3900))).await.is(404);
+        assert!(not_found.bytes.len() < 1024, "the problem must truncate the path: {} bytes", not_found.bytes.len());
     }
-    let refused = client.get(&some).await.is(400);
-    assert!(refused.text("detail").contains("1000 parameters"), "{}", refused.text("detail"));
+    let rejected = client.get(&some).await.is(400);
+    assert!(rejected.text("detail").contains("1000 parameters"), "{}", rejected.text("detail"));
 }
 
 #[tokio::test]
-async fn a_key_has_so_many_requests_a_second_and_is_told_how_many_are_left() {
+async fn requests_are_rate_limited_per_key() {
     let cluster = limited("requests_per_key = 20").await;
     let client = cluster.client();
     let first = client.get("/v1/jobs").await.is(200);
-    let policy = first.header("ratelimit-policy").expect("every answer to a key says its limits");
+    let policy = first.header("ratelimit-policy").expect("a RateLimit-Policy header");
     assert!(policy.contains("\"key\";q=20;w=1") && policy.contains("\"project\";q=2000;w=1"), "{policy}");
-    let over = until("there are too many", async || {
-        let asked = (0..60).map(|_| client.get("/v1/jobs"));
-        futures::future::join_all(asked).await.into_iter().find(|answer| answer.status != 200)
+    let limited_response = until("the rate limit is exceeded", async || {
+        let requests = (0..60).map(|_| client.get("/v1/jobs"));
+        futures::future::join_all(requests).await.into_iter().find(|response| response.status != 200)
     });
-    let over = over.await.is(429);
-    assert_eq!((over.problem(), over.header("retry-after")), ("rate-limited".into(), Some("1")));
-    assert!(over.header("ratelimit").is_some_and(|left| left.contains("\"key\";r=0")), "{:?}", over.headers);
+    let limited_response = limited_response.await.is(429);
+    assert_eq!(
+        (limited_response.problem(), limited_response.header("retry-after")),
+        ("rate-limited".into(), Some("1"))
+    );
+    assert!(
+        limited_response.header("ratelimit").is_some_and(|left| left.contains("\"key\";r=0")),
+        "{:?}",
+        limited_response.headers
+    );
     // Health checks need no key and are not limited.
     client.with_key("").get("/livez").await.is(200);
 }
 
 #[tokio::test]
-async fn a_project_that_submits_too_much_is_refused_and_the_others_are_not() {
+async fn project_over_its_vmem_quota_is_throttled_alone() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     // Without agents, the accumulators of open jobs add up.
@@ -86,8 +93,8 @@ async fn a_project_that_submits_too_much_is_refused_and_the_others_are_not() {
     for _ in 0..3 {
         client.post("/v1/jobs", null_job(1000, 0)).await.is(201);
     }
-    let refused = client.post("/v1/jobs", null_job(1000, 0)).await.is(429);
-    assert_eq!((refused.problem(), refused.header("retry-after")), ("rate-limited".into(), Some("1")));
+    let rejected = client.post("/v1/jobs", null_job(1000, 0)).await.is(429);
+    assert_eq!((rejected.problem(), rejected.header("retry-after")), ("rate-limited".into(), Some("1")));
     let other = client.with_key(&cluster.key(&cluster.project("other").await, &["jobs:write"]).await);
     other.post("/v1/jobs", null_job(1, 0)).await.is(201);
 }

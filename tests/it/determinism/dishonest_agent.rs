@@ -1,7 +1,7 @@
-//! An agent computes all stages of a job of each family, and is convicted just before the jobs end.
+//! A dishonest agent computes every stage of a job of each kind, and is proven wrong just before the jobs finish.
 
 use super::jobs::{Case, cases};
-use super::{HELD_MAX, run};
+use super::{PAUSED_MAX, run};
 use forge_adapters::cat_model::formats::{Payload, decode, encode};
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
@@ -9,10 +9,10 @@ use forge_projections::replay::{Options, verify};
 use forge_tests::*;
 use serde_json::{Value, json};
 
-/// Perturbs storms with another seed than the job asks for. The years of the next stage are then drawn from wrong losses.
-struct OtherStorms;
+/// Perturbs storms with the wrong seed, so the next stage samples its years from incorrect losses.
+struct WrongSeedExecutor;
 
-impl Executor for OtherStorms {
+impl Executor for WrongSeedExecutor {
     fn kind(&self) -> &str {
         "cat_model"
     }
@@ -26,36 +26,38 @@ impl Executor for OtherStorms {
         if let Payload::Events { hazard, .. } = &mut payload {
             hazard.seed = !hazard.seed;
         }
-        Registry::standard().find("cat_model", 1).expect("it is built in").run(&encode(&payload), host)
+        Registry::standard().find("cat_model", 1).expect("a built-in kind").run(&encode(&payload), host)
     }
 }
 
 #[tokio::test]
-async fn a_convicted_agent_does_not_show_in_any_adapter() {
+async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
     cluster.pause_reductions(&leader);
     let token = cluster.agent_token(&cluster.provider().await).await;
     let config = AgentConfig::new(cluster.enrol(&token).await.1);
-    let config = AgentConfig { registry: Registry::dishonest().with(OtherStorms), ..config };
-    let liar = Fleet::default().start(config).await.expect("it dials");
+    let config = AgentConfig { registry: Registry::dishonest().with(WrongSeedExecutor), ..config };
+    let dishonest = Fleet::default().start(config).await.expect("the agent starts");
 
-    // The liar is alone, so nobody checks it.
+    // The dishonest agent is the only one, so its results cannot be spot-checked yet.
     let client = cluster.client();
     let cases = cases(&client).await;
-    let (monte_carlo, others) = cases.split_first().expect("there are cases");
+    let (monte_carlo, others) = cases.split_first().expect("at least one case");
     let mut submitted = Vec::new();
-    for case in others.iter().take(HELD_MAX - 1) {
+    for case in others.iter().take(PAUSED_MAX - 1) {
         submitted.push((case, Job::submit(&client, case.jobs[2].clone()).await));
     }
     let are_reduced = async || (cluster.paused_reductions(&leader).len() == submitted.len()).then_some(());
-    until("all jobs wait for nothing but their result", are_reduced).await;
+    until("all reductions are paused", are_reduced).await;
 
     cluster.start_agents(2, 1).await;
     submitted.push((monte_carlo, Job::submit(&client, monte_carlo.jobs[2].clone()).await));
-    let path = format!("/v1/agents/{}", liar.agent_id());
-    until("the liar is removed", async || (client.get(&path).await.json()["trust_level"] == "removed").then_some(()))
-        .await;
+    let path = format!("/v1/agents/{}", dishonest.agent_id());
+    until("the dishonest agent is removed", async || {
+        (client.get(&path).await.json()["trust_level"] == "removed").then_some(())
+    })
+    .await;
     cluster.kill_node(&leader).await;
     cluster.leader().await;
 
@@ -70,7 +72,7 @@ async fn a_convicted_agent_does_not_show_in_any_adapter() {
             "cat_model" => json!([0]),
             _ => json!([null]),
         };
-        assert_eq!(changed, expected, "{name}: only wrong results make later stages run again");
+        assert_eq!(changed, expected, "{name}: later stages should rerun only after wrong results");
     }
     let log = cluster.export(&client).await;
     let report = verify(&log, &forge_adapters::Registry, Options { recheck: true, ..Options::default() });

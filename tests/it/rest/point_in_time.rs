@@ -1,34 +1,34 @@
-//! `?at=` gives the answer of an earlier moment of the log, byte for byte, to whoever may see it today.
+//! Point-in-time reads: `?at=` reproduces an earlier response byte for byte, subject to current permissions.
 
 use forge_tests::*;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// Answers that a short run asks for again.
+/// Maximum number of responses that are rechecked without `FORGE_FULL`.
 const CHECKED_MAX: usize = 120;
 
-/// An answer of the present.
+/// A response recorded from the live state.
 struct Recorded {
     path: String,
     index: u64,
     bytes: Vec<u8>,
 }
 
-fn at(path: &str, moment: impl std::fmt::Display) -> String {
-    format!("{path}{}at={moment}", if path.contains('?') { '&' } else { '?' })
+fn at(path: &str, point: impl std::fmt::Display) -> String {
+    format!("{path}{}at={point}", if path.contains('?') { '&' } else { '?' })
 }
 
-/// The routes that take `at`, with ids of what the cluster has.
+/// Returns the routes that accept `at`, with the IDs of existing objects filled in.
 async fn routes(client: &Client, jobs: &[String], agent: &str, provider: &str) -> Vec<String> {
-    let description = client.get("/openapi.json").await.is(200).json();
+    let openapi = client.get("/openapi.json").await.is(200).json();
     let mut found = Vec::new();
-    for (path, item) in description["paths"].as_object().expect("a description has paths") {
+    for (path, item) in openapi["paths"].as_object().expect("the OpenAPI document has paths") {
         let parameters = item["get"]["parameters"].as_array().into_iter().flatten();
         if !parameters.clone().any(|parameter| parameter["name"] == "at") {
             continue;
         }
-        let key = client.key.split('_').nth(2).expect("a key names itself");
+        let key = client.key.split('_').nth(2).expect("a key contains its ID");
         for job in jobs {
             let id = match path.split('/').nth(2) {
                 Some("jobs") => job.clone(),
@@ -49,12 +49,12 @@ async fn routes(client: &Client, jobs: &[String], agent: &str, provider: &str) -
     found
 }
 
-async fn has_ended(client: &Client, job: &str) -> bool {
+async fn has_finished(client: &Client, job: &str) -> bool {
     let state = client.get(&format!("/v1/jobs/{job}")).await.is(200).text("state");
     ["succeeded", "failed", "cancelled"].contains(&state.as_str())
 }
 
-/// Asks for recorded answers again, spread over all that there are.
+/// Repeats an evenly spaced sample of the recorded requests with `?at=` and compares the responses.
 async fn check(client: &Client, recorded: &[Recorded]) {
     let step = if is_full() { 1 } else { recorded.len().div_ceil(CHECKED_MAX) };
     for Recorded { path, index, bytes } in recorded.iter().step_by(step) {
@@ -63,12 +63,12 @@ async fn check(client: &Client, recorded: &[Recorded]) {
         assert!(then == now, "{path} at {index}\nwas {then}\nnow {now}");
         assert_eq!(again.index(), *index, "{path}");
         let caching = again.header("cache-control");
-        assert_eq!(caching, Some("private, max-age=31536000, immutable"), "{path} is cached for ever");
+        assert_eq!(caching, Some("private, max-age=31536000, immutable"), "{path} should be cacheable indefinitely");
     }
 }
 
 #[tokio::test]
-async fn answers_about_the_past_are_those_that_were_given_then() {
+async fn point_in_time_reads_match_recorded_responses() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let agents = cluster.start_agents(3, 1).await;
@@ -77,12 +77,12 @@ async fn answers_about_the_past_are_those_that_were_given_then() {
     for body in [null_job(100, 50_000), call_option_job(200_000, json!(4_000)), null_job(1_000, 1_000_000)] {
         jobs.push(Job::submit(&client, body).await.id);
     }
-    let routes = routes(&client, &jobs, &agents[0], provider.as_str().expect("a provider has an id")).await;
+    let routes = routes(&client, &jobs, &agents[0], provider.as_str().expect("a provider ID")).await;
     assert!(routes.len() > 40, "{routes:?}");
 
     let (mut recorded, mut round) = (Vec::new(), 0);
-    let (rounds, answers) = if is_full() { (24, 1000) } else { (3, 100) };
-    while !has_ended(&client, &jobs[0]).await || !has_ended(&client, &jobs[1]).await || round < rounds {
+    let (rounds, responses) = if is_full() { (24, 1000) } else { (3, 100) };
+    while !has_finished(&client, &jobs[0]).await || !has_finished(&client, &jobs[1]).await || round < rounds {
         match round {
             1 => cluster.kill_agent(&agents[1]).await,
             2 => drop(client.post(&format!("/v1/jobs/{}/cancel", jobs[2]), json!({"reason": "enough"})).await.is(200)),
@@ -90,18 +90,18 @@ async fn answers_about_the_past_are_those_that_were_given_then() {
         }
         round += 1;
         for path in &routes {
-            let answer = client.get(path).await;
-            if answer.status == 200 {
-                recorded.push(Recorded { path: path.clone(), index: answer.index(), bytes: answer.bytes.to_vec() });
+            let response = client.get(path).await;
+            if response.status == 200 {
+                recorded.push(Recorded { path: path.clone(), index: response.index(), bytes: response.bytes.to_vec() });
             }
         }
     }
-    let moments: BTreeSet<u64> = recorded.iter().map(|answer| answer.index).collect();
-    assert!(moments.len() > 10, "the log grew while the answers were recorded: {moments:?}");
-    assert!(recorded.len() >= answers, "only {} answers were recorded", recorded.len());
+    let indexes: BTreeSet<u64> = recorded.iter().map(|response| response.index).collect();
+    assert!(indexes.len() > 10, "too few distinct log indexes: {indexes:?}");
+    assert!(recorded.len() >= responses, "only {} responses were recorded", recorded.len());
     check(&client, &recorded).await;
 
-    // A node that starts again reads the past from its disk.
+    // A restarted node reads the history from disk.
     cluster.kill_node("n1").await;
     cluster.start_node("n1").await;
     recorded.truncate(routes.len());
@@ -109,7 +109,7 @@ async fn answers_about_the_past_are_those_that_were_given_then() {
 }
 
 #[tokio::test]
-async fn a_time_names_a_moment_too() {
+async fn at_accepts_a_timestamp() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(1, 0)).await;
@@ -123,35 +123,39 @@ async fn a_time_names_a_moment_too() {
     assert_eq!(client.get(&at(&path, "yesterday")).await.is(400).problem(), "invalid-request");
     assert_eq!(client.get(&at(&path, then.index() + 1_000_000)).await.is(404).problem(), "not-found");
 
-    let etag = then.header("etag").expect("the past has an ETag").to_owned();
+    let etag = then.header("etag").expect("an ETag").to_owned();
     let again = client.send(reqwest::Method::GET, &at(&path, &created), &[("if-none-match", &etag)], None).await;
     assert!(again.is(304).bytes.is_empty());
 }
 
 #[tokio::test]
-async fn the_past_is_as_closed_as_the_present() {
+async fn point_in_time_reads_enforce_current_permissions() {
     let cluster = LocalCluster::start().await;
     let admin = cluster.client();
     let other = cluster.project("other").await;
-    let stranger = admin.with_key(&cluster.key(&other, &["jobs:read", "ledger:read"]).await);
+    let outsider = admin.with_key(&cluster.key(&other, &["jobs:read", "ledger:read"]).await);
     let before = admin.get("/v1/jobs").await.index();
     let job = Job::submit(&admin, null_job(1, 0)).await;
     let path = format!("/v1/jobs/{}", job.id);
     let after = admin.get(&path).await.is(200).index();
     assert_eq!(admin.get(&at(&path, before)).await.is(404).problem(), "not-yet-created");
-    for moment in [before, after] {
-        assert_eq!(stranger.get(&at(&path, moment)).await.is(404).problem(), "not-found", "it exists for others only");
-        assert_eq!(stranger.get(&at("/v1/jobs", moment)).await.is(200).json()["data"], json!([]));
-        assert_eq!(stranger.get(&at("/v1/agents", moment)).await.is(403).problem(), "forbidden");
+    for point in [before, after] {
+        assert_eq!(
+            outsider.get(&at(&path, point)).await.is(404).problem(),
+            "not-found",
+            "the job belongs to another project"
+        );
+        assert_eq!(outsider.get(&at("/v1/jobs", point)).await.is(200).json()["data"], json!([]));
+        assert_eq!(outsider.get(&at("/v1/agents", point)).await.is(403).problem(), "forbidden");
     }
-    // The rights are those of today.
-    let key = stranger.key.split('_').nth(2).expect("a key names itself").to_owned();
+    // Current permissions apply, not those at the requested index.
+    let key = outsider.key.split('_').nth(2).expect("a key contains its ID").to_owned();
     admin.delete(&format!("/v1/keys/{key}")).await.is(200);
-    assert_eq!(stranger.get(&at("/v1/jobs", after)).await.is(401).problem(), "unauthenticated");
+    assert_eq!(outsider.get(&at("/v1/jobs", after)).await.is(401).problem(), "unauthenticated");
 }
 
 #[tokio::test]
-async fn the_pages_of_a_comparison_are_about_the_same_moments() {
+async fn diff_pages_cover_the_same_index_range() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let start = client.get("/v1/jobs").await.index();
@@ -163,20 +167,20 @@ async fn the_pages_of_a_comparison_are_about_the_same_moments() {
     let mut page = client.get(&path).await.is(200).json();
     let (to, mut changes) = (page["to"].clone(), page["data"].as_array().cloned().expect("a list"));
     while let Some(token) = page["next_page_token"].as_str() {
-        // The latest jobs come first, so this one would move all others.
+        // The newest jobs come first, so this one would shift all the others.
         Job::submit(&client, null_job(1, 0)).await;
         page = client.get(&format!("{path}&page_token={token}")).await.is(200).json();
         assert_eq!(page["to"], to);
         changes.extend(page["data"].as_array().cloned().expect("a list"));
     }
     let found: BTreeSet<String> = changes.iter().map(|c| format!("{} {}", c["subject"], c["field"])).collect();
-    assert_eq!(found.len(), changes.len(), "a change is there twice: {changes:?}");
+    assert_eq!(found.len(), changes.len(), "duplicate changes: {changes:?}");
     let of_jobs = changes.iter().filter_map(|change| change["subject"].as_str()).filter(|id| id.starts_with('j'));
     assert_eq!(of_jobs.map(str::to_owned).collect::<BTreeSet<_>>(), jobs);
 }
 
 #[tokio::test]
-async fn what_has_no_past_says_so() {
+async fn routes_without_history_reject_at() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     for path in ["/v1/cluster", "/v1/activity", "/v1/log/export"] {
@@ -188,19 +192,19 @@ async fn what_has_no_past_says_so() {
 }
 
 #[tokio::test]
-async fn many_questions_about_the_past_leave_the_present_alone() {
+async fn point_in_time_reads_do_not_disturb_live_reads() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     cluster.start_agents(1, 4).await;
-    Job::submit(&client, null_job(20_000, 0)).await.ended(&client).await;
+    Job::submit(&client, null_job(20_000, 0)).await.finished(&client).await;
     let end = client.get("/v1/jobs").await.index();
-    let asked = join_all((1..=100).map(async |n| {
-        let moment = end * n / 100;
-        let past = client.get(&at("/v1/jobs/summary", moment)).await;
+    let statuses = join_all((1..=100).map(async |n| {
+        let point = end * n / 100;
+        let past = client.get(&at("/v1/jobs/summary", point)).await;
         let present: Value = client.get("/v1/jobs/summary").await.is(200).json();
         assert!(present["as_of_index"].as_u64() >= Some(end), "{present}");
-        assert!(past.status == 200 || past.header("retry-after").is_some(), "{moment}: {}", past.status);
+        assert!(past.status == 200 || past.header("retry-after").is_some(), "{point}: {}", past.status);
         past.status
     }));
-    assert!(asked.await.contains(&200));
+    assert!(statuses.await.contains(&200));
 }

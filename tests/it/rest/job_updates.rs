@@ -1,4 +1,4 @@
-//! What clients do with a job after its submission.
+//! Pausing, resuming, updating and retrying jobs.
 
 use forge_tests::*;
 use reqwest::Method;
@@ -18,7 +18,7 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     body["verify"] = json!({"mode": "none"});
     let job = Job::submit(&client, body).await;
     let path = format!("/v1/jobs/{}", job.id);
-    until("some shard is done", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("a shard is verified", async || (job.verified(&client).await > 0).then_some(())).await;
     let paused = client.post(&format!("{path}/pause"), json!({"reason": "lunch"})).await.is(200);
     assert_eq!(paused.text("state"), "paused");
     let done = until("the running shards are done", async || {
@@ -26,12 +26,12 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
         (job["progress"]["running"] == 0).then(|| job["progress"]["verified"].as_u64().expect("a number"))
     })
     .await;
-    assert!(done < 200, "the job was paused in time");
+    assert!(done < 200, "the job finished before it was paused");
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(job.verified(&client).await, done);
-    let why = client.get(&format!("{path}/explain")).await.is(200).json();
-    assert_eq!((&why["state"], &why["reason"]), (&json!("paused"), &json!("paused")));
-    assert_eq!(why["suggestions"][0]["command"], format!("forge job resume {}", job.id));
+    let explanation = client.get(&format!("{path}/explain")).await.is(200).json();
+    assert_eq!((&explanation["state"], &explanation["reason"]), (&json!("paused"), &json!("paused")));
+    assert_eq!(explanation["suggestions"][0]["command"], format!("forge job resume {}", job.id));
     assert_eq!(client.get("/v1/jobs?state=paused").await.is(200).json()["data"][0]["id"], job.id);
 
     client.post(&format!("{path}/resume"), json!({})).await.is(200);
@@ -43,7 +43,7 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
 }
 
 #[tokio::test]
-async fn a_job_changes_as_its_client_says() {
+async fn patch_updates_a_job() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut body = null_job(5, 0);
@@ -60,27 +60,27 @@ async fn a_job_changes_as_its_client_says() {
     let events = format!("/v1/jobs/{}/events?type=job.changed", job.id);
     assert_eq!(patch(&client, &job, changes).await.is(200).text("name"), "night");
     let events = client.get(&events).await.is(200).json();
-    assert_eq!(events["data"].as_array().map(Vec::len), Some(1), "nothing changed the second time: {events}");
+    assert_eq!(events["data"].as_array().map(Vec::len), Some(1), "the second PATCH should be a no-op: {events}");
     assert_eq!(patch(&client, &job, json!({"spec": {}})).await.is(422).problem(), "unknown-field");
     let past = patch(&client, &job, json!({"limits": {"deadline": "1ms"}})).await.is(422).json();
     assert_eq!(past["errors"][0]["pointer"], "#/limits/deadline");
     let stale = [("if-match", "\"j1-0\"")];
     let path = format!("/v1/jobs/{}", job.id);
-    let refused = client.send(Method::PATCH, &path, &stale, Some(json!({"priority": 1}))).await.is(412);
-    assert_eq!(refused.problem(), "stale-etag");
+    let rejected = client.send(Method::PATCH, &path, &stale, Some(json!({"priority": 1}))).await.is(412);
+    assert_eq!(rejected.problem(), "stale-etag");
     let again = client.post_once("/v1/jobs", "once", body).await.is(201);
-    assert_eq!(again.bytes, submitted.bytes, "a repeated submission gets the first answer");
+    assert_eq!(again.bytes, submitted.bytes, "a replayed submission must return the original response");
 }
 
 #[tokio::test]
-async fn a_failed_job_is_retried_with_other_limits() {
+async fn failed_job_is_retried_with_new_limits() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut body = null_job(3, 0);
     body["limits"] = json!({"deadline": "100ms"});
     let failed = Job::submit(&client, body).await;
     let retry = format!("/v1/jobs/{}/retry", failed.id);
-    assert_eq!(failed.ended(&client).await["error"]["code"], "deadline-exceeded");
+    assert_eq!(failed.finished(&client).await["error"]["code"], "deadline-exceeded");
     cluster.start_agents(1, 1).await;
     let changes = json!({"limits": {"deadline": null}, "name": "second try"});
     let new = client.post_once(&retry, "once", changes.clone()).await.is(201);
