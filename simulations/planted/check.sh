@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Applies each patch of this folder to a copy of the repository and runs the simulator on it: the invariant that the patch
-# names must fail. `check.sh NAME…` tries only these patches. Takes minutes per patch, because each one needs a build.
+# Applies each patch in this directory to a copy of the repository, runs the simulator, and expects the invariant named in
+# the patch to fail. `check.sh NAME…` runs only the named patches. Each patch needs a build, which takes minutes.
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 copy=$root/target/planted
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target} CARGO_INCREMENTAL=1 CARGO_TERM_COLOR=never
 unset RUSTFLAGS
-# One build per bug: fewer optimisations and more code generation units make it faster.
+# Every bug needs its own build, so trade optimisation for compile time.
 export CARGO_PROFILE_RELEASE_LTO=false CARGO_PROFILE_RELEASE_CODEGEN_UNITS=256
 seeds=${SEEDS:-60}
 names=("$@")
@@ -15,7 +15,7 @@ if [ ${#names[@]} -eq 0 ]; then
     for patch in "$here"/*.patch; do names+=("$(basename "$patch" .patch)"); done
 fi
 
-# Copies the tracked files. Newer files in the copy stay, so that cargo sees which ones an earlier patch changed.
+# Copy the tracked files, but keep newer ones so that cargo rebuilds whatever a previous patch touched.
 mkdir -p "$copy"
 git -C "$root" ls-files -z | tar -C "$root" --null -T - -cf - | tar -C "$copy" --keep-newer-files -xf - 2> /dev/null
 cd "$copy" || exit 1
@@ -31,7 +31,7 @@ for name in "${names[@]}"; do
         continue
     fi
     if cargo build --quiet --release --locked --workspace --bin simulate; then
-        # A bug may also make simulations very long, so their time is limited.
+        # A bug can also make a simulation run indefinitely, hence the timeout.
         found=$(timeout 300 "$CARGO_TARGET_DIR/release/simulate" --seeds "$seeds" --twice 0 --until "$invariant" 2>&1 \
             | grep -E -m 1 "^  $invariant at ")
     else

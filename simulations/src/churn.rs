@@ -1,7 +1,7 @@
-//! Simulates a cluster that grows from one node to five, while nodes join, crash and are replaced in random order. How
-//! long do writes stop?
+//! Measures write downtime while a cluster grows from one node to five, with nodes joining, crashing and being replaced
+//! in random order.
 //!
-//! Time is simulated, so the load of the machine does not matter.
+//! Time is simulated, so results do not depend on system load.
 
 use crate::clock;
 use crate::invariants::Observation;
@@ -29,32 +29,32 @@ use tokio::time::{Instant, sleep, timeout};
 const MEMBERS: u64 = 5;
 /// Nodes that can join in one run, including replacements.
 const NODES_MAX: u64 = 12;
-/// Random steps, before all missing nodes are started.
+/// Number of random steps before all missing nodes are started.
 const STEPS: u64 = 24;
-/// After this time without an answer, the client asks all nodes again.
-const ANSWER_WAIT: Duration = Duration::from_millis(500);
-/// Interval of writes and of checks.
+/// Time after which the client retries a request on all nodes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between writes, and between status polls.
 const WRITE_EVERY: Duration = Duration::from_millis(20);
-/// Time after the last step until all members run and vote.
+/// Timeout after the last step for the membership to converge.
 const SETTLE_WAIT: Duration = Duration::from_secs(30);
 
 /// The outcome of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Churn {
     pub seed: u64,
-    /// The steps as text.
+    /// A description of each step.
     pub steps: Vec<String>,
     pub writes: u64,
-    /// The longest time without a write while most voters were running. Units: ms.
+    /// Longest gap between writes while a majority of voters was running.
     pub stopped_ms: u64,
     pub failures: Vec<Failure>,
-    /// Why the cluster did not reach its final state, if so.
+    /// Set if the cluster did not reach its final membership, with the reason.
     pub unsettled: Option<String>,
 }
 
 /// Runs one seed.
 pub fn run(seed: u64) -> Churn {
-    clock::simulate(seed, play(seed))
+    clock::simulate(seed, run_simulation(seed))
 }
 
 struct Run {
@@ -67,7 +67,7 @@ struct Run {
     steps: Vec<String>,
 }
 
-async fn play(seed: u64) -> Churn {
+async fn run_simulation(seed: u64) -> Churn {
     let trace = Trace::new(false);
     let oracle = Oracle::new(trace.clone());
     let seen = oracle.clone();
@@ -76,7 +76,7 @@ async fn play(seed: u64) -> Churn {
     let plan = Plan { skews: Vec::new(), ..Plan::of(seed) };
     let cluster = Cluster::with_nodes(NODES_MAX, &plan, network, oracle.clone(), trace);
     assert!(cluster.start(1).await, "a node starts on an empty disk");
-    setup::found(&cluster, seed).await.expect("a cluster can be founded");
+    setup::bootstrap(&cluster, seed).await.expect("bootstrapping succeeds");
 
     let pauses = Arc::new(Mutex::new(Pauses::new()));
     let writing = tokio::spawn(write(cluster.clone(), oracle.clone(), pauses.clone()));
@@ -106,11 +106,11 @@ async fn play(seed: u64) -> Churn {
 }
 
 impl Run {
-    /// A random action of an operator, or a crash.
+    /// Performs a random operator action or crashes a node.
     async fn step(&mut self) {
         let ready = (self.members.len() as u64) < MEMBERS && self.admitted < NODES_MAX;
         let down: Vec<u64> = self.members.difference(&self.running).copied().collect();
-        let mortal: Vec<u64> = self.running.iter().copied().filter(|node| self.may_die(*node)).collect();
+        let killable: Vec<u64> = self.running.iter().copied().filter(|node| self.can_kill(*node)).collect();
         match self.rng.below(10) {
             0..=3 if ready => self.admit().await,
             0..=5 if !down.is_empty() => {
@@ -121,14 +121,14 @@ impl Run {
                 let node = *self.rng.pick(&down);
                 self.replace(node).await;
             }
-            7 if self.members.len() > 2 && !mortal.is_empty() => {
+            7 if self.members.len() > 2 && !killable.is_empty() => {
                 // This may be the leader.
-                let node = *self.rng.pick(&mortal);
+                let node = *self.rng.pick(&killable);
                 self.remove(node).await;
             }
-            _ if !mortal.is_empty() => {
-                let node = *self.rng.pick(&mortal);
-                self.say(format!("kill n{node}"));
+            _ if !killable.is_empty() => {
+                let node = *self.rng.pick(&killable);
+                self.record_step(format!("kill n{node}"));
                 self.cluster.crash(node);
                 self.running.remove(&node);
             }
@@ -136,21 +136,21 @@ impl Run {
         }
     }
 
-    /// Whether most voters keep running without this node.
-    fn may_die(&self, node: u64) -> bool {
+    /// Returns whether a majority of voters would still be running without this node.
+    fn can_kill(&self, node: u64) -> bool {
         let mut left = self.running.clone();
         left.remove(&node);
         newest(&self.cluster).is_some_and(|status| has_majority(&status, &left))
     }
 
-    fn say(&mut self, what: String) {
+    fn record_step(&mut self, what: String) {
         self.steps.push(what);
     }
 
     async fn admit(&mut self) {
         let node = self.admitted + 1;
-        self.say(format!("admit n{node}"));
-        // If the outcome is unknown, repeat it with the same token.
+        self.record_step(format!("admit n{node}"));
+        // If the outcome is unknown, retry with the same token.
         while setup::admit(&self.cluster, node).await.is_err() {
             if newest(&self.cluster).is_some() && self.cluster.any_hub().is_some_and(|hub| is_member(&hub, node)) {
                 break;
@@ -162,15 +162,15 @@ impl Run {
     }
 
     async fn start(&mut self, node: u64) {
-        self.say(format!("start n{node}"));
+        self.record_step(format!("start n{node}"));
         if self.cluster.start(node).await {
             self.running.insert(node);
         }
     }
 
-    /// Removes a running node, and stops it once Raft no longer counts it.
+    /// Removes a running node, and stops it once it has left the Raft membership.
     async fn remove(&mut self, node: u64) {
-        self.say(format!("remove n{node}"));
+        self.record_step(format!("remove n{node}"));
         self.write_removal(node).await;
         let member = || newest(&self.cluster).is_some_and(|status| status.members.iter().any(|m| m.node.0 == node));
         while member() {
@@ -181,7 +181,7 @@ impl Run {
     }
 
     async fn replace(&mut self, node: u64) {
-        self.say(format!("replace n{node}"));
+        self.record_step(format!("replace n{node}"));
         self.write_removal(node).await;
         self.admit().await;
     }
@@ -197,7 +197,7 @@ impl Run {
         self.members.remove(&node);
     }
 
-    /// Adds and starts missing nodes; says what the cluster did not reach in time.
+    /// Adds and starts the missing nodes. Returns a description of the mismatch if the membership does not converge.
     async fn settle(&mut self) -> Option<String> {
         while (self.members.len() as u64) < MEMBERS && self.admitted < NODES_MAX {
             self.admit().await;
@@ -223,7 +223,10 @@ impl Run {
                 sleep(WRITE_EVERY).await;
             }
         });
-        settled.await.err().map(|_| format!("wanted {wanted:?}, found {:?}", newest(&self.cluster).map(|s| s.members)))
+        settled
+            .await
+            .err()
+            .map(|_| format!("expected {wanted:?}, found {:?}", newest(&self.cluster).map(|s| s.members)))
     }
 }
 
@@ -231,19 +234,19 @@ fn is_member(hub: &forge_hub::Hub, node: u64) -> bool {
     hub.read(|w| w.cluster.members().any(|(id, _)| id == NodeId(node)))
 }
 
-/// The status of the leader, or of the node with the longest log.
+/// Returns the status of the leader, or else of the node with the most recent log.
 fn newest(cluster: &Cluster) -> Option<Status> {
     let known = (1..=NODES_MAX).filter_map(|node| cluster.log(node)).map(|log| log.status());
     known.max_by_key(|status| (status.role.term, status.role.leads().is_some(), status.last_log))
 }
 
-/// Whether most voters are in `running`.
+/// Returns whether a majority of voters is in `running`.
 fn has_majority(status: &Status, running: &BTreeSet<u64>) -> bool {
     let voters: Vec<u64> = status.members.iter().filter(|m| m.voter).map(|m| m.node.0).collect();
     voters.iter().filter(|node| running.contains(node)).count() > voters.len() / 2
 }
 
-/// Times between writes, without those in which most voters were down.
+/// Tracks gaps between writes, excluding periods without a quorum.
 #[derive(Clone, Debug)]
 struct Pauses {
     last: Instant,
@@ -263,13 +266,13 @@ impl Pauses {
         self.writes += 1;
     }
 
-    /// Updates the longest pause with the current one, which may still be going on.
+    /// Updates the longest pause with the current one, which may be ongoing.
     fn note(&mut self) {
         self.longest = self.longest.max(self.last.elapsed().saturating_sub(self.excused));
     }
 }
 
-/// Writes again and again, each time to all nodes at once, as the CLI does.
+/// Writes in a loop, sending each request to all nodes concurrently as the CLI does.
 async fn write(cluster: Cluster, oracle: Oracle, pauses: Arc<Mutex<Pauses>>) {
     for number in 0u64.. {
         let what = format!("write {number}");
@@ -293,21 +296,21 @@ async fn write_once(cluster: &Cluster, oracle: &Oracle, what: &str) -> Result<()
     let event = CreditsIssued { project: PROJECT, amount: Credits(1), reference: what.into() };
     let fact = Fact { origin: Some(origin(what)), event: event.into() };
     let hubs = (1..=NODES_MAX).filter_map(|node| cluster.hub(node));
-    let mut asked: FuturesUnordered<_> = hubs
+    let mut pending: FuturesUnordered<_> = hubs
         .map(|(hub, _)| {
             let fact = fact.clone();
             async move { hub.command(Command::Fact(fact)).await }
         })
         .collect();
-    let answered = async {
-        while let Some(answer) = asked.next().await {
-            if let Ok(committed) = answer {
+    let first_ack = async {
+        while let Some(response) = pending.next().await {
+            if let Ok(committed) = response {
                 return Some(committed.index);
             }
         }
         None
     };
-    let index: EventIndex = timeout(ANSWER_WAIT, answered).await.ok().flatten().ok_or(())?;
+    let index: EventIndex = timeout(RESPONSE_TIMEOUT, first_ack).await.ok().flatten().ok_or(())?;
     oracle.observe(&Observation::Acknowledged { idempotency: Digest::of(what.as_bytes()), index });
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Clients that submit jobs with idempotency keys until they get an answer, cancel jobs, and read them again.
+//! Simulated clients that submit, cancel and read jobs, retrying with idempotency keys until they get a response.
 
 use crate::invariants::Observation;
 use crate::network::{Endpoint, Network};
@@ -16,13 +16,13 @@ use forge_rule_simulations::origin;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// After this time without an answer, a client asks again.
-const ANSWER_WAIT: Duration = Duration::from_millis(2_500);
+/// Time after which a client retries a request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 pub(crate) struct Client {
     pub number: u64,
     pub jobs: u64,
-    /// Longest pause between two jobs. Units: ms.
+    /// Maximum pause between two jobs.
     pub pause_ms: u64,
     pub cluster: Cluster,
     pub network: Network,
@@ -31,14 +31,14 @@ pub(crate) struct Client {
     pub rng: SimRng,
 }
 
-/// The final answer to a request.
-enum Answer {
+/// The definitive response to a request.
+enum Response {
     Done(Committed),
-    Refused,
+    Rejected,
 }
 
-/// A request that was answered.
-struct Answered {
+/// A request that was acknowledged.
+struct AckedRequest {
     name: String,
     event: Event,
     index: EventIndex,
@@ -62,30 +62,30 @@ impl Client {
         }
     }
 
-    /// Submits all jobs; ends when every request is answered.
+    /// Submits all jobs, and returns once every request has a response.
     pub async fn run(mut self) {
-        let mut answered: Vec<Answered> = Vec::new();
+        let mut acked: Vec<AckedRequest> = Vec::new();
         for number in 0..self.jobs {
             tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
             let (name, event) = (format!("c{} job {number}", self.number), self.job(number));
-            if let Answer::Done(committed) = self.ask(&name, &event).await {
-                answered.push(Answered { name, event, index: committed.index });
+            if let Response::Done(committed) = self.send(&name, &event).await {
+                acked.push(AckedRequest { name, event, index: committed.index });
             }
-            if answered.is_empty() {
+            if acked.is_empty() {
                 continue;
             }
             match self.rng.below(10) {
-                0 => self.cancel(&answered).await,
-                1 | 2 => self.ask_again(&answered).await,
-                3..=5 => self.read_back(&answered).await,
+                0 => self.cancel(&acked).await,
+                1 | 2 => self.resend(&acked).await,
+                3..=5 => self.read_back(&acked).await,
                 6 => self.issue(number).await,
                 _ => {}
             }
         }
-        // At the end, all acknowledged requests must still be there.
+        // Acknowledged requests must still be visible at the end.
         for _ in 0..3 {
-            self.ask_again(&answered).await;
-            self.read_back(&answered).await;
+            self.resend(&acked).await;
+            self.read_back(&acked).await;
         }
     }
 
@@ -93,7 +93,7 @@ impl Client {
         let rng = &mut self.rng;
         let monte_carlo = rng.chance(250);
         let (kind, spec, shard_cells): (&str, Value, Option<u64>) = if monte_carlo {
-            // Few different specs, divided in many ways: equal specs must give equal results.
+            // Use few distinct specs and many shard sizes, because equal specs must produce equal results.
             let samples = 100 * rng.between(1, 3);
             let spec = match rng.below(2) {
                 0 => json!({"model": "pi", "samples": samples, "seed": 7}),
@@ -114,7 +114,7 @@ impl Client {
         };
         let adapter = Registry.newest(kind).expect("both kinds are built in");
         let checked =
-            adapter.check_spec(&spec, shard_cells).unwrap_or_else(|f| panic!("a client's spec is good: {f:?}"));
+            adapter.check_spec(&spec, shard_cells).unwrap_or_else(|f| panic!("client spec is invalid: {f:?}"));
         JobSubmitted {
             project: PROJECT,
             kind: kind.into(),
@@ -133,31 +133,31 @@ impl Client {
         .into()
     }
 
-    /// Sends a request to random nodes, with the same key, until the answer is known.
-    async fn ask(&mut self, name: &str, event: &Event) -> Answer {
+    /// Sends a request to random nodes with the same idempotency key until the outcome is known.
+    async fn send(&mut self, name: &str, event: &Event) -> Response {
         let origin = origin(name);
         let mut tries = 0;
         loop {
             tries += 1;
             if tries > 1 {
-                self.trace.count_fault("client asked again");
+                self.trace.count_fault("client retried");
             }
             let node = self.rng.between(1, NODES);
             let fact = Fact { origin: Some(origin), event: event.clone() };
-            match self.ask_once(node, Command::Fact(fact)).await {
+            match self.send_once(node, Command::Fact(fact)).await {
                 Some(Ok(committed)) => {
                     if committed.replayed {
-                        self.trace.count_fault("answer replayed");
+                        self.trace.count_fault("response replayed");
                     }
-                    self.trace.note(Kind::Answer, self.number, committed.index.0, name.as_bytes());
+                    self.trace.note(Kind::Response, self.number, committed.index.0, name.as_bytes());
                     if let Some(idempotency) = origin.idempotency {
                         self.oracle.observe(&Observation::Acknowledged { idempotency, index: committed.index });
                     }
-                    return Answer::Done(committed);
+                    return Response::Done(committed);
                 }
-                Some(Err(CommandError::Rejected(why))) => {
-                    self.trace.note(Kind::Answer, self.number, 0, format!("{why:?}").as_bytes());
-                    return Answer::Refused;
+                Some(Err(CommandError::Rejected(reason))) => {
+                    self.trace.note(Kind::Response, self.number, 0, format!("{reason:?}").as_bytes());
+                    return Response::Rejected;
                 }
                 Some(Err(CommandError::Unknown)) | None => self.trace.count_fault("outcome unknown to client"),
                 Some(Err(_)) => {}
@@ -166,8 +166,8 @@ impl Client {
         }
     }
 
-    /// Sends the request once; `None` if no answer came.
-    async fn ask_once(&mut self, node: u64, command: Command) -> Option<Result<Committed, CommandError>> {
+    /// Sends the request once. Returns `None` if there is no response.
+    async fn send_once(&mut self, node: u64, command: Command) -> Option<Result<Committed, CommandError>> {
         self.trace.note(Kind::Command, self.number, node, &[]);
         let (here, there) = (Endpoint::Client(self.number), Endpoint::Node(node));
         if !self.network.send_once(here, there).await {
@@ -175,37 +175,37 @@ impl Client {
             return None;
         }
         let (hub, died) = self.cluster.hub(node)?;
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
             () = died.cancelled() => None,
-            answer = tokio::time::timeout(ANSWER_WAIT, hub.command(command)) => answer.ok(),
+            response = tokio::time::timeout(RESPONSE_TIMEOUT, hub.command(command)) => response.ok(),
         };
-        let answer = answer?;
-        self.network.send_once(there, here).await.then_some(answer)
+        let response = response?;
+        self.network.send_once(there, here).await.then_some(response)
     }
 
-    /// Repeats an answered request: the answer must be the same.
-    async fn ask_again(&mut self, answered: &[Answered]) {
-        let Some(one) = pick(&mut self.rng, answered) else { return };
+    /// Repeats an acknowledged request, which must get the same response.
+    async fn resend(&mut self, acked: &[AckedRequest]) {
+        let Some(one) = pick(&mut self.rng, acked) else { return };
         let (name, event) = (one.name.clone(), one.event.clone());
-        self.ask(&name, &event).await;
+        self.send(&name, &event).await;
     }
 
-    async fn cancel(&mut self, answered: &[Answered]) {
-        let Some(one) = pick(&mut self.rng, answered) else { return };
+    async fn cancel(&mut self, acked: &[AckedRequest]) {
+        let Some(one) = pick(&mut self.rng, acked) else { return };
         let (job, name) = (JobId::from_event(one.index), format!("cancel {}", one.name));
-        self.ask(&name, &JobCancelRequested { job, reason: None }.into()).await;
+        self.send(&name, &JobCancelRequested { job, reason: None }.into()).await;
     }
 
     async fn issue(&mut self, number: u64) {
         let name = format!("c{} money {number}", self.number);
         let issued = CreditsIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
-        self.ask(&name, &issued.into()).await;
+        self.send(&name, &issued.into()).await;
     }
 
     /// Reads an acknowledged job from a random node, after a barrier.
-    async fn read_back(&mut self, answered: &[Answered]) {
-        let Some(index) = pick(&mut self.rng, answered).map(|one| one.index) else { return };
+    async fn read_back(&mut self, acked: &[AckedRequest]) {
+        let Some(index) = pick(&mut self.rng, acked).map(|one| one.index) else { return };
         let node = self.rng.between(1, NODES);
         let (here, there) = (Endpoint::Client(self.number), Endpoint::Node(node));
         if !self.network.send_once(here, there).await {
@@ -222,12 +222,12 @@ impl Client {
             found = read => found,
         };
         if let Some(found) = found {
-            self.trace.count_fault("read behind a barrier");
+            self.trace.count_fault("read after a barrier");
             self.oracle.observe(&Observation::ReadBack { node, index, found });
         }
     }
 }
 
-fn pick<'a>(rng: &mut SimRng, answered: &'a [Answered]) -> Option<&'a Answered> {
-    if answered.is_empty() { None } else { Some(rng.pick(answered)) }
+fn pick<'a>(rng: &mut SimRng, acked: &'a [AckedRequest]) -> Option<&'a AckedRequest> {
+    if acked.is_empty() { None } else { Some(rng.pick(acked)) }
 }

@@ -1,4 +1,4 @@
-//! Simulated time, and the clocks of nodes, each with its own error.
+//! Simulated time, and node clocks with individual skew.
 
 use crate::lock;
 use crate::rng::SimRng;
@@ -9,16 +9,14 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::{Builder, RngSeed};
 use tokio::time::Instant;
 
-/// The error of a clock.
+/// A clock's offset and drift.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skew {
-    /// Units: ms.
     pub offset_ms: i64,
-    /// Units: parts per thousand.
     pub drift_permille: i64,
 }
 
-/// A node's clock and randomness.
+/// Creates a node's clock and random source.
 pub fn skewed(started: Instant, skew: Skew, rng: SimRng) -> Clock {
     let now = move || {
         let passed = started.elapsed().as_millis() as i64;
@@ -29,7 +27,7 @@ pub fn skewed(started: Instant, skew: Skew, rng: SimRng) -> Clock {
     Clock::supplied(Arc::new(now), Arc::new(move |bytes| lock(&rng).fill(bytes)))
 }
 
-/// Runs `work` on this thread with simulated time. The seed determines everything that happens.
+/// Runs `work` on this thread in simulated time. The seed fully determines the run.
 pub(crate) fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
     forge_log::seed_this_thread(Some(seed));
     let runtime = Builder::new_current_thread()
@@ -43,7 +41,7 @@ pub(crate) fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
     result
 }
 
-/// Waits until a time; forever without one.
+/// Sleeps until `at`, or forever if it is `None`.
 pub(crate) async fn sleep_until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,

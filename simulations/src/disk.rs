@@ -1,10 +1,10 @@
-//! The simulated disk of redb: sectors of 512 bytes that are durable only after a sync.
+//! A simulated disk for redb, with 512-byte sectors that become durable only on sync.
 
 use crate::storage::{Powered, SECTOR};
 use redb::StorageBackend;
 use std::io;
 
-/// The disk, until the node's power fails.
+/// A handle to the disk, valid until the node loses power.
 #[derive(Debug)]
 pub struct VirtualDisk(pub Powered);
 
@@ -35,7 +35,7 @@ impl StorageBackend for VirtualDisk {
         let mut inner = self.0.write()?;
         let length = length as usize;
         if length < inner.length {
-            // redb shrinks a file only after a sync, so this counts as durable at once.
+            // redb only shrinks a file after a sync, so treat this as immediately durable.
             inner.pending.split_off(&length.div_ceil(SECTOR));
             inner.synced.truncate(length);
             inner.synced_length = inner.synced_length.min(length);

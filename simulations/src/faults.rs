@@ -1,4 +1,4 @@
-//! Injects the planned faults, and repairs everything at the end.
+//! Injects the planned faults and heals them at the end.
 
 use crate::invariants::Observation;
 use crate::network::{Endpoint, LinkConditions, Network};
@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// Normal duration of a sync. Units: ms.
+/// Range of normal sync latencies.
 const SYNC_MS: (u64, u64) = (1, 4);
-/// Long enough for the election of another leader. Units: ms.
+/// Downtime of the forced leader crash; long enough to elect a new leader.
 const LAST_DOWN_MS: u64 = 4_000;
 
 #[derive(Clone)]
@@ -28,7 +28,7 @@ pub(crate) struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Injects all planned faults, until `faults_ms` have passed.
+    /// Injects the planned faults over a period of `faults_ms`.
     pub async fn run(&self, plan: &Plan) {
         self.network.set_conditions(plan.conditions);
         let (start, first) = (Instant::now(), self.started_term());
@@ -39,21 +39,21 @@ impl FaultInjector {
             running.spawn(self.clone().inject(*fault));
         }
         tokio::time::sleep_until(start + Duration::from_millis(plan.faults_ms)).await;
-        // The tasks that are left only wait to repair their fault.
+        // The remaining tasks are only waiting to undo their fault.
         running.abort_all();
         while running.join_next().await.is_some() {}
         if !plan.schedule.is_empty() && self.started_term() == first {
-            // There was no change of leader yet: force one.
+            // Force a leader change if none has happened yet.
             self.clone().inject(Fault::Crash { target: Target::Leader, down_ms: LAST_DOWN_MS }).await;
         }
     }
 
-    /// The term of the last leader that wrote to the log.
+    /// Returns the term of the last leader that wrote to the log.
     fn started_term(&self) -> Option<Term> {
         self.oracle.read(|world| world.cluster.leader().map(|leader| leader.term))
     }
 
-    /// Repairs everything, and starts all nodes.
+    /// Clears all faults and starts every node.
     pub async fn heal(&self) {
         self.trace.note_text(Kind::Fault, || "heal".into());
         self.network.reconnect_all();
@@ -98,7 +98,7 @@ impl FaultInjector {
                 self.trace.count_fault("leader crashed");
                 tokio::time::sleep(Duration::from_millis(after_ms)).await;
                 self.cluster.crash(other);
-                self.trace.count_fault("crash in an election");
+                self.trace.count_fault("crash during an election");
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 self.cluster.start(other).await;
                 tokio::time::sleep(Duration::from_millis(down_ms)).await;
@@ -149,7 +149,7 @@ impl FaultInjector {
         }
     }
 
-    /// Disconnects a node from the other nodes, and from half of the agents.
+    /// Disconnects a node from its peers and from half of the agents.
     async fn cut(&self, node: u64, for_ms: u64, out: bool, into: bool) {
         let others = (1..=NODES).filter(|n| *n != node).map(Endpoint::Node);
         let others: Vec<Endpoint> = others.chain((1..=3).map(|n| Endpoint::Agent(2 * n))).collect();
@@ -185,7 +185,7 @@ impl FaultInjector {
         }
     }
 
-    /// Appends a turn with the right position but a wrong digest of the state, as a former leader might.
+    /// Appends a batch at the correct position but with the wrong state digest, as a deposed leader might.
     async fn append_stale_batch(&self) {
         let Some(leader) = self.cluster.leader() else { return };
         let (Some(log), Some((hub, _))) = (self.cluster.log(leader), self.cluster.hub(leader)) else { return };
@@ -204,11 +204,11 @@ impl FaultInjector {
         if let Appended::Rejected(forge_log::AppendRejection::Ignored { .. }) =
             log.append(term, encode_batch(&batch)).await
         {
-            self.trace.count_fault("stale turn ignored");
+            self.trace.count_fault("stale batch ignored");
         }
     }
 
-    /// Compares what each node purged with what it and the others archived.
+    /// Compares what each node has purged with what it and a majority have archived.
     pub fn check_archives(&self) {
         let voters: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
         let majority = self.oracle.read(|world| world.cluster.archived_by_majority(&voters));

@@ -1,13 +1,13 @@
-//! Simulated files for snapshots and the archive: a file is complete or absent.
+//! Simulated snapshot and archive files. Writes are atomic: a file is either complete or absent.
 
 use crate::storage::Powered;
 use forge_log::files::{FileWriter, Files};
 use std::io;
 
-/// The simulated disk never fills up. Units: bytes.
+/// The simulated disk never fills up.
 const FREE_BYTES: u64 = 1 << 40;
 
-/// The files, until the node's power fails.
+/// A handle to the files, valid until the node loses power.
 #[derive(Debug)]
 pub struct VirtualFiles(pub Powered);
 
@@ -36,9 +36,9 @@ impl Files for VirtualFiles {
         Ok(inner.files.get(name).ok_or(io::ErrorKind::NotFound)?.len() as u64)
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let inner = self.0.read()?;
-        let prefix = format!("{folder}/");
+        let prefix = format!("{dir}/");
         let names = inner.files.keys().filter_map(|name| name.strip_prefix(&prefix));
         Ok(names.filter(|name| !name.contains('/')).map(str::to_owned).collect())
     }
@@ -79,13 +79,13 @@ impl FileWriter for Writer {
 
     fn finish(self: Box<Self>) -> io::Result<()> {
         let Writer { powered, name, bytes } = *self;
-        // The fsync of the file.
+        // Simulates the file's fsync.
         drop(powered.write()?);
         let (before, survives) = {
             let mut inner = powered.write()?;
             (inner.files.insert(name.clone(), bytes.into()), inner.rng.chance(500))
         };
-        // The fsync of the folder. Without it, the rename may be lost.
+        // Simulates the directory's fsync, without which the rename may be lost.
         let synced = powered.write().map(drop);
         if synced.is_err() && !survives {
             powered.undo(&name, before);

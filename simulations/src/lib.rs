@@ -1,11 +1,11 @@
-//! Simulates whole clusters on one thread. Clock, network and disk are simulated; the sequencer, the state, the session
-//! logic and the Raft log are the real ones.
+//! Deterministic simulation of entire clusters on one thread. The clock, network and disk are simulated; the sequencer,
+//! state, session logic and Raft log are production code.
 //!
-//! [`run_seed`] runs one seed. The same seed always gives the same run.
+//! [`run_seed`] runs one seed. The same seed always produces the same run.
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
-    "the simulator needs `--cfg tokio_unstable`: an environment RUSTFLAGS replaces the one in .cargo/config.toml"
+    "the simulator requires `--cfg tokio_unstable`; setting RUSTFLAGS overrides the flags in .cargo/config.toml"
 );
 
 pub mod agents;
@@ -33,7 +33,7 @@ pub use world::run_seed;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Options of a run besides its seed.
+/// Options for a run, other than its seed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     /// Record every step as text.
@@ -42,7 +42,7 @@ pub struct Options {
     pub without_faults: bool,
 }
 
-/// All kinds of faults. A large enough set of seeds must have triggered each of them.
+/// All fault types. A large enough set of seeds must trigger each of them.
 pub const FAULTS: [&str; 30] = [
     "message lost",
     "message delayed",
@@ -52,8 +52,8 @@ pub const FAULTS: [&str; 30] = [
     "partition, two-way",
     "partition, one-way",
     "crash",
-    "crash in a write",
-    "crash in an election",
+    "crash during a write",
+    "crash during an election",
     "leader crashed",
     "leader transferred",
     "power cut of all nodes",
@@ -64,7 +64,7 @@ pub const FAULTS: [&str; 30] = [
     "snapshot taken",
     "restart from snapshot",
     "purged log seen",
-    "stale turn ignored",
+    "stale batch ignored",
     "agent left",
     "agent crashed",
     "checkpoint taken",

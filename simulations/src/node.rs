@@ -1,4 +1,4 @@
-//! Starts and crashes nodes. A node restarts from what its storage kept.
+//! Starts and crashes nodes. A node restarts from whatever survived in its storage.
 
 use crate::clock::{self, Skew};
 use crate::disk::VirtualDisk;
@@ -28,11 +28,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Connections of agents that may wait to be accepted.
+/// Maximum number of agent connections waiting to be accepted.
 const CONNECTIONS_WAITING_MAX: usize = 64;
-/// How often a faulty node gives away leases of other agents.
+/// Interval at which a faulty node hands out other agents' leases.
 const STEAL_EVERY: Duration = Duration::from_millis(400);
-/// Log entries kept after a snapshot; few, so that purges happen within a run.
+/// Log entries kept after a snapshot. Small, so that purges happen within a run.
 const PURGE_KEEP_ENTRIES: u64 = 48;
 
 /// All nodes of a run. Cheap to clone.
@@ -54,7 +54,7 @@ struct Shared {
 pub(crate) struct KnownAgent {
     pub id: AgentId,
     pub public_key: [u8; 32],
-    /// Leases of other agents that faulty nodes gave to it, each once; `None` if they do not.
+    /// Other agents' leases that faulty nodes have handed to this agent. `None` if it never receives any.
     pub stolen_leases: Option<BTreeSet<LeaseId>>,
 }
 
@@ -82,7 +82,7 @@ impl Cluster {
         Cluster::with_nodes(NODES, plan, network, oracle, trace)
     }
 
-    /// A cluster with more nodes than planned clocks; the additional clocks are right.
+    /// Creates a cluster of `nodes` nodes. Nodes without a planned skew have accurate clocks.
     pub fn with_nodes(nodes: u64, plan: &Plan, network: Network, oracle: Oracle, trace: Trace) -> Cluster {
         let nodes = (1..=nodes).map(|node| {
             let storage = Storage::new(SimRng::of(plan.seed, &format!("storage {node}")), trace.clone());
@@ -114,14 +114,14 @@ impl Cluster {
         lock(&self.0.nodes)[&node].identity.clone()
     }
 
-    /// The hub of a running node, and a token that is cancelled when the node crashes.
+    /// Returns the hub of a running node, and a token that is cancelled when the node crashes.
     pub fn hub(&self, node: u64) -> Option<(Hub, CancellationToken)> {
         let nodes = lock(&self.0.nodes);
         let running = nodes[&node].running.as_ref()?;
         Some((running.hub.clone(), running.stop.clone()))
     }
 
-    /// Any running node.
+    /// Returns the hub of any running node.
     pub fn any_hub(&self) -> Option<Hub> {
         lock(&self.0.nodes).values().find_map(|slot| slot.running.as_ref()).map(|running| running.hub.clone())
     }
@@ -138,7 +138,7 @@ impl Cluster {
         lock(&self.0.nodes)[&node].storage.clone()
     }
 
-    /// The node that believes it leads in the highest term.
+    /// Returns the node that considers itself leader in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let nodes = lock(&self.0.nodes);
         let leaders = nodes.iter().filter_map(|(node, slot)| {
@@ -148,12 +148,12 @@ impl Cluster {
         leaders.max().map(|(_, node)| node)
     }
 
-    /// Starts a node; false if that failed.
+    /// Starts a node and returns whether it is running.
     pub async fn start(&self, node: u64) -> bool {
         let shared = &self.0;
         let (storage, powered, identity, start_number, clock) = {
             let mut nodes = lock(&shared.nodes);
-            let slot = nodes.get_mut(&node).expect("the nodes of a run are known");
+            let slot = nodes.get_mut(&node).expect("the node exists");
             if slot.running.is_some() {
                 return true;
             }
@@ -186,7 +186,7 @@ impl Cluster {
             public_key: None,
             disk: Disk::Backend(Arc::new(VirtualDisk(powered.clone()))),
             files: Arc::new(VirtualFiles(powered)),
-            executor: Executor::Inline { commit_latency: Arc::new(move || latency.sync_takes()) },
+            executor: Executor::Inline { commit_latency: Arc::new(move || latency.sync_latency()) },
             timing: Timing::default(),
             on_fsync: Some(Arc::new(move |_, entries| synced.note(Kind::Synced, node, entries as u64, &[]))),
             reserve_bytes: 0,
@@ -201,8 +201,8 @@ impl Cluster {
             Ok(opened) => opened,
             Err(error) => {
                 if !storage.has_lost_power() {
-                    let why = format!("does not start (start number {start_number}): {}", chain(&error));
-                    shared.oracle.observe(&Observation::Halted { node, why });
+                    let reason = format!("failed to start (start number {start_number}): {}", chain(&error));
+                    shared.oracle.observe(&Observation::Halted { node, reason });
                 }
                 storage.cut_power();
                 return false;
@@ -234,11 +234,11 @@ impl Cluster {
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
         let running = Running { start_number, hub, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
-        nodes.get_mut(&node).expect("the nodes of a run are known").running = Some(running);
+        nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true
     }
 
-    /// Accepts connections of agents until the node crashes.
+    /// Accepts agent connections until the node crashes.
     async fn accept_agents(
         self,
         hub: Hub,
@@ -262,7 +262,7 @@ impl Cluster {
         }
     }
 
-    /// Gives leases of other agents to some agents, as a faulty node might. The leader must refuse their results.
+    /// Hands other agents' leases to dishonest agents, as a faulty node might. The leader must reject their results.
     async fn steal_leases(self, hub: Hub, sessions: Sessions) {
         loop {
             tokio::time::sleep(STEAL_EVERY).await;
@@ -286,7 +286,7 @@ impl Cluster {
         }
     }
 
-    /// Handles a stopped log: a planned power cut is a crash, anything else a failure.
+    /// Waits for a fatal log error. A planned power cut counts as a crash; anything else is a failure.
     async fn watch(self, node: u64, start_number: u64, log: Arc<RaftLog>) {
         let fault = log.fatal().await;
         drop(log);
@@ -299,9 +299,9 @@ impl Cluster {
             return;
         }
         if storage.has_lost_power() {
-            self.0.trace.count_fault("crash in a write");
+            self.0.trace.count_fault("crash during a write");
         } else {
-            self.0.oracle.observe(&Observation::Halted { node, why: fault.to_string() });
+            self.0.oracle.observe(&Observation::Halted { node, reason: fault.to_string() });
         }
         self.crash(node);
     }
@@ -310,7 +310,7 @@ impl Cluster {
     pub fn crash(&self, node: u64) {
         let (running, storage) = {
             let mut nodes = lock(&self.0.nodes);
-            let slot = nodes.get_mut(&node).expect("the nodes of a run are known");
+            let slot = nodes.get_mut(&node).expect("the node exists");
             (slot.running.take(), slot.storage.clone())
         };
         let Some(running) = running else { return };
@@ -322,7 +322,7 @@ impl Cluster {
         running.stop.cancel();
         let Running { mut tasks, log, .. } = running;
         tasks.abort_all();
-        // The tasks have no disk and network any more; they only need to end.
+        // The tasks have lost their disk and network, so just let them wind down.
         tokio::spawn(async move {
             let _ = tokio::time::timeout(Duration::from_secs(5), log.shutdown()).await;
             while tasks.join_next().await.is_some() {}

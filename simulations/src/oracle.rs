@@ -1,4 +1,4 @@
-//! Keeps a reference copy of the log and its state, and shows everything that happens to the invariants.
+//! Maintains a reference copy of the log and state, and feeds observations to the invariants.
 
 use crate::invariants::{self, Invariant, Observation};
 use crate::lock;
@@ -15,20 +15,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// State digests are compared after every this many turns.
+/// Number of batches between comparisons of state digests.
 const ROOTS_EVERY: u64 = 64;
-/// Recorded failures per invariant.
+/// Maximum number of failures recorded per invariant.
 const FAILURES_KEPT: usize = 3;
 
 #[derive(Clone)]
 pub struct Oracle(Arc<Mutex<Inner>>);
 
 struct Inner {
-    /// For each turn: the position and digest after it, and its Raft entry.
+    /// For each batch, the head after it and its Raft index.
     batches: Vec<(Head, u64)>,
     frames: Vec<Bytes>,
     world: World,
-    /// A turn did not continue the log, so the reference ends here.
+    /// Set once a batch fails to extend the log. The reference stops advancing at that point.
     chain_broken: bool,
     roots: BTreeMap<u64, Vec<Digest>>,
     invariants: Vec<Box<dyn Invariant>>,
@@ -50,7 +50,7 @@ impl Oracle {
         })))
     }
 
-    /// Shows an observation to every invariant.
+    /// Passes an observation to every invariant.
     pub fn observe(&self, seen: &Observation<'_>) {
         lock(&self.0).observe(seen);
     }
@@ -59,29 +59,29 @@ impl Oracle {
         lock(&self.0).failures.clone()
     }
 
-    /// Reads the reference state, after the last turn that any node applied.
+    /// Reads the reference state as of the latest batch that any node has applied.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         query(&lock(&self.0).world)
     }
 
-    /// The Raft entry of the last turn up to an event.
+    /// Returns the Raft index of the last batch that ends at or before `event`.
     pub fn entry_of(&self, event: EventIndex) -> u64 {
         self.last_entry(|(head, _)| head.events <= event.0)
     }
 
-    /// The Raft entry of the last turn up to an entry; some entries hold no turn.
+    /// Returns the Raft index of the last batch at or before `entry`. Not every entry holds a batch.
     pub fn batch_upto(&self, entry: u64) -> u64 {
         self.last_entry(|(_, at)| *at <= entry)
     }
 
-    /// The Raft entry of the last turn that fulfils `within`, or 0.
+    /// Returns the Raft index of the last batch that satisfies `within`, or 0.
     fn last_entry(&self, within: impl Fn(&(Head, u64)) -> bool) -> u64 {
         let inner = lock(&self.0);
-        let behind = inner.batches.partition_point(within);
-        behind.checked_sub(1).map_or(0, |at| inner.batches[at].1)
+        let count = inner.batches.partition_point(within);
+        count.checked_sub(1).map_or(0, |at| inner.batches[at].1)
     }
 
-    /// The encoded turns, in order.
+    /// Returns the encoded batches in order.
     pub fn frames(&self) -> Vec<Bytes> {
         lock(&self.0).frames.clone()
     }
@@ -115,7 +115,7 @@ impl Oracle {
         inner.observe(&Observation::Last { node, head, expected, own: &own, reference: &reference });
     }
 
-    /// Shows the final reference state.
+    /// Passes the final reference state to the invariants.
     pub fn end(&self) {
         let mut inner = lock(&self.0);
         let world = std::mem::take(&mut inner.world);
@@ -137,7 +137,7 @@ impl Inner {
         }
     }
 
-    /// Adds a turn that no node applied before.
+    /// Appends a batch that no node has applied before.
     fn commit(&mut self, batch: &CommittedBatch) {
         if batch.batch.expected != self.world.head {
             self.chain_broken = true;
@@ -146,7 +146,7 @@ impl Inner {
         let before = self.world.clone();
         let world = &mut self.world;
         let rederived = catch_unwind(AssertUnwindSafe(|| invariants::batch_is_reproducible::rederive(world, batch)));
-        let rederived = rederived.unwrap_or_else(|_| Err("deriving it again panics".into()));
+        let rederived = rederived.unwrap_or_else(|_| Err("re-deriving it panicked".into()));
         if rederived.is_err() {
             self.world = before;
             let world = &mut self.world;
@@ -174,13 +174,13 @@ impl Inner {
     }
 }
 
-/// A node's state, with the oracle observing every change until the node crashes.
+/// Wraps a node's state machine so that the oracle sees every change until the node crashes.
 pub(crate) struct ObservedMachine {
     pub inner: Arc<CommittedWorld>,
     pub node: u64,
     pub oracle: Oracle,
     pub alive: Arc<AtomicBool>,
-    /// Whether the node has started. A state restored later came from another node.
+    /// Whether startup has completed. Any snapshot restored after that came from a peer.
     pub up: Arc<AtomicBool>,
     pub trace: Trace,
 }

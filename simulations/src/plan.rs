@@ -1,10 +1,10 @@
-//! Options and fault schedule of a run, all drawn from its seed.
+//! The configuration and fault schedule of a run, derived from its seed.
 
 use crate::clock::Skew;
 use crate::network::LinkConditions;
 use crate::rng::SimRng;
 
-/// Nodes of a run.
+/// Number of nodes in a run.
 pub const NODES: u64 = 3;
 
 /// How an agent behaves; see `agents/`.
@@ -15,7 +15,7 @@ pub enum AgentKind {
     Flaky,
     Late,
     Duplicate,
-    Liar,
+    Dishonest,
     Staller,
 }
 
@@ -26,7 +26,7 @@ impl AgentKind {
         AgentKind::Flaky,
         AgentKind::Late,
         AgentKind::Duplicate,
-        AgentKind::Liar,
+        AgentKind::Dishonest,
         AgentKind::Staller,
     ];
 }
@@ -35,7 +35,7 @@ impl AgentKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     Node(u64),
-    /// The leader at that time, or node 1.
+    /// The current leader, or node 1 if there is none.
     Leader,
     /// The node after the leader.
     Follower,
@@ -44,18 +44,18 @@ pub enum Target {
 /// One fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// A power cut; the node starts again after `down_ms`.
+    /// The node loses power and restarts after `down_ms`.
     Crash {
         target: Target,
         down_ms: u64,
     },
-    /// A power cut during a write, after this many disk operations.
+    /// The node loses power mid-write, after `operations` disk operations.
     CrashMidWrite {
         target: Target,
         operations: u64,
         down_ms: u64,
     },
-    /// The leader crashes, and another node during the election.
+    /// The leader crashes, then a second node crashes during the election.
     CrashInElection {
         after_ms: u64,
         down_ms: u64,
@@ -68,17 +68,17 @@ pub enum Fault {
         target: Target,
         for_ms: u64,
     },
-    /// The node's messages are lost; it still receives those of others.
+    /// The node's outgoing messages are dropped, but it can still receive.
     DropOutgoing {
         target: Target,
         for_ms: u64,
     },
-    /// Messages to the node are lost; others still receive its own.
+    /// The node's incoming messages are dropped, but it can still send.
     DropIncoming {
         target: Target,
         for_ms: u64,
     },
-    /// Syncs of the node's disk take this long.
+    /// The node's disk takes up to `sync_ms` per sync.
     SlowDisk {
         target: Target,
         sync_ms: u64,
@@ -89,11 +89,11 @@ pub enum Fault {
     Snapshot {
         target: Target,
     },
-    /// A turn that was built on an outdated state is appended, as by a former leader.
+    /// A batch built on stale state is appended, as if by a deposed leader.
     StaleBatch,
 }
 
-/// Everything that a run draws before it starts.
+/// All random choices made before a run starts.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
@@ -101,13 +101,13 @@ pub struct Plan {
     pub clients: u64,
     pub jobs_each: u64,
     pub conditions: LinkConditions,
-    /// Clock errors by node, until a node's first restart.
+    /// Clock skew per node, until its first restart.
     pub skews: Vec<Skew>,
-    /// Start times of the faults, ascending. Units: ms.
+    /// Faults with their start times in milliseconds, in ascending order.
     pub schedule: Vec<(u64, Fault)>,
-    /// Duration of the phase with faults. Units: ms.
+    /// Duration of the fault injection phase.
     pub faults_ms: u64,
-    /// Stalling agents never finish, so their leases must expire.
+    /// Whether stalling agents never recover, so that their leases must expire.
     pub stall_forever: bool,
     pub segment_events: u64,
 }

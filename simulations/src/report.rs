@@ -1,14 +1,14 @@
-//! Results of a run, and of many.
+//! Reports for a single run and for a set of runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// An invariant that did not hold.
+/// An invariant violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// Name of the invariant.
     pub invariant: &'static str,
-    /// Units: simulated ms.
+    /// Simulated time of the violation.
     pub at_ms: u64,
     pub detail: String,
 }
@@ -17,7 +17,7 @@ pub struct Failure {
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub seed: u64,
-    /// Digest of all steps, and their number.
+    /// Digest of all steps.
     pub trace: String,
     pub steps: u64,
     pub virtual_ms: u64,
@@ -41,7 +41,7 @@ impl Report {
     }
 }
 
-/// The sum of many runs.
+/// Aggregated results of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Corpus {
     pub seeds: u64,
@@ -57,7 +57,7 @@ pub struct Corpus {
     pub events: u64,
     pub acknowledged: u64,
     pub faults: BTreeMap<&'static str, u64>,
-    /// By seed.
+    /// Failures with their seeds.
     pub failures: Vec<(u64, Failure)>,
 }
 
@@ -86,14 +86,13 @@ impl Corpus {
     pub fn compare(&mut self, first: &Report, again: &Report) {
         self.repeated += 1;
         if (&first.trace, first.steps) != (&again.trace, again.steps) {
-            let detail =
-                format!("{} steps ({}) against {} steps ({})", first.steps, first.trace, again.steps, again.trace);
+            let detail = format!("{} steps ({}) vs. {} steps ({})", first.steps, first.trace, again.steps, again.trace);
             self.failures.push((first.seed, Failure { invariant: "same_seed_same_trace", at_ms: 0, detail }));
         }
     }
 
-    /// Kinds of faults that never happened, so that these runs do not test them.
-    pub fn never_fired(&self, known: &[&'static str]) -> Vec<&'static str> {
+    /// Returns the fault types that were never triggered, and thus not tested.
+    pub fn never_triggered(&self, known: &[&'static str]) -> Vec<&'static str> {
         known.iter().copied().filter(|fault| !self.faults.contains_key(fault)).collect()
     }
 }
@@ -104,20 +103,20 @@ impl fmt::Display for Corpus {
         writeln!(f, "seeds              {} ({} run twice)", self.seeds, self.repeated)?;
         writeln!(
             f,
-            "virtual seconds    {:.0}, at least {:.1} a seed",
+            "virtual seconds    {:.0}, at least {:.1} per seed",
             seconds(self.virtual_ms),
             seconds(self.virtual_ms_min)
         )?;
-        writeln!(f, "leader changes     {}, at least {} a seed", self.leader_changes, self.leader_changes_min)?;
+        writeln!(f, "leader changes     {}, at least {} per seed", self.leader_changes, self.leader_changes_min)?;
         writeln!(
             f,
-            "jobs               {} ({} succeeded), at least {} a seed",
+            "jobs               {} ({} succeeded), at least {} per seed",
             self.jobs, self.succeeded, self.jobs_min
         )?;
         writeln!(f, "shards accepted    {}", self.shards)?;
         writeln!(f, "events             {}", self.events)?;
         writeln!(f, "acknowledgements   {}", self.acknowledged)?;
-        writeln!(f, "faults fired")?;
+        writeln!(f, "faults injected")?;
         for (fault, count) in &self.faults {
             writeln!(f, "  {fault:<26} {count}")?;
         }

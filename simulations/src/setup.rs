@@ -1,4 +1,4 @@
-//! Forms a cluster of three nodes, with agents and credits, before any fault.
+//! Bootstraps a three-node cluster with agents and credits, before any faults are injected.
 
 use crate::agents::{self, SimAgent};
 use crate::clock::{self, Skew};
@@ -23,15 +23,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The project's credits. Units: micro-credits.
+/// The project's initial balance in micro-credits.
 const CREDITS: u128 = 1_000_000_000_000;
-/// Units: simulated time.
+/// Timeout for forming the cluster, in simulated time.
 const FORM_WAIT: Duration = Duration::from_secs(60);
 
 /// Forms a cluster of all nodes.
 ///
 /// # Errors
-/// What did not happen in time.
+/// Fails if a step fails or the cluster does not form in time.
 pub async fn form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     tokio::time::timeout(FORM_WAIT, try_form(cluster, plan)).await.map_err(|_| "the cluster did not form")?
 }
@@ -43,14 +43,14 @@ fn addresses(node: u64) -> Addresses {
 async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     for node in 1..=NODES {
         if !cluster.start(node).await {
-            return Err(format!("n{node} does not start on an empty disk"));
+            return Err(format!("n{node} failed to start on an empty disk"));
         }
     }
-    found(cluster, plan.seed).await?;
+    bootstrap(cluster, plan.seed).await?;
     for node in 2..=NODES {
         admit(cluster, node).await?;
     }
-    let log = cluster.log(1).ok_or("n1 is gone")?;
+    let log = cluster.log(1).ok_or("n1 is not running")?;
     loop {
         let status = log.status();
         if status.members.iter().filter(|m| m.voter).count() as u64 == NODES && !status.changing {
@@ -58,31 +58,32 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let money = CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() };
-    admin(cluster, "money", money.into()).await?;
+    let credits = CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() };
+    admin(cluster, "money", credits.into()).await?;
     Ok(())
 }
 
-/// Creates the cluster with node 1, which must be running.
+/// Bootstraps the cluster on node 1, which must be running.
 ///
 /// # Errors
-/// What was refused.
-pub async fn found(cluster: &Cluster, seed: u64) -> Result<(), String> {
-    let (log, committed) = (cluster.log(1).ok_or("n1 is gone")?, cluster.committed(1).ok_or("n1 is gone")?);
+/// Fails if the genesis batch is not committed.
+pub async fn bootstrap(cluster: &Cluster, seed: u64) -> Result<(), String> {
+    let (log, committed) =
+        (cluster.log(1).ok_or("n1 is not running")?, cluster.committed(1).ok_or("n1 is not running")?);
     let log: Arc<dyn Log> = log;
-    let founding = Genesis {
+    let genesis_config = Genesis {
         addresses: addresses(1),
         public_key: cluster.identity(1).public_key(),
         admin_key: Digest::of(b"admin"),
     };
     let clock = clock::skewed(Instant::now(), Skew::default(), SimRng::of(seed, "genesis"));
-    genesis::found(&log, &committed, &founding, &clock, &Registry).await.map_err(|e| e.to_string())
+    genesis::found(&log, &committed, &genesis_config, &clock, &Registry).await.map_err(|e| e.to_string())
 }
 
-/// Invites the next node and adds it, whether it is running or not.
+/// Invites and admits a node, whether or not it is running.
 ///
 /// # Errors
-/// What was refused.
+/// Fails if a command is not committed.
 pub async fn admit(cluster: &Cluster, node: u64) -> Result<(), String> {
     let token = Digest::of(format!("token {node}").as_bytes());
     let expires_at = Timestamp(START_MS + 86_400_000);
@@ -94,7 +95,7 @@ pub async fn admit(cluster: &Cluster, node: u64) -> Result<(), String> {
 /// Enrols the planned agents.
 ///
 /// # Errors
-/// What was refused.
+/// Fails if a command is not committed.
 pub async fn agents(
     cluster: &Cluster,
     plan: &Plan,
@@ -114,8 +115,8 @@ pub async fn agents(
         let token_digest = Digest::of(format!("agent token {number}").as_bytes());
         let expires_at = Timestamp(START_MS + 86_400_000);
         let provider = *rng.pick(&providers);
-        // The operator trusts half of the honest agents from the start.
-        let anchor = *kind != AgentKind::Liar && number % 2 == 0;
+        // Every other agent is an anchor, unless it is dishonest.
+        let anchor = *kind != AgentKind::Dishonest && number % 2 == 0;
         let enrolment = EnrolmentCreated { provider, anchor, expires_at, token_digest };
         admin(cluster, &format!("enrolment {number}"), enrolment.into()).await?;
         let mut secret = [0; 32];
@@ -123,8 +124,8 @@ pub async fn agents(
         let identity = Identity::from_seed(secret);
         let enrol = Command::Enrol { token: token_digest, public_key: identity.public_key() };
         let id = AgentId::from_event(command(cluster, enrol).await?);
-        let is_liar = *kind == AgentKind::Liar;
-        let stolen_leases = is_liar.then(BTreeSet::new);
+        let is_dishonest = *kind == AgentKind::Dishonest;
+        let stolen_leases = is_dishonest.then(BTreeSet::new);
         cluster.add_agent(number, KnownAgent { id, public_key: identity.public_key(), stolen_leases });
         all.push(SimAgent {
             number,
@@ -132,7 +133,7 @@ pub async fn agents(
             identity,
             behaviour: agents::behaviour(*kind, plan.stall_forever),
             slots: rng.between(1, 4) as u32,
-            is_liar,
+            is_dishonest,
             network: network.clone(),
             oracle: oracle.clone(),
             trace: trace.clone(),
@@ -143,15 +144,15 @@ pub async fn agents(
     Ok(all)
 }
 
-/// Records an event as the admin.
+/// Commits an event on behalf of the admin.
 ///
 /// # Errors
-/// If it is refused, or nobody knows.
+/// Fails if the event is rejected or its outcome is unknown.
 pub async fn admin(cluster: &Cluster, what: &str, event: Event) -> Result<EventIndex, String> {
     command(cluster, Command::Fact(Fact { origin: Some(origin(what)), event })).await
 }
 
 async fn command(cluster: &Cluster, request: Command) -> Result<EventIndex, String> {
-    let hub: Hub = cluster.any_hub().ok_or("no node runs")?;
+    let hub: Hub = cluster.any_hub().ok_or("no node is running")?;
     hub.command(request.clone()).await.map(|c| c.index).map_err(|error| format!("{request:?}: {error:?}"))
 }

@@ -1,4 +1,4 @@
-//! A node's storage: a disk and files, which lose their power together.
+//! A node's storage: a disk and a set of files that lose power together.
 
 use crate::lock;
 use crate::rng::SimRng;
@@ -23,16 +23,16 @@ pub(crate) struct Inner {
     pub(crate) pending: BTreeMap<usize, Box<[u8; SECTOR]>>,
     pub(crate) length: usize,
     pub(crate) files: BTreeMap<String, Arc<[u8]>>,
-    /// Counts starts of the node; calls of earlier ones fail.
+    /// Incremented on every start and power cut, which invalidates existing handles.
     start_number: u64,
-    /// The power fails after this many operations.
+    /// Number of operations left before the power fails.
     fuse: Option<u64>,
     sync_ms: (u64, u64),
     pub(crate) rng: SimRng,
     trace: Trace,
 }
 
-/// Access to the storage until the power fails.
+/// A handle to the storage, valid until the power fails.
 #[derive(Clone, Debug)]
 pub struct Powered {
     storage: Storage,
@@ -55,14 +55,14 @@ impl Storage {
         })))
     }
 
-    /// Switches the power on for a new start of the node.
+    /// Powers the storage on when the node starts.
     pub fn power_on(&self) -> Powered {
         let mut inner = lock(&self.0);
         inner.start_number += 1;
         Powered { storage: self.clone(), start_number: inner.start_number }
     }
 
-    /// Cuts the power. Each unsynced sector is kept, lost or written partly.
+    /// Cuts the power. Each unsynced sector is kept, lost or torn.
     pub fn cut_power(&self) {
         let mut inner = lock(&self.0);
         inner.fuse = None;
@@ -95,7 +95,7 @@ impl Storage {
         inner.synced_length = length;
     }
 
-    /// Cuts the power after this many writes or syncs.
+    /// Schedules a power cut after `operations` writes or syncs.
     pub fn cut_power_after(&self, operations: u64) {
         lock(&self.0).fuse = Some(operations);
     }
@@ -106,17 +106,17 @@ impl Storage {
         *fuse = fuse.filter(|left| *left == 0);
     }
 
-    /// Whether a planned power cut happened, so that the node counts as crashed.
+    /// Returns whether a scheduled power cut has happened, in which case the node counts as crashed.
     pub fn has_lost_power(&self) -> bool {
         lock(&self.0).fuse == Some(0)
     }
 
-    /// Sets how long syncs take. Units: ms, least and most.
+    /// Sets the minimum and maximum sync latency.
     pub fn set_sync(&self, sync_ms: (u64, u64)) {
         lock(&self.0).sync_ms = sync_ms;
     }
 
-    pub fn sync_takes(&self) -> Duration {
+    pub fn sync_latency(&self) -> Duration {
         let mut inner = lock(&self.0);
         let (least, most) = inner.sync_ms;
         inner.rng.ms(least, most)
@@ -124,7 +124,7 @@ impl Storage {
 }
 
 impl Powered {
-    /// Access for an operation that changes something.
+    /// Locks the storage for a mutating operation, which counts towards a scheduled power cut.
     pub(crate) fn write(&self) -> io::Result<MutexGuard<'_, Inner>> {
         let mut inner = self.read()?;
         match inner.fuse {
@@ -157,5 +157,5 @@ impl Powered {
 }
 
 fn power_off() -> io::Error {
-    io::Error::other("the power is off")
+    io::Error::other("simulated power loss")
 }

@@ -1,4 +1,4 @@
-//! Records every step of a run as one digest. Equal seeds must give equal digests.
+//! Hashes every step of a run into one digest. The same seed must always produce the same digest.
 
 use crate::lock;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub enum Kind {
     Folded,
     Fault,
     Command,
-    Answer,
+    Response,
     Computed,
     Session,
 }
@@ -35,7 +35,7 @@ struct Inner {
 }
 
 impl Trace {
-    /// Starts recording; with `keep_lines` also as text.
+    /// Starts a trace. If `keep_lines` is set, steps are also recorded as text.
     pub fn new(keep_lines: bool) -> Trace {
         Trace(Arc::new(Mutex::new(Inner {
             started: Instant::now(),
@@ -46,7 +46,7 @@ impl Trace {
         })))
     }
 
-    /// Simulated time since the start. Units: microseconds.
+    /// Returns the simulated time since the start of the run.
     pub fn now_us(&self) -> u64 {
         lock(&self.0).started.elapsed().as_micros() as u64
     }
@@ -69,7 +69,7 @@ impl Trace {
         }
     }
 
-    /// Records a step that is described by a text.
+    /// Records a step with a textual description.
     pub fn note_text(&self, kind: Kind, text: impl FnOnce() -> String) {
         let text = text();
         self.note(kind, 0, 0, text.as_bytes());
@@ -80,7 +80,7 @@ impl Trace {
         }
     }
 
-    /// Counts a fault that happened.
+    /// Counts one occurrence of a fault.
     pub fn count_fault(&self, fault: &'static str) {
         *lock(&self.0).faults.entry(fault).or_default() += 1;
     }
@@ -89,7 +89,7 @@ impl Trace {
         lock(&self.0).faults.clone()
     }
 
-    /// Digest and number of all steps.
+    /// Returns the digest and the step count.
     pub fn digest(&self) -> (String, u64) {
         let inner = lock(&self.0);
         (inner.hasher.finalize().to_hex().to_string(), inner.steps)

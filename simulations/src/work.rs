@@ -6,7 +6,7 @@ use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo::{self, ShardRun};
 use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
 
-/// The result of a shard; `None` if the payload is invalid.
+/// Computes a shard's result. Returns `None` if the payload is invalid.
 pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
     match kind {
         "null" => Some(vec![0; Payload::decode(payload)?.result_bytes as usize]),
@@ -15,14 +15,14 @@ pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The number of cells and the partial result after half of a shard, if it supports checkpoints.
+/// Returns the cell count and partial result halfway through a shard, if its kind supports checkpoints.
 pub fn half_result(kind: &str, payload: &[u8]) -> Option<(u64, Vec<u8>)> {
     let mut run = (kind == "monte_carlo").then(|| ShardRun::new(payload, &mut Bare).ok()).flatten()?;
     let half = run.payload.count / 2;
     (half > 0 && run.advance(half)).then(|| (half, run.result()))
 }
 
-/// How long an honest agent takes. Units: ms.
+/// Returns how long a well-behaved agent takes for a shard.
 pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
     match kind {
         "null" => Payload::decode(payload).map_or(0, |p| u64::from(p.sleep_us) / 1000),
@@ -30,20 +30,20 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
     }
 }
 
-/// The result document of a job that is computed as a single shard.
+/// Returns the result document of a job computed as a single shard.
 ///
 /// # Panics
-/// If the spec is invalid, which the hub prevents.
+/// Panics if the spec is invalid, which the hub prevents.
 pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
     let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), slots: 1 };
-    let spec = adapter.check_spec(&value, None).expect("an admitted spec has no fault").spec;
-    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this family plans without blobs");
+    let spec = adapter.check_spec(&value, None).expect("an admitted spec is valid").spec;
+    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this adapter plans without blobs");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     for shard in 0..plan.shard_count as u32 {
         let payload = adapter.payload(&spec, &plan.body, shard);
-        let result = compute(kind, &payload).expect("a family's payload is one");
+        let result = compute(kind, &payload).expect("the adapter's payload is valid");
         accumulator.fold(shard, &result);
     }
     accumulator.finish().expect("all shards are folded")

@@ -1,4 +1,4 @@
-//! One run: a cluster with agents and clients, faults, repairs, and the final checks.
+//! A single run: sets up a cluster with agents and clients, injects faults, heals them and runs the final checks.
 
 use crate::Options;
 use crate::agents;
@@ -22,13 +22,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Time after the faults until all requests are answered. Units: simulated time.
-const ANSWERED_WAIT: Duration = Duration::from_secs(60);
-/// Time until all jobs end. Leases of vanished agents must expire first, and each change of leader extends them.
-const ENDED_WAIT: Duration = Duration::from_secs(1_200);
-/// Time until all nodes have the same state.
-const AGREE_WAIT: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Timeout after the faults for all requests to get a response, in simulated time.
+const RESPONSES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for all jobs to finish. Leases of lost agents must expire first, and every leader change extends them.
+const JOBS_TIMEOUT: Duration = Duration::from_secs(1_200);
+/// Timeout for all nodes to converge.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs one seed.
 pub fn run_seed(seed: u64, options: Options) -> Report {
@@ -44,12 +44,12 @@ fn plan_of(seed: u64, options: Options) -> Plan {
     plan
 }
 
-/// Runs a plan, for example one that was shortened by hand.
+/// Runs a plan, such as one that was minimised by hand.
 pub fn run_plan(plan: &Plan, options: Options) -> Report {
-    clock::simulate(plan.seed, play(plan, options))
+    clock::simulate(plan.seed, run_simulation(plan, options))
 }
 
-async fn play(plan: &Plan, options: Options) -> Report {
+async fn run_simulation(plan: &Plan, options: Options) -> Report {
     let trace = Trace::new(options.keep_lines);
     let oracle = Oracle::new(trace.clone());
     let seen = oracle.clone();
@@ -57,7 +57,7 @@ async fn play(plan: &Plan, options: Options) -> Report {
     let network = Network::new(SimRng::of(plan.seed, "network"), trace.clone(), on_promise);
     let cluster = Cluster::new(plan, network.clone(), oracle.clone(), trace.clone());
     let mut tasks = JoinSet::new();
-    if let Err(what) = act(plan, &cluster, &network, &oracle, &trace, &mut tasks).await {
+    if let Err(what) = run_scenario(plan, &cluster, &network, &oracle, &trace, &mut tasks).await {
         oracle.observe(&Observation::Stuck { what });
     }
     finish(&cluster, &oracle).await;
@@ -68,8 +68,8 @@ async fn play(plan: &Plan, options: Options) -> Report {
     report(plan, &oracle, &trace, virtual_ms)
 }
 
-/// Everything from the first node's start to the last job's end.
-async fn act(
+/// Runs the scenario from the first node's start until the last job finishes.
+async fn run_scenario(
     plan: &Plan,
     cluster: &Cluster,
     network: &Network,
@@ -95,29 +95,29 @@ async fn act(
     let watcher = injector.clone();
     tasks.spawn(async move {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             watcher.check_archives();
         }
     });
     injector.run(plan).await;
     injector.heal().await;
     release.send_replace(true);
-    let answered = tokio::time::timeout(ANSWERED_WAIT, async {
+    let answered = tokio::time::timeout(RESPONSES_TIMEOUT, async {
         while let Some(client) = clients.join_next().await {
-            client.map_err(|e| format!("a client ended early: {e}"))?;
+            client.map_err(|e| format!("a client exited early: {e}"))?;
         }
         Ok(())
     });
-    answered.await.unwrap_or_else(|_| Err("clients still wait for answers".to_owned()))?;
-    let ended = tokio::time::timeout(ENDED_WAIT, all_ended(oracle));
-    ended.await.map_err(|_| "jobs do not end".to_owned())?;
-    let agreed = tokio::time::timeout(AGREE_WAIT, all_agree(cluster, oracle));
-    agreed.await.map_err(|_| "the nodes do not come to the same turn".to_owned())
+    answered.await.unwrap_or_else(|_| Err("clients are still waiting for responses".to_owned()))?;
+    let ended = tokio::time::timeout(JOBS_TIMEOUT, all_ended(oracle));
+    ended.await.map_err(|_| "jobs did not finish".to_owned())?;
+    let agreed = tokio::time::timeout(CONVERGENCE_TIMEOUT, all_agree(cluster, oracle));
+    agreed.await.map_err(|_| "nodes did not converge".to_owned())
 }
 
 async fn all_ended(oracle: &Oracle) {
     while oracle.read(|world| world.jobs.iter().any(|(_, job)| job.ended.is_none())) {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -128,14 +128,14 @@ async fn all_agree(cluster: &Cluster, oracle: &Oracle) {
         if (1..=NODES).all(agrees) {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Checks the final state of every node, and its history from the first event on.
+/// Checks every node's final state and its entire history.
 async fn finish(cluster: &Cluster, oracle: &Oracle) {
     let frames = oracle.frames();
-    // Before reading history, because the nodes continue meanwhile.
+    // Check states first, because the nodes keep running while history is read.
     for node in 1..=NODES {
         cluster.committed(node).iter().for_each(|committed| oracle.check_final_state(node, committed));
     }
@@ -143,19 +143,19 @@ async fn finish(cluster: &Cluster, oracle: &Oracle) {
         let Some(log) = cluster.log(node) else { continue };
         let mut history = log.read(EventIndex(1));
         let mut batches = 0;
-        let why = loop {
+        let reason = loop {
             if batches == frames.len() {
                 break None;
             }
             match history.next().await {
                 Some(Ok(batch)) if frames.get(batches) == Some(&batch.frame) => batches += 1,
-                Some(Ok(batch)) => break Some(format!("turn {} reads back as another", batch.head.batches)),
-                Some(Err(error)) => break Some(format!("history ends behind turn {batches}: {error}")),
-                None => break Some(format!("history ends behind turn {batches}")),
+                Some(Ok(batch)) => break Some(format!("batch {} differs when read back", batch.head.batches)),
+                Some(Err(error)) => break Some(format!("history ends after batch {batches}: {error}")),
+                None => break Some(format!("history ends after batch {batches}")),
             }
         };
-        if let Some(why) = why {
-            oracle.observe(&Observation::HistoryBroken { node, why });
+        if let Some(reason) = reason {
+            oracle.observe(&Observation::HistoryBroken { node, reason });
         }
     }
     oracle.end();
@@ -192,7 +192,7 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
             }
         }
     }
-    // The first leader's term is recorded twice: in the first turn of the cluster and in its own.
+    // The first leader's term is recorded twice: in the genesis batch and in the leader's own first batch.
     report.leader_changes = report.leader_changes.saturating_sub(2);
     report
 }

@@ -1,4 +1,4 @@
-//! Many agents in one process, each with a key and a folder of its own.
+//! Runs many agents in one process, each with its own key and data directory.
 
 use anyhow::{Context, Result};
 use forge_agent::{AgentConfig, AgentHandle, Fleet};
@@ -7,35 +7,36 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// File with the agents' enrolment tokens, one a line.
+/// File containing the agents' enrolment tokens, one per line.
 pub const TOKENS_FILE: &str = "tokens";
-const ENROL_AT_ONCE: usize = 16;
+const CONCURRENT_ENROLMENTS: usize = 16;
 
-/// Enrols an agent with each token in `folder` and prints a line. Waits for a line on stdin, starts the agents, and
-/// prints a line when all have a session. Ends with stdin.
+/// Enrols one agent per token in `dir` and prints a line. After reading a line from stdin, starts the agents and prints
+/// another line once all are connected. Exits when stdin is closed.
 ///
 /// # Errors
-/// If an agent is not enrolled, or ends before it has a session.
-pub async fn run(folder: &Path, slots: u32) -> Result<()> {
+/// Fails if an agent cannot enrol, or exits before it connects.
+pub async fn run(dir: &Path, slots: u32) -> Result<()> {
     let fleet = Fleet::default();
-    let tokens = std::fs::read_to_string(folder.join(TOKENS_FILE)).context("reading tokens")?;
+    let tokens = std::fs::read_to_string(dir.join(TOKENS_FILE)).context("reading tokens")?;
     let enrol = |(number, token): (usize, String)| {
-        let (fleet, folder) = (fleet.clone(), folder.join(number.to_string()));
+        let (fleet, dir) = (fleet.clone(), dir.join(number.to_string()));
         async move {
-            fleet.enrol(&token, &folder).await?;
-            anyhow::Ok(folder)
+            fleet.enrol(&token, &dir).await?;
+            anyhow::Ok(dir)
         }
     };
     let tokens = tokens.lines().map(str::to_owned).enumerate().collect::<Vec<_>>();
-    let folders: Vec<PathBuf> = stream::iter(tokens).map(enrol).buffer_unordered(ENROL_AT_ONCE).try_collect().await?;
-    println!("{}", json!({"enrolled": folders.len()}));
+    let dirs: Vec<PathBuf> =
+        stream::iter(tokens).map(enrol).buffer_unordered(CONCURRENT_ENROLMENTS).try_collect().await?;
+    println!("{}", json!({"enrolled": dirs.len()}));
     let mut input = BufReader::new(tokio::io::stdin()).lines();
     if input.next_line().await?.is_none() {
         return Ok(());
     }
-    let mut agents = Vec::with_capacity(folders.len());
-    for folder in folders {
-        agents.push(fleet.start(AgentConfig { slots, ..AgentConfig::new(folder) }).await?);
+    let mut agents = Vec::with_capacity(dirs.len());
+    for dir in dirs {
+        agents.push(fleet.start(AgentConfig { slots, ..AgentConfig::new(dir) }).await?);
     }
     for agent in &agents {
         agent.ready().await?;

@@ -1,4 +1,4 @@
-//! What an agent costs the hub that holds its session.
+//! Measures the hub's memory use per connected agent, and the rate at which agents join.
 
 use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A shard takes so long that most agents get one before the first is free again. Units: microseconds.
+/// Shard duration: long enough that most agents get a shard before the first one is idle again.
 const SHARD_US: u64 = 200_000;
-/// The hub prefers agents that it knows to be fast, so some may have no shard after this many jobs.
+/// The hub prefers agents known to be fast, so some may still be unused after this many jobs.
 const JOBS_MAX: usize = 5;
-/// Memory has settled when it changes by less than 1 % within this time.
+/// Memory use is considered stable when it changes by less than 1% over this interval.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(3);
 const SETTLE_WAIT: Duration = Duration::from_secs(60);
 const PAGE: usize = 100;
@@ -26,11 +26,11 @@ pub struct Agents {
 }
 
 /// # Errors
-/// If a process fails, or an agent has no session at the end.
-pub async fn run(options: &Agents, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
+/// Fails if a process crashes, or an agent is disconnected at the end of the run.
+pub async fn run(options: &Agents, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
     let started = Instant::now();
-    let mut cluster = BenchCluster::start(folder, 1, None).await?;
+    let mut cluster = BenchCluster::start(dir, 1, None).await?;
     let pid = cluster.pid("n1")?;
     let rss_before = settled_rss(pid).await?;
     cluster.enrol_agents(options.count, 1).await?;
@@ -47,7 +47,7 @@ pub async fn run(options: &Agents, folder: &Path) -> Result<Value> {
     let rss_after = settled_rss(pid).await?;
     let sessions = cluster.metric("n1", "forge_agent_sessions").await? as usize;
     if sessions != options.count {
-        bail!("{sessions} of {} agents have a session", options.count);
+        bail!("only {sessions} of {} agents are connected", options.count);
     }
     let fsyncs = cluster.fsyncs().await?;
     let report = verified(&cluster.client.export_log().await?)?;
@@ -70,7 +70,7 @@ pub async fn run(options: &Agents, folder: &Path) -> Result<Value> {
     })))
 }
 
-/// The number of agents without an accepted result.
+/// Counts the agents that have no accepted result.
 async fn agents_without_result(client: &Client) -> Result<usize> {
     let mut idle = 0;
     let mut next: Option<String> = None;
@@ -86,7 +86,7 @@ async fn agents_without_result(client: &Client) -> Result<usize> {
     }
 }
 
-/// Resident memory of a process, once it has settled. Units: KiB.
+/// Returns the resident memory of a process in KiB, once it has stabilised.
 async fn settled_rss(pid: u32) -> Result<u64> {
     let started = Instant::now();
     let mut last = machine::rss_kib(pid)?;

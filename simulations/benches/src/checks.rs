@@ -1,4 +1,4 @@
-//! What the usual checks cost: the same job with and without them, in turns.
+//! Measures the overhead of standard verification by running the same job with and without it.
 
 use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Instant;
 
-/// Jobs in which new agents prove themselves, and their windows open.
+/// Warm-up jobs, during which new agents pass probation and their lease windows grow.
 const WARM_UPS: usize = 3;
 
 #[derive(clap::Args)]
@@ -18,33 +18,33 @@ pub struct Checks {
     agents: usize,
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     shards: u64,
-    /// Pairs of jobs
+    /// Number of job pairs to run
     #[arg(long, default_value_t = 9, value_parser = number(1..=usize::MAX))]
     rounds: usize,
 }
 
 /// # Errors
-/// If a process fails, a job does not succeed, or the log does not verify.
-pub async fn run(options: &Checks, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
+/// Fails if a process crashes, a job does not succeed, or log verification fails.
+pub async fn run(options: &Checks, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
     let started = Instant::now();
-    let mut cluster = BenchCluster::start(folder, 1, None).await?;
-    cluster.enrol_strangers(options.agents).await?;
+    let mut cluster = BenchCluster::start(dir, 1, None).await?;
+    cluster.enrol_untrusted_agents(options.agents).await?;
     cluster.join_agents().await?;
     let seconds = async |verify: Value| {
         let request = json!({"kind": "null", "spec": {"shards": options.shards}, "verify": verify});
         anyhow::Ok(cluster.run_job(request).await?.as_secs_f64())
     };
-    let usual = || json!({"mode": "adaptive", "assurance": "standard"});
+    let standard = || json!({"mode": "adaptive", "assurance": "standard"});
     for _ in 0..WARM_UPS {
-        seconds(usual()).await?;
+        seconds(standard()).await?;
     }
     let (mut with, mut without) = (Vec::new(), Vec::new());
     for round in 0..options.rounds {
-        // Every round begins with the other kind.
+        // Alternate the order to cancel out drift.
         for has_checks in [round % 2 == 0, round % 2 == 1] {
             let (times, verify) =
-                if has_checks { (&mut with, usual()) } else { (&mut without, json!({"mode": "none"})) };
+                if has_checks { (&mut with, standard()) } else { (&mut without, json!({"mode": "none"})) };
             times.push(seconds(verify).await?);
         }
     }

@@ -1,4 +1,4 @@
-//! The cluster of a bench: nodes, and agents that share few processes.
+//! The cluster under test: one process per node, and agents packed into a few processes.
 
 use crate::{agent_processes, machine};
 use anyhow::{Context, Result, anyhow};
@@ -11,36 +11,37 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// All agents enrol, and join, within this time.
+/// Timeout for all agents to enrol, and again for all of them to join.
 const AGENTS_WAIT: Duration = Duration::from_secs(600);
-/// Up to this many agents have a process each.
+/// Up to this many agents, each runs in its own process.
 const SINGLE_AGENTS_MAX: usize = 16;
-/// More agents share this many processes.
+/// Number of processes that larger fleets are spread over.
 const AGENT_PROCESSES: usize = 4;
-/// Tokens requested at once.
-const TOKENS_AT_ONCE: usize = 16;
+/// Maximum number of concurrent token requests.
+const CONCURRENT_TOKEN_REQUESTS: usize = 16;
 const CREDITS: &str = "1000000000.000000";
 
-/// Nodes and agents as processes of this program.
+/// Nodes and agents running as child processes of this binary.
 pub struct BenchCluster {
     pub nodes: LocalCluster,
     agents: Vec<Process>,
-    /// A client of all nodes.
+    /// A client that can reach every node.
     pub client: Client,
     pub project: ProjectId,
     pub key: KeyId,
 }
 
 impl BenchCluster {
-    /// Starts `nodes` nodes. Agents are told to find them at the host `advertise`, if given.
+    /// Starts `nodes` nodes, which advertise the host `advertise` to agents if it is set.
     ///
     /// # Errors
-    /// If a node does not start.
-    pub async fn start(folder: &Path, nodes: usize, advertise: Option<&str>) -> Result<BenchCluster> {
-        let cluster = LocalCluster::start(Program::current()?, folder, nodes, advertise).await?;
+    /// Fails if a node does not start.
+    pub async fn start(dir: &Path, nodes: usize, advertise: Option<&str>) -> Result<BenchCluster> {
+        let cluster = LocalCluster::start(Program::current()?, dir, nodes, advertise).await?;
         let project = cluster.issue_credits(CREDITS).await?;
-        let project = project.parse().map_err(|error| anyhow!("the project's id: {error}"))?;
-        let key = forge_api::key::parse(&cluster.admin_key).map_err(|error| anyhow!("the admin key: {error:?}"))?.id;
+        let project = project.parse().map_err(|error| anyhow!("invalid project ID: {error}"))?;
+        let key =
+            forge_api::key::parse(&cluster.admin_key).map_err(|error| anyhow!("invalid admin key: {error:?}"))?.id;
         Ok(BenchCluster { client: cluster.client()?, nodes: cluster, agents: Vec::new(), project, key })
     }
 
@@ -48,34 +49,34 @@ impl BenchCluster {
         self.nodes.nodes.len()
     }
 
-    /// Id and settings of every node.
+    /// Returns the ID and configuration of every node.
     ///
     /// # Errors
-    /// If a node's settings cannot be read.
+    /// Fails if a configuration file cannot be read.
     pub fn settings(&self) -> Result<Vec<(NodeId, NodeFile)>> {
         let read = |(id, node): (&String, &forge_local_cluster::LocalNode)| {
-            let id = id.parse().map_err(|error| anyhow!("a node's id: {error}"))?;
+            let id = id.parse().map_err(|error| anyhow!("invalid node ID: {error}"))?;
             Ok((id, NodeFile::load(&node.directory)?))
         };
         self.nodes.nodes.iter().map(read).collect()
     }
 
-    /// Enrols agents of the operator, each with a key and a folder of its own. They wait for [`BenchCluster::join_agents`].
+    /// Enrols `count` anchors. They do not connect until [`BenchCluster::join_agents`] is called.
     ///
     /// # Errors
-    /// If one is not enrolled.
+    /// Fails if an agent cannot enrol.
     pub async fn enrol_agents(&mut self, count: usize, slots: u32) -> Result<()> {
         let provider = self.nodes.create_provider().await?;
         let tokens = stream::iter(0..count).map(|_| self.nodes.agent_token(&provider, true));
-        let tokens: Vec<String> = tokens.buffer_unordered(TOKENS_AT_ONCE).try_collect().await?;
+        let tokens: Vec<String> = tokens.buffer_unordered(CONCURRENT_TOKEN_REQUESTS).try_collect().await?;
         self.enrol(&tokens, slots).await
     }
 
-    /// As [`BenchCluster::enrol_agents`], but nothing is known of the agents, and each has a provider of its own.
+    /// Like [`BenchCluster::enrol_agents`], but the agents start on probation, each under its own provider.
     ///
     /// # Errors
-    /// If one is not enrolled.
-    pub async fn enrol_strangers(&mut self, count: usize) -> Result<()> {
+    /// Fails if an agent cannot enrol.
+    pub async fn enrol_untrusted_agents(&mut self, count: usize) -> Result<()> {
         let mut tokens = Vec::new();
         for _ in 0..count {
             let provider = self.nodes.create_provider().await?;
@@ -87,20 +88,20 @@ impl BenchCluster {
     async fn enrol(&mut self, tokens: &[String], slots: u32) -> Result<()> {
         let shared = if tokens.len() <= SINGLE_AGENTS_MAX { 1 } else { tokens.len().div_ceil(AGENT_PROCESSES) };
         for tokens in tokens.chunks(shared) {
-            let folder = self.nodes.new_directory("agents");
-            std::fs::create_dir_all(&folder).context("making a folder")?;
-            std::fs::write(folder.join(agent_processes::TOKENS_FILE), tokens.join("\n")).context("writing tokens")?;
-            let path = folder.to_str().ok_or_else(|| anyhow!("the folder's name is not UTF-8"))?;
+            let dir = self.nodes.new_directory("agents");
+            std::fs::create_dir_all(&dir).context("creating the agents' directory")?;
+            std::fs::write(dir.join(agent_processes::TOKENS_FILE), tokens.join("\n")).context("writing tokens")?;
+            let path = dir.to_str().ok_or_else(|| anyhow!("directory path is not valid UTF-8"))?;
             let arguments = ["run-agents", &slots.to_string(), path];
-            self.agents.push(Process::start(&Program::current()?, &arguments, &folder)?);
+            self.agents.push(Process::start(&Program::current()?, &arguments, &dir)?);
         }
         self.wait_for_agents().await.context("enrolling agents")
     }
 
-    /// Lets the enrolled agents join; gives the time until each had a session.
+    /// Connects the enrolled agents and returns how long it took until all had a session.
     ///
     /// # Errors
-    /// If one does not join in time.
+    /// Fails if an agent does not join in time.
     pub async fn join_agents(&mut self) -> Result<Duration> {
         let started = Instant::now();
         for process in &mut self.agents {
@@ -117,58 +118,58 @@ impl BenchCluster {
         Ok(())
     }
 
-    /// Processes of this bench, with this one.
+    /// Returns the number of processes in the benchmark, including this one.
     pub fn process_count(&self) -> usize {
         self.node_count() + self.agents.len() + 1
     }
 
-    /// CPU time of all nodes so far. Units: microseconds.
+    /// Returns the total CPU time used by all nodes, in microseconds.
     ///
     /// # Errors
-    /// If a node does not run.
+    /// Fails if a node is not running.
     pub fn node_cpu_us(&self) -> Result<u64> {
         self.nodes.nodes.keys().map(|node| machine::cpu_us(self.pid(node)?)).sum()
     }
 
     /// # Errors
-    /// If the node does not run.
+    /// Fails if the node is not running.
     pub fn pid(&self, node: &str) -> Result<u32> {
         let process = self.nodes.node(node)?.process.as_ref();
-        process.and_then(Process::pid).ok_or_else(|| anyhow!("{node} does not run"))
+        process.and_then(Process::pid).ok_or_else(|| anyhow!("{node} is not running"))
     }
 
-    /// The text of a node's metrics.
+    /// Fetches a node's metrics in Prometheus text format.
     ///
     /// # Errors
-    /// If the node does not answer.
+    /// Fails if the node does not respond.
     pub async fn metrics(&self, node: &str) -> Result<String> {
         let client = self.nodes.client_of(node)?;
         let response = client.retry(|| client.request(Method::GET, "/metrics")).await?;
         Ok(String::from_utf8_lossy(&response.bytes).into_owned())
     }
 
-    /// A counter or gauge of a node; 0 where it is absent.
+    /// Returns the value of a node's counter or gauge, or 0 if it is absent.
     ///
     /// # Errors
-    /// If the node does not answer.
+    /// Fails if the node does not respond.
     pub async fn metric(&self, node: &str, name: &str) -> Result<f64> {
         let text = self.metrics(node).await?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok());
         Ok(value.unwrap_or(0.0))
     }
 
-    /// Fsyncs of a node's Raft log since it started.
+    /// Returns how often a node has fsynced its Raft log since it started.
     ///
     /// # Errors
-    /// If the node does not answer.
+    /// Fails if the node does not respond.
     pub async fn fsyncs_of(&self, node: &str) -> Result<u64> {
         Ok(self.metric(node, "forge_log_fsyncs_total").await? as u64)
     }
 
-    /// Fsyncs of all nodes' Raft logs since they started.
+    /// Returns the sum of [`BenchCluster::fsyncs_of`] over all nodes.
     ///
     /// # Errors
-    /// If a node does not answer.
+    /// Fails if a node does not respond.
     pub async fn fsyncs(&self) -> Result<u64> {
         let mut sum = 0;
         for node in self.nodes.nodes.keys() {
@@ -177,18 +178,18 @@ impl BenchCluster {
         Ok(sum)
     }
 
-    /// Runs a job of shards that wait for `sleep_us` and return `result_bytes`; gives how long it took.
+    /// Runs a job whose shards sleep for `sleep_us` and return `result_bytes` bytes, and returns its duration.
     ///
     /// # Errors
-    /// If it does not succeed.
+    /// Fails if the job does not succeed.
     pub async fn run_null_job(&self, shards: u64, sleep_us: u64, result_bytes: u64) -> Result<Duration> {
         self.run_job(null_job(shards, sleep_us, result_bytes)).await
     }
 
-    /// Runs the job of a `POST /v1/jobs`; gives how long it took.
+    /// Submits `request` to `POST /v1/jobs` and returns how long the job took.
     ///
     /// # Errors
-    /// If it does not succeed.
+    /// Fails if the job does not succeed.
     pub async fn run_job(&self, request: Value) -> Result<Duration> {
         let started = Instant::now();
         let job = self.client.submit(request).await?;
@@ -196,10 +197,10 @@ impl BenchCluster {
         Ok(started.elapsed())
     }
 
-    /// Submits such a job; gives its id.
+    /// Submits a null job and returns its ID without waiting for it.
     ///
     /// # Errors
-    /// The hub's problem.
+    /// Fails if the hub rejects the job.
     pub async fn submit_null_job(&self, shards: u64, sleep_us: u64, result_bytes: u64) -> Result<String> {
         self.client.submit(null_job(shards, sleep_us, result_bytes)).await
     }
@@ -209,5 +210,5 @@ fn null_job(shards: u64, sleep_us: u64, result_bytes: u64) -> Value {
     json!({"kind": "null", "spec": {"shards": shards, "sleep_us": sleep_us, "payload_bytes": result_bytes}})
 }
 
-/// A job of a bench ends within this time.
+/// Timeout for a benchmark job.
 const JOB_WAIT: Duration = Duration::from_secs(1800);

@@ -1,4 +1,4 @@
-//! Shards that do nothing: submission, planning, assignment, one stream each attempt, commit, result.
+//! Measures end-to-end throughput with no-op shards: submission, planning, assignment, delivery and commit.
 
 use crate::cluster::BenchCluster;
 use crate::limits::quic_streams;
@@ -19,17 +19,17 @@ pub struct Dispatch {
     agents: usize,
     #[arg(long, default_value_t = 400_000, value_parser = clap::value_parser!(u64).range(1..))]
     shards: u64,
-    /// Shards that each agent computes at once
+    /// Concurrent shards per agent
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     slots: u32,
 }
 
 /// # Errors
-/// If a process fails, the job does not succeed, or the log does not verify.
-pub async fn run(options: &Dispatch, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let bare_quic = quic_streams(folder, options.agents).await?;
-    let mut cluster = BenchCluster::start(folder, options.nodes, None).await?;
+/// Fails if a process crashes, the job does not succeed, or log verification fails.
+pub async fn run(options: &Dispatch, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let bare_quic = quic_streams(dir, options.agents).await?;
+    let mut cluster = BenchCluster::start(dir, options.nodes, None).await?;
     cluster.enrol_agents(options.agents, options.slots).await?;
     cluster.join_agents().await?;
     let (fsyncs, cpu_us) = (cluster.fsyncs().await?, cluster.node_cpu_us()?);
@@ -38,7 +38,7 @@ pub async fn run(options: &Dispatch, folder: &Path) -> Result<Value> {
     let fsyncs = cluster.fsyncs().await? - fsyncs;
     let [latency_ms_p50, latency_ms_p99] = latency_ms(&cluster, [0.5, 0.99]).await?;
     let export = cluster.client.export_log().await?;
-    std::fs::write(folder.join("dispatch.forge"), &export).context("writing the export")?;
+    std::fs::write(dir.join("dispatch.forge"), &export).context("writing the export")?;
     let report = verified(&export)?;
     let common = Common { agents: options.agents, fsyncs, seconds, ..before.of(&cluster, &report) };
     let shards = options.shards as f64;
@@ -58,7 +58,7 @@ pub async fn run(options: &Dispatch, folder: &Path) -> Result<Value> {
     })))
 }
 
-/// From assignment to acceptance, over the agents of all nodes.
+/// Returns quantiles of the latency from assignment to acceptance, across all nodes.
 async fn latency_ms(cluster: &BenchCluster, quantiles: [f64; 2]) -> Result<[f64; 2]> {
     let mut texts = String::new();
     for node in cluster.nodes.nodes.keys() {
@@ -71,12 +71,12 @@ async fn latency_ms(cluster: &BenchCluster, quantiles: [f64; 2]) -> Result<[f64;
 /// Verifies a log as `forge log verify` does.
 ///
 /// # Errors
-/// If it does not verify.
+/// Fails if verification fails.
 pub fn verified(export: &[u8]) -> Result<Report> {
     let options = Options { until: None, recheck: true, signature_check: Some(&forge_network::verify) };
     let report = verify(export, &Registry, options);
     if !report.is_ok() {
-        bail!("the log of this bench does not verify: {}", report.verify_json());
+        bail!("log verification failed: {}", report.verify_json());
     }
     Ok(report)
 }

@@ -1,4 +1,4 @@
-//! How long writes stop when the leader is killed, and whether an acknowledged event is lost.
+//! Measures write downtime when the leader is killed, and checks that no acknowledged event is lost.
 
 use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
@@ -21,21 +21,21 @@ use tokio::task::JoinHandle;
 
 const AGENTS: usize = 4;
 const SLOTS: u32 = 2;
-/// The agents work all the time, so there are always live leases.
+/// Enough shards to keep the agents busy, so that there are always live leases.
 const SHARDS: u64 = 4_000_000;
 const SHARD_US: u64 = 20_000;
-/// The writer sends a request in this interval.
+/// Interval between write requests.
 const WRITE_INTERVAL: Duration = Duration::from_millis(1);
-/// Without an acknowledgement for this long, the writer tries the other nodes too.
-const NO_ANSWER: Duration = Duration::from_millis(50);
-/// The writer gives up on a request after this time. The log may contain it.
+/// After this long without an acknowledgement, the writer also probes the other nodes.
+const PROBE_AFTER: Duration = Duration::from_millis(50);
+/// Request timeout. A request that times out may still be committed.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
-/// Open requests at a node that does not answer.
+/// Maximum number of outstanding requests to an unresponsive node.
 const PROBES_MAX: usize = 32;
-/// A trial ends after this many acknowledgements by other nodes.
+/// A trial is complete after this many acknowledgements from surviving nodes.
 const ACKS_AFTER: usize = 500;
 const TRIAL_WAIT: Duration = Duration::from_secs(60);
-/// Writing before each kill.
+/// Period of steady writes before each kill.
 const STEADY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const EVENT_BYTES: usize = 256;
@@ -44,20 +44,20 @@ const EVENT_BYTES: usize = 256;
 pub struct Failover {
     #[arg(long, default_value_t = 3, value_parser = number(3..=7))]
     nodes: usize,
-    /// How often the leader is killed
+    /// Number of times to kill the leader
     #[arg(long, default_value_t = 20, value_parser = number(1..=usize::MAX))]
     trials: usize,
 }
 
 /// # Errors
-/// If a process fails without being killed, the cluster does not come back, or its log does not verify.
-pub async fn run(options: &Failover, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let mut cluster = BenchCluster::start(folder, options.nodes, None).await?;
+/// Fails if a process crashes on its own, the cluster does not recover, or log verification fails.
+pub async fn run(options: &Failover, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let mut cluster = BenchCluster::start(dir, options.nodes, None).await?;
     cluster.enrol_agents(AGENTS, SLOTS).await?;
     cluster.join_agents().await?;
     cluster.submit_null_job(SHARDS, SHARD_US, 0).await?;
-    let leader = cluster.nodes.leader().await?.parse().map_err(|error| anyhow!("the leader's id: {error}"))?;
+    let leader = cluster.nodes.leader().await?.parse().map_err(|error| anyhow!("invalid leader ID: {error}"))?;
     let writer = Writer::start(&cluster, leader)?;
     let mut gaps: Histogram<u64> = Histogram::new(3)?;
     let mut fsyncs_of_killed = 0;
@@ -81,7 +81,7 @@ pub async fn run(options: &Failover, folder: &Path) -> Result<Value> {
     let fsyncs = (cluster.fsyncs().await? + fsyncs_of_killed).saturating_sub(fsyncs_before);
     let export = cluster.client.export_log().await?;
     let report = verified(&export)?;
-    let found = Found::read(&export)?;
+    let found = LogTotals::read(&export)?;
     let lost = written.acknowledged.iter().filter(|n| !found.references.contains(n)).count();
     let common = Common { agents: AGENTS, fsyncs, seconds, ..before.of(&cluster, &report) };
     let ms = |us: u64| rounded(us as f64 / 1000.0);
@@ -100,7 +100,7 @@ pub async fn run(options: &Failover, folder: &Path) -> Result<Value> {
     })))
 }
 
-/// Waits until every agent has a session again, after its node was killed.
+/// Waits until all agents have reconnected after a node was killed.
 async fn wait_for_agents(client: &Client) -> Result<()> {
     let started = Instant::now();
     loop {
@@ -111,28 +111,28 @@ async fn wait_for_agents(client: &Client) -> Result<()> {
             return Ok(());
         }
         if started.elapsed() > TRIAL_WAIT {
-            bail!("{live} of {AGENTS} agents came back");
+            bail!("only {live} of {AGENTS} agents reconnected");
         }
         tokio::time::sleep(POLL_INTERVAL * 10).await;
     }
 }
 
-/// What the log records. All agents are healthy, so every loss of an agent or lease is due to the kills.
-struct Found {
+/// Totals read from the log. All agents are healthy, so any lost agent or lease was caused by a failover.
+struct LogTotals {
     references: BTreeSet<u64>,
     agents_lost: u64,
     leases_expired: u64,
     leases_revoked: u64,
 }
 
-impl Found {
-    fn read(export: &[u8]) -> Result<Found> {
-        let mut found = Found { references: BTreeSet::new(), agents_lost: 0, leases_expired: 0, leases_revoked: 0 };
+impl LogTotals {
+    fn read(export: &[u8]) -> Result<LogTotals> {
+        let mut found = LogTotals { references: BTreeSet::new(), agents_lost: 0, leases_expired: 0, leases_revoked: 0 };
         let mut reader = Reader::new(export)?;
         while let Some(step) = reader.next() {
             for (_, event) in step?.batch.events() {
                 match event {
-                    // The reference of the cluster's first credits is not a number.
+                    // Skips the cluster's initial credits, whose reference is not numeric.
                     Event::CreditsIssued(e) => found.references.extend(e.reference.parse::<u64>().ok()),
                     Event::AgentLost(e) if e.reason != LostReason::Left => found.agents_lost += 1,
                     Event::LeaseExpired(e) => found.leases_expired += e.shards.count(),
@@ -159,14 +159,14 @@ struct Shared {
     project: ProjectId,
     key: KeyId,
     acks: Mutex<Vec<Ack>>,
-    /// Position in `nodes` of the node that acknowledged last.
+    /// Index into `nodes` of the node that sent the latest acknowledgement.
     current: AtomicUsize,
-    /// Open requests at each node.
+    /// Outstanding requests per node.
     open_requests: Vec<AtomicUsize>,
     stop: AtomicBool,
 }
 
-/// Sends requests in a fixed interval, whether or not earlier ones were answered.
+/// An open-loop writer: sends requests at a fixed rate without waiting for responses.
 struct Writer {
     shared: Arc<Shared>,
     task: JoinHandle<u64>,
@@ -195,12 +195,12 @@ impl Writer {
         Ok(Writer { shared, task })
     }
 
-    /// The node that acknowledged last. It leads; what nodes report about the leader may be outdated.
+    /// Returns the node that sent the latest acknowledgement. This is the leader; the nodes' own view may be stale.
     fn acknowledging_node(&self) -> NodeId {
         self.shared.nodes[self.shared.current.load(Ordering::Relaxed)]
     }
 
-    /// Waits until another node than `dead` acknowledges requests.
+    /// Waits until a node other than `dead` acknowledges requests.
     async fn wait_for_other_node(&self, dead: NodeId, killed: Instant) -> Result<()> {
         while killed.elapsed() < TRIAL_WAIT {
             let count = {
@@ -212,31 +212,31 @@ impl Writer {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        bail!("no node acknowledges requests after {dead} was killed")
+        bail!("writes did not resume after {dead} was killed")
     }
 
-    /// The longest time without an acknowledgement that ended after the kill. It usually begins with the last
-    /// acknowledgement of the killed leader and ends with the first one of the next leader.
+    /// Returns the longest gap between acknowledgements that ended after the kill. This is usually the time from the
+    /// old leader's last acknowledgement to the new leader's first.
     fn gap(&self, killed: Instant) -> Result<Duration> {
         let mut acks = self.shared.acks.lock().unwrap_or_else(PoisonError::into_inner).clone();
         acks.sort_by_key(|a| a.at);
-        let behind = acks.partition_point(|a| a.at <= killed);
-        let around = acks.get(behind.saturating_sub(1)..).unwrap_or_default();
+        let after_kill = acks.partition_point(|a| a.at <= killed);
+        let around = acks.get(after_kill.saturating_sub(1)..).unwrap_or_default();
         let gaps = around.windows(2).map(|w| w[1].at.duration_since(w[0].at));
-        gaps.max().ok_or_else(|| anyhow!("nothing was acknowledged around the kill"))
+        gaps.max().ok_or_else(|| anyhow!("no acknowledgements around the time of the kill"))
     }
 
     async fn stop(self) -> Result<Written> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let requests = self.task.await?;
-        // The last requests may still be acknowledged.
+        // Wait for requests that are still in flight.
         tokio::time::sleep(REQUEST_WAIT).await;
         let acks = self.shared.acks.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(Written { requests, acknowledged: acks.iter().map(|a| a.number).collect() })
     }
 }
 
-/// Sends requests until it is stopped; gives their number.
+/// Sends requests until stopped, and returns the request count.
 async fn send_requests(shared: Arc<Shared>) -> u64 {
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     let mut number = 0;
@@ -251,11 +251,11 @@ async fn send_requests(shared: Arc<Shared>) -> u64 {
     number
 }
 
-/// The node for the next request: the one that acknowledged last, or all in turn if that one no longer answers.
+/// Picks the node for the next request: the last one to acknowledge, or round robin if it has stopped responding.
 fn target(shared: &Shared, number: u64) -> Option<usize> {
     let last = shared.acks.lock().unwrap_or_else(PoisonError::into_inner).last().map(|a| a.at);
     let current = shared.current.load(Ordering::Relaxed);
-    if last.is_none_or(|at| at.elapsed() < NO_ANSWER) {
+    if last.is_none_or(|at| at.elapsed() < PROBE_AFTER) {
         return Some(current);
     }
     let count = shared.nodes.len();

@@ -1,6 +1,6 @@
-//! Commands sent to the leader over the links on which nodes forward them.
+//! Sends commands to the leader over the links that followers use to forward them.
 //!
-//! The client identifies itself with the key of a node. The figures include TLS and the network, but not REST and JSON.
+//! The client authenticates with a node's key. Measurements include TLS and the network, but not REST or JSON.
 
 use crate::cluster::BenchCluster;
 use anyhow::{Context, Result, anyhow};
@@ -41,27 +41,27 @@ pub struct ForwardLinks {
 }
 
 impl ForwardLinks {
-    /// Prepares `count` links to each node. They connect at their first use.
+    /// Creates `count` links to each node. Each connects on first use.
     ///
     /// # Errors
-    /// If a node's key cannot be read.
+    /// Fails if a node's key cannot be read.
     pub fn new(cluster: &BenchCluster, count: usize) -> Result<ForwardLinks> {
         let mut nodes = BTreeMap::new();
         let mut own = None;
         for (node, settings) in cluster.settings()? {
-            let folder = &cluster.nodes.node(&node.to_string())?.directory;
-            let identity = Identity::load(&folder.join(IDENTITY_FILE)).context("reading a node's key")?;
+            let dir = &cluster.nodes.node(&node.to_string())?.directory;
+            let identity = Identity::load(&dir.join(IDENTITY_FILE)).context("reading a node's key")?;
             nodes.insert(node, (settings.listen.peers.to_string(), identity.public_key()));
             own = Some(identity);
         }
-        let own = own.ok_or_else(|| anyhow!("there is no node"))?;
+        let own = own.ok_or_else(|| anyhow!("the cluster has no nodes"))?;
         let ids: Vec<NodeId> = nodes.keys().copied().collect();
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         // No node connects to this client, so its inbox stays empty.
         let (transport, _) = QuicTransport::bind(Arc::new(own), listen, Arc::new(Nodes(nodes)))?;
         let connect = |node: &NodeId| {
             let one = |_| {
-                // The link goes to this node, whichever node leads.
+                // Pin the link to this node, regardless of which node is the leader.
                 let role = watch::Sender::new(Role { term: 0, leader: Some(*node), state: RoleState::Follower });
                 let (forwarder, running) = forwarder(transport.clone() as Arc<dyn Transport>, role.subscribe());
                 tokio::spawn(async move {
@@ -76,7 +76,7 @@ impl ForwardLinks {
         Ok(ForwardLinks { transport, links })
     }
 
-    /// One of the links to a node; `number` chooses it.
+    /// Returns one of the links to `node`, selected by `number` modulo the link count.
     pub fn link(&self, node: NodeId, number: usize) -> Option<&Forwarder> {
         let links = self.links.get(&node)?;
         links.get(number % links.len())
@@ -89,27 +89,27 @@ impl Drop for ForwardLinks {
     }
 }
 
-/// Makes facts of equal length: credits with a number as their reference.
+/// Generates fixed-size facts: credit issues with a zero-padded sequence number as their reference.
 #[derive(Clone, Copy, Debug)]
 pub struct CreditFacts {
     project: ProjectId,
     key: KeyId,
     idempotent: bool,
-    /// Length of the reference. Units: bytes.
+    /// Length of the reference in bytes.
     width: usize,
 }
 
 impl CreditFacts {
     /// # Panics
-    /// If a fact cannot be as short as `bytes`.
+    /// Panics if `bytes` is less than the minimum size of a fact.
     pub fn new(project: ProjectId, key: KeyId, bytes: usize, idempotent: bool) -> CreditFacts {
-        // The length of a reference of 128 bytes takes two bytes, as that of longer ones does.
+        // From 128 bytes on, the length prefix takes two bytes, so further padding adds exactly its own size.
         let short = CreditFacts { project, key, idempotent, width: 128 };
         let missing = bytes.checked_sub(codec::encoded_len(&short.fact(0)));
-        CreditFacts { width: short.width + missing.expect("the fact is shorter with a short reference"), ..short }
+        CreditFacts { width: short.width + missing.expect("requested size is at least the minimum"), ..short }
     }
 
-    /// The fact with this number.
+    /// Returns the fact with sequence number `number`.
     pub fn fact(&self, number: u64) -> Fact {
         let CreditFacts { project, key, idempotent, width } = *self;
         let idempotency = idempotent.then(|| Digest::of(&number.to_le_bytes()));
@@ -120,7 +120,7 @@ impl CreditFacts {
     }
 }
 
-/// `number` with leading zeros. Faster than `format!`.
+/// Pads `number` with leading zeros. Faster than `format!`.
 fn padded(number: u64, width: usize) -> String {
     let digits = number.to_string();
     let mut text = "0".repeat(width.saturating_sub(digits.len()));
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_padded_fact_takes_256_bytes_of_a_batch() {
+    fn padded_fact_encodes_to_256_bytes() {
         for (number, key) in [(0, 5), (u64::MAX, 5), (77, 300)] {
             let fact = CreditFacts::new(ProjectId(4), KeyId(key), 256, false).fact(number);
             assert_eq!(codec::encoded_len(&fact), 256);

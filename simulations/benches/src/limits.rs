@@ -1,4 +1,4 @@
-//! What the machine can do without the hub: fdatasync, QUIC streams between two processes, BLAKE3 on one core.
+//! Hardware baselines, measured without the hub: fdatasync, QUIC streams between two processes, single-core BLAKE3.
 
 use anyhow::{Context, Result, anyhow};
 use forge_event::digest::{hex, unhex};
@@ -19,41 +19,41 @@ use tokio::io::AsyncReadExt;
 
 const ALPN: &[u8] = b"forge-bench/1";
 const LOCALHOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Shorter measurements of fdatasync vary by half.
+/// Shorter fdatasync measurements vary by up to 50%.
 const SYNCS_FOR: Duration = Duration::from_millis(500);
 const SYNC_PAGES: u64 = 256;
 const SYNC_BYTES: usize = 4096;
-/// Connections, and streams open at once on each, of a busy hub with eight agents.
+/// Connection count and concurrent streams per connection, modelled on a busy hub with eight agents.
 const CONNECTIONS: usize = 8;
-const STREAMS_AT_ONCE: usize = 64;
-/// Streams open at once on each of very many connections, like the leases of that many busy agents.
-const STREAMS_AT_ONCE_MIN: usize = 16;
-/// Bytes of a request and of its answer.
+const CONCURRENT_STREAMS: usize = 64;
+/// Concurrent streams per connection when there are many connections, modelled on a large fleet of busy agents.
+const CONCURRENT_STREAMS_MIN: usize = 16;
+/// Size of a request and of its response.
 const STREAM_BYTES: usize = 64;
 const STREAMS_FOR: Duration = Duration::from_millis(1500);
 const HASH_FOR: Duration = Duration::from_millis(300);
 const HASH_BYTES: usize = 1 << 20;
 const WAIT: Duration = Duration::from_secs(10);
 
-/// Limits of this machine.
+/// Baseline performance of this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Limits {
     pub fdatasync_us_p50: u64,
     /// Client-opened bidirectional streams, 64 bytes each way, loopback, TLS 1.3, two processes.
     pub quic_streams_per_s: u64,
-    /// One core.
+    /// Measured on one core.
     pub blake3_bytes_per_s: u64,
 }
 
 impl Limits {
-    /// Measures the disk of `folder`, the network and one core.
+    /// Measures the disk that holds `dir`, the loopback network and one core.
     ///
     /// # Errors
-    /// If the disk or the network fails.
-    pub async fn measure(folder: &Path) -> Result<Limits> {
+    /// Fails if a disk or network operation fails.
+    pub async fn measure(dir: &Path) -> Result<Limits> {
         Ok(Limits {
-            fdatasync_us_p50: fdatasync_us(&folder.join("fdatasync"))?,
-            quic_streams_per_s: quic_streams(folder, CONNECTIONS).await?,
+            fdatasync_us_p50: fdatasync_us(&dir.join("fdatasync"))?,
+            quic_streams_per_s: quic_streams(dir, CONNECTIONS).await?,
             blake3_bytes_per_s: blake3_bytes(),
         })
     }
@@ -69,19 +69,19 @@ impl Limits {
 
 /// Median time to overwrite a page of a preallocated file and sync it, as the log does.
 fn fdatasync_us(path: &Path) -> Result<u64> {
-    let mut file = File::create(path).context("making a file to sync")?;
+    let mut file = File::create(path).context("creating the fdatasync test file")?;
     let page = [7u8; SYNC_BYTES];
     for _ in 0..SYNC_PAGES {
         file.write_all(&page).context("writing")?;
     }
     file.sync_all().context("syncing")?;
     let mut took: Histogram<u64> = Histogram::new(3)?;
-    let begun = Instant::now();
+    let start = Instant::now();
     for at in (0..SYNC_PAGES).cycle() {
         let started = Instant::now();
         file.write_all_at(&page, at * SYNC_BYTES as u64).and_then(|()| file.sync_data()).context("syncing")?;
         took.record(started.elapsed().as_micros() as u64)?;
-        if begun.elapsed() >= SYNCS_FOR {
+        if start.elapsed() >= SYNCS_FOR {
             break;
         }
     }
@@ -102,15 +102,16 @@ fn blake3_bytes() -> u64 {
     (hashed as f64 / started.elapsed().as_secs_f64()) as u64
 }
 
-/// Streams a second over this many connections, measured like [`Limits::quic_streams_per_s`].
+/// Measures streams per second like [`Limits::quic_streams_per_s`], but over `connection_count` connections.
 ///
 /// # Errors
-/// If the network fails.
-pub async fn quic_streams(folder: &Path, connection_count: usize) -> Result<u64> {
-    let mut server = Process::start(&Program::current()?, &["run-echo"], folder)?;
+/// Fails if a network operation fails.
+pub async fn quic_streams(dir: &Path, connection_count: usize) -> Result<u64> {
+    let mut server = Process::start(&Program::current()?, &["run-echo"], dir)?;
     let ready = server.read(WAIT).await?;
-    let address: SocketAddr = ready["address"].as_str().unwrap_or_default().parse().context("the server's address")?;
-    let pin = ready["public_key"].as_str().and_then(unhex::<32>).ok_or_else(|| anyhow!("the server has no key"))?;
+    let address: SocketAddr =
+        ready["address"].as_str().unwrap_or_default().parse().context("invalid server address")?;
+    let pin = ready["public_key"].as_str().and_then(unhex::<32>).ok_or_else(|| anyhow!("missing server key"))?;
     let mut config = Identity::generate().client_config(ALPN, pin);
     config.transport_config(Arc::new(transport()));
     let endpoint = bind_endpoint(LOCALHOST, EndpointConfig::default(), None).context("opening a socket")?;
@@ -119,8 +120,9 @@ pub async fn quic_streams(folder: &Path, connection_count: usize) -> Result<u64>
         connections.push(endpoint.connect_with(config.clone(), address, "forge")?.await?);
     }
     let started = Instant::now();
-    let at_once = (CONNECTIONS * STREAMS_AT_ONCE / connection_count).clamp(STREAMS_AT_ONCE_MIN, STREAMS_AT_ONCE);
-    let streams = connections.iter().flat_map(|c| (0..at_once).map(move |_| c.clone()));
+    let concurrency =
+        (CONNECTIONS * CONCURRENT_STREAMS / connection_count).clamp(CONCURRENT_STREAMS_MIN, CONCURRENT_STREAMS);
+    let streams = connections.iter().flat_map(|c| (0..concurrency).map(move |_| c.clone()));
     let tasks = streams.map(|c| async move { tokio::spawn(exchange(c, started + STREAMS_FOR)).await? });
     let done: u64 = try_join_all(tasks).await?.into_iter().sum();
     let seconds = started.elapsed().as_secs_f64();
@@ -128,7 +130,7 @@ pub async fn quic_streams(folder: &Path, connection_count: usize) -> Result<u64>
     Ok((done as f64 / seconds) as u64)
 }
 
-/// Opens one stream after another until `end`; gives their number.
+/// Opens streams sequentially until `end`, and returns how many completed.
 async fn exchange(connection: Connection, end: Instant) -> Result<u64> {
     let mut done = 0;
     while Instant::now() < end {
@@ -141,10 +143,10 @@ async fn exchange(connection: Connection, end: Instant) -> Result<u64> {
     Ok(done)
 }
 
-/// Runs a QUIC server that sends every request back, until stdin ends.
+/// Runs a QUIC echo server until stdin is closed.
 ///
 /// # Errors
-/// If it cannot listen.
+/// Fails if the socket cannot be bound.
 pub async fn echo() -> Result<()> {
     let identity = Identity::generate();
     let mut config = identity.server_config(&[ALPN]);
@@ -156,7 +158,7 @@ pub async fn echo() -> Result<()> {
         while let Some(incoming) = endpoint.accept().await {
             tokio::spawn(async move {
                 if let Ok(connection) = incoming.await {
-                    answer_all(connection).await;
+                    echo_streams(connection).await;
                 }
             });
         }
@@ -170,7 +172,7 @@ pub async fn echo() -> Result<()> {
     Ok(())
 }
 
-async fn answer_all(connection: Connection) {
+async fn echo_streams(connection: Connection) {
     while let Ok((mut send, mut recv)) = connection.accept_bi().await {
         tokio::spawn(async move {
             let Ok(bytes) = recv.read_to_end(STREAM_BYTES).await else { return };
@@ -184,6 +186,6 @@ async fn answer_all(connection: Connection) {
 
 fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
-    transport.max_concurrent_bidi_streams(VarInt::from_u32(4 * STREAMS_AT_ONCE as u32));
+    transport.max_concurrent_bidi_streams(VarInt::from_u32(4 * CONCURRENT_STREAMS as u32));
     transport
 }

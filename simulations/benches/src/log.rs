@@ -1,4 +1,4 @@
-//! The replicated log: writers with one unacknowledged event each. A majority of the nodes commits every event.
+//! Measures commit throughput and latency of the replicated log. Each writer has one event in flight.
 
 use crate::cluster::BenchCluster;
 use crate::forward_links::ForwardLinks;
@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Links that writers of another process share. Each node of a cluster has one to the leader.
+/// Links shared by out-of-process writers. In a real cluster, each follower has one link to the leader.
 const LINKS_MAX: usize = 2;
-/// Writing before the measurement.
+/// Duration of the unmeasured writes at the start.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Nodes update their counters this often.
+/// Time to wait for the nodes to refresh their counters.
 const METRICS_INTERVAL: Duration = Duration::from_millis(700);
-/// Writers end at most this long after their time.
+/// Grace period for the writers to finish after their deadline.
 const OVERTIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
@@ -29,18 +29,18 @@ pub struct LogBench {
     writers: usize,
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// Run the writers in a process of their own instead of the leader's; they reach it as other nodes do
+    /// Run the writers in a separate process that forwards to the leader, as a follower would
     #[arg(long)]
-    apart: bool,
+    separate_process: bool,
 }
 
 /// # Errors
-/// If a process fails or an event is not committed.
-pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let cluster = BenchCluster::start(folder, options.nodes, None).await?;
+/// Fails if a process crashes or an event is not committed.
+pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let cluster = BenchCluster::start(dir, options.nodes, None).await?;
     let leader = cluster.nodes.leader().await?;
-    let links = match options.apart {
+    let links = match options.separate_process {
         true => Some(Arc::new(ForwardLinks::new(&cluster, LINKS_MAX.min(options.writers))?)),
         false => None,
     };
@@ -52,9 +52,9 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
     tokio::time::sleep(METRICS_INTERVAL).await;
     let after = writing.counters().await?;
     let (fsyncs, events, batches) = (after.0 - fsyncs, after.1 - events, after.2 - batches);
-    // The hub may add a few events of its own.
+    // The hub may append a few events of its own.
     if events < report.events {
-        bail!("{} events were acknowledged, but the log grew by {events}", report.events);
+        bail!("{} events were acknowledged, but the log grew by only {events}", report.events);
     }
     let common = Common {
         nodes: options.nodes,
@@ -69,8 +69,8 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
     Ok(common.with(json!({
         "bench": "log",
         "writers": options.writers,
-        "writers_in": match options.apart {
-            true => "a process of their own, over the lane on which nodes forward to the leader",
+        "writers_in": match options.separate_process {
+            true => "a separate process that forwards to the leader",
             false => "the leader's process",
         },
         "event_bytes": EVENT_BYTES,
@@ -85,10 +85,10 @@ pub async fn run(options: &LogBench, folder: &Path) -> Result<Value> {
 struct Writing {
     cluster: BenchCluster,
     leader: String,
-    /// For writers in a process of their own.
+    /// Set if the writers run outside the leader's process.
     links: Option<Arc<ForwardLinks>>,
     writers: usize,
-    /// The lowest number that no event has yet.
+    /// Next unused sequence number.
     next: u64,
 }
 
@@ -99,7 +99,7 @@ impl Writing {
         let request = WriteRequest { project, key, writers: self.writers, span_ms, first: self.next };
         let report: WriteReport = match self.links.clone() {
             Some(links) => {
-                let leader: NodeId = self.leader.parse().map_err(|error| anyhow!("the leader's id: {error}"))?;
+                let leader: NodeId = self.leader.parse().map_err(|error| anyhow!("invalid leader ID: {error}"))?;
                 let send = move |writer, command| {
                     let link = links.link(leader, writer).expect("there are links to every node").clone();
                     async move { link.forward(leader, command).await }
@@ -108,7 +108,7 @@ impl Writing {
             }
             None => {
                 let process = self.cluster.nodes.nodes.get_mut(&self.leader).and_then(|node| node.process.as_mut());
-                let process = process.ok_or_else(|| anyhow!("the leader does not run"))?;
+                let process = process.ok_or_else(|| anyhow!("the leader is not running"))?;
                 process.write(&serde_json::to_string(&request)?).await?;
                 serde_json::from_value(process.read(span + OVERTIME_MAX).await?)?
             }
@@ -117,7 +117,7 @@ impl Writing {
         Ok(report)
     }
 
-    /// Fsyncs of all nodes; events and turns that the leader has applied.
+    /// Returns the fsyncs of all nodes, and the events and batches applied by the leader.
     async fn counters(&self) -> Result<(u64, u64, u64)> {
         let events = self.cluster.metric(&self.leader, "forge_events_total").await?;
         let batches = self.cluster.metric(&self.leader, "forge_batches_total").await?;

@@ -1,4 +1,4 @@
-//! Results over a network that loses datagrams, compared with the same network without loss.
+//! Compares result throughput with and without packet loss.
 
 use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
@@ -13,51 +13,51 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Goodput with loss must be at least this part of the goodput without.
+/// Minimum acceptable ratio of goodput with loss to goodput without.
 const RATIO_MIN: f64 = 0.7;
 /// Agents connect to the proxy at this address, on the same port as the hub, which listens on 127.0.0.1.
 const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-/// Shards of the job that shows how fast this machine is.
+/// Size of the job that calibrates the shard count to this machine.
 const WARM_UP_SHARDS: u64 = 2000;
-/// Shards of a measured job, at least and at most.
+/// Minimum and maximum shard count of a measured job.
 const SHARDS: (u64, u64) = (200, 400_000);
-/// The log keeps all result bytes of a job, so there is a limit.
+/// Caps the result bytes per job, because the log stores all of them.
 const JOB_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(clap::Args)]
 pub struct Loss {
     #[arg(long, default_value_t = 8, value_parser = number(1..=usize::MAX))]
     agents: usize,
-    /// Shards that each agent computes at once
+    /// Concurrent shards per agent
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     slots: u32,
-    /// Datagrams lost in each direction
+    /// Packet loss in each direction
     #[arg(long, default_value_t = 2.0, value_name = "PERCENT", value_parser = percent)]
     loss: f64,
     /// Delay added in each direction
     #[arg(long, default_value_t = 0, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=1000))]
     delay: u64,
-    /// Jobs with loss, and without, for each size
+    /// Number of job pairs (with and without loss) per result size
     #[arg(long, default_value_t = 3, value_parser = number(1..=100))]
     rounds: usize,
     /// Approximate duration of a job without loss
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Sizes of results, measured one by one
+    /// Result sizes to measure
     #[arg(long, value_delimiter = ',', default_values_t = [64, 4096, 32_768], value_name = "BYTES",
           value_parser = clap::value_parser!(u64).range(1..=65_536))]
     sizes: Vec<u64>,
-    /// Chooses the datagrams that are lost
+    /// Random seed that selects the dropped datagrams
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
 fn percent(text: &str) -> Result<f64, String> {
     let percent: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
-    if percent > 0.0 && percent <= 50.0 { Ok(percent) } else { Err("not above 0 and up to 50".into()) }
+    if percent > 0.0 && percent <= 50.0 { Ok(percent) } else { Err("must be greater than 0 and at most 50".into()) }
 }
 
-/// The jobs of one size, in seconds.
+/// Job durations in seconds for one result size.
 struct Measured {
     bytes: u64,
     shards: u64,
@@ -66,11 +66,11 @@ struct Measured {
 }
 
 /// # Errors
-/// If a process fails, a job does not succeed, or the log does not verify.
-pub async fn run(options: &Loss, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let mut cluster = BenchCluster::start(folder, 1, Some(&PROXY.to_string())).await?;
-    let (_, settings) = cluster.settings()?.pop().ok_or_else(|| anyhow!("there is no node"))?;
+/// Fails if a process crashes, a job does not succeed, or log verification fails.
+pub async fn run(options: &Loss, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let mut cluster = BenchCluster::start(dir, 1, Some(&PROXY.to_string())).await?;
+    let (_, settings) = cluster.settings()?.pop().ok_or_else(|| anyhow!("the cluster has no nodes"))?;
     let hub = settings.listen.agents;
     let (listen, delay) = (SocketAddr::from((PROXY, hub.port())), Duration::from_millis(options.delay));
     let proxy = LossyProxy::open(listen, hub, options.seed, delay).await.context("opening the proxy")?;
@@ -85,19 +85,19 @@ pub async fn run(options: &Loss, folder: &Path) -> Result<Value> {
     let seconds = started.elapsed().as_secs_f64();
     let fsyncs = cluster.fsyncs().await? - fsyncs;
     if lossless.dropped > 0 || lossy.dropped == 0 {
-        bail!("the proxy dropped {} datagrams without loss and {} with loss", lossless.dropped, lossy.dropped);
+        bail!("the proxy dropped {} datagrams with loss off and {} with loss on", lossless.dropped, lossy.dropped);
     }
     let export = cluster.client.export_log().await?;
     let report = verified(&export)?;
     let ratio = sizes.iter().map(Measured::ratio).fold(f64::INFINITY, f64::min);
     let common = Common { agents: options.agents, fsyncs, seconds, ..before.of(&cluster, &report) };
-    let harm = Harm::read(&export)?;
+    let losses = Losses::read(&export)?;
     let mut own = Map::new();
     let head = json!({
         "bench": "loss",
         "ratio": rounded(ratio),
-        "bar": RATIO_MIN,
-        "verdict": if ratio >= RATIO_MIN { "holds" } else { "missed" },
+        "target_ratio": RATIO_MIN,
+        "verdict": if ratio >= RATIO_MIN { "met" } else { "missed" },
         "loss": options.loss / 100.0,
         "delay_ms": options.delay,
         "slots": options.slots,
@@ -108,8 +108,8 @@ pub async fn run(options: &Loss, folder: &Path) -> Result<Value> {
         "datagrams": lossy.forwarded + lossy.dropped,
         "dropped": lossy.dropped,
         "overflowed": lossless.overflowed + lossy.overflowed,
-        "agents_lost": harm.agents,
-        "leases_lost": harm.leases,
+        "agents_lost": losses.agents,
+        "leases_lost": losses.leases,
         "verified": true,
     });
     own.extend(head.as_object().cloned().unwrap_or_default());
@@ -118,7 +118,7 @@ pub async fn run(options: &Loss, folder: &Path) -> Result<Value> {
     Ok(common.with(Value::Object(own)))
 }
 
-/// Runs jobs with results of one size, with and without loss in turns. Every round starts with the other kind.
+/// Runs jobs with one result size, with and without loss. The order alternates between rounds to cancel out drift.
 async fn measure(
     options: &Loss,
     cluster: &BenchCluster,
@@ -129,7 +129,7 @@ async fn measure(
 ) -> Result<Measured> {
     proxy.set_loss(0.0);
     let shards_max = (JOB_BYTES_MAX / bytes.max(1)).clamp(SHARDS.0, SHARDS.1);
-    // Twice: during the first job the windows of leases and of congestion still open.
+    // Warm up twice: the lease and congestion windows are still growing during the first job.
     cluster.run_null_job(WARM_UP_SHARDS.min(shards_max), 0, bytes).await?;
     let warm_up = cluster.run_null_job(WARM_UP_SHARDS.min(shards_max), 0, bytes).await?;
     let per_s = WARM_UP_SHARDS.min(shards_max) as f64 / warm_up.as_secs_f64();
@@ -179,26 +179,26 @@ impl Measured {
 
 /// Agents and leases lost, according to the log.
 #[derive(Default)]
-struct Harm {
+struct Losses {
     agents: u64,
     leases: u64,
 }
 
-impl Harm {
-    fn read(export: &[u8]) -> Result<Harm> {
-        let mut harm = Harm::default();
+impl Losses {
+    fn read(export: &[u8]) -> Result<Losses> {
+        let mut losses = Losses::default();
         let mut reader = Reader::new(export)?;
         while let Some(step) = reader.next() {
             for (_, event) in step?.batch.events() {
                 match event {
-                    Event::AgentLost(e) if e.reason != LostReason::Left => harm.agents += 1,
-                    Event::LeaseExpired(e) => harm.leases += e.shards.count(),
-                    Event::LeaseRevoked(e) => harm.leases += e.shards.count(),
+                    Event::AgentLost(e) if e.reason != LostReason::Left => losses.agents += 1,
+                    Event::LeaseExpired(e) => losses.leases += e.shards.count(),
+                    Event::LeaseRevoked(e) => losses.leases += e.shards.count(),
                     _ => {}
                 }
             }
         }
-        Ok(harm)
+        Ok(losses)
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_of_an_even_number_lies_between_the_middle_two() {
+    fn median_of_even_count_averages_the_middle_values() {
         assert_eq!(median(&[3.0]), 3.0);
         assert_eq!(median(&[4.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[4.0, 1.0, 2.0, 8.0]), 3.0);

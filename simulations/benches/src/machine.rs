@@ -1,4 +1,4 @@
-//! Load of the machine, and CPU time and memory of processes.
+//! Reads system load, process CPU time and memory use from `/proc`.
 
 use anyhow::{Context, Result, anyhow};
 
@@ -11,13 +11,14 @@ pub fn load() -> f64 {
     text.split(' ').next().and_then(|t| t.parse().ok()).unwrap_or(-1.0)
 }
 
-/// CPU time of a process so far, user and system. Units: microseconds.
+/// Returns the user plus system CPU time of a process, in microseconds.
 ///
 /// # Errors
-/// If there is no such process, or this is not Linux.
+/// Fails if there is no such process, or this is not Linux.
 pub fn cpu_us(pid: u32) -> Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("CPU time of {pid}"))?;
-    // The process name is in brackets and may contain spaces. utime and stime are the 12th and 13th field after it.
+    let text =
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("reading CPU time of {pid}"))?;
+    // The process name is in parentheses and may contain spaces. utime and stime are the 12th and 13th fields after it.
     let rest = text.rsplit(')').next().unwrap_or_default();
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let ticks = |at: usize| fields.get(at).and_then(|f| f.parse::<u64>().ok());
@@ -25,15 +26,16 @@ pub fn cpu_us(pid: u32) -> Result<u64> {
     Ok((user + system) * (1_000_000 / TICKS_PER_SECOND))
 }
 
-/// Resident memory of a process. Units: KiB.
+/// Returns the resident memory of a process, in KiB.
 ///
 /// # Errors
-/// If there is no such process, or this is not Linux.
+/// Fails if there is no such process, or this is not Linux.
 pub fn rss_kib(pid: u32) -> Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("memory of {pid}"))?;
+    let text =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("reading RSS of {pid}"))?;
     let line = text.lines().find_map(|l| l.strip_prefix("VmRSS:"));
-    let figure = line.and_then(|l| l.split_whitespace().next()).and_then(|f| f.parse().ok());
-    figure.ok_or_else(|| anyhow!("/proc/{pid}/status has no VmRSS"))
+    let kib = line.and_then(|l| l.split_whitespace().next()).and_then(|f| f.parse().ok());
+    kib.ok_or_else(|| anyhow!("/proc/{pid}/status has no VmRSS"))
 }
 
 #[cfg(test)]
@@ -41,13 +43,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_cpu_time_and_memory() {
-        let before = cpu_us(std::process::id()).expect("this process runs");
+    fn reads_own_cpu_time_and_memory() {
+        let before = cpu_us(std::process::id()).expect("/proc is readable");
         let mut digest = [0u8; 32];
-        while cpu_us(std::process::id()).expect("this process runs") < before + 20_000 {
+        while cpu_us(std::process::id()).expect("/proc is readable") < before + 20_000 {
             digest = *blake3::hash(&digest).as_bytes();
         }
-        assert!(rss_kib(std::process::id()).expect("this process runs") > 100);
+        assert!(rss_kib(std::process::id()).expect("/proc is readable") > 100);
         assert!(load() >= 0.0);
     }
 }

@@ -1,4 +1,4 @@
-//! Measures the hub on this machine. Nodes and agents are processes of this program that talk over TLS on loopback.
+//! Benchmarks the hub. Nodes and agents run as child processes of this binary and communicate over TLS on loopback.
 
 mod agent_processes;
 mod agents;
@@ -31,16 +31,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const INTERRUPTED: u8 = 130;
 
-/// Measures the hub on this machine, and in the same run what the machine can do without it
+/// Benchmark the hub, along with hardware baselines measured in the same run
 #[derive(Parser)]
 #[command(after_help = "Examples:
   forge-benches dispatch --nodes 3 --agents 8 -o json
   forge-benches log --nodes 3 --writers 512")]
 struct Cli {
-    /// How to print the figures
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t)]
     output: Format,
-    /// Keep logs and exports in this folder; by default they are deleted
+    /// Keep logs and exports in this directory instead of deleting them
     #[arg(long, global = true, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(subcommand)]
@@ -56,39 +56,39 @@ enum Format {
 
 #[derive(Subcommand)]
 enum Bench {
-    /// Shards that do nothing, from the submission of their job to its result
+    /// End-to-end throughput with no-op shards
     Dispatch(dispatch::Dispatch),
-    /// What the usual checks of results cost: a job with and without them, in turns
+    /// Overhead of standard result verification
     Checks(checks::Checks),
-    /// The replicated log: writers with one unacknowledged 256-byte event each
+    /// Commit throughput and latency of the replicated log, with 256-byte events
     Log(log::LogBench),
-    /// Offline replay of a log on one core
+    /// Offline log replay on one core
     Replay(replay::Replay),
-    /// Results over a network that loses datagrams, compared with one that loses none
+    /// Result throughput with and without packet loss
     Loss(loss::Loss),
-    /// Memory for each connected agent, and how fast agents join
+    /// Memory per connected agent, and join rate
     Agents(agents::Agents),
-    /// How long writes stop when the leader is killed
+    /// Write downtime when the leader is killed
     Failover(failover::Failover),
-    /// How fast a hub with many jobs shows pages, lists and its past
+    /// Dashboard, list and point-in-time query latency on a hub with many jobs
     Pages(pages::Pages),
-    /// The scheduler alone, in this process
+    /// Scheduler throughput, without network or disk
     Schedule(schedule::Schedule),
 }
 
 fn main() -> Result<ExitCode> {
-    // Fails if a provider is chosen already.
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // The processes that a bench starts.
+    // Entry points for the child processes that the benchmarks spawn.
     match arguments[..] {
-        ["hub", "run", "-o", "json", "--data", folder] => {
-            forge_hub::node::log_thread::node_runtime()?.block_on(writers::run_node(Path::new(folder)))?;
+        ["hub", "run", "-o", "json", "--data", dir] => {
+            forge_hub::node::log_thread::node_runtime()?.block_on(writers::run_node(Path::new(dir)))?;
         }
-        ["run-agents", slots, folder] => {
-            let slots = slots.parse().context("the number of slots")?;
-            Runtime::new()?.block_on(agent_processes::run(Path::new(folder), slots))?;
+        ["run-agents", slots, dir] => {
+            let slots = slots.parse().context("invalid slot count")?;
+            Runtime::new()?.block_on(agent_processes::run(Path::new(dir), slots))?;
         }
         ["run-echo"] => Runtime::new()?.block_on(limits::echo())?,
         _ => return Runtime::new()?.block_on(measure(Cli::parse())),
@@ -99,50 +99,52 @@ fn main() -> Result<ExitCode> {
 async fn measure(cli: Cli) -> Result<ExitCode> {
     let mut terminate = signal(SignalKind::terminate())?;
     let bench = async {
-        let (folder, _temporary) = data_folder(cli.data)?;
-        let folder = folder.as_path();
+        let (dir, _temporary) = data_dir(cli.data)?;
+        let dir = dir.as_path();
         match cli.bench {
-            Bench::Dispatch(options) => dispatch::run(&options, folder).await,
-            Bench::Checks(options) => checks::run(&options, folder).await,
-            Bench::Log(options) => log::run(&options, folder).await,
-            Bench::Replay(options) => replay::run(&options, folder).await,
-            Bench::Loss(options) => loss::run(&options, folder).await,
-            Bench::Agents(options) => agents::run(&options, folder).await,
-            Bench::Failover(options) => failover::run(&options, folder).await,
-            Bench::Pages(options) => pages::run(&options, folder).await,
-            Bench::Schedule(options) => schedule::run(&options, folder).await,
+            Bench::Dispatch(options) => dispatch::run(&options, dir).await,
+            Bench::Checks(options) => checks::run(&options, dir).await,
+            Bench::Log(options) => log::run(&options, dir).await,
+            Bench::Replay(options) => replay::run(&options, dir).await,
+            Bench::Loss(options) => loss::run(&options, dir).await,
+            Bench::Agents(options) => agents::run(&options, dir).await,
+            Bench::Failover(options) => failover::run(&options, dir).await,
+            Bench::Pages(options) => pages::run(&options, dir).await,
+            Bench::Schedule(options) => schedule::run(&options, dir).await,
         }
     };
-    // Dropping the bench kills its processes and deletes its folder.
-    let figures = tokio::select! { biased;
+    // Dropping the benchmark kills its processes and deletes its directory.
+    let metrics = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => return Ok(ExitCode::from(INTERRUPTED)),
         _ = terminate.recv() => return Ok(ExitCode::from(INTERRUPTED)),
-        figures = bench => figures?,
+        metrics = bench => metrics?,
     };
     match cli.output {
-        Format::Json => println!("{figures}"),
-        Format::Table => print!("{}", table(&figures)),
+        Format::Json => println!("{metrics}"),
+        Format::Table => print!("{}", table(&metrics)),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The given folder, or a new one below the current folder that is deleted with the second value.
-/// The system's temporary folder is in memory on many machines, where fsync costs nothing.
-fn data_folder(given: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
-    if let Some(folder) = given {
-        std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
-        return Ok((std::path::absolute(folder)?, None));
+/// Returns the given directory, or a temporary one under the current directory along with its cleanup guard.
+///
+/// Avoids the system's temporary directory, which is often a tmpfs where fsync is free.
+fn data_dir(given: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
+    if let Some(dir) = given {
+        std::fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
+        return Ok((std::path::absolute(dir)?, None));
     }
-    let temporary = tempfile::Builder::new().prefix(".forge-bench-").tempdir_in(".").context("making a folder")?;
+    let temporary =
+        tempfile::Builder::new().prefix(".forge-bench-").tempdir_in(".").context("creating a temporary directory")?;
     Ok((std::path::absolute(temporary.path())?, Some(temporary)))
 }
 
-/// One figure a line; figures of a nested object are named `object.figure`.
-fn table(figures: &Value) -> String {
+/// Formats one metric per line. Metrics in a nested object are named `object.metric`.
+fn table(metrics: &Value) -> String {
     let mut rows: Vec<(String, &Value)> = Vec::new();
-    for (name, value) in figures.as_object().into_iter().flatten() {
+    for (name, value) in metrics.as_object().into_iter().flatten() {
         match value.as_object() {
-            Some(inner) => rows.extend(inner.iter().map(|(figure, value)| (format!("{name}.{figure}"), value))),
+            Some(inner) => rows.extend(inner.iter().map(|(metric, value)| (format!("{name}.{metric}"), value))),
             None => rows.push((name.clone(), value)),
         }
     }
@@ -150,10 +152,10 @@ fn table(figures: &Value) -> String {
     rows.iter().map(|(name, value)| format!("{name:<width$}  {value}\n")).collect()
 }
 
-/// Reads a whole number within a range, for an option.
+/// Returns a value parser for an integer within `range`.
 fn number(range: RangeInclusive<usize>) -> impl Fn(&str) -> Result<usize, String> + Clone {
     move |text| match text.parse() {
         Ok(number) if range.contains(&number) => Ok(number),
-        _ => Err(format!("not a whole number from {} to {}", range.start(), range.end())),
+        _ => Err(format!("expected an integer from {} to {}", range.start(), range.end())),
     }
 }

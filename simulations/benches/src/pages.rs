@@ -1,4 +1,4 @@
-//! How fast a hub with many jobs answers people: pages of the dashboard, lists, and questions about the past.
+//! Measures read latency on a hub with many jobs: dashboard pages, lists and point-in-time queries.
 
 use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
@@ -20,21 +20,21 @@ use std::time::{Duration, Instant};
 
 const AGENTS: usize = 4;
 const SLOTS: u32 = 8;
-/// Submissions at once. A project may have 100 jobs that are not planned yet.
+/// Concurrent submissions. A project may have at most 100 unplanned jobs.
 const SUBMISSIONS: usize = 64;
 const JOBS_WAIT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often each page is read.
+/// Number of times each page is fetched.
 const READS: usize = 20;
-/// Pages of 500 jobs: 10,000 jobs.
+/// 20 pages of 500 jobs make 10,000 jobs.
 const LIST_PAGES: usize = 20;
-/// While the dashboards are open, a job of such shards runs. Units: microseconds.
+/// Shard duration of the job that runs while the dashboards are open.
 const SHARD_US: u64 = 100_000;
 const SHARDS: u64 = 1_000_000;
 const SETTLE: Duration = Duration::from_secs(10);
 const MEASURED: Duration = Duration::from_secs(30);
-/// What a question about the past asks. `{job}` is one that existed.
-const QUESTIONS: [&str; 6] = [
+/// Point-in-time queries. `{job}` is replaced with a job that existed at that point.
+const QUERIES: [&str; 6] = [
     "/v1/jobs/{job}?",
     "/v1/jobs?",
     "/v1/jobs/summary?",
@@ -45,22 +45,22 @@ const QUESTIONS: [&str; 6] = [
 
 #[derive(clap::Args)]
 pub struct Pages {
-    /// Jobs of one shard that the hub has. Each adds about 13 events to the log
+    /// Number of single-shard jobs to create; each adds about 13 events to the log
     #[arg(long, default_value_t = 100_000, value_parser = number(1..=usize::MAX))]
     jobs: usize,
-    /// Questions about random moments of the log
+    /// Number of point-in-time queries at random log positions
     #[arg(long, default_value_t = 1000, value_parser = number(1..=usize::MAX))]
-    questions: usize,
-    /// Dashboards that are open at once
+    queries: usize,
+    /// Number of dashboards open concurrently
     #[arg(long, default_value_t = 100, value_parser = number(1..=200))]
     dashboards: usize,
 }
 
 /// # Errors
-/// If a process fails, a page cannot be read, or the log does not verify.
-pub async fn run(options: &Pages, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let mut cluster = BenchCluster::start(folder, 1, None).await?;
+/// Fails if a process crashes, a page cannot be fetched, or log verification fails.
+pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let mut cluster = BenchCluster::start(dir, 1, None).await?;
     cluster.enrol_agents(AGENTS, SLOTS).await?;
     cluster.join_agents().await?;
     let started = Instant::now();
@@ -70,7 +70,7 @@ pub async fn run(options: &Pages, folder: &Path) -> Result<Value> {
     let (first_page, first_page_bytes) = (browser.times("/").await?, browser.first_visit_bytes().await?);
     let jobs_page = browser.times("/jobs").await?;
     let list = list(&cluster.client).await?;
-    let past = past(&cluster, &jobs, options.questions).await?;
+    let past = past(&cluster, &jobs, options.queries).await?;
     let dashboards_cores = dashboards(&cluster, &browser, options.dashboards).await?;
     let (report, fsyncs) = (verified(&cluster.client.export_log().await?)?, cluster.fsyncs().await?);
     let common = Common { agents: AGENTS, fsyncs, seconds, ..before.of(&cluster, &report) };
@@ -93,14 +93,14 @@ fn ms(times: &Histogram<u64>, quantile: f64) -> f64 {
     rounded(times.value_at_quantile(quantile) as f64 / 1000.0)
 }
 
-/// Runs jobs of one shard; gives the index of each submission, in order.
+/// Runs single-shard jobs and returns the log indexes of their submissions in ascending order.
 async fn run_jobs(cluster: &BenchCluster, count: usize) -> Result<Vec<u64>> {
     let submitted = stream::iter(0..count).map(|_| cluster.submit_null_job(1, 0, 0)).buffer_unordered(SUBMISSIONS);
     let ids: Vec<String> = submitted.try_collect().await?;
     let started = Instant::now();
     while cluster.client.get("/v1/jobs/summary").await?["by_state"]["succeeded"].as_u64() < Some(count as u64) {
         if started.elapsed() > JOBS_WAIT {
-            bail!("the jobs do not end");
+            bail!("timed out waiting for the jobs to finish");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -109,13 +109,13 @@ async fn run_jobs(cluster: &BenchCluster, count: usize) -> Result<Vec<u64>> {
     Ok(indices)
 }
 
-/// How long the node takes to list 10,000 jobs.
+/// Measures how long it takes to list 10,000 jobs.
 async fn list(client: &Client) -> Result<Duration> {
     let (mut took, mut token) = (Duration::ZERO, String::new());
     for _ in 0..LIST_PAGES {
-        let (asked, path) = (Instant::now(), format!("/v1/jobs?limit=500{token}"));
+        let (sent, path) = (Instant::now(), format!("/v1/jobs?limit=500{token}"));
         let page = client.retry(|| client.request(Method::GET, &path)).await?;
-        took += asked.elapsed();
+        took += sent.elapsed();
         let page: Value = serde_json::from_slice(&page.bytes)?;
         let Some(next) = page["next_page_token"].as_str() else { break };
         token = format!("&page_token={next}");
@@ -123,27 +123,27 @@ async fn list(client: &Client) -> Result<Duration> {
     Ok(took)
 }
 
-/// Asks about random moments, one after the other. Also gives what the states of the past cost: on disk always, and in memory
-/// while somebody asks.
-async fn past(cluster: &BenchCluster, jobs: &[u64], questions: usize) -> Result<Value> {
+/// Runs sequential queries at random log positions. Also reports the disk space used by snapshots and the memory
+/// that the queries consumed.
+async fn past(cluster: &BenchCluster, jobs: &[u64], queries: usize) -> Result<Value> {
     let (client, pid) = (&cluster.client, cluster.pid("n1")?);
     let rss_before = machine::rss_kib(pid)?;
-    let end = client.get("/v1/jobs?limit=1").await?["as_of_index"].as_u64().context("a list has an index")?;
+    let end = client.get("/v1/jobs?limit=1").await?["as_of_index"].as_u64().context("missing as_of_index")?;
     let (mut random, mut times) = (StdRng::seed_from_u64(1), Histogram::<u64>::new(3)?);
-    for number in 0..questions {
+    for number in 0..queries {
         let at = random.random_range(jobs[0]..=end);
         let job = jobs[random.random_range(0..jobs.partition_point(|job| *job <= at))];
-        let question = QUESTIONS[number % QUESTIONS.len()].replace("{job}", &format!("j{job}"));
-        let (path, asked) = (format!("{question}at={at}"), Instant::now());
+        let query = QUERIES[number % QUERIES.len()].replace("{job}", &format!("j{job}"));
+        let (path, sent) = (format!("{query}at={at}"), Instant::now());
         client.retry(|| client.request(Method::GET, &path)).await.with_context(|| path.clone())?;
-        times.record(asked.elapsed().as_micros() as u64)?;
+        times.record(sent.elapsed().as_micros() as u64)?;
     }
     let snapshots = cluster.nodes.node("n1")?.directory.join("log/snapshots");
-    // A short log has none.
+    // A short log has no snapshots.
     let snapshots = std::fs::read_dir(&snapshots).into_iter().flatten();
     let sizes: Vec<u64> = snapshots.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect();
     Ok(json!({
-        "questions": questions,
+        "queries": queries,
         "ms_p50": ms(&times, 0.5),
         "ms_p99": ms(&times, 0.99),
         "ms_max": ms(&times, 1.0),
@@ -153,7 +153,7 @@ async fn past(cluster: &BenchCluster, jobs: &[u64], questions: usize) -> Result<
     }))
 }
 
-/// The part of a core that open dashboards cost the node while a job runs.
+/// Measures the node's CPU cost of open dashboards while a job runs, as a fraction of one core.
 async fn dashboards(cluster: &BenchCluster, browser: &Browser, count: usize) -> Result<f64> {
     let job = cluster.submit_null_job(SHARDS, SHARD_US, 0).await?;
     let cores = async || {
@@ -172,7 +172,7 @@ async fn dashboards(cluster: &BenchCluster, browser: &Browser, count: usize) -> 
     Ok(with - without)
 }
 
-/// A person who is logged in to the dashboard.
+/// A logged-in dashboard session.
 struct Browser {
     url: String,
     ca: Certificate,
@@ -187,7 +187,7 @@ impl Browser {
         let request = http.post(format!("{url}/login")).header("sec-fetch-site", "same-origin");
         let entered = request.body(format!("key={}", cluster.nodes.admin_key)).send().await?;
         let cookie = entered.headers().get(SET_COOKIE).and_then(|cookie| cookie.to_str().ok()?.split(';').next());
-        let cookie = cookie.ok_or_else(|| anyhow!("the login gave no cookie: {}", entered.status()))?.to_owned();
+        let cookie = cookie.ok_or_else(|| anyhow!("login did not set a cookie: {}", entered.status()))?.to_owned();
         Ok(Browser { url, ca, http, cookie })
     }
 
@@ -204,18 +204,18 @@ impl Browser {
         Ok(response.text().await?)
     }
 
-    /// How long a page takes. Units: microseconds.
+    /// Measures the load time of a page, in microseconds.
     async fn times(&self, path: &str) -> Result<Histogram<u64>> {
         let mut times = Histogram::new(3)?;
         for _ in 0..READS {
-            let asked = Instant::now();
+            let sent = Instant::now();
             self.read(&self.http, path).await?;
-            times.record(asked.elapsed().as_micros() as u64)?;
+            times.record(sent.elapsed().as_micros() as u64)?;
         }
         Ok(times)
     }
 
-    /// Size of the first page and of all files that it needs, without compression.
+    /// Returns the uncompressed size of the home page and all its assets.
     async fn first_visit_bytes(&self) -> Result<usize> {
         let page = self.read(&self.http, "/").await?;
         let files: BTreeSet<&str> = page.split('"').filter(|text| text.starts_with("/ui/")).collect();
@@ -226,7 +226,7 @@ impl Browser {
         Ok(bytes)
     }
 
-    /// Reads the first page again whenever the node says so, as the dashboard's script does.
+    /// Reloads the home page on every change notification, as the dashboard's script does.
     async fn keep_open(&self) -> Result<()> {
         let http = new_connection(&self.ca)?;
         self.read(&http, "/").await?;
@@ -236,7 +236,7 @@ impl Browser {
                 self.read(&http, "/").await?;
             }
         }
-        bail!("the node ended the stream of changes")
+        bail!("the node closed the change stream")
     }
 }
 

@@ -1,4 +1,4 @@
-//! The fields that every bench has.
+//! Metrics shared by all benchmarks.
 
 use crate::cluster::BenchCluster;
 use crate::limits::Limits;
@@ -8,12 +8,12 @@ use forge_projections::replay;
 use serde_json::{Map, Value, json};
 use std::path::Path;
 
-/// Figures that every bench reports.
+/// Metrics that every benchmark reports.
 #[derive(Clone, Debug, Default)]
 pub struct Common {
     pub nodes: usize,
     pub agents: usize,
-    /// Processes of nodes and agents, and this one.
+    /// Number of node and agent processes, plus this one.
     pub processes: usize,
     /// Fsyncs of all nodes' Raft logs during the measurement.
     pub fsyncs: u64,
@@ -26,22 +26,22 @@ pub struct Common {
 }
 
 impl Common {
-    /// Measures the load and the limits of the machine, before a bench begins.
+    /// Measures system load and the hardware baselines. Call this before starting a benchmark.
     ///
     /// # Errors
-    /// If the disk or the network cannot be measured.
-    pub async fn before(folder: &Path) -> Result<Common> {
+    /// Fails if the disk or the network cannot be measured.
+    pub async fn before(dir: &Path) -> Result<Common> {
         let load_before = machine::load();
-        Ok(Common { load_before, limits: Limits::measure(folder).await?, ..Common::default() })
+        Ok(Common { load_before, limits: Limits::measure(dir).await?, ..Common::default() })
     }
 
-    /// Adds the size of a cluster and of its whole log.
+    /// Fills in the size of the cluster and of its entire log.
     pub fn of(self, cluster: &BenchCluster, log: &replay::Report) -> Common {
         let (nodes, processes) = (cluster.node_count(), cluster.process_count());
         Common { nodes, processes, events: log.world.head.events, batches: log.world.head.batches, ..self }
     }
 
-    /// The figures of one bench, followed by these.
+    /// Returns a benchmark's own metrics followed by the common ones.
     pub fn with(self, own: Value) -> Value {
         let mut body = Map::new();
         if let Value::Object(own) = own {
@@ -67,11 +67,11 @@ impl Common {
 }
 
 /// Rounds to three decimals.
-pub fn rounded(figure: f64) -> f64 {
-    (figure * 1000.0).round() / 1000.0
+pub fn rounded(metric: f64) -> f64 {
+    (metric * 1000.0).round() / 1000.0
 }
 
-/// `count / seconds`, rounded to a whole number.
+/// Returns `count / seconds`, rounded to an integer.
 pub fn rate(count: u64, seconds: f64) -> f64 {
     (count as f64 / seconds).round()
 }

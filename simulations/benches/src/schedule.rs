@@ -1,7 +1,7 @@
-//! The scheduler alone: batches of events pass through `admit`, `decide`, `apply` and the encoder, without network and
-//! disk.
+//! Measures the scheduler in isolation: event batches pass through `admit`, `decide`, `apply` and the encoder, with no
+//! network or disk.
 //!
-//! Agents differ, and most jobs require some of them. Leases end by results, by reported failures, and by deadlines.
+//! The fleet is heterogeneous and most jobs have requirements. Leases end with a result, a failure or a timeout.
 
 use crate::number;
 use crate::report::{Common, rate, rounded};
@@ -20,18 +20,18 @@ const NODE: NodeId = NodeId(1);
 const PROJECT: ProjectId = ProjectId(4);
 const KEY: KeyId = KeyId(5);
 const SLOTS: u32 = 4;
-/// Longest time between two batches, as the log records it.
+/// Maximum log time between two batches.
 const BATCH_MS_MAX: u64 = 200;
-/// Every agent delivers results within this log time, which is much shorter than a lease.
+/// Every agent delivers results within this much log time, which is far shorter than a lease.
 const ROUND_MS_MAX: u64 = 20_000;
-/// Agents with results in one batch.
+/// Maximum number of agents that deliver results in one batch.
 const DELIVERING_MAX: usize = 256;
-/// Agents enrolled in one batch.
+/// Maximum number of agents enrolled in one batch.
 const ENROLLED_MAX: usize = 200;
-/// One of this many agents reports a failure, or does not answer at all.
+/// One in this many deliveries reports a failure (`FAILS_ONE_IN`) or never arrives (`SILENT_ONE_IN`).
 const FAILS_ONE_IN: u64 = 64;
 const SILENT_ONE_IN: u64 = 128;
-/// Jobs with the same requirements, and shards of a job.
+/// Number of jobs per set of requirements.
 const JOBS_EACH: u64 = 4;
 const JOB_SHARDS: u64 = 50_000_000;
 /// Weights of the projects that share the agents.
@@ -41,16 +41,16 @@ const WEIGHTS: [u16; 3] = [100, 50, 10];
 pub struct Schedule {
     #[arg(long, default_value_t = 1000, value_parser = number(1..=usize::MAX))]
     agents: usize,
-    /// Time spent in the scheduler
+    /// Scheduler time to measure
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
 }
 
 /// # Errors
-/// If a fact is refused: a bug of the bench.
-pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
-    let before = Common::before(folder).await?;
-    let mut hub = Hub::found(options.agents)?;
+/// Fails if a fact is rejected, which indicates a bug in the benchmark.
+pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
+    let before = Common::before(dir).await?;
+    let mut hub = Hub::bootstrap(options.agents)?;
     hub.enrol(options.agents)?;
     hub.submit()?;
     hub.fill()?;
@@ -61,7 +61,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
     }
     let (seconds, head) = (hub.spent.as_secs_f64(), hub.world.head);
     if hub.world.ledger.sum() != 0 {
-        bail!("the sum of all accounts is not zero");
+        bail!("account balances do not sum to zero");
     }
     let tally = hub.tally.since(filled.1);
     let common = Common {
@@ -87,7 +87,7 @@ pub async fn run(options: &Schedule, folder: &Path) -> Result<Value> {
     })))
 }
 
-/// Counts of shards by their state.
+/// Shard counts by outcome.
 #[derive(Clone, Copy, Default)]
 struct Tally {
     assigned: u64,
@@ -111,8 +111,8 @@ impl Tally {
     }
 }
 
-/// Leases of one decision.
-struct Held {
+/// The leases granted by one decision.
+struct Grant {
     job: JobId,
     attempt: AttemptNumber,
     shards: Runs,
@@ -123,10 +123,10 @@ struct Hub {
     world: World,
     agents: Vec<AgentId>,
     /// Leases of each agent, in the order of `agents`.
-    held: Vec<Vec<Held>>,
+    held: Vec<Vec<Grant>>,
     first_agent: std::collections::BTreeMap<AgentId, usize>,
-    /// Agents with results that are not signed yet.
-    unsealed: Vec<AgentId>,
+    /// Agents with unsigned results.
+    unsigned: Vec<AgentId>,
     next: usize,
     delivery_count: u64,
     tally: Tally,
@@ -156,7 +156,7 @@ fn capabilities(number: usize) -> Capabilities {
     }
 }
 
-/// Requirements of jobs. The strictest are met by about one agent in fifty.
+/// Returns the job requirements. About one agent in fifty meets the strictest.
 fn shapes() -> Vec<Requirements> {
     let any = Requirements::default();
     vec![
@@ -170,11 +170,11 @@ fn shapes() -> Vec<Requirements> {
 }
 
 impl Hub {
-    fn found(agents: usize) -> Result<Hub> {
+    fn bootstrap(agents: usize) -> Result<Hub> {
         let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
         let clock = Clock::system();
         let batch = first_batch(&first, clock.now(), clock.random(), &Registry);
-        let batch = batch.map_err(|r| anyhow!("genesis is refused: {r}"))?;
+        let batch = batch.map_err(|r| anyhow!("genesis was rejected: {r}"))?;
         let mut world = World::default();
         world.fold(RecordedBatch::new(&batch, &codec::encode_batch(&batch)), &Registry)?;
         Ok(Hub {
@@ -182,7 +182,7 @@ impl Hub {
             agents: Vec::new(),
             held: Vec::new(),
             first_agent: std::collections::BTreeMap::new(),
-            unsealed: Vec::new(),
+            unsigned: Vec::new(),
             next: 0,
             delivery_count: 0,
             tally: Tally::default(),
@@ -191,30 +191,30 @@ impl Hub {
         })
     }
 
-    /// Commits a batch of facts, as a leader does; gives the index of the first one.
+    /// Commits a batch of facts as a leader would, and returns the index of the first.
     fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex> {
         let batches = self.world.head.batches;
         let (at, salt) = (self.world.at.after(self.batch_ms), Digest::of(&batches.to_le_bytes()).0);
         let started = Instant::now();
         let batch =
-            self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact is refused: {r}"))?;
+            self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact was rejected: {r}"))?;
         let frame = self.world.finish_batch(&batch);
         self.spent += started.elapsed();
         if frame.len() > limits::BATCH_BYTES_MAX {
-            bail!("a turn of {} bytes would not be appended", frame.len());
+            bail!("batch of {} bytes exceeds the size limit", frame.len());
         }
         self.tally.bytes += frame.len() as u64;
-        batch.decisions.iter().for_each(|event| self.see(event));
+        batch.decisions.iter().for_each(|event| self.observe(event));
         Ok(batch.first())
     }
 
-    fn see(&mut self, event: &Event) {
+    fn observe(&mut self, event: &Event) {
         match event {
             Event::ShardAssigned(e) => {
                 self.tally.assigned += e.shards.count();
                 self.tally.assigned_events += 1;
                 let place = self.first_agent[&e.agent];
-                self.held[place].push(Held { job: e.job, attempt: e.attempt, shards: e.shards.clone() });
+                self.held[place].push(Grant { job: e.job, attempt: e.attempt, shards: e.shards.clone() });
             }
             Event::ResultAccepted(e) => self.tally.accepted += e.shards.count(),
             Event::LeaseExpired(e) => {
@@ -254,7 +254,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Ends the probation of the last agents, as if they had worked for a while: an operator sandboxes and releases them.
+    /// Ends probation for the last `count` agents by having an operator quarantine and then release them.
     fn trust(&mut self, count: usize) -> Result<()> {
         for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
             let last = &self.agents[self.agents.len() - count..];
@@ -302,13 +302,13 @@ impl Hub {
         };
         let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
         let due = self.world.jobs.effect_due(job, &self.world.cluster);
-        let (effect, try_number) = due.ok_or_else(|| anyhow!("a new job has to be planned"))?;
+        let (effect, try_number) = due.ok_or_else(|| anyhow!("new job is not due for planning"))?;
         self.batch(vec![EffectStarted { effect, try_number, node: NODE }.into()])?;
         let adapter = forge_projections::Adapters::adapter(&Registry, "null", 1);
-        let adapter = adapter.ok_or_else(|| anyhow!("there is no null family"))?;
+        let adapter = adapter.ok_or_else(|| anyhow!("the null adapter is missing"))?;
         let plan = adapter
             .plan(&JobProgress::new(&submitted.spec), PlanHints::default(), &NoBlobs)
-            .expect("this family plans without blobs");
+            .expect("this adapter plans without blobs");
         let shards = Run { first: 0, last: (plan.shard_count - 1) as u32 };
         let planned = StagePlanned { job, stage: 0, try_number, shards, last: plan.last, plan_body: plan.body };
         self.batch(vec![planned.into()])?;
@@ -326,10 +326,10 @@ impl Hub {
         }
     }
 
-    /// Commits the signatures of the last results, and the results of the next agents.
+    /// Commits signatures for the previous results, and results from the next group of agents.
     fn deliver_batch(&mut self) -> Result<()> {
         let mut facts: Vec<Fact> =
-            std::mem::take(&mut self.unsealed).into_iter().map(|a| self.seal(a)).collect::<Result<_>>()?;
+            std::mem::take(&mut self.unsigned).into_iter().map(|a| self.sign(a)).collect::<Result<_>>()?;
         for _ in 0..self.agents.len().min(DELIVERING_MAX) {
             let place = self.next;
             self.next = (self.next + 1) % self.agents.len();
@@ -341,18 +341,18 @@ impl Hub {
         self.batch(facts).map(drop)
     }
 
-    fn seal(&self, agent: AgentId) -> Result<Fact> {
+    fn sign(&self, agent: AgentId) -> Result<Fact> {
         let chain = &self.world.aggregation.chains()[agent];
         Ok(ResultsSigned { agent, upto: chain.position(), head: chain.head, signature: [[0; 32]; 2] }.into())
     }
 
-    fn deliver(&mut self, agent: AgentId, held: Vec<Held>, facts: &mut Vec<Fact>) {
+    fn deliver(&mut self, agent: AgentId, held: Vec<Grant>, facts: &mut Vec<Fact>) {
         let mut position = self.world.aggregation.chains()[agent].position() + 1;
         let mut delivered = false;
-        for Held { job, attempt, shards } in held {
+        for Grant { job, attempt, shards } in held {
             self.delivery_count += 1;
             if self.delivery_count.is_multiple_of(SILENT_ONE_IN) {
-                // The agent does not answer, so the lease expires.
+                // The agent does not respond, so the lease expires.
                 continue;
             }
             if self.delivery_count.is_multiple_of(FAILS_ONE_IN) {
@@ -369,7 +369,7 @@ impl Hub {
             delivered = true;
         }
         if delivered {
-            self.unsealed.push(agent);
+            self.unsigned.push(agent);
         }
     }
 }
@@ -381,9 +381,9 @@ mod tests {
     #[test]
     fn late_agents_report_nothing_for_expired_leases() {
         let agents = 4 * DELIVERING_MAX;
-        let mut hub = Hub::found(agents).expect("a hub");
-        hub.enrol(agents).expect("agents");
-        hub.submit().expect("jobs");
+        let mut hub = Hub::bootstrap(agents).expect("genesis succeeds");
+        hub.enrol(agents).expect("agents enrol");
+        hub.submit().expect("jobs are submitted");
         // Leases expire before their agent delivers.
         hub.batch_ms = DurationMs(100_000);
         for _ in 0..16 {

@@ -1,4 +1,4 @@
-//! Writers with one unacknowledged event each, and a node that runs some in its own process.
+//! Closed-loop writers with one event in flight each, and a node that runs them in-process.
 
 use crate::forward_links::CreditFacts;
 use anyhow::{Context, Result, anyhow};
@@ -14,25 +14,25 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// Length of an encoded event with its origin.
+/// Size of an encoded event, including its origin.
 pub const EVENT_BYTES: usize = 256;
 
-/// Tells writers how long to write.
+/// Parameters of a write run.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct WriteRequest {
     pub project: u64,
     pub key: u64,
     pub writers: usize,
     pub span_ms: u64,
-    /// The lowest number that no event has yet.
+    /// First unused sequence number.
     pub first: u64,
 }
 
-/// What the writers achieved. Latencies are from a command to its acknowledgement.
+/// Results of a write run. Latency is measured from sending a command to its acknowledgement.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct WriteReport {
     pub events: u64,
-    /// Until the last writer ended.
+    /// Time until the last writer finished.
     pub seconds: f64,
     pub next: u64,
     pub p50_us: u64,
@@ -40,10 +40,10 @@ pub struct WriteReport {
     pub max_us: u64,
 }
 
-/// Runs the writers. `send` commits a command; its first argument is the number of the writer.
+/// Runs the writers. `send` takes the writer's index and a command to commit.
 ///
 /// # Errors
-/// If an event is not committed.
+/// Fails if an event is not committed.
 pub async fn write<A>(
     request: WriteRequest,
     send: impl Fn(usize, Command) -> A + Clone + Send + 'static,
@@ -59,7 +59,7 @@ where
         let send = send.clone();
         let (mut number, step) = (request.first + writer as u64, request.writers as u64);
         tasks.push(tokio::spawn(async move {
-            // Hundreds of histograms would fill the CPU's caches.
+            // One histogram per writer would thrash the CPU caches.
             let mut latencies_us: Vec<u32> = Vec::new();
             let mut sent = Instant::now();
             while sent < end {
@@ -92,13 +92,13 @@ where
     })
 }
 
-/// Runs a node as `forge hub run` does. Each line on stdin is a [`WriteRequest`], acknowledged with a [`WriteReport`].
-/// Ends with stdin.
+/// Runs a node like `forge hub run`, reading a [`WriteRequest`] from each line of stdin and printing a [`WriteReport`]
+/// in response. Exits when stdin is closed.
 ///
 /// # Errors
-/// If the node does not start, or an event is not committed.
-pub async fn run_node(folder: &Path) -> Result<()> {
-    let node = Node::start(folder, NodeFile::load(folder)?).await?;
+/// Fails if the node does not start, or an event is not committed.
+pub async fn run_node(dir: &Path) -> Result<()> {
+    let node = Node::start(dir, NodeFile::load(dir)?).await?;
     println!("{}", json!({"url": node.url()}));
     let mut requests = BufReader::new(tokio::io::stdin()).lines();
     while let Some(request) = requests.next_line().await.context("reading stdin")? {

@@ -1,5 +1,5 @@
-//! A job of 10^8 null shards on the projections alone: how long its admission takes, and what the
-//! state grows by, at once and after 10^6 of its shards finished in random order.
+//! Runs a job of 10^8 null shards against the projections alone. Measures admission time and memory growth, both at
+//! admission and after 10^6 shards have finished in random order.
 //!
 //! Prints one JSON object. Run with `cargo bench --workspace --bench scale`.
 

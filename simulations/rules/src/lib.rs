@@ -1,4 +1,6 @@
-//! Simulates the hub's rules with up to thousands of agents, for up to weeks. Only the replicated state runs: no log, no network, no disk.
+//! Simulates the hub's rules with thousands of agents over weeks of simulated time.
+//!
+//! Only the replicated state runs; there is no Raft log, network or disk.
 
 pub mod cheating;
 mod marked;
@@ -12,10 +14,10 @@ pub use state_only::origin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Wall time at the start of every run. Units: ms since 1970.
+/// Simulated wall-clock time at the start of every run, in milliseconds since the Unix epoch.
 pub const START_MS: u64 = 1_795_000_000_000;
 
-/// Calls `run` for every seed on this many threads; gives the results in the order of the seeds.
+/// Calls `run` for every seed on `threads` threads, and returns the results sorted by seed.
 pub fn run_on_threads<T: Send>(seeds: &[u64], threads: usize, run: impl Fn(u64) -> T + Sync) -> Vec<T> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -33,7 +35,7 @@ pub fn run_on_threads<T: Send>(seeds: &[u64], threads: usize, run: impl Fn(u64) 
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-/// The number of processor cores.
+/// Returns the number of available CPU cores.
 pub fn core_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,4 +1,4 @@
-//! Lets agents cheat in many ways, and prints how many wrong results get into finished jobs: tables in Markdown.
+//! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
 
 use forge_rule_simulations::cheating::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
 use forge_rule_simulations::{core_count, run_on_threads};
@@ -8,46 +8,46 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str =
-    "forge-rule-simulations [--agents N] [--shards N] [--seeds N] [--threads N] [--only TEXT] [--picture FILE.svg]
-    --agents   agents beside the ten of the operator (1000)
-    --shards   shards for each agent on average (800)
-    --seeds    runs of each cell (5)
-    --only     rows whose description begins with this";
+    "forge-rule-simulations [--agents N] [--shards N] [--seeds N] [--threads N] [--only PREFIX] [--chart FILE.svg]
+    --agents   number of agents, in addition to 10 anchors (default: 1000)
+    --shards   mean shards per agent (default: 800)
+    --seeds    runs per table cell (default: 5)
+    --only     run only the scenarios whose name starts with PREFIX";
 
-/// How often a cheat cheats where it could. The worst of them is shown. Units: permille.
+/// Cheat rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
 
-/// How they cheat, how many of them belong to one provider, and that in words.
-const CHEATS: [(Kind, usize, &str); 7] = [
-    (Kind::Liar, 1, "cheat alone"),
-    (Kind::SleepingLiar, 1, "alone, after 400 honest results"),
-    (Kind::Ring, 50, "collude, 50 to a provider"),
-    (Kind::SleepingRing, 50, "collude after 400 honest results"),
-    (Kind::LastShards, 50, "collude in the last shards of a job"),
-    (Kind::SmallJobs, 50, "collude in small jobs"),
-    (Kind::Ring, 4, "collude, 4 to a provider"),
+/// Attacks as (behaviour, dishonest agents per provider, scenario name).
+const ATTACKS: [(Kind, usize, &str); 7] = [
+    (Kind::Independent, 1, "independent"),
+    (Kind::SleeperIndependent, 1, "sleeper, independent"),
+    (Kind::Colluding, 50, "colluding, 50 per provider"),
+    (Kind::SleeperColluding, 50, "sleeper, colluding"),
+    (Kind::LastShards, 50, "colluding on a job's last shards"),
+    (Kind::SmallJobs, 50, "colluding on small jobs"),
+    (Kind::Colluding, 4, "colluding, 4 per provider"),
 ];
 
-/// The most harmful of them once more, if they cannot tell checks from work.
+/// The most damaging attacks again, with agents that cannot recognise spot checks.
 const BLIND: [(Kind, usize, &str); 3] = [
-    (Kind::Liar, 1, "blind: cheat alone"),
-    (Kind::SleepingLiar, 1, "blind: alone, after 400 honest results"),
-    (Kind::Ring, 4, "blind: collude, 4 to a provider"),
+    (Kind::Independent, 1, "blind: independent"),
+    (Kind::SleeperIndependent, 1, "blind: sleeper, independent"),
+    (Kind::Colluding, 4, "blind: colluding, 4 per provider"),
 ];
 
-/// After a removal, the same machine enrols again: as a new agent of a new provider.
+/// Attacks in which a removed agent re-enrols under a new identity and a new provider.
 const RETURNING: [(Kind, usize, &str); 2] =
-    [(Kind::Liar, 1, "return, and cheat alone"), (Kind::Ring, 50, "return, and collude")];
+    [(Kind::Independent, 1, "re-enrolling, independent"), (Kind::Colluding, 50, "re-enrolling, colluding")];
 
-/// These cheat in other ways, or are honest but unreliable.
+/// Agents that disrupt verification, or are honest but unreliable.
 const OTHERS: [(Kind, &str); 8] = [
-    (Kind::Framer, "contradict right results of others"),
-    (Kind::Refuser, "never answer checks"),
-    (Kind::Delayer, "answer checks very late"),
-    (Kind::Saboteur, "report all checks as failed"),
+    (Kind::DisputesResults, "disputing correct results"),
+    (Kind::IgnoresChecks, "ignoring spot checks"),
+    (Kind::DelaysChecks, "delaying spot checks"),
+    (Kind::FailsChecks, "failing all spot checks"),
     (Kind::Slow, "honest, ten times slower"),
-    (Kind::Flaky, "honest, every fifth attempt fails"),
-    (Kind::Broken, "honest, and break for good"),
+    (Kind::Flaky, "honest, 20% of attempts fail"),
+    (Kind::Broken, "honest, permanently broken"),
     (Kind::Vanishing, "honest, often offline for a minute"),
 ];
 
@@ -56,7 +56,7 @@ struct Arguments {
     seeds: u64,
     threads: usize,
     only: String,
-    picture: Option<String>,
+    chart_file: Option<String>,
 }
 
 fn arguments() -> Result<Arguments, String> {
@@ -65,7 +65,7 @@ fn arguments() -> Result<Arguments, String> {
         seeds: 5,
         threads: core_count(),
         only: String::new(),
-        picture: None,
+        chart_file: None,
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -77,7 +77,7 @@ fn arguments() -> Result<Arguments, String> {
             "--seeds" => parsed.seeds = number()?,
             "--threads" => parsed.threads = number()? as usize,
             "--only" => parsed.only = value,
-            "--picture" => parsed.picture = Some(value),
+            "--chart" => parsed.chart_file = Some(value),
             _ => return Err(USAGE.into()),
         }
     }
@@ -87,22 +87,22 @@ fn arguments() -> Result<Arguments, String> {
 fn main() -> ExitCode {
     let arguments = match arguments() {
         Ok(arguments) => arguments,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(error) => {
+            eprintln!("{error}");
             return ExitCode::from(2);
         }
     };
-    let rows = print_cheats(&arguments);
+    let rows = print_attacks(&arguments);
     let mut runs: Vec<Outcome> = rows.iter().flat_map(|(_, row)| row.hub.runs.clone()).collect();
     runs.extend(print_returning(&arguments));
     runs.extend(print_others(&arguments));
     let sum = |of: fn(&Outcome) -> u64| runs.iter().map(of).sum::<u64>();
     println!("\nIn these {} runs:", runs.len());
-    println!("* runs within the stated bound: {}", sum(|run| u64::from(run.wrong_share() <= run.stated_share())));
+    println!("* runs within the reported bound: {}", sum(|run| u64::from(run.wrong_share() <= run.reported_bound())));
     println!("* honest agents removed: {}", sum(|run| run.honest_removed));
-    println!("* jobs that failed or hang: {}", sum(|run| run.failed_jobs + run.hanging_jobs));
-    println!("* decisions derived again, all equal: {}", sum(|run| run.rederived));
-    if let Some(file) = arguments.picture
+    println!("* failed or stalled jobs: {}", sum(|run| run.failed_jobs + run.stalled_jobs));
+    println!("* decisions re-derived, all matching: {}", sum(|run| run.rederived));
+    if let Some(file) = arguments.chart_file
         && let Err(error) = std::fs::write(&file, chart(&rows))
     {
         eprintln!("{file}: {error}");
@@ -112,14 +112,21 @@ fn main() -> ExitCode {
 }
 
 fn print_headings(headings: &[&str]) {
-    println!("\n| Agents that … | Of all agents | {} |", headings.join(" | "));
+    println!("\n| Scenario | Share of agents | {} |", headings.join(" | "));
     println!("|---|---|{}", "---|".repeat(headings.len()));
 }
 
-fn print_cheats(&Arguments { scenario, seeds, threads, ref only, .. }: &Arguments) -> Vec<(&'static str, Row)> {
-    print_headings(&["Worst rate", "Wrong in a million", "Upper limit", "Stated bound", "A tenth twice", "Extra work"]);
+fn print_attacks(&Arguments { scenario, seeds, threads, ref only, .. }: &Arguments) -> Vec<(&'static str, Row)> {
+    print_headings(&[
+        "Worst cheat rate",
+        "Wrong (ppm)",
+        "95% upper limit",
+        "Reported bound",
+        "10% duplication",
+        "Overhead",
+    ]);
     let mut rows = Vec::new();
-    let all = CHEATS.map(|cheat| (true, cheat)).into_iter().chain(BLIND.map(|cheat| (false, cheat)));
+    let all = ATTACKS.map(|cheat| (true, cheat)).into_iter().chain(BLIND.map(|cheat| (false, cheat)));
     for (knows_checks, (bad, bad_per_provider, what)) in all.filter(|(_, (.., what))| what.starts_with(only)) {
         for bad_percent in [5, 20] {
             let row = Row::run(
@@ -129,11 +136,11 @@ fn print_cheats(&Arguments { scenario, seeds, threads, ref only, .. }: &Argument
                 threads,
             );
             println!(
-                "| {what} | {bad_percent} % | {} % | {:.0} | {:.0} | {:.0} | {:.0} | {:.1} % |",
+                "| {what} | {bad_percent}% | {}% | {:.0} | {:.0} | {:.0} | {:.0} | {:.1}% |",
                 f64::from(row.hub.cheating_permille) / 10.0,
                 1e6 * row.hub.mean(Outcome::wrong_share),
                 1e6 * row.hub.wrong_share_max(),
-                1e6 * row.hub.mean(Outcome::stated_share),
+                1e6 * row.hub.mean(Outcome::reported_bound),
                 1e6 * row.duplication.mean(Outcome::wrong_share),
                 100.0 * row.hub.mean(Outcome::extra_share),
             );
@@ -144,17 +151,17 @@ fn print_cheats(&Arguments { scenario, seeds, threads, ref only, .. }: &Argument
 }
 
 fn print_returning(&Arguments { scenario, threads, ref only, .. }: &Arguments) -> Vec<Outcome> {
-    print_headings(&["Worst rate", "Wrong in a million", "Stated bound", "Extra work", "Names used up"]);
+    print_headings(&["Worst cheat rate", "Wrong (ppm)", "Reported bound", "Overhead", "Identities removed"]);
     let mut runs = Vec::new();
     for (bad, bad_per_provider, what) in RETURNING.into_iter().filter(|(.., what)| what.starts_with(only)) {
         let returning = Scenario { bad, bad_percent: 20, bad_per_provider, returning: true, ..scenario };
         let cell = worst_cell(returning, &RATES, 1, threads, run);
         let outcome = cell.runs[0];
         println!(
-            "| {what} | 20 % | {} % | {:.0} | {:.0} | {:.1} % | {} |",
+            "| {what} | 20% | {}% | {:.0} | {:.0} | {:.1}% | {} |",
             f64::from(cell.cheating_permille) / 10.0,
             1e6 * outcome.wrong_share(),
-            1e6 * outcome.stated_share(),
+            1e6 * outcome.reported_bound(),
             100.0 * outcome.extra_share(),
             outcome.bad_removed,
         );
@@ -164,14 +171,14 @@ fn print_returning(&Arguments { scenario, threads, ref only, .. }: &Arguments) -
 }
 
 fn print_others(&Arguments { scenario, threads, ref only, .. }: &Arguments) -> Vec<Outcome> {
-    print_headings(&["Wrong results", "Extra work", "Honest agents quarantined at the end"]);
+    print_headings(&["Wrong results", "Overhead", "Honest agents quarantined"]);
     let chosen: Vec<(Kind, &str)> = OTHERS.into_iter().filter(|(_, what)| what.starts_with(only)).collect();
     let numbers: Vec<u64> = (0..chosen.len() as u64).collect();
     let run_row = |number| run(Scenario { bad: chosen[number as usize].0, bad_percent: 30, ..scenario });
     let runs = run_on_threads(&numbers, threads, run_row);
     for ((_, what), outcome) in chosen.iter().zip(&runs) {
         let extra = 100.0 * outcome.extra_share();
-        println!("| {what} | 30 % | {} | {extra:.1} % | {} |", outcome.wrong, outcome.honest_distrusted);
+        println!("| {what} | 30% | {} | {extra:.1}% | {} |", outcome.wrong, outcome.honest_distrusted);
     }
     runs
 }

@@ -1,4 +1,4 @@
-//! A kind of work whose results say whether they are wrong, which only the simulation knows. A job's document counts them.
+//! A job kind whose results are marked as right or wrong. The hub ignores the marks; the result document counts them.
 
 use forge_event::ShardIndex;
 use forge_projections::Adapters;
@@ -12,12 +12,12 @@ pub const KIND: &str = "marked";
 #[derive(Debug)]
 pub struct Marked;
 
-/// Bytes of a result: zeros if it is right.
+/// Encodes a result. A mark of 0 means that it is correct.
 pub fn result(mark: u64) -> Vec<u8> {
     mark.to_le_bytes().to_vec()
 }
 
-/// Spec of a job with this many shards.
+/// Returns the spec of a job with `shards` shards.
 pub fn spec(shards: u64) -> Vec<u8> {
     format!("{{\"shards\":{shards}}}").into_bytes()
 }
@@ -47,7 +47,7 @@ impl Adapter for Marked {
 
     fn check_spec(&self, value: &Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let (pointer, code) = ("/spec/shards".into(), "out-of-range");
-        let fault = SpecFault { pointer, code, detail: "a job has shards".into(), fix: None };
+        let fault = SpecFault { pointer, code, detail: "must be at least 1".into(), fix: None };
         let shards = shard_count(value).ok_or_else(|| vec![fault])?;
         Ok(CheckedSpec { spec: spec(shards), inputs: Vec::new() })
     }
@@ -104,7 +104,7 @@ impl Accumulator for WrongCount {
         8
     }
 
-    /// The number as 8 bytes, little-endian.
+    /// Returns the count as a little-endian `u64`.
     fn finish(&self) -> Option<Vec<u8>> {
         Some(self.encode())
     }
@@ -114,10 +114,10 @@ impl Accumulator for WrongCount {
     }
 }
 
-/// The number of wrong results in a job's document.
+/// Reads the number of wrong results from a job's result document.
 ///
 /// # Panics
-/// If it is not one of this kind.
+/// Panics if the document belongs to a different job kind.
 pub fn read_count(document: &[u8]) -> u64 {
     u64::from_le_bytes(document.try_into().expect("a document has 8 bytes"))
 }

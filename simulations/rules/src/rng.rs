@@ -1,4 +1,4 @@
-//! Seeded random numbers, in a separate stream per purpose. So a new draw in one place changes no other.
+//! Seeded random numbers with one stream per purpose, so that adding a draw in one place does not affect the others.
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -9,42 +9,42 @@ use std::time::Duration;
 pub struct SimRng(StdRng);
 
 impl SimRng {
-    /// The stream for `purpose`.
+    /// Creates the stream for `purpose`.
     pub fn of(seed: u64, purpose: &str) -> SimRng {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&seed.to_le_bytes()).update(purpose.as_bytes());
         SimRng(StdRng::from_seed(*hasher.finalize().as_bytes()))
     }
 
-    /// A new stream that continues from this one.
+    /// Creates an independent stream seeded from this one.
     pub fn fork(&mut self) -> SimRng {
         SimRng(StdRng::from_seed(self.bytes()))
     }
 
-    /// A number below `end`; 0 if `end` is 0.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         if end == 0 { 0 } else { self.0.random_range(0..end) }
     }
 
-    /// A number in `first..=last`.
+    /// Returns a number in `first..=last`.
     pub fn between(&mut self, first: u64, last: u64) -> u64 {
         self.0.random_range(first..=last.max(first))
     }
 
-    /// True with a probability of `permille` / 1000.
+    /// Returns true with probability `permille / 1000`.
     pub fn chance(&mut self, permille: u32) -> bool {
         self.0.random_range(0..1000) < permille
     }
 
-    /// A duration of `first..=last` milliseconds.
+    /// Returns a duration of `first..=last` milliseconds.
     pub fn ms(&mut self, first: u64, last: u64) -> Duration {
         Duration::from_millis(self.between(first, last))
     }
 
-    /// A random item.
+    /// Returns a random element.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if `from` is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.below(from.len() as u64) as usize]
     }

@@ -1,4 +1,4 @@
-//! One job with very many shards, on the replicated state alone, without log and network.
+//! Runs a single job with a huge shard count against the replicated state alone.
 
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, submission};
@@ -10,18 +10,18 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// Shards of the job.
+/// Total number of shards in the job.
 pub const SHARDS: u64 = 100_000_000;
-/// Shards that finish.
+/// Number of shards to finish.
 pub const FINISHED: u64 = 1_000_000;
-/// Agents with as many leases as possible.
+/// Number of agents, each holding as many leases as it can.
 const AGENTS: u64 = 512;
-/// Results in one turn.
+/// Results per event batch.
 const BATCH: u64 = 2_048;
 
 struct ScaleModel {
     hub: StateOnly<Registry>,
-    /// What followers would have: the leader's state shares memory with it.
+    /// The committed state, which shares memory with the leader's working state.
     committed: World,
     live: Vec<(AgentId, LeaseId)>,
 }
@@ -31,7 +31,7 @@ impl ScaleModel {
         ScaleModel { hub: StateOnly::new(1, &Registry), committed: World::default(), live: Vec::new() }
     }
 
-    /// Notes the leases that the hub gave since the last call.
+    /// Records the leases granted since the last call.
     fn follow(&mut self) {
         for event in self.hub.take_decisions() {
             if let Event::ShardAssigned(e) = event {
@@ -45,7 +45,7 @@ impl ScaleModel {
     fn batch(&mut self, facts: Vec<Fact>) {
         let (at, count) = (self.hub.world.at.after(DurationMs(1)), facts.len());
         let (_, admitted) = self.hub.batch(at, facts);
-        assert_eq!(admitted, count, "a fact is refused");
+        assert_eq!(admitted, count, "a fact was rejected");
         self.follow();
     }
 
@@ -58,14 +58,14 @@ impl ScaleModel {
 
     /// Submits, plans and admits the job.
     fn submit(&mut self, shards: u64) {
-        let adapter = Registry.newest("null").expect("the family is built in");
-        let checked = adapter.check_spec(&json!({ "shards": shards }), None).expect("the spec has no fault");
+        let adapter = Registry.newest("null").expect("the null adapter is built in");
+        let checked = adapter.check_spec(&json!({ "shards": shards }), None).expect("the spec is valid");
         let job = JobId::from_event(self.hub.request(submission("null", adapter.version(), checked.spec, None).into()));
         self.hub.run_effect(job);
         self.follow();
     }
 
-    /// Delivers and seals results for `count` random leases.
+    /// Delivers and signs results for `count` random leases.
     fn finish(&mut self, count: u64, rng: &mut SimRng) {
         let mut by_agent: BTreeMap<AgentId, Vec<LeaseId>> = BTreeMap::new();
         for _ in 0..count {
@@ -90,7 +90,7 @@ impl ScaleModel {
     }
 }
 
-/// Adds a job of `shards` shards and finishes `finished` of them in random order; gives the measurements.
+/// Submits a job of `shards` shards, finishes `finished` of them in random order, and returns the measurements.
 pub fn measure(shards: u64, finished: u64) -> Value {
     let mut model = ScaleModel::new();
     model.agents();
@@ -104,7 +104,7 @@ pub fn measure(shards: u64, finished: u64) -> Value {
     let mut left = finished.min(shards);
     while left > 0 {
         let count = left.min(BATCH).min(model.live.len() as u64);
-        assert!(count > 0, "agents with room are given work");
+        assert!(count > 0, "agents with free capacity get work");
         model.finish(count, &mut rng);
         left -= count;
     }
@@ -124,7 +124,7 @@ pub fn measure(shards: u64, finished: u64) -> Value {
     })
 }
 
-/// Resident memory of this process; 0 if the system does not say.
+/// Returns the resident memory of this process, or 0 if it is unavailable.
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -1,6 +1,6 @@
-//! How long do jobs take, and who gets how much work? Agents of any speed, under the hub's real rules.
+//! Measures job duration and fairness with agents of different speeds.
 //!
-//! Only the replicated state runs: no log, no network.
+//! Runs the production rules on the replicated state alone.
 
 use crate::START_MS;
 use crate::marked::{self, Marked};
@@ -10,46 +10,46 @@ use forge_event::*;
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Time between two turns. Units: ms.
+/// Time between two event batches.
 const TICK_MS: u64 = 50;
-/// Durations of equal shards differ by up to this much, up and down. Units: percent.
+/// Maximum deviation of a shard's duration from the mean.
 const JITTER_PERCENT: u64 = 20;
 
-/// What an agent does with its shards.
+/// How fast an agent computes shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pace {
-    /// Mean time for a shard. Units: ms.
+pub enum Speed {
+    /// Mean shard duration in milliseconds.
     ShardMs(u64),
-    /// Takes shards, and never answers.
+    /// Accepts shards but never responds.
     Silent,
 }
 
 #[derive(Debug)]
 struct Worker {
-    pace: Pace,
+    speed: Speed,
     epoch: Epoch,
-    /// Shards that wait for the agent's processor.
+    /// Shards queued on the agent.
     tasks: VecDeque<LeaseId>,
-    /// The shard that it computes.
+    /// The shard being computed.
     running: Option<LeaseId>,
 }
 
-/// How a job went.
+/// Timestamps in a job's lifecycle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JobTimes {
     pub submitted: Timestamp,
-    /// When an agent got the first shard.
+    /// When the first shard was assigned.
     pub started: Option<Timestamp>,
     pub ended: Option<Timestamp>,
 }
 
 impl JobTimes {
-    /// Time from submission to success. Units: ms.
+    /// Returns the time from submission to success.
     ///
     /// # Panics
-    /// If the job has not succeeded.
+    /// Panics if the job has not succeeded.
     pub fn took_ms(&self) -> u64 {
-        self.ended.expect("the job has ended").since(self.submitted).0
+        self.ended.expect("the job has finished").since(self.submitted).0
     }
 }
 
@@ -60,16 +60,16 @@ pub struct Cluster {
     now: Timestamp,
     provider: ProviderId,
     workers: BTreeMap<AgentId, Worker>,
-    /// When agents finish what they compute.
+    /// When each agent finishes its current shard.
     due: BTreeSet<(Timestamp, AgentId)>,
-    /// Agents with results that they have not signed.
+    /// Agents with unsigned results.
     unsigned: BTreeSet<AgentId>,
     open: BTreeSet<JobId>,
     pub jobs: BTreeMap<JobId, JobTimes>,
-    /// Accepted results by project, without those that were voided.
+    /// Accepted results per project, excluding voided ones.
     pub accepted: BTreeMap<ProjectId, u64>,
-    /// Shards that agents began, whether or not the result counted.
-    pub begun: u64,
+    /// Attempts that agents started, whether or not the result was accepted.
+    pub attempts_started: u64,
     rng: SimRng,
 }
 
@@ -87,22 +87,22 @@ impl Cluster {
             open: BTreeSet::new(),
             jobs: BTreeMap::new(),
             accepted: BTreeMap::new(),
-            begun: 0,
+            attempts_started: 0,
             rng: SimRng::of(seed, "durations"),
         }
     }
 
-    /// Adds agents that are trusted from the start: new ones would get few shards at first.
-    pub fn add_agents(&mut self, count: usize, pace: Pace) -> Vec<AgentId> {
+    /// Adds agents as anchors, because agents on probation would get few shards at first.
+    pub fn add_agents(&mut self, count: usize, speed: Speed) -> Vec<AgentId> {
         let ids: Vec<AgentId> = (0..count).map(|_| self.hub.agent(self.provider, true, 1)).collect();
-        let worker = || Worker { pace, epoch: 1, tasks: VecDeque::new(), running: None };
+        let worker = || Worker { speed, epoch: 1, tasks: VecDeque::new(), running: None };
         self.workers.extend(ids.iter().map(|id| (*id, worker())));
         ids
     }
 
-    /// An agent leaves in the middle of its work.
+    /// Disconnects an agent in the middle of its work.
     pub fn remove_agent(&mut self, agent: AgentId) {
-        let worker = self.workers.remove(&agent).expect("the agent is there");
+        let worker = self.workers.remove(&agent).expect("the agent exists");
         self.due.retain(|(_, id)| *id != agent);
         self.unsigned.remove(&agent);
         let lost = AgentLost { agent, epoch: worker.epoch, reason: LostReason::Disconnected };
@@ -113,12 +113,12 @@ impl Cluster {
     pub fn add_project(&mut self, weight: u16) -> ProjectId {
         let created = ProjectCreated { name: format!("weight {weight}"), quota: None, weight };
         let project = ProjectId::from_event(self.hub.request(created.into()));
-        let money = CreditsIssued { project, amount: Credits(1 << 90), reference: "start".into() };
-        self.hub.request(money.into());
+        let credits = CreditsIssued { project, amount: Credits(1 << 90), reference: "start".into() };
+        self.hub.request(credits.into());
         project
     }
 
-    /// Submits a job without checks. `None`: to the default project.
+    /// Submits an unverified job to `project`, or to the default project if it is `None`.
     pub fn submit(&mut self, project: Option<ProjectId>, shards: u64) -> JobId {
         let mut submitted = submission(marked::KIND, 1, marked::spec(shards), Some(Verify::None));
         submitted.project = project.unwrap_or(PROJECT);
@@ -129,19 +129,19 @@ impl Cluster {
         job
     }
 
-    /// Lets time pass until a condition holds.
+    /// Advances time until `is_done` returns true.
     ///
     /// # Panics
-    /// If that takes more than a day of simulated time.
+    /// Panics if that takes more than a day of simulated time.
     pub fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
         let end = self.now.after(DurationMs(86_400_000));
         while !is_done(self) {
-            assert!(self.now < end, "jobs hang: {:?}", self.open);
+            assert!(self.now < end, "jobs stalled: {:?}", self.open);
             self.tick();
         }
     }
 
-    /// Lets time pass until all jobs have succeeded.
+    /// Advances time until all jobs have succeeded.
     pub fn run(&mut self) {
         self.run_until(|cluster| cluster.open.is_empty());
     }
@@ -156,8 +156,8 @@ impl Cluster {
         let mut facts: Vec<Fact> = unsigned.map(|agent| self.hub.signature(agent)).collect();
         while let Some((at, agent)) = self.due.first().copied().filter(|(at, _)| *at <= self.now) {
             self.due.remove(&(at, agent));
-            let worker = self.workers.get_mut(&agent).expect("agents that left have nothing to do");
-            let done = worker.running.take().expect("it computes a shard");
+            let worker = self.workers.get_mut(&agent).expect("only connected agents are due");
+            let done = worker.running.take().expect("a due agent is running a shard");
             let results = [(done.shard, marked::result(0))];
             facts.push(received((agent, worker.epoch), (done.job, done.attempt), &results).into());
             self.unsigned.insert(agent);
@@ -174,13 +174,13 @@ impl Cluster {
         }
     }
 
-    /// An idle agent begins its next shard, if it has one.
+    /// Starts an idle agent's next shard, if any.
     fn begin_next(&mut self, agent: AgentId, at: Timestamp) {
         let Some(worker) = self.workers.get_mut(&agent).filter(|worker| worker.running.is_none()) else { return };
-        let Pace::ShardMs(mean) = worker.pace else { return };
+        let Speed::ShardMs(mean) = worker.speed else { return };
         worker.running = worker.tasks.pop_front();
         if worker.running.is_some() {
-            self.begun += 1;
+            self.attempts_started += 1;
             let ms = self.rng.between(mean * (100 - JITTER_PERCENT) / 100, mean * (100 + JITTER_PERCENT) / 100);
             self.due.insert((at.after(DurationMs(ms)), agent));
         }
@@ -196,7 +196,7 @@ impl Cluster {
                     self.begin_next(e.agent, self.now);
                 }
             }
-            // The hub tells agents which shards they need not go on with.
+            // The hub tells agents to cancel these shards.
             Event::LeaseRevoked(LeaseRevoked { agent, job, attempt, shards, .. })
             | Event::LeaseExpired(LeaseExpired { agent, job, attempt, shards }) => {
                 let Some(worker) = self.workers.get_mut(agent) else { return };
@@ -225,19 +225,19 @@ impl Cluster {
     }
 }
 
-/// The shortest time in which agents with these paces can compute so many equal shards. Units: ms.
+/// Returns the optimal makespan for `shards` equal shards on agents with the given speeds.
 ///
 /// # Panics
-/// If no agent answers.
-pub fn shortest_ms(paces: &[Pace], shards: u64) -> u64 {
+/// Panics if every agent is silent.
+pub fn optimal_makespan_ms(speeds: &[Speed], shards: u64) -> u64 {
     let done_at = |ms: u64| -> u64 {
-        let each = paces.iter().map(|pace| match pace {
-            Pace::ShardMs(shard_ms) => ms / shard_ms,
-            Pace::Silent => 0,
+        let each = speeds.iter().map(|speed| match speed {
+            Speed::ShardMs(shard_ms) => ms / shard_ms,
+            Speed::Silent => 0,
         });
         each.sum()
     };
-    assert!(done_at(u64::MAX / 1_000_000) > 0, "somebody must answer");
+    assert!(done_at(u64::MAX / 1_000_000) > 0, "at least one agent must respond");
     let (mut too_short, mut enough) = (0, 1);
     while done_at(enough) < shards {
         (too_short, enough) = (enough, enough * 2);

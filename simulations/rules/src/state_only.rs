@@ -1,4 +1,4 @@
-//! A hub that consists of nothing but its replicated state: no log, no network, no disk.
+//! A hub reduced to its replicated state, with no Raft log, network or disk.
 
 use crate::START_MS;
 use crate::rng::SimRng;
@@ -18,39 +18,38 @@ pub struct StateOnly<F: 'static> {
     pub world: World,
     adapters: &'static F,
     rng: SimRng,
-    named: u64,
+    request_count: u64,
     decisions: Vec<Event>,
-    /// An archive of all turns, without its trailer. `None` unless somebody wants to replay it.
+    /// An archive of all batches, without the trailer. `None` unless the log is kept for replay.
     log: Option<Vec<u8>>,
 }
 
 impl<F: Adapters> StateOnly<F> {
-    /// A hub with one project, which has plenty of credits.
+    /// Creates a hub with one well-funded project.
     pub fn new(seed: u64, adapters: &'static F) -> Self {
         StateOnly { log: None, ..Self::with_log(seed, adapters) }
     }
 
-    /// As [`StateOnly::new`], and keeps its log for [`StateOnly::replay`].
+    /// Like [`StateOnly::new`], but keeps the log for [`StateOnly::replay`].
     pub fn with_log(seed: u64, adapters: &'static F) -> Self {
-        let founding =
-            Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"admin") };
+        let genesis = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"admin") };
         let mut rng = SimRng::of(seed, "salts");
-        let batch = first_batch(&founding, Timestamp(START_MS), rng.bytes(), adapters).expect("its facts are valid");
+        let batch = first_batch(&genesis, Timestamp(START_MS), rng.bytes(), adapters).expect("genesis is valid");
         let mut world = World::default();
         let frame = codec::encode_batch(&batch);
-        world.fold(RecordedBatch::new(&batch, &frame), adapters).expect("the first batch has the current rules");
+        world.fold(RecordedBatch::new(&batch, &frame), adapters).expect("the genesis batch applies");
         let header = Header { magic: *b"FORGELOG", cluster: world.genesis, before: Head::default() };
         let log = Some([encode_header(&header), frame].concat());
-        let mut hub = StateOnly { world, adapters, rng, named: 0, decisions: Vec::new(), log };
-        let money = CreditsIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
-        hub.request(money.into());
+        let mut hub = StateOnly { world, adapters, rng, request_count: 0, decisions: Vec::new(), log };
+        let credits = CreditsIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
+        hub.request(credits.into());
         hub
     }
 
-    /// Derives every decision again from the log, as `forge log verify` does; gives their number.
+    /// Re-derives every decision from the log, like `forge log verify`, and returns the decision count.
     ///
     /// # Panics
-    /// If one differs, or the log was not kept.
+    /// Panics if a decision differs, or the log was not kept.
     pub fn replay(self) -> u64 {
         let (mut log, head) = (self.log.expect("the hub kept its log"), self.world.head);
         log.extend(encode_trailer(&Trailer { batches: head.batches, events: head.events, head }));
@@ -59,12 +58,12 @@ impl<F: Adapters> StateOnly<F> {
         report.rederived
     }
 
-    /// The decisions since the last call, in order.
+    /// Returns the decisions made since the last call, in order.
     pub fn take_decisions(&mut self) -> Vec<Event> {
         core::mem::take(&mut self.decisions)
     }
 
-    /// Takes a turn at `at`, without the facts that the state refuses; gives the index of its first event and the number of facts.
+    /// Commits a batch at `at`, dropping rejected facts. Returns its first index and the admitted fact count.
     pub fn batch(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
         let (salt, world) = (self.rng.bytes(), &mut self.world);
         world.begin_batch(at, salt);
@@ -88,24 +87,24 @@ impl<F: Adapters> StateOnly<F> {
         first
     }
 
-    /// Records a request of the admin; gives its index.
+    /// Commits an admin request and returns its event index.
     ///
     /// # Panics
-    /// If it is refused.
+    /// Panics if the request is rejected.
     pub fn request(&mut self, event: Event) -> EventIndex {
-        self.named += 1;
-        self.accepted(Fact { origin: Some(origin(&self.named.to_string())), event })
+        self.request_count += 1;
+        self.accepted(Fact { origin: Some(origin(&self.request_count.to_string())), event })
     }
 
     fn accepted(&mut self, fact: Fact) -> EventIndex {
         let name = fact.event.name();
         let (index, count) = self.batch(self.world.at, vec![fact]);
-        assert_eq!(count, 1, "{name} is refused");
+        assert_eq!(count, 1, "{name} was rejected");
         index
     }
 
     pub fn provider(&mut self) -> ProviderId {
-        ProviderId::from_event(self.request(ProviderCreated { name: format!("p{}", self.named) }.into()))
+        ProviderId::from_event(self.request(ProviderCreated { name: format!("p{}", self.request_count) }.into()))
     }
 
     /// Enrols an agent and opens its first session.
@@ -119,13 +118,13 @@ impl<F: Adapters> StateOnly<F> {
         agent
     }
 
-    /// An agent's signature of all results that it gave so far.
+    /// Returns an agent's signature over all its results so far.
     pub fn signature(&self, agent: AgentId) -> Fact {
         let chain = &self.world.aggregation.chains()[agent];
         ResultsSigned { agent, upto: chain.position(), head: chain.head, signature: [[0; 32]; 2] }.into()
     }
 
-    /// Plans or reduces a job, if it is time for that.
+    /// Runs the job's plan or reduce effect, if one is due.
     pub fn run_effect(&mut self, job: JobId) {
         let Some((effect, try_number)) = self.world.jobs.effect_due(job, &self.world.cluster) else { return };
         let started = EffectStarted { effect, try_number, node: NODE };
@@ -139,7 +138,7 @@ impl<F: Adapters> StateOnly<F> {
     fn plan(&self, id: JobId, stage: u16, try_number: u8) -> Event {
         let job = self.world.jobs.get(id).expect("an effect's job exists");
         let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
-        let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
+        let adapter = self.adapters.adapter(kind, *adapter_version).expect("the job was admitted with this adapter");
         let results: Vec<Box<dyn Accumulator>> =
             self.world.jobs[id].valid_stages().map(|(done, _)| self.results(id, done)).collect();
         let stages = self.world.jobs[id].valid_stages().zip(&results).map(|((_, stage), results)| FinishedStage {
@@ -149,7 +148,7 @@ impl<F: Adapters> StateOnly<F> {
         });
         let stages: Vec<_> = stages.collect();
         let past = JobProgress { spec, stages: &stages };
-        let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this family plans without blobs");
+        let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this adapter plans without blobs");
         let first = job.shard_count as u32;
         let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
         let (last, plan_body) = (plan.last, plan.body);
@@ -163,11 +162,11 @@ impl<F: Adapters> StateOnly<F> {
         JobReduced { job, version, try_number, digest, bytes, document, outputs: Vec::new() }.into()
     }
 
-    /// All results of a stage, merged.
+    /// Returns the merged results of a stage.
     fn results(&self, id: JobId, stage: u16) -> Box<dyn Accumulator> {
         let job = self.world.jobs.get(id).expect("the job exists");
         let JobSubmitted { kind, adapter_version, spec, .. } = &*job.submitted;
-        let adapter = self.adapters.adapter(kind, *adapter_version).expect("admitted with this family");
+        let adapter = self.adapters.adapter(kind, *adapter_version).expect("the job was admitted with this adapter");
         let plan = &job.stages[usize::from(stage)].plan_body;
         let accumulators =
             self.world.aggregation.accumulators().of_stage(id, stage).expect("an open job keeps its results");
@@ -175,19 +174,20 @@ impl<F: Adapters> StateOnly<F> {
     }
 }
 
-/// A request of the admin, whose idempotency key is derived from `what`.
+/// Returns the origin of an admin request, with an idempotency key derived from `what`.
 pub fn origin(what: &str) -> RequestOrigin {
     let digest = Digest::of(what.as_bytes());
     RequestOrigin { key: Some(ADMIN_KEY), idempotency: Some(digest), request: Some(digest) }
 }
 
-/// A new session of an agent.
+/// Returns the event that opens an agent session.
 pub fn joined(agent: AgentId, epoch: Epoch, slots: u32) -> Event {
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
     AgentJoined { agent, node: NODE, epoch, slots, capabilities }.into()
 }
 
-/// Results of one agent for attempts with the same number at one job, by ascending shard. The hub numbers them.
+/// Builds the event for one agent's results for one job and attempt number. `results` must be sorted by shard;
+/// [`StateOnly::batch`] fills in the chain position.
 pub fn received(
     (agent, epoch): (AgentId, Epoch),
     (job, attempt): (JobId, AttemptNumber),
@@ -203,7 +203,7 @@ pub fn received(
     ResultReceived { job, agent, epoch, attempt, shards, position: 0, results, checks }.into()
 }
 
-/// A job with default settings.
+/// Returns a job submission with default settings.
 pub fn submission(kind: &str, adapter_version: u16, spec: Vec<u8>, verify: Option<Verify>) -> JobSubmitted {
     JobSubmitted {
         project: PROJECT,

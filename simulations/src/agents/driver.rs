@@ -1,4 +1,4 @@
-//! A simulated agent process: the real session code, with a host whose behaviour depends on the kind of agent.
+//! A simulated agent process: the production session code on a host with configurable behaviour.
 
 use super::Behaviour;
 use crate::clock::sleep_until;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A shard that is never finished reaches half of its cells after half of this time.
+/// Nominal duration of a stalled shard, used to schedule its checkpoint.
 const UNFINISHED_MS: u64 = 200;
 const SECOND_SESSION_EVERY: Duration = Duration::from_millis(1_500);
 
@@ -29,8 +29,8 @@ pub(crate) struct SimAgent {
     pub identity: Identity,
     pub behaviour: Box<dyn Behaviour>,
     pub slots: u32,
-    /// The hub gives it leases of other agents, perhaps repeatedly, so its computations are not checked.
-    pub is_liar: bool,
+    /// Faulty nodes hand this agent other agents' leases, possibly repeatedly, so its computations are not checked.
+    pub is_dishonest: bool,
     pub network: Network,
     pub oracle: Oracle,
     pub trace: Trace,
@@ -42,7 +42,7 @@ pub(crate) struct SimAgent {
 /// A shard that is being computed.
 struct Shard {
     assign: Assign,
-    /// `None` until the agent is released, or forever.
+    /// `None` while the shard is stalled.
     done_at: Option<Instant>,
     checkpoint_at: Option<Instant>,
 }
@@ -50,9 +50,9 @@ struct Shard {
 /// Computes the shards of an agent, in simulated time.
 struct SimHost {
     number: u64,
-    is_liar: bool,
+    is_dishonest: bool,
     behaviour: Box<dyn Behaviour>,
-    /// Counts the starts of the process. Each one begins without memory.
+    /// Number of process restarts. Each one loses all in-memory state.
     start_number: u64,
     shards: BTreeMap<LeaseId, Shard>,
     oracle: Oracle,
@@ -85,7 +85,7 @@ impl SimHost {
         Some(ShardEvent::Ended(lease, outcome))
     }
 
-    /// The faults are over: stalled shards continue.
+    /// Resumes stalled shards once the faults are over.
     fn release(&mut self) {
         for shard in self.shards.values_mut().filter(|shard| shard.done_at.is_none()) {
             shard.done_at = self.behaviour.duration_ms(0, true, &mut self.rng).map(after_ms);
@@ -96,16 +96,16 @@ impl SimHost {
 impl Host for SimHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         let lease = assign.lease;
-        if !self.is_liar {
+        if !self.is_dishonest {
             let (agent, start_number) = (self.number, self.start_number);
             self.oracle.observe(&Observation::Computed { agent, start_number, lease });
         }
         self.trace.note(Kind::Computed, self.number, lease.job.0, &lease.shard.to_le_bytes());
         let (honest_ms, released) = (work::duration_ms(&assign.kind, &assign.payload), *self.released.borrow());
         let duration_ms = self.behaviour.duration_ms(honest_ms, released, &mut self.rng);
-        // Checkpoints are sent halfway, also by shards that will never finish.
+        // A checkpoint is sent halfway through, even for shards that never finish.
         let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
-        let checkpoint_at = (!self.is_liar && assign.kind == "monte_carlo").then_some(checkpoint_at);
+        let checkpoint_at = (!self.is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
         self.shards.insert(lease, Shard { assign, done_at: duration_ms.map(after_ms), checkpoint_at });
         None
     }
@@ -140,7 +140,7 @@ impl Host for SimHost {
     fn save_chain(&mut self, _: (u64, [u8; 32])) {}
 }
 
-/// Runs an agent until the end of the simulation, or until the hub's record of its results is wrong.
+/// Runs an agent until the simulation ends, or until the hub's record of its results diverges from its own.
 pub(crate) async fn run(mut agent: SimAgent) {
     let second_rng = agent.rng.fork();
     let second = (agent.network.clone(), agent.number, agent.id, agent.released.clone(), agent.trace.clone());
@@ -152,10 +152,11 @@ pub(crate) async fn run(mut agent: SimAgent) {
 }
 
 async fn run_sessions(agent: SimAgent) {
-    let SimAgent { number, id, identity, behaviour, slots, is_liar, network, oracle, trace, rng, released } = agent;
+    let SimAgent { number, id, identity, behaviour, slots, is_dishonest, network, oracle, trace, rng, released } =
+        agent;
     let is_faulty = behaviour.repeats_messages();
     let (shards, start_number) = (BTreeMap::new(), 0);
-    let host = SimHost { number, is_liar, behaviour, start_number, shards, oracle, trace, rng, released };
+    let host = SimHost { number, is_dishonest, behaviour, start_number, shards, oracle, trace, rng, released };
     let mut agent = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities());
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
@@ -183,7 +184,7 @@ async fn run_sessions(agent: SimAgent) {
         let mut pause = rng.ms(30, 400);
         if left {
             trace.count_fault("agent left");
-            if behaviour.loses_memory(rng) {
+            if behaviour.crashes(rng) {
                 trace.count_fault("agent crashed");
                 agent.machine = AgentSession::new(id, 0, signing::START);
                 agent.host.shards.clear();
@@ -196,7 +197,7 @@ async fn run_sessions(agent: SimAgent) {
     }
 }
 
-/// Opens second sessions of an agent and drops them. Each one ends the agent's first session.
+/// Periodically opens and drops a second session, which evicts the agent's first one.
 async fn open_second_sessions(
     (network, number, id, released, trace): (Network, u64, AgentId, watch::Receiver<bool>, Trace),
     mut rng: SimRng,

@@ -1,4 +1,4 @@
-//! Sends some messages twice, and sometimes opens a second session.
+//! An agent that sends some messages twice and sometimes opens a second session.
 
 use super::Behaviour;
 

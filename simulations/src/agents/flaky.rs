@@ -1,4 +1,4 @@
-//! Disconnects often, reconnects to other nodes, and sometimes loses its memory.
+//! An agent that disconnects often, reconnects to other nodes and sometimes crashes.
 
 use super::Behaviour;
 use crate::rng::SimRng;
@@ -15,7 +15,7 @@ impl Behaviour for Flaky {
         (!released).then(|| rng.ms(150, 2_500))
     }
 
-    fn loses_memory(&mut self, rng: &mut SimRng) -> bool {
+    fn crashes(&mut self, rng: &mut SimRng) -> bool {
         rng.chance(200)
     }
 }

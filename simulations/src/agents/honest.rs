@@ -1,4 +1,4 @@
-//! Works as it should.
+//! A well-behaved agent.
 
 use super::Behaviour;
 

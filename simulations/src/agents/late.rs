@@ -1,4 +1,4 @@
-//! Disconnects for longer than the grace period of its leases, and delivers its results anyway.
+//! An agent that stays offline beyond its leases' grace period and then delivers its results anyway.
 
 use super::Behaviour;
 use crate::rng::SimRng;

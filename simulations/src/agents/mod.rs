@@ -1,11 +1,11 @@
-//! Simulated agents: one driver around the real session logic, and one behaviour per file.
+//! Simulated agents: a driver around the production session logic, and one behaviour per file.
 
+mod dishonest;
 mod driver;
 mod duplicate;
 mod flaky;
 mod honest;
 mod late;
-mod liar;
 mod slow;
 mod staller;
 
@@ -15,35 +15,35 @@ use crate::plan::AgentKind;
 use crate::rng::SimRng;
 use std::time::Duration;
 
-/// How an agent differs from an honest one. `released` is true once the faults are over.
+/// How an agent deviates from a well-behaved one. `released` is true once the faults are over.
 pub trait Behaviour: Send {
-    /// How long a shard takes; `None` if it is never finished. `honest_ms` is the time of an honest agent.
+    /// Returns a shard's duration, or `None` if it stalls. `honest_ms` is what a well-behaved agent would take.
     fn duration_ms(&mut self, honest_ms: u64, _released: bool, rng: &mut SimRng) -> Option<u64> {
         Some(honest_ms + rng.between(0, 20))
     }
 
-    /// The result that it sends.
+    /// Returns the result to send, given the correct one.
     fn result(&mut self, honest: Vec<u8>, _rng: &mut SimRng) -> Vec<u8> {
         honest
     }
 
-    /// Whether it sends some messages twice, and sometimes opens a second session.
+    /// Whether the agent sends some messages twice and sometimes opens a second session.
     fn repeats_messages(&self) -> bool {
         false
     }
 
-    /// When it disconnects, if at all.
+    /// Returns how long the agent stays connected, or `None` if it never disconnects.
     fn disconnects_after(&mut self, _released: bool, _rng: &mut SimRng) -> Option<Duration> {
         None
     }
 
-    /// How long it stays disconnected.
+    /// Returns how long the agent stays offline.
     fn stays_disconnected(&mut self, rng: &mut SimRng) -> Duration {
         rng.ms(20, 300)
     }
 
-    /// Whether its process crashes and loses its memory then.
-    fn loses_memory(&mut self, _rng: &mut SimRng) -> bool {
+    /// Whether a disconnect is a crash that loses the agent's in-memory state.
+    fn crashes(&mut self, _rng: &mut SimRng) -> bool {
         false
     }
 }
@@ -55,7 +55,7 @@ pub fn behaviour(kind: AgentKind, stall_forever: bool) -> Box<dyn Behaviour> {
         AgentKind::Flaky => Box::new(flaky::Flaky),
         AgentKind::Late => Box::new(late::Late),
         AgentKind::Duplicate => Box::new(duplicate::Duplicate),
-        AgentKind::Liar => Box::new(liar::Liar),
+        AgentKind::Dishonest => Box::new(dishonest::Dishonest),
         AgentKind::Staller => Box::new(staller::Staller { forever: stall_forever }),
     }
 }

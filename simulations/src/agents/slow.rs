@@ -1,4 +1,4 @@
-//! Is slow.
+//! An agent that takes at least four times as long per shard.
 
 use super::Behaviour;
 use crate::rng::SimRng;

@@ -1,10 +1,10 @@
-//! Takes shards and does not finish them.
+//! An agent that accepts shards but does not finish them.
 
 use super::Behaviour;
 use crate::rng::SimRng;
 
 pub struct Staller {
-    /// Also after the faults are over.
+    /// Whether it keeps stalling after the faults are over.
     pub forever: bool,
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--calm] [--plan] \
+const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
      [--until INVARIANT] [--churn] [--verbose]";
 
 struct Arguments {
@@ -38,8 +38,8 @@ fn arguments() -> Result<Arguments, String> {
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
-        let mut value = || words.next().ok_or(format!("{word} wants a value\n{USAGE}"));
-        let number = |text: String| text.parse::<u64>().map_err(|_| format!("{text} is no number\n{USAGE}"));
+        let mut value = || words.next().ok_or(format!("{word} requires a value\n{USAGE}"));
+        let number = |text: String| text.parse::<u64>().map_err(|_| format!("invalid number `{text}`\n{USAGE}"));
         match word.as_str() {
             "--seeds" => parsed.seeds = number(value()?)?,
             "--first" => parsed.first = number(value()?)?,
@@ -48,7 +48,7 @@ fn arguments() -> Result<Arguments, String> {
             "--seed" => (parsed.first, parsed.seeds, parsed.twice) = (number(value()?)?, 1, 0),
             "--trace" => parsed.trace = Some(value()?),
             "--until" => parsed.until = Some(value()?),
-            "--calm" => parsed.options.without_faults = true,
+            "--no-faults" => parsed.options.without_faults = true,
             "--plan" => parsed.plan = true,
             "--churn" => parsed.churn = true,
             "--verbose" => parsed.verbose = true,
@@ -62,8 +62,8 @@ fn arguments() -> Result<Arguments, String> {
 fn main() -> ExitCode {
     let arguments = match arguments() {
         Ok(arguments) => arguments,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(reason) => {
+            eprintln!("{reason}");
             return ExitCode::from(2);
         }
     };
@@ -81,14 +81,14 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let started = Instant::now();
-    let corpus = play(&arguments);
+    let corpus = run_simulation(&arguments);
     print!("{corpus}");
     println!("wall seconds       {:.1} on {} threads", started.elapsed().as_secs_f64(), arguments.threads);
     if corpus.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs all seeds, the first ones twice, until the invariant of `--until` fails.
-fn play(arguments: &Arguments) -> Corpus {
+/// Runs all seeds, repeating the first `--twice` of them. Stops early if the `--until` invariant fails.
+fn run_simulation(arguments: &Arguments) -> Corpus {
     let found = AtomicBool::new(false);
     let seeds: Vec<u64> = (arguments.first..arguments.first + arguments.seeds).collect();
     let runs = run_on_threads(&seeds, arguments.threads, |seed| {

@@ -21,11 +21,11 @@ impl Invariant for AcknowledgedNotLost {
             }
             Observation::Folded { node, before, batch, known: Some(known) } => {
                 ensure(batch.head == *known || self.last.0 <= before.events, || {
-                    format!("n{node} folds another event {}; {} was acknowledged", before.events + 1, self.last)
+                    format!("n{node} applied a conflicting event {}; {} was acknowledged", before.events + 1, self.last)
                 })
             }
             Observation::ReadBack { node, index, found } => {
-                ensure(*found, || format!("n{node} does not show event {index}, which was acknowledged before"))
+                ensure(*found, || format!("n{node} is missing acknowledged event {index}"))
             }
             Observation::ChainFault { agent, detail } => Err(format!("agent {agent}: {detail}")),
             Observation::Last { node, head, .. } => ensure(head.events >= self.last.0, || {

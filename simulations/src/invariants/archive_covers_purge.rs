@@ -1,11 +1,11 @@
-//! A node purges only entries that it and a majority have archived. The history stays complete.
+//! A node only purges entries that both it and a majority have archived, so no history is lost.
 
 use super::{Invariant, Observation, ensure};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct ArchiveCoversPurge {
-    /// Entries that a snapshot from another node replaced. The node fetches their segments afterwards.
+    /// Per node, the last entry replaced by a snapshot from a peer. The node fetches the missing segments later.
     installed: BTreeMap<u64, u64>,
 }
 
@@ -24,10 +24,10 @@ impl Invariant for ArchiveCoversPurge {
             Observation::Purged { node, purged, own, majority } => {
                 let covered = (*own).min(*majority).max(self.installed.get(node).copied().unwrap_or(0));
                 ensure(*purged <= covered, || {
-                    format!("n{node} purged up to {purged}; its segments reach {own}, a majority's {majority}")
+                    format!("n{node} purged up to {purged}; it archived up to {own}, a majority up to {majority}")
                 })
             }
-            Observation::HistoryBroken { node, why } => Err(format!("n{node}: {why}")),
+            Observation::HistoryBroken { node, reason } => Err(format!("n{node}: {reason}")),
             _ => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! Every turn can be reproduced from the log alone: its facts are valid, and its decisions can be derived again.
+//! Every batch is reproducible from the log alone: its facts are valid and its decisions can be re-derived.
 
 use super::{Invariant, Observation};
 use forge_adapters::Registry;
@@ -13,28 +13,28 @@ impl Invariant for BatchIsReproducible {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { batch, rederived: Err(why), .. } = observation else { return Ok(()) };
-        Err(format!("turn {}: {why}", batch.head.batches))
+        let Observation::Committed { batch, rederived: Err(reason), .. } = observation else { return Ok(()) };
+        Err(format!("batch {}: {reason}", batch.head.batches))
     }
 }
 
-/// Applies a turn's facts, and the decisions that `world` derives itself.
+/// Applies a batch's facts to `world` and re-derives its decisions.
 ///
 /// # Errors
-/// The difference to the recorded turn. `world` cannot be used afterwards.
+/// Describes how the result differs from the recorded batch. `world` is unusable afterwards.
 pub fn rederive(world: &mut World, batch: &CommittedBatch) -> Result<(), String> {
     let recorded = &batch.batch;
     if recorded.at < world.at {
-        return Err("log time goes back".into());
+        return Err("log time went backwards".into());
     }
     let derived = world.derive_batch(recorded.at, recorded.salt, recorded.facts.clone(), &Registry);
-    let derived = derived.map_err(|why| format!("a fact is not admitted: {why}"))?;
+    let derived = derived.map_err(|reason| format!("fact rejected: {reason}"))?;
     if derived.decisions != recorded.decisions {
         let both = derived.decisions.iter().zip(&recorded.decisions);
         let same = both.take_while(|(a, b)| a == b).count();
         let show = |events: &[forge_event::Event]| events.get(same).map_or("nothing".into(), |e| format!("{e:?}"));
         return Err(format!(
-            "decision {same} is {}, derived is {}",
+            "decision {same} was recorded as {} but re-derived as {}",
             show(&recorded.decisions),
             show(&derived.decisions)
         ));

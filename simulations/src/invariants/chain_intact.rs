@@ -1,4 +1,4 @@
-//! Every applied turn continues the log: it was built on exactly the state before it.
+//! Every applied batch extends the hash chain: it was built on exactly the preceding state.
 
 use super::{Invariant, Observation, ensure};
 
@@ -12,10 +12,10 @@ impl Invariant for ChainIntact {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Folded { node, before, batch, .. } = observation else { return Ok(()) };
         ensure(batch.batch.expected == *before, || {
-            format!("n{node} folds entry {} onto turn {}, which it does not expect", batch.raft_index, before.batches)
+            format!("n{node} applied entry {} after unexpected batch {}", batch.raft_index, before.batches)
         })?;
         ensure(batch.head == before.after(&batch.frame, batch.batch.len()), || {
-            format!("n{node} has another head after entry {} than its bytes give", batch.raft_index)
+            format!("n{node}: head after entry {} does not match the entry's bytes", batch.raft_index)
         })
     }
 }

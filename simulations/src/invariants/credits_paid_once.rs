@@ -1,5 +1,6 @@
-//! Each accepted result is paid once, in its turn, at its job's rate. If it is voided, the payment is returned.
-//! Computed from events and compared with the accounts.
+//! Each accepted result is paid exactly once, in the same batch and at its job's rate, and is refunded if voided.
+//!
+//! Expected amounts are computed from events and compared with the ledger.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::*;
@@ -13,9 +14,9 @@ type Paid = (AgentId, LeaseId);
 pub struct CreditsPaidOnce {
     unpaid: BTreeSet<Paid>,
     paid: BTreeMap<Paid, Purpose>,
-    /// Results that the job paid and that were not voided, and the credits held for it.
+    /// Per job, the number of paid results that were not voided, and the credits held.
     jobs: BTreeMap<JobId, (u64, u128)>,
-    /// The price of a result; all shards of a job cost the same.
+    /// Price per result. All shards of a job cost the same.
     rates: BTreeMap<JobId, Rate>,
 }
 
@@ -32,11 +33,11 @@ impl Invariant for CreditsPaidOnce {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let mut touched = BTreeSet::new();
         for (index, event) in batch.batch.events() {
-            self.event(event, &mut touched).map_err(|why| format!("event {index}: {why}"))?;
+            self.event(event, &mut touched).map_err(|reason| format!("event {index}: {reason}"))?;
         }
         let left = std::mem::take(&mut self.unpaid);
-        ensure(left.is_empty(), || format!("turn {} leaves {} results unpaid", batch.head.batches, left.len()))?;
-        touched.into_iter().try_for_each(|job| self.books(job, world))
+        ensure(left.is_empty(), || format!("batch {} leaves {} results unpaid", batch.head.batches, left.len()))?;
+        touched.into_iter().try_for_each(|job| self.check_ledger(job, world))
     }
 }
 
@@ -55,8 +56,8 @@ impl CreditsPaidOnce {
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
                         let due = self.unpaid.remove(&paid) && self.paid.insert(paid, e.purpose).is_none();
-                        ensure(due, || format!("{} is paid though nothing is due for it", paid.1))?;
-                        // The hub pays for its checks, and for what it has done again.
+                        ensure(due, || format!("{} was paid although nothing was due", paid.1))?;
+                        // The hub, not the job, pays for spot checks and recomputation.
                         self.jobs.entry(e.job).or_default().0 += u64::from(e.purpose == Purpose::Result);
                     }
                 }
@@ -66,7 +67,7 @@ impl CreditsPaidOnce {
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
                         let purpose = self.paid.remove(&paid);
-                        ensure(purpose.is_some(), || format!("{} is voided though not paid", paid.1))?;
+                        ensure(purpose.is_some(), || format!("{} was voided but never paid", paid.1))?;
                         self.jobs.entry(e.job).or_default().0 -= u64::from(purpose == Some(Purpose::Result));
                     }
                 }
@@ -76,18 +77,18 @@ impl CreditsPaidOnce {
         Ok(())
     }
 
-    fn books(&self, id: JobId, world: &World) -> Result<(), String> {
+    fn check_ledger(&self, id: JobId, world: &World) -> Result<(), String> {
         let (paid, held) = self.jobs.get(&id).copied().unwrap_or_default();
-        let Some(job) = world.jobs.get(id) else { return Err(format!("{id} is paid for and unknown")) };
-        ensure(job.hold.is_some(), || format!("{id} is paid for without a hold"))?;
+        let Some(job) = world.jobs.get(id) else { return Err(format!("payment for unknown job {id}")) };
+        ensure(job.hold.is_some(), || format!("payment for {id}, which has no hold"))?;
         // Prices are whole micro-credits per result, so rounding cannot hide a difference.
         let due = self.rates.get(&id).map_or(0, |rate| rate.of(u128::from(paid)));
-        ensure(job.charged == due, || format!("{id} is charged {} for {paid} results, due is {due}", job.charged))?;
+        ensure(job.charged == due, || format!("{id} was charged {} for {paid} results; expected {due}", job.charged))?;
         if job.ended.is_some() {
             return Ok(());
         }
         let escrow = world.ledger.balance(Account::JobEscrow(id));
         let left = held as i128 - due as i128;
-        ensure(escrow == left, || format!("{id} has {escrow} in escrow after {paid} results; {left} should be left"))
+        ensure(escrow == left, || format!("{id} has {escrow} in escrow after {paid} results; expected {left}"))
     }
 }

@@ -1,4 +1,4 @@
-//! After the faults every request is answered, every job ends, and all nodes reach the same state.
+//! Once the faults are over, every request gets a response, every job finishes and all nodes converge.
 
 use super::{Invariant, Observation};
 
@@ -15,7 +15,7 @@ impl Invariant for EveryJobEnds {
             Observation::End { world } => {
                 let open = world.jobs.iter().filter(|(_, job)| job.ended.is_none());
                 let open: Vec<String> = open.map(|(id, job)| format!("{id} {}", job.state.name())).take(5).collect();
-                if open.is_empty() { Ok(()) } else { Err(format!("still open: {}", open.join(", "))) }
+                if open.is_empty() { Ok(()) } else { Err(format!("unfinished jobs: {}", open.join(", "))) }
             }
             _ => Ok(()),
         }

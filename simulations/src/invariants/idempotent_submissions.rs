@@ -1,4 +1,4 @@
-//! A request with the same idempotency key is in the log once, and every answer names that event.
+//! Each idempotency key appears in the log once, and every response for that key refers to the same event.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Digest, EventIndex};
@@ -20,13 +20,13 @@ impl Invariant for IdempotentSubmissions {
                 for (index, fact) in (batch.batch.first().0..).map(EventIndex).zip(&batch.batch.facts) {
                     let Some(key) = fact.origin.and_then(|origin| origin.idempotency) else { continue };
                     let first = *self.events.entry(key).or_insert(index);
-                    ensure(first == index, || format!("the request of event {first} is in the log again at {index}"))?;
+                    ensure(first == index, || format!("event {index} duplicates the request in event {first}"))?;
                 }
                 Ok(())
             }
             Observation::Acknowledged { idempotency, index } => {
                 let event = self.events.get(idempotency).copied();
-                ensure(event == Some(*index), || format!("event {index} is acknowledged; the log has {event:?}"))
+                ensure(event == Some(*index), || format!("event {index} was acknowledged, but the log has {event:?}"))
             }
             _ => Ok(()),
         }

@@ -1,5 +1,5 @@
-//! A shard has one lease at a time, or several by backups; attempts are numbered without gaps, and only the holder of a live lease
-//! can deliver a result that counts. Only shards that are done are computed again as a check. Checked with events alone.
+//! A shard has one lease at a time, apart from speculative attempts. Attempt numbers have no gaps, only the holder of
+//! a live lease can have a result accepted, and only completed shards are spot-checked. Checked from events alone.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::*;
@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct LeasesExclusiveAndFenced {
-    /// For each agent the epoch of its last session, and the node if it is live.
+    /// Per agent, the epoch of its latest session, and its node while the session is live.
     sessions: BTreeMap<AgentId, (Epoch, Option<NodeId>)>,
     live: BTreeMap<(JobId, ShardIndex), Vec<(AttemptNumber, AgentId)>>,
     attempts: BTreeMap<(JobId, ShardIndex), AttemptNumber>,
     accepted: BTreeSet<(JobId, ShardIndex)>,
-    /// Leases of agents that check the result of another.
+    /// Leases for spot checks, with their holders.
     spot_checks: BTreeMap<LeaseId, AgentId>,
 }
 
@@ -25,7 +25,7 @@ impl Invariant for LeasesExclusiveAndFenced {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         let mut first = Ok(());
         for (index, event) in batch.batch.events() {
-            let held = self.event(event).map_err(|why| format!("event {index}: {why}"));
+            let held = self.event(event).map_err(|reason| format!("event {index}: {reason}"));
             first = first.and(held);
         }
         first
@@ -37,7 +37,7 @@ impl LeasesExclusiveAndFenced {
         match event {
             Event::AgentJoined(e) => {
                 let before = self.sessions.insert(e.agent, (e.epoch, Some(e.node))).map_or(0, |(epoch, _)| epoch);
-                ensure(e.epoch == before + 1, || format!("{} joins in epoch {} after {before}", e.agent, e.epoch))
+                ensure(e.epoch == before + 1, || format!("{} joined in epoch {} after {before}", e.agent, e.epoch))
             }
             Event::AgentLost(e) => {
                 let held = self.in_session(e.agent, e.epoch);
@@ -62,7 +62,7 @@ impl LeasesExclusiveAndFenced {
                     return held;
                 }
                 let fresh = e.shards.iter().all(|shard| self.accepted.insert((e.job, shard)));
-                held.and(ensure(fresh, || format!("a shard of {} is accepted twice", e.job)))
+                held.and(ensure(fresh, || format!("a shard of {} was accepted twice", e.job)))
             }
             Event::ResultRejected(e) if e.code == ResultRejection::BadResult => {
                 self.end(e.job, e.agent, e.attempt, &e.shards)
@@ -76,7 +76,7 @@ impl LeasesExclusiveAndFenced {
                     }
                 }
                 let live = e.shards.iter().find(|shard| self.live.get(&(e.job, *shard)).is_some_and(|l| !l.is_empty()));
-                ensure(live.is_none(), || format!("a leased shard of {} is queued again", e.job))
+                ensure(live.is_none(), || format!("a leased shard of {} was requeued", e.job))
             }
             _ => Ok(()),
         }
@@ -84,7 +84,7 @@ impl LeasesExclusiveAndFenced {
 
     fn in_session(&self, agent: AgentId, epoch: Epoch) -> Result<(), String> {
         let current = self.sessions.get(&agent).filter(|(_, on)| on.is_some()).map(|(epoch, _)| *epoch);
-        ensure(current == Some(epoch), || format!("{agent} acts in epoch {epoch}; its session's is {current:?}"))
+        ensure(current == Some(epoch), || format!("{agent} used epoch {epoch}, but its session is in {current:?}"))
     }
 
     fn assigned(&mut self, e: &ShardAssigned) -> Result<(), String> {
@@ -96,10 +96,15 @@ impl LeasesExclusiveAndFenced {
                 self.spot_checks.insert(LeaseId { job: e.job, shard, attempt: e.attempt }, e.agent);
             } else {
                 let live = self.live.entry(key).or_default();
-                let has_right =
+                let is_allowed =
                     live.is_empty() != (e.role == Role::Speculative) && live.iter().all(|(_, a)| *a != e.agent);
-                held = held.and(ensure(has_right, || {
-                    format!("{}.{shard} is leased as {} to {} beside {live:?}", e.job, e.role.name(), e.agent)
+                held = held.and(ensure(is_allowed, || {
+                    format!(
+                        "{}.{shard} was leased as {} to {} despite live leases {live:?}",
+                        e.job,
+                        e.role.name(),
+                        e.agent
+                    )
                 }));
                 live.push((e.attempt, e.agent));
             }
@@ -109,7 +114,7 @@ impl LeasesExclusiveAndFenced {
             }));
             let is_done = self.accepted.contains(&key);
             held = held.and(ensure(is_done == is_spot_check, || {
-                format!("{}.{shard} is leased as {}, and done: {is_done}", e.job, e.role.name())
+                format!("{}.{shard} was leased as {} (completed: {is_done})", e.job, e.role.name())
             }));
         }
         held
@@ -124,7 +129,7 @@ impl LeasesExclusiveAndFenced {
             let live = self.live.entry((job, shard)).or_default();
             let at = live.iter().position(|lease| *lease == (attempt, agent));
             held = held.and(ensure(at.is_some(), || {
-                format!("{job}.{shard}.{attempt} of {agent} ends or counts, but the live leases are {live:?}")
+                format!("{job}.{shard}.{attempt} of {agent} is not among the live leases {live:?}")
             }));
             if let Some(at) = at {
                 live.remove(at);

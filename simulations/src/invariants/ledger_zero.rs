@@ -1,4 +1,4 @@
-//! The accounts add up to zero after every turn, and only some may be negative.
+//! Account balances sum to zero after every batch, and only designated accounts are negative.
 
 use super::{Invariant, Observation, ensure};
 
@@ -12,9 +12,11 @@ impl Invariant for LedgerZero {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let sum = world.ledger.sum();
-        ensure(sum == 0, || format!("after turn {} the accounts sum to {sum}", batch.head.batches))?;
+        ensure(sum == 0, || format!("after batch {} the accounts sum to {sum}", batch.head.batches))?;
         let mut accounts = world.ledger.balances();
         let negative = accounts.find(|(account, balance)| *balance < 0 && !account.may_be_negative());
-        ensure(negative.is_none(), || format!("after turn {} an account is {negative:?}", batch.head.batches))
+        ensure(negative.is_none(), || {
+            format!("after batch {} an account is negative: {negative:?}", batch.head.batches)
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! The checked properties, one per file. A failure names its file.
+//! The invariants, one per file. Failures are reported under the file's name.
 
 mod acknowledged_not_lost;
 mod archive_covers_purge;
@@ -23,55 +23,55 @@ use forge_projections::World;
 /// Something that happened in a run.
 #[derive(Debug)]
 pub enum Observation<'a> {
-    /// A node applies a turn to the state `before`. `known` is the position and digest that other nodes have after it.
+    /// A node applies a batch to the state `before`. `known` is the head that other nodes reached after that batch.
     Folded { node: u64, before: Head, batch: &'a CommittedBatch, known: Option<Head> },
-    /// A turn was applied for the first time. `world` is the state after it, `rederived` whether it could be
-    /// reproduced.
+    /// A batch was applied for the first time. `world` is the resulting state, and `rederived` tells whether the batch
+    /// was reproducible.
     Committed { batch: &'a CommittedBatch, world: &'a World, rederived: &'a Result<(), String> },
-    /// The digests of a node's state after `turns` turns, and those of the reference.
+    /// The state digests of a node and of the reference after `batches` batches.
     Roots { node: u64, batches: u64, own: &'a [Digest], reference: &'a [Digest] },
-    /// A node restored a snapshot. `known` is the position and digest that other nodes have there.
+    /// A node restored a snapshot. `known` is the head that other nodes had at that point.
     Restored { node: u64, head: Head, known: Option<Head>, from_peer: bool, entry: u64 },
-    /// A client was told that its request is event `index`.
+    /// A client's request was acknowledged as event `index`.
     Acknowledged { idempotency: Digest, index: EventIndex },
     /// A client read a job after its submission was acknowledged as event `index`.
     ReadBack { node: u64, index: EventIndex, found: bool },
     /// An agent found that the hub's record of its results differs from its own.
     ChainFault { agent: u64, detail: String },
-    /// An agent started to compute a shard.
+    /// An agent started computing a shard.
     Computed { agent: u64, start_number: u64, lease: LeaseId },
-    /// How far a node purged its Raft log, and how far its own archive and that of a majority reach: each the Raft
-    /// entry of a turn.
+    /// How far a node has purged its Raft log, and how far it and a majority have archived. Each value is the Raft
+    /// index of a batch.
     Purged { node: u64, purged: u64, own: u64, majority: u64 },
-    /// A node promised its vote, or asked for votes, in a term.
+    /// A node granted or requested a vote in `term`.
     Promised { node: u64, term: u64 },
-    /// A node restarted and knows this term.
+    /// A node restarted and recovered `term` from disk.
     Recovered { node: u64, term: u64 },
-    /// A node stopped without a planned crash, or does not start.
-    Halted { node: u64, why: String },
-    /// The faults are over, and something still does not finish.
+    /// A node stopped unexpectedly or failed to start.
+    Halted { node: u64, reason: String },
+    /// Something failed to finish after the faults were over.
     Stuck { what: String },
     /// The final state of a node.
     Last { node: u64, head: Head, expected: Head, own: &'a [Digest], reference: &'a [Digest] },
-    /// The history of a node is incomplete or wrong.
-    HistoryBroken { node: u64, why: String },
+    /// A node's history is incomplete or corrupt.
+    HistoryBroken { node: u64, reason: String },
     /// The run is over.
     End { world: &'a World },
 }
 
 /// A property that must always hold.
 pub trait Invariant: Send {
-    /// The name in failures, equal to the file's.
+    /// Returns the name used in failure reports, which matches the file name.
     fn name(&self) -> &'static str;
 
     /// Checks an observation.
     ///
     /// # Errors
-    /// What does not hold.
+    /// Describes the violation.
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String>;
 }
 
-/// All invariants in their initial state.
+/// Returns all invariants in their initial state.
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(chain_intact::ChainIntact),

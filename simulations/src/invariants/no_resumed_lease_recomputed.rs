@@ -1,4 +1,4 @@
-//! An agent process computes a lease once, even if its connection breaks.
+//! An agent process computes each lease at most once, even across reconnects.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::LeaseId;
@@ -17,7 +17,7 @@ impl Invariant for NoResumedLeaseRecomputed {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Computed { agent, start_number, lease } = observation else { return Ok(()) };
         ensure(self.computed.insert((*agent, *start_number, *lease)), || {
-            format!("agent {agent} computes {lease} again")
+            format!("agent {agent} computed {lease} twice")
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A node stops only in a planned crash, and starts again from its storage.
+//! A node only stops in a planned crash, and can always restart from its storage.
 
 use super::{Invariant, Observation};
 
@@ -10,7 +10,7 @@ impl Invariant for NodesStayUp {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Halted { node, why } = observation else { return Ok(()) };
-        Err(format!("n{node}: {why}"))
+        let Observation::Halted { node, reason } = observation else { return Ok(()) };
+        Err(format!("n{node}: {reason}"))
     }
 }

@@ -1,4 +1,4 @@
-//! A job ends once, its result matches its digest, and equal specs give equal results, however they were divided.
+//! A job finishes once, its result matches its digest, and equal specs produce equal results regardless of sharding.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::*;
@@ -31,13 +31,13 @@ impl OneFinalResult {
             }
             Event::JobReduced(e) => {
                 let fits = e.document.as_ref().is_some_and(|bytes| Digest::of(bytes) == e.digest);
-                ensure(fits, || format!("the digest of {}'s result is not that of its bytes", e.job))
+                ensure(fits, || format!("result of {} does not match its digest", e.job))
             }
             Event::JobSucceeded(e) => {
                 self.end(e.job)?;
                 let spec = self.specs.get(&e.job).cloned().ok_or_else(|| format!("{} was never submitted", e.job))?;
                 let (other, digest) = *self.results.entry(spec).or_insert((e.job, e.digest));
-                ensure(digest == e.digest, || format!("{} and {other} have equal specs and other results", e.job))
+                ensure(digest == e.digest, || format!("{} and {other} have equal specs but different results", e.job))
             }
             Event::JobFailed(e) => self.end(e.job),
             Event::JobCancelled(e) => self.end(e.job),
@@ -46,6 +46,6 @@ impl OneFinalResult {
     }
 
     fn end(&mut self, job: JobId) -> Result<(), String> {
-        ensure(self.ended.insert(job), || format!("{job} ends twice"))
+        ensure(self.ended.insert(job), || format!("{job} finished twice"))
     }
 }

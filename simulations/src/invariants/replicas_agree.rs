@@ -1,4 +1,4 @@
-//! All nodes have the same turns and the same state at the same position, also after restarts and snapshots.
+//! All nodes have identical batches and state at each log position, including after restarts and snapshots.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Digest, Part};
@@ -18,17 +18,17 @@ impl Invariant for ReplicasAgree {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Folded { node, batch, known: Some(known), .. } => ensure(batch.head == *known, || {
-                format!("n{node} folds another turn {} (entry {}) than others did", known.batches, batch.raft_index)
+                format!("n{node} diverged from its peers at batch {} (entry {})", known.batches, batch.raft_index)
             }),
             Observation::Restored { node, head, known: Some(known), .. } => {
-                ensure(head == known, || format!("n{node} restores another turn {} than others have", head.batches))
+                ensure(head == known, || format!("n{node} restored a divergent snapshot at batch {}", head.batches))
             }
             Observation::Roots { node, batches, own, reference } => ensure(own == reference, || {
-                format!("after turn {batches} n{node} differs in: {}", differing(own, reference))
+                format!("after batch {batches} n{node} differs in: {}", differing(own, reference))
             }),
             Observation::Last { node, head, expected, own, reference } => {
                 ensure(head == expected, || {
-                    format!("n{node} ends with turn {}, others with {}", head.batches, expected.batches)
+                    format!("n{node} ended at batch {}, its peers at {}", head.batches, expected.batches)
                 })?;
                 ensure(own == reference, || format!("at the end n{node} differs in: {}", differing(own, reference)))
             }

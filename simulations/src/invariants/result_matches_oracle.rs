@@ -1,4 +1,4 @@
-//! Every result equals the one that a single agent computes as one shard.
+//! Every job's result equals the result of computing it as a single shard.
 
 use super::{Invariant, Observation, ensure};
 use crate::work;
@@ -27,7 +27,7 @@ impl Invariant for ResultMatchesOracle {
                     let spec = self.specs.get(&e.job).cloned().ok_or_else(|| format!("{} is unknown", e.job))?;
                     let whole = || Digest::of(&work::expected_document(&spec.0, &spec.1));
                     let expected = *self.expected.entry(spec.clone()).or_insert_with(whole);
-                    ensure(e.digest == expected, || format!("{} has another result than its spec gives", e.job))?;
+                    ensure(e.digest == expected, || format!("result of {} differs from the reference", e.job))?;
                 }
                 _ => {}
             }

@@ -1,4 +1,4 @@
-//! A node that promised its vote in a term, or asked for votes, remembers the term after a crash.
+//! A node that granted or requested a vote in a term remembers that term after a crash.
 
 use super::{Invariant, Observation, ensure};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ impl Invariant for VotesAreKept {
             }
             Observation::Recovered { node, term } => {
                 let promised = self.promised.get(node).copied().unwrap_or(0);
-                ensure(*term >= promised, || format!("n{node} voted in term {promised} and came back in {term}"))
+                ensure(*term >= promised, || format!("n{node} voted in term {promised} but restarted in {term}"))
             }
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! How messages travel.
+//! Link conditions: delay, loss, duplication and reordering.
 
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -10,38 +10,38 @@ pub enum Transit {
     Arrives {
         after: Duration,
     },
-    /// It arrives twice, the second time after `again`.
+    /// The message arrives twice, the second time after `again`.
     Twice {
         after: Duration,
         again: Duration,
     },
     Lost,
-    /// A partition holds it up until the connection breaks.
+    /// A partition blocks the message until the connection times out.
     Cut {
         breaks_after: Duration,
     },
 }
 
-/// The condition of all links.
+/// The conditions that apply to all links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkConditions {
-    /// Least and most. Units: ms.
+    /// Minimum and maximum delay.
     pub delay_ms: (u64, u64),
     pub loss_permille: u32,
     pub duplicate_permille: u32,
-    /// Messages that are delayed more, so that later ones overtake them.
+    /// Probability of an extra delay, which lets later messages overtake this one.
     pub late_permille: u32,
     pub late_ms: (u64, u64),
 }
 
 impl LinkConditions {
-    /// Nothing goes wrong.
+    /// Returns conditions with minimal delay and no faults.
     pub fn perfect() -> LinkConditions {
         LinkConditions { delay_ms: (1, 2), loss_permille: 0, duplicate_permille: 0, late_permille: 0, late_ms: (1, 1) }
     }
 
-    /// Draws how a message travels. With `is_numbered`, the protocol notices loss and duplicates itself; otherwise the
-    /// stream hides both, and only costs time.
+    /// Draws the fate of a message. If `is_numbered`, the protocol detects loss and duplicates itself; otherwise the
+    /// stream masks both, and loss only adds latency.
     pub(super) fn transit(&self, rng: &mut SimRng, trace: &Trace, is_numbered: bool) -> Transit {
         let mut after = rng.ms(self.delay_ms.0, self.delay_ms.1);
         if self.late_permille > 0 && rng.chance(self.late_permille) {

@@ -1,4 +1,4 @@
-//! The simulated connection of an agent, with the interface of a QUIC connection.
+//! A simulated agent connection with the same interface as a QUIC connection.
 
 use super::{End, Pipe};
 use crate::lock;
@@ -12,17 +12,17 @@ use std::time::Duration;
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::Instant;
 
-/// The first byte of each message.
+/// Message type tags, sent as the first byte.
 const DATA: u8 = 0;
 const FINISH: u8 = 1;
 const RESET: u8 = 2;
-/// The estimate that both ends report; it never changes.
+/// The fixed round-trip time estimate that both ends report.
 const RTT: Duration = Duration::from_millis(4);
 
-/// How often a faulty agent sends a message twice.
+/// Probability that a faulty agent sends a message twice.
 const REPEATED_PERMILLE: u32 = 30;
 
-/// Unread messages of a stream, and streams that wait to be accepted.
+/// Maximum number of unread messages per stream, and of streams waiting to be accepted.
 const UNREAD_MAX: usize = 4096;
 
 /// Data of one stream; `None` if the other end reset it.
@@ -42,7 +42,7 @@ struct Shared {
 }
 
 struct Streams {
-    /// The next stream that this end opens. One end uses even numbers, the other odd ones.
+    /// ID of the next stream that this end opens. One end uses even IDs, the other odd ones.
     next: u64,
     open: BTreeMap<u64, mpsc::Sender<Option<Bytes>>>,
     /// Streams that the other end opened; `None` once the connection has ended.
@@ -66,14 +66,14 @@ impl Streams {
             RESET => sender.try_send(None),
             _ => Ok(()),
         };
-        // It is fine if the stream is no longer read.
+        // A closed receiver is fine; a full one is a bug.
         assert!(!matches!(sent, Err(TrySendError::Full(_))), "a stream has too many unread messages");
         if kind != DATA {
             self.open.remove(&stream);
         }
     }
 
-    /// Ends all streams; readers find out why in `end`.
+    /// Terminates all streams and stores the reason for readers.
     fn end(&mut self, end: ConnectionEnd) {
         self.end.get_or_insert(end);
         self.open.clear();
@@ -82,7 +82,7 @@ impl Streams {
 }
 
 impl Connection {
-    /// With `repeats`, some messages are sent twice, as by a faulty agent.
+    /// If `repeats` is set, some messages are sent twice to simulate a faulty agent.
     pub(super) fn new(
         agent: u64,
         (out, back): (Arc<Pipe>, Arc<Pipe>),
@@ -97,7 +97,7 @@ impl Connection {
         Connection(Arc::new(Shared { agent, out, back, streams, accepted, repeats }))
     }
 
-    /// The number of the agent at one end.
+    /// Returns the number of the agent that this connection belongs to.
     pub fn agent(&self) -> u64 {
         self.0.agent
     }
@@ -109,7 +109,7 @@ impl Connection {
     }
 }
 
-/// Distributes received messages to the streams until the connection ends.
+/// Routes incoming messages to their streams until the connection closes.
 async fn receive(out: Arc<Pipe>, back: Arc<Pipe>, streams: Arc<Mutex<Streams>>) {
     let end = loop {
         match back.take().await {
@@ -120,7 +120,7 @@ async fn receive(out: Arc<Pipe>, back: Arc<Pipe>, streams: Arc<Mutex<Streams>>) 
     match end {
         End::Closed(code) => lock(&streams).end(ConnectionEnd::Closed(code.into(), String::new())),
         End::Broken => {
-            lock(&streams).end(ConnectionEnd::Lost("the connection broke".into()));
+            lock(&streams).end(ConnectionEnd::Lost("connection lost".into()));
             // A connection breaks in both directions.
             out.end(End::Broken, Instant::now());
         }
@@ -161,7 +161,7 @@ impl forge_network::Connection for Connection {
 
     fn close(&self, code: u32, _reason: &str) {
         self.0.out.close(code);
-        lock(&self.0.streams).end(ConnectionEnd::Lost("closed by this end".into()));
+        lock(&self.0.streams).end(ConnectionEnd::Lost("closed locally".into()));
     }
 
     fn end(&self) -> Option<ConnectionEnd> {
@@ -190,7 +190,7 @@ impl Sender {
 
     fn end(&mut self, kind: u8) {
         if !std::mem::replace(&mut self.ended, true) {
-            // This fails if the connection has ended, which is fine.
+            // Fails only if the connection is already closed.
             let _ = self.put(kind, &[]);
         }
     }

@@ -1,4 +1,4 @@
-//! The simulated network: directed links with delay, loss, reordering and duplication, and partitions.
+//! The simulated network: directed links with delay, loss, reordering, duplication and partitions.
 
 mod conditions;
 mod connection;
@@ -22,10 +22,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Time until a silent connection is closed. Units: ms.
+/// Range of idle timeouts for a connection.
 const IDLE_MS: (u64, u64) = (400, 1_500);
 
-/// An end of a link.
+/// One end of a link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Endpoint {
     Node(u64),
@@ -34,7 +34,7 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// The number in the trace.
+    /// Returns the endpoint's ID in the trace.
     pub fn number(self) -> u64 {
         match self {
             Endpoint::Node(n) => n,
@@ -67,7 +67,7 @@ struct Inner {
     on_promise: Arc<OnPromise>,
 }
 
-/// Called with a node and the term in which it promised its vote.
+/// Callback invoked with a node and the term in which it voted.
 pub type OnPromise = dyn Fn(u64, u64) + Send + Sync;
 
 impl Network {
@@ -105,7 +105,7 @@ impl Network {
         lock(&self.0).cut.contains(&(from, to))
     }
 
-    /// Accepts links for a node from now on.
+    /// Starts accepting links for a node.
     pub(crate) fn enter(
         &self,
         node: u64,
@@ -116,7 +116,7 @@ impl Network {
         lock(&self.0).listeners.insert(node, Listener { start_number, links, agents });
     }
 
-    /// Removes an endpoint. Those that were connected to it notice this after a while.
+    /// Removes an endpoint. Its peers notice after a random delay.
     pub fn leave(&self, endpoint: Endpoint) {
         let mut inner = lock(&self.0);
         let inner = &mut *inner;
@@ -144,7 +144,7 @@ impl Network {
         pipe
     }
 
-    /// Reports a promised vote in a message that is being sent.
+    /// Reports the vote in an outgoing message, if it contains one.
     fn note_promise(&self, pipe: &Pipe, bytes: &[u8]) {
         let promised = match &pipe.votes {
             VoteMessages::None => None,
@@ -157,7 +157,7 @@ impl Network {
         }
     }
 
-    /// Decides how a message travels, and records it.
+    /// Records a message in the trace and draws its fate.
     fn transit(&self, pipe: &Pipe, bytes: &[u8]) -> Transit {
         let mut inner = lock(&self.0);
         let inner = &mut *inner;
@@ -177,7 +177,7 @@ impl Network {
         lock(&self.0).trace.count_fault(fault);
     }
 
-    /// One message between a client and a node; false if it is lost.
+    /// Simulates one message between a client and a node. Returns false if it is lost.
     pub async fn send_once(&self, from: Endpoint, to: Endpoint) -> bool {
         let transit = {
             let mut inner = lock(&self.0);

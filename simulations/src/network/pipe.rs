@@ -1,4 +1,4 @@
-//! One direction of a connection: messages in streams, each in order.
+//! One direction of a connection, carrying ordered streams of messages.
 
 use super::votes::Votes;
 use super::{Endpoint, Network, Transit};
@@ -12,18 +12,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Messages in transit before the sender must wait.
+/// Maximum number of messages in flight before the sender blocks.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// How a pipe ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// Closed by the sender with this code, after everything it sent.
+    /// Closed by the sender with this code, after all its messages were delivered.
     Closed(u32),
     Broken,
 }
 
-/// Which messages about Raft's votes a pipe carries. Both pipes of a link share its [`Votes`].
+/// Which Raft vote messages a pipe carries. Both pipes of a link share one [`Votes`].
 pub(super) enum VoteMessages {
     None,
     Requests(Arc<Votes>),
@@ -36,7 +36,7 @@ pub struct Pipe {
     pub(super) number: u64,
     pub(super) from: Endpoint,
     pub(super) to: Endpoint,
-    /// The messages are numbered, so the receiver notices lost and duplicate ones.
+    /// Whether messages carry sequence numbers, so that the receiver detects loss and duplicates.
     pub(super) is_numbered: bool,
     pub(super) votes: VoteMessages,
     state: Mutex<State>,
@@ -47,7 +47,7 @@ pub struct Pipe {
 #[derive(Default)]
 struct State {
     in_flight: BTreeMap<(Instant, u64), (u64, Bytes)>,
-    /// The last arrival in each stream.
+    /// Arrival time of the latest message in each stream.
     last: BTreeMap<u64, Instant>,
     sent: u64,
     latest_taken: u64,
@@ -82,7 +82,7 @@ impl Pipe {
         self.room.notify_one();
     }
 
-    /// Closes the pipe after everything that was sent.
+    /// Closes the pipe once all messages in flight have arrived.
     pub fn close(&self, code: u32) {
         let mut state = lock(&self.state);
         let last = state.in_flight.last_key_value().map(|((at, _), _)| *at);
@@ -97,7 +97,7 @@ impl Pipe {
     /// Sends a message.
     ///
     /// # Errors
-    /// If the pipe has ended.
+    /// Fails if the pipe is closed or broken.
     pub fn put(&self, stream: u64, message: Bytes) -> io::Result<()> {
         if self.has_ended() {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -107,7 +107,7 @@ impl Pipe {
         let now = Instant::now();
         let mut state = lock(&self.state);
         let mut arrive = |after: Duration, message: Bytes| {
-            // Streams keep their order. Numbered messages may overtake each other.
+            // Streams preserve order, but numbered messages may be reordered.
             let before = state.last.get(&stream).copied().filter(|_| !self.is_numbered);
             let at = (now + after).max(before.unwrap_or(now));
             state.last.insert(stream, at);
@@ -133,7 +133,7 @@ impl Pipe {
         Ok(())
     }
 
-    /// Like [`Pipe::put`], but waits for room.
+    /// Like [`Pipe::put`], but waits for capacity.
     pub(super) async fn send(&self, message: Bytes) -> io::Result<()> {
         while lock(&self.state).in_flight.len() >= IN_FLIGHT_MAX && !self.has_ended() {
             self.room.notified().await;
@@ -145,7 +145,7 @@ impl Pipe {
         lock(&self.state).end.is_some_and(|(at, end)| at <= Instant::now() || matches!(end, End::Closed(_)))
     }
 
-    /// The next message with its stream. Cancel safe, for one receiver.
+    /// Receives the next message and its stream ID. Cancel safe; supports a single receiver.
     pub async fn take(&self) -> Result<(u64, Bytes), End> {
         loop {
             let next = match self.poll_take() {
@@ -160,7 +160,7 @@ impl Pipe {
         }
     }
 
-    /// A message or the end if one has arrived, else the time of the next arrival.
+    /// Returns a message or the end of the pipe if one is due, or else the time of the next arrival.
     fn poll_take(&self) -> Result<Result<(u64, Bytes), End>, Option<Instant>> {
         let now = Instant::now();
         let mut state = lock(&self.state);

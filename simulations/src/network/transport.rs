@@ -1,4 +1,4 @@
-//! Links between nodes, and connections of agents.
+//! Establishes links between nodes and connections from agents.
 
 use super::pipe::VoteMessages;
 use super::votes::Votes;
@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 
-/// Time until a connection to an unreachable node fails. Units: ms.
+/// Range of connect timeouts for an unreachable node.
 const CONNECT_MS: (u64, u64) = (100, 500);
 
 /// A node's transport.
@@ -56,7 +56,7 @@ impl FrameReceiver for Receiving {
     }
 }
 
-/// Whether the messages of this kind of link are numbered, and checked by both sides.
+/// Returns whether messages on this kind of link carry sequence numbers that both sides check.
 fn is_numbered(kind: LinkKind) -> bool {
     matches!(kind, LinkKind::Heartbeat | LinkKind::Append | LinkKind::Vote | LinkKind::Read)
 }
@@ -121,7 +121,7 @@ impl Network {
     /// Connects an agent to a node. With `repeats`, the agent sends some messages twice.
     ///
     /// # Errors
-    /// If the node is not there, or too busy.
+    /// Fails if the node is unreachable or its accept queue is full.
     pub async fn dial(&self, agent: u64, node: u64, repeats: Option<SimRng>) -> io::Result<Connection> {
         let (here, there) = (Endpoint::Agent(agent), Endpoint::Node(node));
         self.handshake(here, there).await?;

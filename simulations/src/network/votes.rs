@@ -1,6 +1,6 @@
-//! Reads votes from Raft messages, to know what the nodes promised to each other.
+//! Extracts votes from Raft messages, to track what each node has promised.
 //!
-//! The types mirror the beginning of the messages of `forge_log` on voting links. Other messages are ignored.
+//! The types mirror a prefix of the messages that `forge_log` sends on vote links. Other messages are ignored.
 
 use crate::lock;
 use serde::Deserialize;
@@ -26,12 +26,12 @@ enum Response {
     Vote { vote: Vote, granted: bool, _last: Option<(u64, u64)> },
 }
 
-/// One voting link, with the numbers of its requests for votes.
+/// The sequence numbers of the vote requests sent on one link.
 #[derive(Default)]
 pub struct Votes(Mutex<BTreeSet<u64>>);
 
 impl Votes {
-    /// The term that the sender of a request promises.
+    /// Returns the term if `frame` is a vote request.
     pub fn term_of_request(&self, frame: &[u8]) -> Option<u64> {
         let ((number, request), _) = postcard::take_from_bytes::<(u64, Request)>(frame.get(1..)?).ok()?;
         let Request::Vote(vote) = request else { return None };
@@ -39,7 +39,7 @@ impl Votes {
         Some(vote.term)
     }
 
-    /// The term that the sender of a response promises.
+    /// Returns the term if `frame` grants a vote.
     pub fn term_of_response(&self, frame: &[u8]) -> Option<u64> {
         let ((number, response), _) = postcard::take_from_bytes::<(u64, Response)>(frame.get(1..)?).ok()?;
         let Response::Vote { vote, granted, .. } = response;

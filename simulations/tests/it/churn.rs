@@ -4,13 +4,13 @@ use forge_simulations::{churn, core_count, run_on_threads};
 
 /// Number of runs; 50 with `FORGE_FULL=1`.
 const RUNS: u64 = 4;
-/// In 95 % of the runs, writes stop for at most this long. Units: ms.
+/// Maximum write downtime in 95% of runs.
 const STOP_MS: u64 = 3_000;
-/// In no run do they stop for longer than this while most voters run. Units: ms.
+/// Maximum write downtime in any run, while a majority of voters is running.
 const STOP_MS_MAX: u64 = 10_000;
 
 #[test]
-fn writes_hardly_stop_while_nodes_join_crash_and_are_replaced() {
+fn write_downtime_is_short_under_membership_churn() {
     let full = std::env::var_os("FORGE_FULL").is_some_and(|v| v == "1");
     let run_count = if full { 50 } else { RUNS };
     let seeds: Vec<u64> = (1..=run_count).collect();
@@ -21,12 +21,12 @@ fn writes_hardly_stop_while_nodes_join_crash_and_are_replaced() {
         assert_eq!(run.unsettled, None, "the cluster did not reach its final state: {run:#?}");
         assert!(run.writes > 100, "there were too few writes to measure pauses: {run:#?}");
     }
-    let (median, nearly_all, longest) = (&runs[runs.len() / 2], &runs[runs.len() * 95 / 100], &runs[runs.len() - 1]);
+    let (median, p95, longest) = (&runs[runs.len() / 2], &runs[runs.len() * 95 / 100], &runs[runs.len() - 1]);
     println!(
-        "{run_count} runs: writes stopped for {} ms (median), {} ms (95 %), {} ms (longest)",
-        median.stopped_ms, nearly_all.stopped_ms, longest.stopped_ms
+        "{run_count} runs: writes stopped for {} ms (median), {} ms (p95), {} ms (max)",
+        median.stopped_ms, p95.stopped_ms, longest.stopped_ms
     );
     assert!(longest.stopped_ms <= STOP_MS_MAX, "writes stopped for too long: {longest:#?}");
     let slow = runs.iter().filter(|run| run.stopped_ms > STOP_MS).count();
-    assert!(slow * 20 <= runs.len(), "writes stopped for long in {slow} of {run_count} runs: {longest:#?}");
+    assert!(slow * 20 <= runs.len(), "downtime exceeded {STOP_MS} ms in {slow} of {run_count} runs: {longest:#?}");
 }

@@ -1,10 +1,10 @@
-//! A few seeds with all faults and all invariants.
+//! Runs a few seeds with all faults and all invariants.
 
 use forge_simulations::{Corpus, FAULTS, Options, Report, core_count, run_on_threads, run_seed};
 
-/// More seeds are tried up to this one, until rare faults happened too.
+/// Highest seed to try while waiting for rare faults to trigger.
 const SEED_MAX: u64 = 24;
-/// Happens once in hundreds of seeds, so only the long run (`simulate --seeds 300`) asks for it. Other tests resume shards on purpose.
+/// Triggers once in hundreds of seeds, so it is left to `simulate --seeds 300`. Other tests resume shards explicitly.
 const RAREST: &str = "shard resumed";
 
 fn run(seeds: &[u64]) -> Vec<Report> {
@@ -17,31 +17,31 @@ fn every_invariant_holds_under_every_fault() {
     let faults: Vec<&str> = FAULTS.into_iter().filter(|fault| *fault != RAREST).collect();
     let mut corpus = Corpus::default();
     run(&seeds).iter().for_each(|report| corpus.add(report));
-    // Any change in the order of messages changes which seeds have rare faults, so more are run until all happened.
+    // Any change in message order changes which seeds hit rare faults, so keep going until all have triggered.
     for more in (9..=SEED_MAX).step_by(2) {
-        if corpus.never_fired(&faults).is_empty() {
+        if corpus.never_triggered(&faults).is_empty() {
             break;
         }
         run(&[more, more + 1]).iter().for_each(|report| corpus.add(report));
     }
     assert!(corpus.failures.is_empty(), "an invariant failed:\n{corpus}");
     assert!(corpus.virtual_ms_min >= 10_000, "a run was shorter than 10 simulated seconds:\n{corpus}");
-    assert!(corpus.leader_changes_min >= 1, "a run had no change of leader:\n{corpus}");
+    assert!(corpus.leader_changes_min >= 1, "a run had no leader change:\n{corpus}");
     assert!(corpus.jobs_min >= 50, "a run had too few jobs:\n{corpus}");
-    assert_eq!(corpus.never_fired(&faults), Vec::<&str>::new(), "these faults never happened:\n{corpus}");
+    assert_eq!(corpus.never_triggered(&faults), Vec::<&str>::new(), "these faults were never triggered:\n{corpus}");
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace() {
+fn same_seed_produces_same_trace() {
     let (first, again) = (run(&[101, 102]), run(&[101]));
     for (first, again) in first.iter().zip(&again) {
         assert_eq!((&first.trace, first.steps), (&again.trace, again.steps), "seed {}", first.seed);
     }
-    assert_ne!(first[0].trace, first[1].trace, "another seed is another run");
+    assert_ne!(first[0].trace, first[1].trace, "different seeds produced the same trace");
 }
 
 #[test]
-fn without_faults_every_job_ends_well_or_cancelled() {
+fn fault_free_run_keeps_its_leader_and_finishes_its_jobs() {
     let report = run_seed(7, Options { without_faults: true, ..Options::default() });
     assert_eq!(report.failures, vec![], "an invariant failed without faults");
     assert_eq!(report.leader_changes, 0, "the leader changed without faults");

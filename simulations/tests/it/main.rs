@@ -1,4 +1,4 @@
-//! Short simulations. They share one program, so that those which use one core run beside each other.
+//! Short simulations. They share one test binary so that the single-threaded ones run in parallel.
 
 mod churn;
 mod corpus;

@@ -1,22 +1,20 @@
-//! What agents of each kind answer.
+//! How each kind of agent responds to a shard.
 
 use super::Scenario;
 use crate::rng::SimRng;
 use forge_event::{AttemptNumber, JobId, ShardIndex};
 use std::collections::BTreeMap;
 
-/// Results that a sleeper gives before it cheats.
+/// Number of correct results that a sleeper returns before it starts cheating.
 const SLEEPS_FOR: u64 = 400;
-/// Results that an agent gives before it breaks: enough to be trusted.
+/// Number of results that an agent returns before it breaks; enough to become trusted.
 const BREAKS_AFTER: u64 = 50;
-/// Jobs up to this size are small. Units: shards.
+/// Maximum shard count of a small job.
 pub const SMALL_JOB: u64 = 200;
-/// The wrong result that a ring agrees on.
-const RING_MARK: u64 = 1;
+/// The wrong result that colluding agents agree on.
+const COLLUSION_MARK: u64 = 1;
 
-/// A kind of agent.
-///
-/// All but the first five cheat.
+/// An agent's behaviour. The first five are honest; the rest are dishonest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Honest,
@@ -24,35 +22,34 @@ pub enum Kind {
     Slow,
     /// Honest, but every fifth attempt fails.
     Flaky,
-    /// Honest, but every attempt fails after a good start.
+    /// Honest, but fails every attempt after working correctly at first.
     Broken,
     /// Honest, but often loses its connection for a minute.
     Vanishing,
-    /// Cheats alone: each wrong result is a different one.
-    Liar,
-    /// Cheats together with the others of its kind: they give equal wrong results, and confirm each other.
-    Ring,
-    /// As [`Kind::Liar`], after a long honest start.
-    SleepingLiar,
-
-    /// As [`Kind::Ring`], after a long honest start.
-    SleepingRing,
-    /// As [`Kind::Ring`], but only in the last twentieth of a job's shards.
+    /// Adversary independently, so no two wrong results match.
+    Independent,
+    /// Colludes with other agents of this kind: they return identical wrong results and confirm each other's.
+    Colluding,
+    /// Like [`Kind::Independent`], but builds up trust first.
+    SleeperIndependent,
+    /// Like [`Kind::Colluding`], but builds up trust first.
+    SleeperColluding,
+    /// Like [`Kind::Colluding`], but only in the last 5% of a job's shards.
     LastShards,
-    /// As [`Kind::Ring`], but only in small jobs.
+    /// Like [`Kind::Colluding`], but only in small jobs.
     SmallJobs,
-    /// Computes honestly, and contradicts the right results of others, in agreement with its kind.
-    Framer,
-    /// Computes honestly, and never answers a check.
-    Refuser,
-    /// Computes honestly, and answers checks as late as it may.
-    Delayer,
-    /// Computes honestly, and reports every check as failed.
-    Saboteur,
+    /// Computes its own shards correctly, but colludes to dispute other agents' correct results.
+    DisputesResults,
+    /// Computes its own shards correctly, but never responds to a spot check.
+    IgnoresChecks,
+    /// Computes its own shards correctly, but delays spot checks as long as possible.
+    DelaysChecks,
+    /// Computes its own shards correctly, but reports every spot check as failed.
+    FailsChecks,
 }
 
 impl Kind {
-    /// Whether the agent means well, even if it is of little use.
+    /// Returns whether the agent is honest, even if unreliable.
     pub fn is_honest(self) -> bool {
         matches!(self, Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing)
     }
@@ -64,16 +61,16 @@ pub struct Task {
     pub job: JobId,
     pub attempt: AttemptNumber,
     pub shard: ShardIndex,
-    /// Shards of the job.
+    /// Total number of shards in the job.
     pub shard_count: u64,
-    /// Whether the shard is done, and only checked.
+    /// Whether this attempt is a spot check of a completed shard.
     pub is_check: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
-    Right,
-    /// A wrong result. Equal marks are equal results.
+pub enum Response {
+    Correct,
+    /// A wrong result. Two wrong results are identical if their marks are equal.
     Wrong(u64),
     Failed,
     Nothing,
@@ -81,20 +78,20 @@ pub enum Answer {
     Leaves,
 }
 
-/// What the members of a ring tell each other, and how often cheats cheat.
+/// State shared by dishonest agents: their cheat rate and the shards they collude on.
 #[derive(Debug)]
-pub struct Cheats {
+pub struct Adversary {
     permille: u32,
     knows_checks: bool,
-    /// Shards with a wrong result of the ring.
+    /// Shards for which a colluding agent has returned a wrong result.
     shards: BTreeMap<(JobId, ShardIndex), ()>,
     rng: SimRng,
 }
 
-impl Cheats {
-    pub fn new(scenario: &Scenario) -> Cheats {
+impl Adversary {
+    pub fn new(scenario: &Scenario) -> Adversary {
         let rng = SimRng::of(scenario.seed, "cheats");
-        Cheats {
+        Adversary {
             permille: scenario.cheating_permille,
             knows_checks: scenario.knows_checks,
             shards: BTreeMap::new(),
@@ -102,43 +99,43 @@ impl Cheats {
         }
     }
 
-    /// The answer of an agent that has given `results` results before.
-    pub fn answer(&mut self, kind: Kind, task: &Task, results: u64) -> Answer {
+    /// Returns the response of an agent that has already returned `results` results.
+    pub fn respond(&mut self, kind: Kind, task: &Task, results: u64) -> Response {
         let is_last = u64::from(task.shard) * 20 >= task.shard_count * 19;
         match kind {
-            Kind::Flaky if self.rng.chance(200) => Answer::Failed,
-            Kind::Broken if results >= BREAKS_AFTER => Answer::Failed,
-            Kind::Vanishing if self.rng.chance(20) => Answer::Leaves,
-            Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing => Answer::Right,
-            Kind::Liar => self.alone(task),
-            Kind::SleepingLiar if results >= SLEEPS_FOR => self.alone(task),
-            Kind::Ring => self.together(task, true),
-            Kind::SleepingLiar => Answer::Right,
-            Kind::SleepingRing => self.together(task, results >= SLEEPS_FOR),
+            Kind::Flaky if self.rng.chance(200) => Response::Failed,
+            Kind::Broken if results >= BREAKS_AFTER => Response::Failed,
+            Kind::Vanishing if self.rng.chance(20) => Response::Leaves,
+            Kind::Honest | Kind::Slow | Kind::Flaky | Kind::Broken | Kind::Vanishing => Response::Correct,
+            Kind::Independent => self.alone(task),
+            Kind::SleeperIndependent if results >= SLEEPS_FOR => self.alone(task),
+            Kind::Colluding => self.together(task, true),
+            Kind::SleeperIndependent => Response::Correct,
+            Kind::SleeperColluding => self.together(task, results >= SLEEPS_FOR),
             Kind::LastShards => self.together(task, is_last),
             Kind::SmallJobs => self.together(task, task.shard_count <= SMALL_JOB),
-            Kind::Framer if task.is_check => Answer::Wrong(RING_MARK),
-            Kind::Refuser if task.is_check => Answer::Nothing,
-            Kind::Saboteur if task.is_check => Answer::Failed,
-            Kind::Framer | Kind::Refuser | Kind::Delayer | Kind::Saboteur => Answer::Right,
+            Kind::DisputesResults if task.is_check => Response::Wrong(COLLUSION_MARK),
+            Kind::IgnoresChecks if task.is_check => Response::Nothing,
+            Kind::FailsChecks if task.is_check => Response::Failed,
+            Kind::DisputesResults | Kind::IgnoresChecks | Kind::DelaysChecks | Kind::FailsChecks => Response::Correct,
         }
     }
 
-    /// Whether a cheat lies this time. A lie in a check gains it nothing.
-    fn lies(&mut self, task: &Task) -> bool {
+    /// Decides whether to cheat on this task. Cheating on a recognised spot check gains nothing.
+    fn should_cheat(&mut self, task: &Task) -> bool {
         !(task.is_check && self.knows_checks) && self.rng.chance(self.permille)
     }
 
-    fn alone(&mut self, task: &Task) -> Answer {
-        if self.lies(task) { Answer::Wrong(self.rng.between(2, u64::MAX)) } else { Answer::Right }
+    fn alone(&mut self, task: &Task) -> Response {
+        if self.should_cheat(task) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
     }
 
-    /// `may_cheat`: whether the agent begins a lie here. It confirms those of the others anyway.
-    fn together(&mut self, task: &Task, may_cheat: bool) -> Answer {
+    /// `may_cheat` controls whether the agent may introduce a wrong result. It always confirms existing ones.
+    fn together(&mut self, task: &Task, may_cheat: bool) -> Response {
         let shard = (task.job, task.shard);
-        if may_cheat && self.lies(task) {
+        if may_cheat && self.should_cheat(task) {
             self.shards.insert(shard, ());
         }
-        if self.shards.contains_key(&shard) { Answer::Wrong(RING_MARK) } else { Answer::Right }
+        if self.shards.contains_key(&shard) { Response::Wrong(COLLUSION_MARK) } else { Response::Correct }
     }
 }

@@ -1,4 +1,4 @@
-//! Draws a table of wrong results as an SVG image.
+//! Renders the wrong-result rates as an SVG chart.
 
 use super::{Outcome, Row};
 use std::fmt::Write;
@@ -17,7 +17,7 @@ fn position(share: f64) -> f64 {
     LEFT + at * (WIDTH - LEFT - RIGHT)
 }
 
-/// Wrong results under the hub's rules and with a tenth of the work done twice, on a logarithmic axis. Fewer than 10⁻⁶ are drawn there.
+/// Plots wrong-result rates under the hub's rules and under 10% duplication, on a log scale clamped at 10⁻⁶.
 pub fn chart(rows: &[(&str, Row)]) -> String {
     let height = TOP + ROW * rows.len() as f64 + 34.0;
     let mut svg = format!(
@@ -25,9 +25,9 @@ pub fn chart(rows: &[(&str, Row)]) -> String {
          font-family=\"system-ui, sans-serif\" font-size=\"12\">\n<style>text{{fill:#445}}.title{{font-size:15px;font-weight:600;fill:#223}}\
          .grid{{stroke:#dde}}.gap{{stroke:#9ab;stroke-width:2}}.hub{{fill:#0f766e}}.twice{{fill:#fff;stroke:#c2410c;stroke-width:2}}</style>\n\
          <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n\
-         <text x=\"16\" y=\"24\" class=\"title\">Share of wrong results in finished jobs</text>\n\
-         <circle cx=\"22\" cy=\"46\" r=\"5\" class=\"hub\"/><text x=\"34\" y=\"50\">the hub's rules</text>\n\
-         <circle cx=\"152\" cy=\"46\" r=\"5\" class=\"twice\"/><text x=\"164\" y=\"50\">a tenth of the work done twice</text>\n"
+         <text x=\"16\" y=\"24\" class=\"title\">Wrong-result rate in completed jobs</text>\n\
+         <circle cx=\"22\" cy=\"46\" r=\"5\" class=\"hub\"/><text x=\"34\" y=\"50\">Forge Hub</text>\n\
+         <circle cx=\"152\" cy=\"46\" r=\"5\" class=\"twice\"/><text x=\"164\" y=\"50\">10% duplication</text>\n"
     );
     for decade in DECADES.0..=DECADES.1 {
         let (x, end) = (position(10f64.powi(decade)), height - 30.0);
@@ -44,7 +44,7 @@ pub fn chart(rows: &[(&str, Row)]) -> String {
         let [hub, twice] = [&row.hub, &row.duplication].map(|cell| position(cell.mean(Outcome::wrong_share)));
         let _ = writeln!(
             svg,
-            "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{what}, {} %</text>\
+            "<text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{what}, {}%</text>\
              <line x1=\"{hub:.1}\" x2=\"{twice:.1}\" y1=\"{y}\" y2=\"{y}\" class=\"gap\"/>\
              <circle cx=\"{twice:.1}\" cy=\"{y}\" r=\"5\" class=\"twice\"/><circle cx=\"{hub:.1}\" cy=\"{y}\" r=\"5\" class=\"hub\"/>",
             LEFT - 14.0,

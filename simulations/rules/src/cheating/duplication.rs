@@ -1,11 +1,11 @@
-//! What others do: a fixed share of all results is computed twice, and whoever is outvoted is removed.
+//! The baseline: a fixed fraction of results is computed twice, and any agent that is outvoted is removed.
 
-use super::behaviour::{Answer, Cheats, Kind, SMALL_JOB, Task};
+use super::behaviour::{Adversary, Kind, Response, SMALL_JOB, Task};
 use super::{Outcome, Scenario};
 use crate::rng::SimRng;
 use forge_event::JobId;
 
-/// Share of the results that are computed twice. Units: permille.
+/// Fraction of results that are computed twice.
 const PERMILLE: u32 = 100;
 
 #[derive(Debug)]
@@ -18,22 +18,22 @@ struct Worker {
 struct Duplication {
     workers: Vec<Worker>,
     providers: usize,
-    cheats: Cheats,
+    adversary: Adversary,
     rng: SimRng,
     outcome: Outcome,
 }
 
-/// Runs a scenario with one result in ten computed twice, without standing, anchors and recalls.
+/// Runs a scenario with 10% duplication and no trust levels, anchors or recalls.
 pub fn run_with_duplication(scenario: Scenario) -> Outcome {
     let bad_count = scenario.agents * scenario.bad_percent / 100;
     let kind = |number| if number < bad_count { scenario.bad } else { Kind::Honest };
-    // Providers have the number of their first agent.
+    // A provider is identified by the index of its first agent.
     let provider = |number: usize| number - number % scenario.agents_per_provider(kind(number));
     let worker = |number| Worker { kind: kind(number), provider: provider(number), results: 0 };
     let mut simulation = Duplication {
         workers: (0..scenario.agents).map(worker).collect(),
         providers: scenario.agents,
-        cheats: Cheats::new(&scenario),
+        adversary: Adversary::new(&scenario),
         rng: SimRng::of(scenario.seed, "duplication"),
         outcome: Outcome::default(),
     };
@@ -55,7 +55,7 @@ pub fn run_with_duplication(scenario: Scenario) -> Outcome {
 }
 
 impl Duplication {
-    /// The result of a random agent whose provider is not among these.
+    /// Returns a result from a random agent that shares no provider with the agents in `without`.
     fn compute(&mut self, task: &Task, without: &[(usize, u64)]) -> (usize, u64) {
         loop {
             let number = self.rng.below(self.workers.len() as u64) as usize;
@@ -63,13 +63,13 @@ impl Duplication {
                 continue;
             }
             let worker = &mut self.workers[number];
-            let answer = self.cheats.answer(worker.kind, task, worker.results);
+            let response = self.adversary.respond(worker.kind, task, worker.results);
             worker.results += 1;
             self.outcome.computed += 1;
-            match answer {
-                Answer::Right => return (number, 0),
-                Answer::Wrong(mark) => return (number, mark),
-                Answer::Failed | Answer::Nothing | Answer::Leaves => {}
+            match response {
+                Response::Correct => return (number, 0),
+                Response::Wrong(mark) => return (number, mark),
+                Response::Failed | Response::Nothing | Response::Leaves => {}
             }
         }
     }
@@ -93,7 +93,7 @@ impl Duplication {
         self.outcome.wrong += u64::from(accepted != 0);
     }
 
-    /// An honest newcomer takes the place of an agent.
+    /// Replaces an agent with a new, honest one.
     fn remove(&mut self, number: usize) {
         self.providers += 1;
         let newcomer = Worker { kind: Kind::Honest, provider: self.providers, results: 0 };

@@ -1,6 +1,6 @@
-//! How many wrong results get into finished jobs? Agents that cheat in many ways work beside honest ones, under the hub's real rules.
+//! Measures how many wrong results reach completed jobs when dishonest agents work alongside honest ones.
 //!
-//! Only the replicated state runs: no disk, no network. A shard takes about ten seconds of simulated time.
+//! Runs the production rules on the replicated state alone. A shard takes about ten seconds of simulated time.
 
 mod behaviour;
 mod chart;
@@ -16,43 +16,43 @@ use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, joined, received, submission};
-use behaviour::{Answer, Cheats, SMALL_JOB, Task};
+use behaviour::{Adversary, Response, SMALL_JOB, Task};
 use forge_event::*;
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Time between two turns. Units: ms.
+/// Time between two event batches.
 const TICK_MS: u64 = 1_000;
-/// Units: ms.
+/// Mean shard duration.
 const SHARD_MS: u64 = 10_000;
-/// How long a vanished agent stays away. Units: ms.
+/// How long a disconnected agent stays offline.
 const AWAY_MS: u64 = 60_000;
-/// After this much simulated time, a job that has not ended hangs. Units: ms.
+/// A job that has not finished after this much simulated time counts as stalled.
 const TIME_MAX_MS: u64 = 30 * 86_400_000;
-/// Honest agents that belong to one provider.
+/// Number of honest agents per provider.
 const HONEST_PER_PROVIDER: usize = 4;
 const RARE_CLASS: &str = "avx512";
 
-/// Who works, and how much.
+/// The fleet and workload of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
     pub seed: u64,
     pub agents: usize,
-    /// Agents of the hub's operator, beside the others.
+    /// Number of anchors, in addition to `agents`.
     pub anchors: usize,
-    /// Shards for each agent on average.
+    /// Mean number of shards per agent.
     pub shards_per_agent: u64,
     pub bad: Kind,
     pub bad_percent: usize,
-    /// Cheats that belong to one provider.
+    /// Number of dishonest agents per provider.
     pub bad_per_provider: usize,
-    /// How often a cheat cheats where it could. Units: permille.
+    /// Probability that a dishonest agent cheats when it has the opportunity.
     pub cheating_permille: u32,
-    /// Whether liars know which of their shards are checks of others. Else they lie in checks too, and are caught twice as fast.
+    /// Whether dishonest agents can recognise spot checks. If not, they cheat on those too and get caught sooner.
     pub knows_checks: bool,
-    /// Whether removed agents return at once under new names. Else honest ones take their places.
+    /// Whether removed agents immediately re-enrol under a new identity. If not, honest agents replace them.
     pub returning: bool,
-    /// Agents of a class that no anchor has, and that all small jobs need. Every second one cheats.
+    /// Number of agents with a CPU class that no anchor has and all small jobs require. Every other one is dishonest.
     pub rare_agents: usize,
     pub verify: Option<Verify>,
 }
@@ -83,45 +83,45 @@ impl Scenario {
     }
 }
 
-/// What came of it.
+/// The results of a simulation.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Outcome {
-    /// Shards of jobs that succeeded.
+    /// Total shards in successful jobs.
     pub shards: u64,
-    /// Those with a wrong result.
+    /// How many of those shards have a wrong result.
     pub wrong: u64,
-    /// Wrong results that the hub held possible: the sum of the limits that it stated for the jobs.
-    pub stated_wrong_max: f64,
-    /// Results that agents computed.
+    /// Upper bound on `wrong`, summed from the bounds that the hub reported for each job.
+    pub reported_wrong_max: f64,
+    /// Total attempts that agents computed.
     pub computed: u64,
-    /// Those that were checks.
+    /// How many of those attempts were spot checks.
     pub checks: u64,
-    /// Results that anchors computed for checks.
+    /// Spot checks computed by anchors.
     pub checked_by_anchors: u64,
     pub honest: u64,
     pub honest_removed: u64,
-    /// Honest agents that had lost all trust at the end or were removed.
+    /// Honest agents that ended up quarantined or removed.
     pub honest_distrusted: u64,
     pub bad_removed: u64,
     pub failed_jobs: u64,
-    /// Jobs that had not ended after thirty days.
-    pub hanging_jobs: u64,
-    /// Decisions that were derived again from the log. All are equal.
+    /// Jobs that had not finished after 30 days.
+    pub stalled_jobs: u64,
+    /// Decisions that were re-derived from the log and matched it.
     pub rederived: u64,
 }
 
 impl Outcome {
-    /// Share of wrong results in jobs that succeeded.
+    /// Returns the fraction of wrong results in successful jobs.
     pub fn wrong_share(&self) -> f64 {
         self.wrong as f64 / self.shards.max(1) as f64
     }
 
-    /// The limit that the hub stated for it.
-    pub fn stated_share(&self) -> f64 {
-        self.stated_wrong_max / self.shards.max(1) as f64
+    /// Returns the hub's reported upper bound on [`Outcome::wrong_share`].
+    pub fn reported_bound(&self) -> f64 {
+        self.reported_wrong_max / self.shards.max(1) as f64
     }
 
-    /// Results that were computed beyond one for each shard, as a share of the shards.
+    /// Returns the redundant work as a fraction of the shard count.
     pub fn extra_share(&self) -> f64 {
         self.computed as f64 / self.shards.max(1) as f64 - 1.0
     }
@@ -132,7 +132,7 @@ struct Worker {
     kind: Kind,
     is_anchor: bool,
     epoch: Epoch,
-    /// Shards to do; it computes the first one.
+    /// Assigned shards. The first one is running.
     tasks: VecDeque<Task>,
     results: u64,
     is_away: bool,
@@ -143,13 +143,13 @@ struct Simulation {
     hub: StateOnly<Marked>,
     now: Timestamp,
     workers: BTreeMap<AgentId, Worker>,
-    /// When agents finish their first task, or return.
+    /// When each agent finishes its current task or reconnects.
     due: BTreeSet<(Timestamp, AgentId)>,
-    /// Agents with results that they have not signed.
+    /// Agents with unsigned results.
     unsigned: BTreeSet<AgentId>,
     open_jobs: BTreeSet<JobId>,
     submitted_shards: u64,
-    cheats: Cheats,
+    adversary: Adversary,
     rng: SimRng,
     outcome: Outcome,
 }
@@ -157,7 +157,7 @@ struct Simulation {
 /// Runs a scenario under the hub's rules, and verifies its log.
 ///
 /// # Panics
-/// If a decision cannot be derived again.
+/// Panics if a re-derived decision differs from the log.
 pub fn run(scenario: Scenario) -> Outcome {
     let mut simulation = Simulation::new(scenario);
     let end = Timestamp(START_MS + TIME_MAX_MS);
@@ -179,7 +179,7 @@ impl Simulation {
             unsigned: BTreeSet::new(),
             open_jobs: BTreeSet::new(),
             submitted_shards: 0,
-            cheats: Cheats::new(&scenario),
+            adversary: Adversary::new(&scenario),
             rng: SimRng::of(scenario.seed, "jobs and agents"),
             outcome: Outcome::default(),
         };
@@ -193,10 +193,10 @@ impl Simulation {
         simulation
     }
 
-    /// Enrols an agent, and lets it join again with the rare class.
+    /// Enrols an agent and reconnects it with the rare CPU class.
     fn enrol_rare(&mut self, kind: Kind) {
         self.enrol(1, kind, false);
-        let (agent, worker) = self.workers.iter_mut().next_back().expect("enrolled just now");
+        let (agent, worker) = self.workers.iter_mut().next_back().expect("agent was just enrolled");
         worker.epoch += 1;
         let mut rejoined = joined(*agent, worker.epoch, 1);
         if let Event::AgentJoined(e) = &mut rejoined {
@@ -223,7 +223,7 @@ impl Simulation {
             && self.open_jobs.is_empty()
     }
 
-    /// Keeps enough work waiting for all agents.
+    /// Submits jobs until there is enough queued work for all agents.
     fn submit_jobs(&mut self) {
         let all = self.scenario.agents as u64 * self.scenario.shards_per_agent;
         let waiting = |hub: &StateOnly<Marked>| hub.world.jobs.load(PROJECT).remaining_count;
@@ -246,7 +246,7 @@ impl Simulation {
     fn tick(&mut self) {
         self.now = self.now.after(DurationMs(TICK_MS));
         let mut facts = self.signatures();
-        facts.extend(self.answers());
+        facts.extend(self.responses());
         self.hub.batch(self.now, facts);
         self.open_jobs.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
@@ -258,17 +258,17 @@ impl Simulation {
         }
     }
 
-    /// Agents sign what they gave in the last turn.
+    /// Returns the agents' signatures for the results of the previous batch.
     fn signatures(&mut self) -> Vec<Fact> {
         core::mem::take(&mut self.unsigned).into_iter().map(|agent| self.hub.signature(agent)).collect()
     }
 
-    /// What agents finish until now.
-    fn answers(&mut self) -> Vec<Fact> {
+    /// Collects the responses that are due by now.
+    fn responses(&mut self) -> Vec<Fact> {
         let (mut facts, mut results) = (Vec::new(), Vec::new());
         while let Some((at, agent)) = self.due.first().copied().filter(|(at, _)| *at <= self.now) {
             self.due.remove(&(at, agent));
-            let worker = self.workers.get_mut(&agent).expect("agents stay known");
+            let worker = self.workers.get_mut(&agent).expect("workers are never dropped");
             if std::mem::take(&mut worker.is_away) {
                 worker.epoch += 1;
                 facts.push(joined(agent, worker.epoch, 1).into());
@@ -277,15 +277,15 @@ impl Simulation {
             let Some(task) = worker.tasks.pop_front() else { continue };
             let Task { job, attempt, shard, .. } = task;
             let epoch = worker.epoch;
-            match self.cheats.answer(worker.kind, &task, worker.results) {
-                Answer::Right => results.push((agent, task, 0)),
-                Answer::Wrong(mark) => results.push((agent, task, mark)),
-                Answer::Nothing => {}
-                Answer::Failed => {
+            match self.adversary.respond(worker.kind, &task, worker.results) {
+                Response::Correct => results.push((agent, task, 0)),
+                Response::Wrong(mark) => results.push((agent, task, mark)),
+                Response::Nothing => {}
+                Response::Failed => {
                     let (shards, code) = (Runs::one(shard), "crashed".into());
                     facts.push(ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into());
                 }
-                Answer::Leaves => {
+                Response::Leaves => {
                     facts.push(AgentLost { agent, epoch, reason: LostReason::Disconnected }.into());
                     worker.is_away = true;
                     worker.tasks.clear();
@@ -307,16 +307,16 @@ impl Simulation {
         facts
     }
 
-    /// Results of one agent for attempts with the same number at one job.
+    /// Builds one fact from an agent's results for the same job and attempt number.
     fn received(&self, group: &[(AgentId, Task, u64)]) -> Fact {
         let (agent, Task { job, attempt, .. }, _) = group[0];
         let results: Vec<_> = group.iter().map(|(_, task, mark)| (task.shard, marked::result(*mark))).collect();
         received((agent, self.workers[&agent].epoch), (job, attempt), &results).into()
     }
 
-    /// An idle agent begins its next task, if it has one.
+    /// Starts an idle agent's next task, if any.
     fn begin_task(&mut self, agent: AgentId, at: Timestamp) {
-        let worker = self.workers.get_mut(&agent).expect("agents stay known");
+        let worker = self.workers.get_mut(&agent).expect("workers are never dropped");
         let leases = self.hub.world.scheduler.leases();
         let is_leased =
             |task: &Task| leases.holds(agent, LeaseId { job: task.job, shard: task.shard, attempt: task.attempt });
@@ -327,8 +327,8 @@ impl Simulation {
         let ms = self.rng.between(SHARD_MS * 4 / 5, SHARD_MS * 6 / 5);
         let ms = match worker.kind {
             Kind::Slow => ms * 10,
-            // A lease of a known job lasts sixteen times as long as its shards take.
-            Kind::Delayer if task.is_check => ms * 12,
+            // Once a job's shard duration is known, a lease lasts 16 times as long.
+            Kind::DelaysChecks if task.is_check => ms * 12,
             _ => ms,
         };
         self.due.insert((at.after(DurationMs(ms)), agent));
@@ -340,7 +340,7 @@ impl Simulation {
                 let shard_count = self.hub.world.jobs.get(e.job).map_or(0, |job| job.shard_count);
                 let (job, attempt, is_check) = (e.job, e.attempt, !e.role.is_work());
                 let tasks = e.shards.iter().map(|shard| Task { job, attempt, shard, shard_count, is_check });
-                let worker = self.workers.get_mut(&e.agent).expect("agents stay known");
+                let worker = self.workers.get_mut(&e.agent).expect("workers are never dropped");
                 let is_idle = worker.tasks.is_empty();
                 worker.tasks.extend(tasks);
                 if is_idle {
@@ -355,13 +355,13 @@ impl Simulation {
             }
             Event::JobSucceeded(e) => {
                 self.open_jobs.remove(&e.job);
-                let job = self.hub.world.jobs.get(e.job).expect("it succeeded just now");
+                let job = self.hub.world.jobs.get(e.job).expect("job just succeeded");
                 let document = job.result.as_ref().and_then(|result| result.document.as_deref());
                 self.outcome.wrong += marked::read_count(document.expect("small documents are in the state"));
                 self.outcome.shards += job.shard_count;
                 let (_, limit) = self.hub.world.verification.of_job(e.job).assurance(job);
-                let limit: f64 = limit.parse().expect("a limit is a number");
-                self.outcome.stated_wrong_max += limit * job.shard_count as f64;
+                let limit: f64 = limit.parse().expect("the bound is numeric");
+                self.outcome.reported_wrong_max += limit * job.shard_count as f64;
             }
             Event::JobFailed(e) => {
                 self.open_jobs.remove(&e.job);
@@ -381,7 +381,7 @@ impl Simulation {
         });
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;
-        self.outcome.hanging_jobs = self.open_jobs.len() as u64;
+        self.outcome.stalled_jobs = self.open_jobs.len() as u64;
         Outcome { rederived: self.hub.replay(), ..self.outcome }
     }
 }

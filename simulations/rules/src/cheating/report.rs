@@ -1,11 +1,11 @@
-//! Runs scenarios with several seeds each, and sums them up.
+//! Runs scenarios with several seeds and aggregates the outcomes.
 
 use super::{Kind, Outcome, Scenario, run, run_with_duplication};
 use crate::run_on_threads;
 
-/// One-sided 95 % quantiles of Student's t distribution for 1 to 9 degrees of freedom.
+/// One-sided 95% quantiles of Student's t distribution for 1 to 9 degrees of freedom.
 const STUDENT_T: [f64; 9] = [6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833];
-/// Of the Poisson distribution: the mean that gives no event in 5 % of the cases.
+/// The Poisson mean at which zero events occur with probability 5%.
 const POISSON_ZERO: f64 = 2.996;
 
 /// The outcomes of one scenario with different seeds.
@@ -20,7 +20,7 @@ impl Cell {
         self.runs.iter().map(of).sum::<f64>() / self.runs.len() as f64
     }
 
-    /// Upper limit of the mean share of wrong results, at 95 % confidence.
+    /// Returns the upper 95% confidence limit of the mean wrong-result rate.
     pub fn wrong_share_max(&self) -> f64 {
         let (count, mean) = (self.runs.len(), self.mean(Outcome::wrong_share));
         let shards: u64 = self.runs.iter().map(|run| run.shards).sum();
@@ -31,7 +31,7 @@ impl Cell {
     }
 }
 
-/// One kind of cheats, making up a share of the agents.
+/// Results for one attack at one percentage of dishonest agents.
 #[derive(Clone, Debug)]
 pub struct Row {
     pub kind: Kind,
@@ -40,7 +40,7 @@ pub struct Row {
     pub duplication: Cell,
 }
 
-/// Runs a scenario with each cheating rate once, then the worst of them with all seeds.
+/// Runs a scenario once per cheat rate, then runs the most damaging rate with the remaining seeds.
 pub fn worst_cell(
     scenario: Scenario,
     rates_permille: &[u32],
@@ -52,7 +52,7 @@ pub fn worst_cell(
     let first =
         run_on_threads(&rates, threads, |rate| run(Scenario { seed: 1, cheating_permille: rate as u32, ..scenario }));
     let worst = rates.iter().zip(&first).max_by(|(_, a), (_, b)| a.wrong_share().total_cmp(&b.wrong_share()));
-    let (rate, first) = worst.expect("there is a cheating rate");
+    let (rate, first) = worst.expect("at least one cheat rate is given");
     let cheating_permille = *rate as u32;
     let seeds: Vec<u64> = (2..=seeds).collect();
     let more = run_on_threads(&seeds, threads, |seed| run(Scenario { seed, cheating_permille, ..scenario }));

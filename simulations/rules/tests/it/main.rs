@@ -1,4 +1,4 @@
-//! Agents of any speed and honesty, and large jobs, under the hub's rules.
+//! Tests of verification, scheduling and scale against the hub's rules.
 
 mod cheating;
 mod scale;

@@ -1,13 +1,13 @@
-//! Turns, short tails and churn, in simulated time.
+//! Fair sharing, stragglers and agent churn, in simulated time.
 
 use forge_event::DurationMs;
-use forge_rule_simulations::scheduling::{Cluster, Pace, shortest_ms};
+use forge_rule_simulations::scheduling::{Cluster, Speed, optimal_makespan_ms};
 
-const FAST: Pace = Pace::ShardMs(1_000);
-const SLOW: Pace = Pace::ShardMs(10_000);
+const FAST: Speed = Speed::ShardMs(1_000);
+const SLOW: Speed = Speed::ShardMs(10_000);
 
 #[test]
-fn jobs_end_soon_although_a_tenth_of_the_agents_is_ten_times_slower() {
+fn stragglers_barely_delay_jobs() {
     let mut cluster = Cluster::new(1);
     cluster.add_agents(90, FAST);
     cluster.add_agents(10, SLOW);
@@ -18,20 +18,20 @@ fn jobs_end_soon_although_a_tenth_of_the_agents_is_ten_times_slower() {
         took.push(cluster.jobs[&job].took_ms());
     }
     took.sort_unstable();
-    let paces = [[FAST; 90].as_slice(), &[SLOW; 10]].concat();
-    let (p99, shortest) = (took[197], shortest_ms(&paces, 1_000));
-    let extra = cluster.begun as f64 / 200_000.0 - 1.0;
-    println!("p99 {p99} ms, shortest {shortest} ms, {:.1} % extra work", extra * 100.0);
-    assert!(p99 * 10 <= shortest * 13, "p99 {p99} ms; with all speeds known {shortest} ms");
+    let speeds = [[FAST; 90].as_slice(), &[SLOW; 10]].concat();
+    let (p99, optimal) = (took[197], optimal_makespan_ms(&speeds, 1_000));
+    let extra = cluster.attempts_started as f64 / 200_000.0 - 1.0;
+    println!("p99 {p99} ms, optimal {optimal} ms, {:.1}% extra work", extra * 100.0);
+    assert!(p99 * 10 <= optimal * 13, "p99 {p99} ms; the optimum is {optimal} ms");
     assert!(extra <= 0.05, "extra work: {extra}");
 }
 
 #[test]
-fn agents_that_never_answer_delay_a_job_by_seconds() {
+fn unresponsive_agents_delay_a_job_by_only_seconds() {
     let run = |silent| {
         let mut cluster = Cluster::new(2);
         cluster.add_agents(3, FAST);
-        cluster.add_agents(silent, Pace::Silent);
+        cluster.add_agents(silent, Speed::Silent);
         let job = cluster.submit(None, 40);
         cluster.run();
         cluster.jobs[&job].took_ms()
@@ -56,7 +56,7 @@ fn projects_share_busy_agents_by_weight() {
 }
 
 #[test]
-fn a_small_job_does_not_wait_behind_a_huge_one_of_its_project() {
+fn small_job_does_not_queue_behind_a_huge_job_in_the_same_project() {
     let mut cluster = Cluster::new(4);
     cluster.add_agents(50, FAST);
     cluster.submit(None, 1_000_000);
@@ -65,13 +65,13 @@ fn a_small_job_does_not_wait_behind_a_huge_one_of_its_project() {
     let small = cluster.submit(None, 1);
     cluster.run_until(|cluster| cluster.jobs[&small].ended.is_some());
     let times = cluster.jobs[&small];
-    let waited = times.started.expect("it has ended").since(times.submitted).0;
+    let waited = times.started.expect("a finished job has started").since(times.submitted).0;
     println!("the small job started after {waited} ms and took {} ms", times.took_ms());
     assert!(waited <= 1_000, "the small job started after {waited} ms");
 }
 
 #[test]
-fn work_goes_on_when_half_of_the_agents_leave() {
+fn job_progresses_when_half_of_the_agents_leave() {
     let mut cluster = Cluster::new(5);
     let leaving = cluster.add_agents(50, FAST);
     cluster.add_agents(50, FAST);
@@ -86,7 +86,7 @@ fn work_goes_on_when_half_of_the_agents_leave() {
     let took = cluster.jobs[&job].took_ms();
     // 10,000 shards on 100 agents, then 20 s on 50, and the rest on 150.
     let bound = 100_000 + 20_000 + (10_000 - 50 * 20) * 1_000 / 150;
-    println!("{took} ms; if no agent ever idled {bound} ms");
+    println!("{took} ms; at full utilisation {bound} ms");
     assert!(took * 100 <= bound * 115, "{took} ms instead of {bound} ms");
     assert_eq!(cluster.accepted.values().sum::<u64>(), 20_000, "every shard counts once");
 }

@@ -1,11 +1,11 @@
-//! Sends results for leases of other agents, which a faulty node gives to it, and sometimes wrong results for its own.
+//! An agent that sometimes returns wrong results, and submits results for other agents' leases.
 
 use super::Behaviour;
 use crate::rng::SimRng;
 
-pub struct Liar;
+pub struct Dishonest;
 
-impl Behaviour for Liar {
+impl Behaviour for Dishonest {
     fn duration_ms(&mut self, _honest_ms: u64, _released: bool, rng: &mut SimRng) -> Option<u64> {
         Some(rng.between(0, 10))
     }
