@@ -1,7 +1,7 @@
-//! Exports: every field of every event in its order, and what only folding an event shows.
+//! Tests for the JSON export: event fields, their order, and the metadata that is derived by folding.
 
-use crate::rig::Hub;
-use crate::rig::fake::{self, ADAPTERS};
+use crate::harness::Hub;
+use crate::harness::fake::{self, ADAPTERS};
 use forge_event::*;
 use forge_projections::export::{EventData, EventPlace, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
@@ -20,7 +20,7 @@ fn data_of_every_event_round_trips_through_json() {
     }
 }
 
-/// A history with money, results that are equal and not, a seal, a request with a key.
+/// Builds and exports a history with credit transfers, identical results, a signature and an idempotent request.
 fn history() -> (Hub, Vec<Value>) {
     let mut hub = Hub::new();
     let mut lines = Vec::new();
@@ -30,7 +30,7 @@ fn history() -> (Hub, Vec<Value>) {
     let agent = hub.agent(provider);
     let joined = hub.joined(agent, NodeId(1), 4, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
-    let mut fact = hub.asked(Hub::submission(project, 3));
+    let mut fact = hub.api_fact(Hub::submission(project, 3));
     fact.origin = fact.origin.map(|by| RequestOrigin {
         idempotency: Some(Digest::of(b"K")),
         request: Some(Digest::of(b"R")),
@@ -40,7 +40,7 @@ fn history() -> (Hub, Vec<Value>) {
     hub.run_effect(job).unwrap();
     let fact = hub.received(agent, job, 1, Runs::span(0, 2), fake::good(1));
     hub.batch(vec![fact]).unwrap();
-    let fact = hub.sealed(agent, 3);
+    let fact = hub.signed(agent, 3);
     hub.batch(vec![fact]).unwrap();
     hub.run_effect(job).unwrap();
     let mut world = World::default();
@@ -51,13 +51,18 @@ fn history() -> (Hub, Vec<Value>) {
         exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
         rest = &rest[length..];
     }
-    lines.extend(exporter.lines().lines().map(|line| serde_json::from_str::<Value>(line).expect("a line is JSON")));
-    lines.push(serde_json::from_str(&exporter.trailer()).expect("and so is the trailer"));
+    lines.extend(
+        exporter
+            .lines()
+            .lines()
+            .map(|line| serde_json::from_str::<Value>(line).expect("each line should be valid JSON")),
+    );
+    lines.push(serde_json::from_str(&exporter.trailer()).expect("the trailer should be valid JSON"));
     (hub, lines)
 }
 
 fn find<'a>(lines: &'a [Value], name: &str) -> &'a Value {
-    lines.iter().find(|l| l["type"] == name).unwrap_or_else(|| panic!("{name} is in the export"))
+    lines.iter().find(|l| l["type"] == name).unwrap_or_else(|| panic!("{name} is missing from the export"))
 }
 
 #[test]
@@ -71,7 +76,7 @@ fn indices_batches_and_sequences_have_no_gaps() {
     for (n, line) in events.iter().enumerate() {
         assert_eq!(line["index"], n as u64 + 1);
         let ends_batch = events.get(n + 1).is_none_or(|next| next["batch"] != line["batch"]);
-        assert_eq!(line.get("head").is_some(), ends_batch, "the last event of a turn has the head");
+        assert_eq!(line.get("head").is_some(), ends_batch, "only the last event of a batch should carry the head");
         match line["project"].as_str() {
             Some(project) => {
                 let seq = sequences.entry(project.into()).or_default();
@@ -80,12 +85,12 @@ fn indices_batches_and_sequences_have_no_gaps() {
             }
             None => assert!(line["seq"].is_null()),
         }
-        assert_eq!(line["derived"].as_bool().unwrap(), line["cause"].is_u64(), "facts have no cause");
+        assert_eq!(line["derived"].as_bool().unwrap(), line["cause"].is_u64(), "only decisions should have a cause");
     }
 }
 
 #[test]
-fn digests_stand_beside_the_bytes_they_are_of() {
+fn digests_match_the_exported_bytes() {
     let (_, lines) = history();
     let bytes = |value: &Value| -> Vec<u8> {
         let hex = value.as_str().expect("hex");
@@ -100,7 +105,7 @@ fn digests_stand_beside_the_bytes_they_are_of() {
     let planned = &find(&lines, "stage.planned")["data"];
     assert_eq!(Digest::of(&bytes(&planned["plan_body"])), digest(&planned["plan"]));
     let received = &find(&lines, "result.received")["data"];
-    assert_eq!(received["digests"].as_array().unwrap().len(), 3, "equal results are shown one by one");
+    assert_eq!(received["digests"].as_array().unwrap().len(), 3, "identical results should be listed individually");
     for n in 0..3 {
         let result = Digest::of(&bytes(&received["inline"][n]));
         assert_eq!(result, digest(&received["digests"][n]));
@@ -111,20 +116,20 @@ fn digests_stand_beside_the_bytes_they_are_of() {
 }
 
 #[test]
-fn a_request_stands_in_the_envelope_of_its_fact() {
+fn fact_envelope_includes_the_request_origin() {
     let (hub, lines) = history();
     let line = find(&lines, "job.submitted");
     assert_eq!(line["key"], hub.key.to_string());
     assert_eq!(line["idempotency"], Digest::of(b"K").to_string());
     assert_eq!(line["request"], Digest::of(b"R").to_string());
     assert_eq!(line["subject"], format!("j{}", line["index"]));
-    let invited = find(&lines, "credits.issued");
-    assert!(invited["idempotency"].is_null() && invited.get("request").is_some());
+    let issued = find(&lines, "credits.issued");
+    assert!(issued["idempotency"].is_null() && issued.get("request").is_some());
     assert!(find(&lines, "agent.joined").get("request").is_none());
 }
 
 #[test]
-fn money_is_shown_with_its_entries() {
+fn credit_events_include_balanced_ledger_entries() {
     let (_, lines) = history();
     for line in lines.iter().filter(|l| l["type"].as_str().is_some_and(|t| t.starts_with("credit"))) {
         let entries = line["data"]["entries"].as_array().expect("entries");
@@ -140,23 +145,23 @@ fn money_is_shown_with_its_entries() {
 }
 
 #[test]
-fn a_live_event_can_be_shown_without_its_fold() {
+fn live_event_renders_without_fold_metadata() {
     let (hub, lines) = history();
     let (batch, _) = codec::decode_batch(&hub.frames).unwrap();
     for (index, event) in batch.events() {
         let place = EventPlace { index, batch: 1, at: batch.at, rules_version: batch.rules_version };
-        let shown = render(place, None, event, None, &hub.follower);
+        let rendered = render(place, None, event, None, &hub.follower);
         let line = &lines[index.0 as usize - 1];
-        assert_eq!(serde_json::from_str::<Value>(&shown.data.to_json()).unwrap(), line["data"]);
-        assert_eq!(shown.subject.as_deref(), line["subject"].as_str());
-        assert_eq!(shown.project.map(|p| p.to_string()).as_deref(), line["project"].as_str());
-        let cloud: Value = serde_json::from_str(&shown.cloud_event("/clusters/c1")).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(&rendered.data.to_json()).unwrap(), line["data"]);
+        assert_eq!(rendered.subject.as_deref(), line["subject"].as_str());
+        assert_eq!(rendered.project.map(|p| p.to_string()).as_deref(), line["project"].as_str());
+        let cloud: Value = serde_json::from_str(&rendered.cloud_event("/clusters/c1")).unwrap();
         assert_eq!(cloud["type"], format!("hub.forge.{}.v1", event.name()));
     }
 }
 
 #[test]
-fn a_part_of_the_log_is_exported_alone() {
+fn export_can_be_limited_to_an_index_range() {
     let hub = history().0;
     let mut world = World::default();
     let mut exporter = Exporter::new(EventIndex(6), EventIndex(7));
@@ -173,15 +178,15 @@ fn a_part_of_the_log_is_exported_alone() {
 }
 
 #[test]
-fn the_state_digest_is_the_documented_hash() {
+fn state_digest_matches_the_documented_hash() {
     let hub = history().0;
-    let shown = hub.follower.state_digest();
+    let state = hub.follower.state_digest();
     let mut bytes = b"forge state v1\0".to_vec();
     bytes.extend_from_slice(&hub.follower.head.events.to_le_bytes());
     bytes.extend_from_slice(&hub.follower.head.digest.0);
-    shown.parts.iter().for_each(|(_, root)| bytes.extend_from_slice(&root.0));
-    assert_eq!(Digest::of(&bytes), shown.digest);
-    let json = serde_json::to_string(&shown).unwrap();
+    state.parts.iter().for_each(|(_, root)| bytes.extend_from_slice(&root.0));
+    assert_eq!(Digest::of(&bytes), state.digest);
+    let json = serde_json::to_string(&state).unwrap();
     assert!(json.starts_with(&format!("{{\"index\":{},\"digest\":\"blake3:", hub.follower.head.events)));
     assert!(json.contains("\"parts\":{\"cluster\":\"blake3:"));
 }

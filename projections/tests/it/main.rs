@@ -1,10 +1,10 @@
-//! Tests of the state machine: properties of any history, exports, and scripts with golden transcripts.
+//! Black-box tests for the state machine: property tests, exports, placement and scripts with golden transcripts.
 
 #![allow(clippy::unwrap_used)]
 
 mod export;
+mod harness;
 mod placement;
 mod properties;
-mod rig;
 mod script;
 mod scripts;

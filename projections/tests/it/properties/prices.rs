@@ -1,16 +1,16 @@
-//! Charges for jobs.
+//! Tests for job pricing.
 
-use crate::rig::Hub;
-use crate::rig::fake;
+use crate::harness::Hub;
+use crate::harness::fake;
 use forge_event::*;
 
-/// The last shard of each stage of a three-stage job costs half as much as the others.
+/// In a three-stage job, the fake adapter makes the last shard of each stage cost half as much as the others.
 #[test]
 fn each_shard_is_charged_by_its_own_cost() {
     for shards in [1, 4] {
-        let (mut hub, project, agent) = Hub::staffed();
+        let (mut hub, project, agent) = Hub::with_project_and_agent();
         let spec = format!("{{\"shards\":{shards},\"stages\":3}}").into_bytes();
-        let fact = hub.asked(JobSubmitted { spec, ..Hub::submission(project, shards) });
+        let fact = hub.api_fact(JobSubmitted { spec, ..Hub::submission(project, shards) });
         let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
         hub.run_effect(job).unwrap();
         let joined = hub.joined(agent, NodeId(1), 4, Hub::capabilities());

@@ -1,59 +1,59 @@
-//! An agent's results can be taken out of a running job; the job then ends with the document that it would have had anyway.
+//! Tests that recalling an agent's results from a running job does not change the job's final result.
 
-use super::{Act, Play, acts};
-use crate::rig::Hub;
-use crate::rig::fake::{self, ADAPTERS, CELLS};
+use super::{Action, Driver, actions};
+use crate::harness::Hub;
+use crate::harness::fake::{self, ADAPTERS, CELLS};
 use forge_event::*;
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints};
 
 use proptest::prelude::*;
 
-/// Shards of the first stage, if a job has several.
+/// Number of shards in the first stage of a multi-stage job.
 const STAGE_SHARDS: u64 = 5;
 
-/// A job that agents work on in random order. The first agent lies.
-struct Scene {
+/// A job that agents work on in random order. The first agent is dishonest.
+struct Fixture {
     hub: Hub,
     job: JobId,
     agents: Vec<AgentId>,
     is_resumable: bool,
-    /// Shards below this number that are not of the first stage can fail: a lie made them impossible.
+    /// Later-stage shards below this index may fail, because they were planned from a wrong result.
     impossible_below: u64,
     random: u64,
 }
 
-/// The result of an honest agent. It depends on the plan, and so on all earlier stages.
-fn right_byte(plan: &[u8], shard: ShardIndex) -> u8 {
+/// Returns an honest agent's result. It depends on the plan, and therefore on all earlier stages.
+fn honest_byte(plan: &[u8], shard: ShardIndex) -> u8 {
     ((shard as u8).wrapping_mul(7) ^ plan[0]) & 0x3f
 }
 
-impl Scene {
-    fn new(seed: u64) -> Scene {
-        let (mut hub, project, first) = Hub::staffed();
+impl Fixture {
+    fn new(seed: u64) -> Fixture {
+        let (mut hub, project, first) = Hub::with_project_and_agent();
         let provider = hub.provider();
         let agents: Vec<AgentId> = core::iter::once(first).chain((0..3).map(|_| hub.agent(provider))).collect();
         let is_resumable = seed.is_multiple_of(3);
-        let mut scene = Scene { hub, job: JobId(0), agents, is_resumable, impossible_below: 0, random: seed | 1 };
+        let mut fixture = Fixture { hub, job: JobId(0), agents, is_resumable, impossible_below: 0, random: seed | 1 };
         let mut submission = Hub::submission(project, 1);
-        let stages = 1 + scene.random(3);
-        let shards = if stages > 1 { STAGE_SHARDS } else { 1 + scene.random(40) };
+        let stages = 1 + fixture.random(3);
+        let shards = if stages > 1 { STAGE_SHARDS } else { 1 + fixture.random(40) };
         submission.spec = format!("{{\"shards\":{shards}").into_bytes();
         if stages > 1 {
             submission.spec.extend(format!(",\"stages\":{stages}").bytes());
         }
-        // One accumulator for all agents, or one for each.
-        if scene.random(3) == 0 {
+        // A large accumulator is shared by all agents; a small one is partitioned by agent.
+        if fixture.random(3) == 0 {
             submission.spec.extend(*b",\"accumulator_mib\":80");
         }
         submission.spec.extend(if is_resumable { *b",\"resumable\":true}" } else { *b"                 }" });
         let spec: serde_json::Value = serde_json::from_slice(&submission.spec).unwrap();
         submission.spec = ADAPTERS.check_spec(&spec, None).unwrap().spec;
-        let fact = scene.hub.asked(submission);
-        scene.job = JobId::from_event(scene.hub.batch(vec![fact]).unwrap());
-        scene
+        let fact = fixture.hub.api_fact(submission);
+        fixture.job = JobId::from_event(fixture.hub.batch(vec![fact]).unwrap());
+        fixture
     }
 
-    /// A number below `count`.
+    /// Returns a pseudorandom number in `0..count`.
     fn random(&mut self, count: u64) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -61,20 +61,20 @@ impl Scene {
         (self.random >> 20) % count
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.hub.leader.jobs.get(self.job).unwrap().ended.is_some()
     }
 
     fn result(&self, agent: AgentId, shard: ShardIndex) -> Vec<u8> {
-        let lie = u8::from(agent == self.agents[0]);
+        let corruption = u8::from(agent == self.agents[0]);
         if self.is_resumable {
-            return fake::part(1, CELLS - self.hub.leader.aggregation.partial_shards().cells_done(self.job, shard));
+            return fake::partial(1, CELLS - self.hub.leader.aggregation.partial_shards().cells_done(self.job, shard));
         }
         let stage = self.hub.leader.jobs.get(self.job).unwrap().stage_of(shard).unwrap();
-        fake::good(right_byte(&stage.plan_body, stage.local(shard)) ^ lie)
+        fake::good(honest_byte(&stage.plan_body, stage.local(shard)) ^ corruption)
     }
 
-    /// Something that one of the agents does. An agent that `is_gone` does nothing.
+    /// Has a random agent perform a random action, unless `is_gone` returns true for it.
     fn step(&mut self, is_gone: impl Fn(AgentId) -> bool) {
         let number = self.random(self.agents.len() as u64) as usize;
         let agent = self.agents[number];
@@ -94,7 +94,7 @@ impl Scene {
                 let picked = self.random(leases.len() as u64) as usize;
                 let lease = leases[picked];
                 let cells = 1 + self.random(CELLS);
-                self.hub.checkpoint(agent, lease, cells, fake::part(1, cells))
+                self.hub.checkpoint(agent, lease, cells, fake::partial(1, cells))
             }
             1..8 if !leases.is_empty() => {
                 let picked = self.random(leases.len() as u64) as usize;
@@ -107,14 +107,14 @@ impl Scene {
                     self.hub.received(agent, job, attempt, shards, self.result(agent, shard))
                 }
             }
-            _ => self.hub.sealed(agent, position),
+            _ => self.hub.signed(agent, position),
         };
         self.hub.batch_of_admitted(vec![fact]);
         let ms = self.random(300);
-        self.hub.pass(ms, |_| {});
+        self.hub.advance(ms, |_| {});
     }
 
-    /// The job's document and number of shards if all agents are honest, computed without a hub.
+    /// Computes the result document and shard count of an all-honest run, without using a hub.
     fn honest_run(&self) -> (Vec<u8>, u64) {
         let spec = &self.hub.leader.jobs.get(self.job).unwrap().submitted.spec;
         let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
@@ -128,8 +128,8 @@ impl Scene {
             let plan = ADAPTERS.plan(&past, PlanHints::default(), &NoBlobs).unwrap();
             let mut results = ADAPTERS.new_accumulator(spec, &plan.body);
             for shard in 0..plan.shard_count as u32 {
-                let whole = fake::good(right_byte(&plan.body, shard));
-                results.fold(shard, &if self.is_resumable { fake::part(1, CELLS) } else { whole });
+                let whole = fake::good(honest_byte(&plan.body, shard));
+                results.fold(shard, &if self.is_resumable { fake::partial(1, CELLS) } else { whole });
             }
             done.push((plan, results));
         }
@@ -137,109 +137,110 @@ impl Scene {
     }
 }
 
-/// The numbers of an agent and of a job.
-type Taken = (u8, u8);
+/// The indices of an agent and of the job to recall its results from.
+type Recall = (u8, u8);
 
-/// After each turn, the results of an agent in a job may be taken back.
-fn play_and_recall(batches: &[(Vec<Act>, Option<Taken>)]) {
-    let mut play = Play::new();
-    for (acts, taken) in batches {
-        play.play(acts);
-        let acted =
-            taken.and_then(|(agent, job)| Some((super::pick(&play.agents, agent)?, super::pick(&play.jobs, job)?)));
-        if let Some((agent, job)) = acted.filter(|(_, job)| play.hub.leader.jobs.get(*job).is_some()) {
-            play.hub.recall_results(agent, job);
-            play.play(&[Act::Tick(1)]);
+/// Runs each batch, optionally followed by a recall.
+fn run_with_recalls(batches: &[(Vec<Action>, Option<Recall>)]) {
+    let mut driver = Driver::new();
+    for (actions, recall) in batches {
+        driver.run(actions);
+        let target = recall
+            .and_then(|(agent, job)| Some((super::pick(&driver.agents, agent)?, super::pick(&driver.jobs, job)?)));
+        if let Some((agent, job)) = target.filter(|(_, job)| driver.hub.leader.jobs.get(*job).is_some()) {
+            driver.hub.recall_results(agent, job);
+            driver.run(&[Action::Tick(1)]);
         }
     }
-    play.hub.pass(600_000, |_| {});
-    play.check();
+    driver.hub.advance(600_000, |_| {});
+    driver.check();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_job_ends_with_the_same_document_without_a_liar(seed in any::<u64>(), steps in 0..160u32, again_at in [0..200usize, 0..200]) {
-        let mut scene = Scene::new(seed);
-        let (liar, job) = (scene.agents[0], scene.job);
+    fn recalling_a_dishonest_agent_yields_the_honest_result(seed in any::<u64>(), steps in 0..160u32, recall_steps in [0..200usize, 0..200]) {
+        let mut fixture = Fixture::new(seed);
+        let (dishonest, job) = (fixture.agents[0], fixture.job);
         for _ in 0..steps {
-            scene.step(|_| false);
-            // An effect may be running when the results are taken back, but the job does not end before.
-            if let Some((start, outcome)) = scene.hub.effect(job) {
+            fixture.step(|_| false);
+            // Leave the reduce effect running, so that the job cannot finish before the recall.
+            if let Some((start, outcome)) = fixture.hub.effect(job) {
                 let is_plan = matches!(start.effect, EffectId::Plan { .. });
-                scene.hub.batch(vec![start.into()]).unwrap();
+                fixture.hub.batch(vec![start.into()]).unwrap();
                 if is_plan {
-                    scene.hub.batch(vec![outcome.into()]).unwrap();
+                    fixture.hub.batch(vec![outcome.into()]).unwrap();
                 }
             }
         }
-        let epoch = scene.hub.epoch(liar);
-        scene.hub.batch_of_admitted(vec![AgentLost { agent: liar, epoch, reason: LostReason::Left }.into()]);
-        let before = scene.hub.leader.jobs.get(job).unwrap();
+        let epoch = fixture.hub.epoch(dishonest);
+        fixture.hub.batch_of_admitted(vec![AgentLost { agent: dishonest, epoch, reason: LostReason::Left }.into()]);
+        let before = fixture.hub.leader.jobs.get(job).unwrap();
         let was_folded = before.folded_count;
-        let outcome = before.running.map(|running| scene.hub.outcome(running.effect, running.try_number));
-        let (first_stage, planned) = ((before.stages.len() > 1).then(|| scene.hub.accumulator(job, 0).encode()), before.shard_count);
-        scene.hub.recall_results(liar, job);
-        if steps % 2 == 0 && first_stage.is_some_and(|results| results != scene.hub.accumulator(job, 0).encode()) {
-            scene.impossible_below = planned;
+        let outcome = before.running.map(|running| fixture.hub.outcome(running.effect, running.try_number));
+        let (first_stage, planned) = ((before.stages.len() > 1).then(|| fixture.hub.accumulator(job, 0).encode()), before.shard_count);
+        fixture.hub.recall_results(dishonest, job);
+        if steps % 2 == 0 && first_stage.is_some_and(|results| results != fixture.hub.accumulator(job, 0).encode()) {
+            fixture.impossible_below = planned;
         }
-        let is_changed = scene.hub.leader.jobs.get(job).unwrap().folded_count < was_folded;
+        let is_changed = fixture.hub.leader.jobs.get(job).unwrap().folded_count < was_folded;
         if let Some(outcome) = outcome {
-            let admitted = scene.hub.batch(vec![outcome.into()]);
-            prop_assert_eq!(admitted.is_err(), is_changed, "a document with results that were taken back does not count");
+            let admitted = fixture.hub.batch(vec![outcome.into()]);
+            prop_assert_eq!(admitted.is_err(), is_changed, "a document built from recalled results should be rejected");
         }
         for step in 0..20_000 {
-            if scene.is_over() {
+            if fixture.is_finished() {
                 break;
             }
-            // More results are taken back while the first ones are done again.
-            if again_at.contains(&step) {
-                scene.hub.recall_results(scene.agents[1 + step % 3], job);
+            // Recall more results while the first ones are being recomputed.
+            if recall_steps.contains(&step) {
+                fixture.hub.recall_results(fixture.agents[1 + step % 3], job);
             }
-            scene.step(|agent| agent == liar);
-            scene.hub.run_effect(job).unwrap();
+            fixture.step(|agent| agent == dishonest);
+            fixture.hub.run_effect(job).unwrap();
         }
-        let ended = scene.hub.leader.jobs.get(job).unwrap();
+        let ended = fixture.hub.leader.jobs.get(job).unwrap();
         prop_assert_eq!(ended.state.name(), "succeeded", "{:?}", ended.error);
         let document = ended.result.as_ref().and_then(|result| result.document.as_deref()).unwrap();
-        let (honest, shard_count) = scene.honest_run();
+        let (honest, shard_count) = fixture.honest_run();
         prop_assert_eq!(core::str::from_utf8(document), core::str::from_utf8(&honest));
-        let short_shards = if ended.valid_stages().count() == 3 { 3 } else { 0 }; let price = u128::from(shard_count) * 1_000_000 - short_shards * 500_000;
-        prop_assert_eq!(ended.charged, price, "the job pays for each shard once");
-        let (world, project) = (&scene.hub.leader, ended.project());
+        let short_shards = if ended.valid_stages().count() == 3 { 3 } else { 0 };
+        let price = u128::from(shard_count) * 1_000_000 - short_shards * 500_000;
+        prop_assert_eq!(ended.charged, price, "each shard should be charged once");
+        let (world, project) = (&fixture.hub.leader, ended.project());
         prop_assert_eq!((world.jobs.load(project), world.ledger.escrow(project)), Default::default());
     }
 
-    /// `Play` checks all counters after each turn.
+    /// `Driver` checks all counters after every batch.
     #[test]
-    fn counters_stay_right_when_results_are_taken_back(
-        batches in proptest::collection::vec((proptest::collection::vec(acts(), 1..4), any::<Option<(u8, u8)>>()), 1..90),
+    fn counters_stay_consistent_across_recalls(
+        batches in proptest::collection::vec((proptest::collection::vec(actions(), 1..4), any::<Option<(u8, u8)>>()), 1..90),
     ) {
-        play_and_recall(&batches);
+        run_with_recalls(&batches);
     }
 }
 
 #[test]
-fn many_shards_are_queued_again_in_portions() {
+fn large_recall_is_requeued_in_chunks() {
     const SHARDS: u64 = 2400;
-    let (mut hub, project, first) = Hub::staffed();
+    let (mut hub, project, first) = Hub::with_project_and_agent();
     hub.issue(project, u128::from(SHARDS) * 2_000_000);
     let provider = hub.provider();
     let agents = [first, hub.agent(provider)];
-    let fact = hub.asked(Hub::submission(project, SHARDS));
+    let fact = hub.api_fact(Hub::submission(project, SHARDS));
     let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     for agent in agents {
         let joined = hub.joined(agent, NodeId(1), 2, Hub::capabilities());
         hub.batch(vec![joined]).unwrap();
     }
-    let seal = |hub: &mut Hub| {
-        let seals = agents.iter().map(|agent| hub.sealed(*agent, hub.position(*agent))).collect();
-        hub.batch_of_admitted(seals);
+    let sign = |hub: &mut Hub| {
+        let signatures = agents.iter().map(|agent| hub.signed(*agent, hub.position(*agent))).collect();
+        hub.batch_of_admitted(signatures);
     };
     let job_of = |hub: &Hub| hub.leader.jobs.get(job).unwrap().clone();
-    // Both deliver one shard at a time, so that each gets every second one.
+    // Each agent delivers one shard at a time, so their shards interleave.
     while job_of(&hub).accepted_count < SHARDS - 50 {
         for _ in 0..40 {
             let next = |agent| hub.leases(agent).first().map(|lease| (agent, *lease));
@@ -249,20 +250,20 @@ fn many_shards_are_queued_again_in_portions() {
             let facts = agents.into_iter().filter_map(next).map(result).collect();
             hub.batch(facts).unwrap();
         }
-        seal(&mut hub);
+        sign(&mut hub);
     }
     let before = job_of(&hub);
     hub.recall_results(first, job);
     let after = job_of(&hub);
     assert!(before.folded_count - after.folded_count > 1030, "{} {}", before.folded_count, after.folded_count);
-    assert!(after.accepted_count > after.folded_count, "some wait for the next portion");
+    assert!(after.accepted_count > after.folded_count, "some shards should be waiting for the next chunk");
     for _ in 0..4000 {
         let leases =
             agents.into_iter().flat_map(|agent| hub.leases(agent).into_iter().map(move |lease| (agent, lease)));
         let results = leases.map(|(agent, l)| hub.received(agent, job, l.attempt, Runs::one(l.shard), fake::good(3)));
         let results = results.collect();
         hub.batch_of_admitted(results);
-        seal(&mut hub);
+        sign(&mut hub);
         hub.run_effect(job).unwrap();
         if job_of(&hub).ended.is_some() {
             break;
@@ -273,9 +274,9 @@ fn many_shards_are_queued_again_in_portions() {
 }
 
 #[test]
-fn a_job_fails_before_its_attempts_run_out_of_numbers() {
-    let (mut hub, project, agent) = Hub::staffed();
-    let fact = hub.asked(Hub::submission(project, 1));
+fn job_fails_before_the_attempt_number_overflows() {
+    let (mut hub, project, agent) = Hub::with_project_and_agent();
+    let fact = hub.api_fact(Hub::submission(project, 1));
     let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
     // Jump to the attempt number that tens of thousands of recalls would have reached.
@@ -287,7 +288,7 @@ fn a_job_fails_before_its_attempts_run_out_of_numbers() {
         world.apply(None, &assigned.clone().into(), &ADAPTERS);
     }
     hub.batch(vec![hub.received(agent, job, attempt, Runs::one(0), fake::good(3))]).unwrap();
-    hub.batch(vec![hub.sealed(agent, 1)]).unwrap();
+    hub.batch(vec![hub.signed(agent, 1)]).unwrap();
     hub.recall_results(agent, job);
     let error = hub.leader.jobs.get(job).unwrap().error.clone();
     assert_eq!(error.map(|error| error.code).as_deref(), Some("attempts-exhausted"));

@@ -1,17 +1,17 @@
-//! Plays the sentences of a script on a hub without a network.
+//! Runs script commands against an in-memory hub.
 
-mod sentences;
+mod commands;
 mod transcript;
 
-use crate::rig::Hub;
-use crate::rig::fake::ADAPTERS;
+use crate::harness::Hub;
+use crate::harness::fake::ADAPTERS;
 use forge_event::*;
 use forge_projections::Rejection;
 use forge_projections::replay::{Options, verify};
 use std::collections::BTreeMap;
 
-/// The hub of one script, and the names that the script gave.
-pub struct Player {
+/// The state of a running script: its hub, the names it has defined and its transcript.
+pub struct Runner {
     hub: Hub,
     jobs: BTreeMap<String, JobId>,
     agents: BTreeMap<String, AgentId>,
@@ -20,14 +20,14 @@ pub struct Player {
     transcript: Vec<String>,
 }
 
-/// The words of a sentence, and its `name=value` options.
-struct Sentence<'a> {
+/// A parsed command: its words and its `name=value` options.
+struct Command<'a> {
     words: Vec<&'a str>,
     options: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Sentence<'a> {
-    fn read(text: &'a str) -> Sentence<'a> {
+impl<'a> Command<'a> {
+    fn parse(text: &'a str) -> Command<'a> {
         let (mut words, mut options) = (Vec::new(), BTreeMap::new());
         for word in text.split_whitespace() {
             match word.split_once('=') {
@@ -35,7 +35,7 @@ impl<'a> Sentence<'a> {
                 None => words.push(word),
             }
         }
-        Sentence { words, options }
+        Command { words, options }
     }
 
     fn has(&self, word: &str) -> bool {
@@ -55,24 +55,24 @@ impl<'a> Sentence<'a> {
     }
 }
 
-/// `90s`, `250ms`.
+/// Parses a duration such as `90s` or `250ms`.
 fn milliseconds(text: &str) -> u64 {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let number: u64 = number.parse().unwrap_or_else(|_| panic!("{text} is no duration"));
+    let number: u64 = number.parse().unwrap_or_else(|_| panic!("invalid duration `{text}`"));
     match unit {
         "ms" => number,
         "s" => number * 1000,
-        _ => panic!("{text} is no duration"),
+        _ => panic!("invalid duration `{text}`"),
     }
 }
 
 fn credits(text: &str) -> Credits {
-    text.parse().unwrap_or_else(|_| panic!("{text} is no amount"))
+    text.parse().unwrap_or_else(|_| panic!("invalid credit amount `{text}`"))
 }
 
-impl Player {
-    pub fn new() -> Player {
-        Player {
+impl Runner {
+    pub fn new() -> Runner {
+        Runner {
             hub: Hub::new(),
             jobs: BTreeMap::new(),
             agents: BTreeMap::new(),
@@ -82,43 +82,43 @@ impl Player {
         }
     }
 
-    /// Plays one line. Sentences with `;` between them share a turn.
-    pub fn play(&mut self, line: &str) {
-        if self.play_several_batches(&Sentence::read(line)) {
+    /// Runs one line. Commands separated by `;` share a batch.
+    pub fn run(&mut self, line: &str) {
+        if self.run_standalone(&Command::parse(line)) {
             return;
         }
         let mut facts = Vec::new();
-        for sentence in line.split(';') {
+        for command in line.split(';') {
             let index = EventIndex(self.hub.leader.head.events + facts.len() as u64 + 1);
-            facts.extend(self.facts(&Sentence::read(sentence), index));
+            facts.extend(self.facts(&Command::parse(command), index));
         }
-        self.take_batch(facts);
+        self.commit(facts);
     }
 
-    fn take_batch(&mut self, facts: Vec<Fact>) {
-        let taken = self.hub.batch(facts);
-        self.note(taken);
+    fn commit(&mut self, facts: Vec<Fact>) {
+        let outcome = self.hub.batch(facts);
+        self.record(outcome);
     }
 
-    /// Adds the decisions of the last turn to the transcript, or why there was none.
-    fn note(&mut self, taken: Result<EventIndex, Rejection>) {
-        match taken {
-            Ok(_) => self.note_decisions(),
+    /// Appends the last batch's decisions, or its rejection, to the transcript.
+    fn record(&mut self, outcome: Result<EventIndex, Rejection>) {
+        match outcome {
+            Ok(_) => self.record_decisions(),
             Err(rejection) => self.transcript.push(format!("rejected: {rejection}")),
         }
     }
 
-    /// The transcript since the last call.
+    /// Returns the transcript lines recorded since the last call.
     pub fn take_transcript(&mut self) -> Vec<String> {
         std::mem::take(&mut self.transcript)
     }
 
-    /// Replays the whole log of the script.
+    /// Replays the script's log and checks that it reproduces the same state.
     pub fn verify_log(&mut self) {
         let archive = self.hub.archive();
         let options = Options { recheck: true, ..Options::default() };
         let report = verify(&archive, &ADAPTERS, options);
-        assert_eq!(report.fault, None, "the log of the script verifies");
-        assert_eq!(report.world.state_digest(), self.hub.follower.state_digest(), "the replay ends in the same state");
+        assert_eq!(report.fault, None, "the script's log should verify");
+        assert_eq!(report.world.state_digest(), self.hub.follower.state_digest(), "replay should reproduce the state");
     }
 }

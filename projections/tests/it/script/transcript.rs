@@ -1,12 +1,12 @@
-//! The transcript: one line for each decision, and what `show` prints.
+//! Formats the transcript: one line per decision, plus the output of `show`.
 
-use super::Player;
+use super::Runner;
 use forge_event::*;
 use forge_projections::explain::Explainer;
 use forge_projections::export::Exported;
 use serde_json::Value;
 
-/// `[[0,3],[7,7]]` as `0-3,7`.
+/// Formats `[[0,3],[7,7]]` as `0-3,7`.
 fn runs(value: &Value) -> String {
     let run = |run: &Value| match (run[0].as_u64(), run[1].as_u64()) {
         (first, last) if first == last => run[0].to_string(),
@@ -15,26 +15,26 @@ fn runs(value: &Value) -> String {
     value.as_array().map_or(String::new(), |list| list.iter().map(run).collect::<Vec<_>>().join(","))
 }
 
-/// `1 shard`, `2 shards`.
-fn counted(number: &Value, noun: &str) -> String {
+/// Formats a count with its noun, such as `1 shard` or `2 shards`.
+fn pluralize(number: &Value, noun: &str) -> String {
     format!("{number} {noun}{}", if *number == 1 { "" } else { "s" })
 }
 
-/// Seconds since the script began.
+/// Converts a timestamp to seconds since the start of the script.
 fn seconds(time: &str) -> f64 {
     let clock = time.trim_end_matches('Z').split_once('T').map_or("", |(_, clock)| clock);
     let seconds = clock.split(':').fold(0.0, |sum, part| sum * 60.0 + part.parse::<f64>().unwrap_or(0.0));
-    seconds - crate::rig::START.0 as f64 / 1000.0
+    seconds - crate::harness::START.0 as f64 / 1000.0
 }
 
-impl Player {
-    pub(super) fn note_decisions(&mut self) {
+impl Runner {
+    pub(super) fn record_decisions(&mut self) {
         let decisions = self.hub.exported.iter().filter(|e| e.derived);
         let lines: Vec<String> = decisions.map(|e| self.decision(e)).collect();
         self.transcript.extend(lines);
     }
 
-    /// The name that the script gave to an id, or the id.
+    /// Returns the script's name for an id, or the id itself if it has none.
     fn name_of(&self, id: &str) -> String {
         let jobs = self.jobs.iter().map(|(name, id)| (name, id.to_string()));
         let agents = self.agents.iter().map(|(name, id)| (name, id.to_string()));
@@ -43,9 +43,9 @@ impl Player {
         known.map_or(id.to_string(), |(name, _)| name.clone())
     }
 
-    /// `17 at 0s shard.assigned: j/0-2 to a until 120s, attempt 1 (because of 16)`.
+    /// Formats a decision, such as `17 at 0s shard.assigned: j/0-2 to a until 120s, attempt 1 (because of 16)`.
     fn decision(&self, e: &Exported) -> String {
-        let data: Value = serde_json::from_str(&e.data.to_json()).expect("data is JSON");
+        let data: Value = serde_json::from_str(&e.data.to_json()).expect("event data should be valid JSON");
         let text = |field: &str| match &data[field] {
             Value::String(text) => text.clone(),
             other => other.to_string(),
@@ -55,7 +55,7 @@ impl Player {
         let (agent, attempt) = (self.name_of(&text("agent")), text("attempt"));
         let what = match e.name {
             "job.admitted" => format!("{job} for at most {} credits", text("max_cost")),
-            "job.succeeded" => format!("{job} with {}", counted(&data["verification"]["structural"], "shard")),
+            "job.succeeded" => format!("{job} with {}", pluralize(&data["verification"]["structural"], "shard")),
             "job.failed" => format!("{job} with {}: {}", text("code"), text("detail")),
             "job.cancelled" if data["reason"].is_null() => job,
             "job.cancelled" => format!("{job} because {}", text("reason")),
@@ -72,7 +72,7 @@ impl Player {
             "credit.held" => format!("{} for {job}", text("amount")),
             "credit.released" | "credit.refunded" => format!("{} of {job}", text("amount")),
             "credit.accrued" => {
-                let (results, provider) = (counted(&data["count"], "result"), self.name_of(&text("provider")));
+                let (results, provider) = (pluralize(&data["count"], "result"), self.name_of(&text("provider")));
                 format!("{} for {results} of {job}, {} of it to provider {provider}", text("charge"), text("payout"))
             }
             "job.recalled" => format!("{job} because of {agent}"),
@@ -94,13 +94,13 @@ impl Player {
             "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
             _ => e.data.to_json(),
         };
-        let at = (e.place.at.0 - crate::rig::START.0) as f64 / 1000.0;
+        let at = (e.place.at.0 - crate::harness::START.0) as f64 / 1000.0;
         let causes = if e.causes.is_empty() { e.cause.into_iter().collect() } else { e.causes.clone() };
         let causes: Vec<String> = causes.iter().map(|cause| cause.to_string()).collect();
         format!("{} at {at}s {}: {what} (because of {})", e.place.index, e.name, causes.join(", "))
     }
 
-    /// Prints a part of the state.
+    /// Appends part of the state to the transcript.
     pub(super) fn show(&mut self, what: &[&str]) {
         let world = &self.hub.follower;
         let text = match *what {
@@ -110,8 +110,8 @@ impl Player {
             }
             ["job", name] => {
                 let id = self.jobs[name];
-                let job = world.jobs.get(id).expect("the job was submitted");
-                let ended = job.ended_at.map(|at| format!(" at {}s", at.since(crate::rig::START).0 / 1000));
+                let job = world.jobs.get(id).expect("the job should exist");
+                let ended = job.ended_at.map(|at| format!(" at {}s", at.since(crate::harness::START).0 / 1000));
                 format!(
                     "{name} {}{}: {} shards planned, {} leased, {} accepted, {} folded; {} credits charged",
                     job.state.name(),
@@ -153,12 +153,12 @@ impl Player {
             ["memory", "of", name] => {
                 let id = self.projects[name];
                 let used = world.accumulator_bytes_by_project().remove(&id).unwrap_or(0);
-                let project = world.tenants.project(id).expect("the project was created");
+                let project = world.tenants.project(id).expect("the project should exist");
                 let (charged, max) = (world.jobs.load(id).accumulator_bytes, project.accumulator_bytes_max());
                 format!("accumulators of {name} take {used} bytes, and count as {charged} of {max}")
             }
             ["size"] => {
-                let bytes = postcard::to_allocvec(world).expect("a state can be written").len();
+                let bytes = postcard::to_allocvec(world).expect("the state should serialize").len();
                 format!("the state takes less than {} KiB", (bytes / 1024 + 1).next_power_of_two())
             }
             ["why", name] => self.explanation(name),
@@ -167,7 +167,7 @@ impl Player {
         self.transcript.extend(text.lines().map(String::from));
     }
 
-    /// Why a job `j`, a shard `j/3` or an agent `a` is in its state.
+    /// Explains the state of a job (`j`), a shard (`j/3`) or an agent (`a`).
     fn explanation(&self, what: &str) -> String {
         let world = &self.hub.leader;
         let (name, shard) = what.split_once('/').map_or((what, None), |(name, shard)| (name, Some(shard)));
@@ -178,7 +178,7 @@ impl Player {
             }
             (None, _) => Explainer(world).agent(self.agents[name], true),
         };
-        let e = explained.unwrap_or_else(|| panic!("there is no {what}"));
+        let e = explained.unwrap_or_else(|| panic!("`{what}` does not exist"));
 
         let since = e.since_index.map_or(String::new(), |index| format!(" since {index}"));
         let mut lines = vec![format!("{what} is {} ({}{since}): {}", e.state, e.reason, e.headline)];

@@ -1,0 +1,214 @@
+//! A fake adapter for tests. Its accumulator counts results and XORs their digests, so it is order-independent.
+
+use core::ops::Range;
+use forge_event::{Digest, ShardIndex};
+use forge_projections::Adapters;
+use forge_projections::adapter::{
+    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, SpecFault,
+};
+use forge_projections::ledger::ShardCosts;
+
+#[derive(Debug)]
+pub struct Fake {
+    pub version: u16,
+}
+
+pub static ADAPTERS: Fake = Fake { version: 1 };
+/// A version whose results depend on the software build, like those of video jobs.
+pub static VIDEOS: Fake = Fake { version: 2 };
+
+/// Returns a result that passes validation.
+pub fn good(byte: u8) -> Vec<u8> {
+    vec![byte & 0x7f]
+}
+
+/// Returns a valid result covering `cells` cells, for jobs whose spec sets `resumable`.
+pub fn partial(byte: u8, cells: u64) -> Vec<u8> {
+    vec![byte & 0x7f, cells as u8]
+}
+
+/// Number of cells per shard in a job whose spec sets `resumable`.
+pub const CELLS: u64 = 16;
+
+/// Returns the number of cells per shard in `plan`, or `None` if the job is not resumable.
+fn cells_of(spec: &[u8], plan: &[u8]) -> Option<u64> {
+    let spec: serde_json::Value = serde_json::from_slice(spec).ok()?;
+    spec["resumable"].as_bool().filter(|is| *is)?;
+    Some(plan.get(1).map_or(CELLS, |cells| u64::from(*cells)))
+}
+
+/// Returns a result that fails validation.
+pub fn bad() -> Vec<u8> {
+    vec![0xff]
+}
+
+impl Adapters for Fake {
+    fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
+        (kind == "fake").then_some(self)
+    }
+
+    fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
+        [&ADAPTERS, &VIDEOS].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
+    }
+
+    fn kinds(&self) -> Vec<&'static str> {
+        vec!["fake"]
+    }
+}
+
+impl Adapter for Fake {
+    fn kind(&self) -> &'static str {
+        "fake"
+    }
+
+    fn version(&self) -> u16 {
+        self.version
+    }
+
+    fn has_equal_results(&self) -> bool {
+        self.version != VIDEOS.version
+    }
+
+    fn check_spec(&self, spec: &serde_json::Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
+        let fault = || SpecFault {
+            pointer: "/spec/shards".into(),
+            code: "out-of-range",
+            detail: "shards must be between 1 and 2^32".into(),
+            fix: None,
+        };
+        let shards = spec.get("shards").and_then(serde_json::Value::as_u64).filter(|n| *n > 0 && *n <= 1 << 32);
+        let shards = shards.ok_or_else(|| vec![fault()])?;
+        let stages = spec.get("stages").and_then(serde_json::Value::as_u64).unwrap_or(1);
+        let more = if stages > 1 { format!(",\"stages\":{stages}") } else { String::new() };
+        let accumulator = spec.get("accumulator_mib").and_then(serde_json::Value::as_u64);
+        let more = accumulator.map_or(more.clone(), |mib| format!("{more},\"accumulator_mib\":{mib}"));
+        let input: Option<Digest> = spec.get("input").and_then(|text| text.as_str()?.parse().ok());
+        let named = input.map_or(String::new(), |digest| format!(",\"input\":\"{digest}\""));
+        let resumable = spec.get("resumable").is_some_and(|is| is == true);
+        let resumable = if resumable { ",\"resumable\":true" } else { "" };
+        let spec = format!("{{\"shards\":{shards}{more}{named}{resumable}}}").into_bytes();
+        Ok(CheckedSpec { spec, inputs: input.into_iter().collect() })
+    }
+
+    fn plan(&self, past: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {
+        let spec: serde_json::Value = serde_json::from_slice(past.spec).unwrap();
+        let last = past.stages.len() as u64 + 1 >= spec["stages"].as_u64().unwrap_or(1);
+        // Each stage has one shard fewer than the previous one.
+        let shards = spec["shards"].as_u64().unwrap() - past.stages.len() as u64;
+        for stage in past.stages {
+            let each = cells_of(past.spec, stage.plan).unwrap_or(1);
+            let all = (stage.shard_count * each).to_le_bytes();
+            assert_eq!(stage.accumulator.encode()[..8], all, "each result of an earlier stage should be folded once");
+        }
+        // As with real adapters, the plan depends on the previous stage's results.
+        let seen = past.stages.last().map_or(7, |stage| Digest::of(&stage.accumulator.encode()).0[0]);
+        Ok(Plan { shard_count: shards.max(1), body: vec![seen], last })
+    }
+
+    fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {
+        1_000_000_000
+    }
+
+    /// In three-stage jobs, the last shard of each stage costs half as much as the others.
+    fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        if spec["stages"] == 3 {
+            ShardCosts::even(2 * plan.shard_count - 1, 2, 500_000_000)
+        } else {
+            ShardCosts::even(plan.shard_count, 1, 1_000_000_000)
+        }
+    }
+
+    fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        spec["accumulator_mib"].as_u64().map_or(40, |mib| mib << 20)
+    }
+
+    fn is_permanent(&self, code: &str) -> bool {
+        code == "bad-input"
+    }
+
+    fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn resumable_cells(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Option<u64> {
+        cells_of(spec, plan)
+    }
+
+    fn plan_of_cells(&self, _: &[u8], plan: &[u8], _: ShardIndex, cells: Range<u64>) -> Vec<u8> {
+        vec![plan[0], (cells.end - cells.start) as u8]
+    }
+
+    fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {
+        let fits = match (result, cells_of(spec, plan)) {
+            ([0..=0x7f], None) => true,
+            ([0..=0x7f, cells], Some(all)) => u64::from(*cells) == all,
+            _ => false,
+        };
+        u32::from(!fits)
+    }
+
+    fn new_accumulator(&self, _: &[u8], _: &[u8]) -> Box<dyn Accumulator> {
+        Box::new(Mix::default())
+    }
+
+    fn decode_accumulator(&self, _: &[u8], _: &[u8], bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
+        let (numbers, mix) = bytes.split_at_checked(16)?;
+        let number = |at: usize| u64::from_le_bytes(numbers[at..at + 8].try_into().unwrap());
+        Some(Box::new(Mix { count: number(0), sum: number(8), mix: mix.try_into().ok()? }))
+    }
+}
+
+#[derive(Clone, Default, Debug)]
+struct Mix {
+    count: u64,
+    /// Sum of the results that are at least 64. These are treated as estimates with a standard error of 1.
+    sum: u64,
+    mix: [u8; 32],
+}
+
+impl Accumulator for Mix {
+    fn fold(&mut self, shard: ShardIndex, result: &[u8]) {
+        assert!(matches!(result, [0..=0x7f] | [0..=0x7f, _]), "only validated results should be folded");
+        // The accumulator must not depend on where a shard was split.
+        if let [_, cells] = result {
+            self.count += u64::from(*cells);
+            return;
+        }
+        self.count += 1;
+        self.sum += u64::from(result[0]) * u64::from(result[0] >= 64);
+        let one = Digest::of(&[&shard.to_le_bytes()[..], result].concat());
+        self.mix.iter_mut().zip(one.0).for_each(|(a, b)| *a ^= b);
+    }
+
+    fn merge(&mut self, other: &[u8]) {
+        self.count += u64::from_le_bytes(other[..8].try_into().unwrap());
+        self.sum += u64::from_le_bytes(other[8..16].try_into().unwrap());
+        self.mix.iter_mut().zip(&other[16..]).for_each(|(a, b)| *a ^= b);
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [&self.count.to_le_bytes()[..], &self.sum.to_le_bytes(), &self.mix].concat()
+    }
+
+    fn bytes(&self) -> usize {
+        40
+    }
+
+    fn finish(&self) -> Option<Vec<u8>> {
+        Some(
+            format!("{{\"kind\":\"fake\",\"count\":{},\"mix\":\"{}\"}}", self.count, Digest(self.mix).hex())
+                .into_bytes(),
+        )
+    }
+
+    fn estimate(&self) -> Option<Estimate> {
+        let mean = self.sum as f64 / self.count.max(1) as f64;
+        (self.sum > 0).then_some(Estimate { samples: self.count, value: mean, error: 1.0 })
+    }
+
+    fn clone_box(&self) -> Box<dyn Accumulator> {
+        Box::new(self.clone())
+    }
+}

@@ -1,0 +1,39 @@
+//! Ledger invariants over long random histories.
+//!
+//! The harness checks after every event that the ledger sums to zero.
+
+use super::{Action, Driver, actions};
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
+
+/// Number of operations to run on each hub before starting a fresh one.
+const OPERATIONS_PER_HUB: usize = 2_000;
+
+/// Runs a million operations if `FORGE_FULL` is set, which takes several minutes.
+#[test]
+fn ledger_balances_after_any_operation() {
+    let count = if std::env::var_os("FORGE_FULL").is_some() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
+    let mut random = TestRunner::deterministic();
+    let (mut batches, mut clawbacks) = (0, 0);
+    for _ in 0..count / OPERATIONS_PER_HUB {
+        let mut driver = Driver::new();
+        for _ in 0..OPERATIONS_PER_HUB {
+            let action = actions().new_tree(&mut random).expect("the strategy should generate an action").current();
+            if let Action::Tick(ms) = action {
+                driver.hub.advance(u64::from(ms) * 100, |_| {});
+            }
+            let facts = driver.facts(&action);
+            driver.hub.batch_of_admitted(facts);
+        }
+        batches += driver.hub.batches;
+        clawbacks += driver
+            .providers
+            .iter()
+            .filter(|provider| driver.hub.leader.ledger.earnings(**provider).clawed_back > 0)
+            .count();
+    }
+    assert!(
+        batches > count as u64 / 4 && clawbacks > 0,
+        "too few operations had an effect: {batches} batches, {clawbacks} providers with clawbacks"
+    );
+}

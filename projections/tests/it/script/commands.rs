@@ -1,0 +1,229 @@
+//! The commands of the script language.
+
+use super::{Command, Runner, credits, milliseconds};
+use crate::harness::{Hub, fake};
+use forge_event::*;
+
+/// Parses a job name and shard ranges, such as `j/0-3,7`.
+fn shards(text: &str) -> (&str, Runs) {
+    let (job, shards) =
+        text.split_once('/').unwrap_or_else(|| panic!("expected shards such as `j/0-3`, found `{text}`"));
+    let runs = shards.split(',').map(|run| {
+        let (first, last) = run.split_once('-').unwrap_or((run, run));
+        Run { first: first.parse().unwrap(), last: last.parse().unwrap() }
+    });
+    (job, Runs(runs.collect()))
+}
+
+impl Runner {
+    /// Runs a command that does not map to a single batch. Returns false for any other command.
+    pub(super) fn run_standalone(&mut self, command: &Command<'_>) -> bool {
+        match command.words[..] {
+            ["wait", time] => {
+                let mut exported = Vec::new();
+                self.hub.advance(milliseconds(time), |hub| exported.append(&mut hub.exported));
+                self.hub.exported = exported;
+                self.record_decisions();
+            }
+            ["create", "project", name] => {
+                let quota = command.options.get("quota").map(|q| credits(q));
+                let id = self.hub.project(command.number("weight", 1) as u16, quota);
+                self.projects.insert(name.into(), id);
+                if let Some(amount) = command.options.get("credits") {
+                    self.hub.issue(id, credits(amount).0);
+                }
+            }
+            ["issue", amount, "credits", "to", project] => {
+                self.hub.issue(self.projects[project], credits(amount).0);
+                self.record_decisions();
+            }
+            ["enrol", kind @ ("agent" | "stranger"), name] => {
+                let provider = command.options.get("provider").copied().unwrap_or("v");
+                if !self.providers.contains_key(provider) {
+                    let id = self.hub.provider();
+                    self.providers.insert(provider.into(), id);
+                }
+                let provider = self.providers[provider];
+                let id = if kind == "agent" { self.hub.agent(provider) } else { self.hub.untrusted_agent(provider) };
+                self.agents.insert(name.into(), id);
+            }
+            ["plan" | "reduce", job] => {
+                let effect = self.hub.effect(self.jobs[job]);
+                let (started, outcome) = effect.unwrap_or_else(|| panic!("{job} has no pending effect"));
+                self.commit(vec![started.into()]);
+                self.commit(vec![outcome.into()]);
+            }
+            ["show", ..] => self.show(&command.words[1..]),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns the facts for a command. `index` is the log index that the first fact will get.
+    pub(super) fn facts(&mut self, command: &Command<'_>, index: EventIndex) -> Vec<Fact> {
+        let fact = match command.words[..] {
+            ["submit", job, ..] => {
+                self.jobs.insert(job.into(), JobId::from_event(index));
+                self.submission(command)
+            }
+            ["cancel", job] => {
+                self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
+            }
+            [verb @ ("pause" | "resume" | "set"), job] => {
+                let numbered = |name, change: fn(u64) -> JobChange| {
+                    command.options.get(name).map(|number| change(number.parse().unwrap()))
+                };
+                let deadline =
+                    command.options.get("deadline").map(|time| JobChange::Deadline(Some(milliseconds(time))));
+                let max = command.options.get("max").map(|max| JobChange::MaxCredits(Some(credits(max))));
+                let paused = (verb != "set").then_some(JobChange::Paused(verb == "pause"));
+                let priority = numbered("priority", |n| JobChange::Priority(n as u8));
+                let attempts = numbered("attempts", |n| JobChange::MaxAttempts(Some(n as u16)));
+                let changes = [priority, max, deadline, attempts, paused].into_iter().flatten().collect();
+                self.hub.api_fact(JobChanged { job: self.jobs[job], changes, reason: command.text("reason") })
+            }
+            [verb @ ("quarantine" | "release" | "remove"), agent] => {
+                let to = match verb {
+                    "quarantine" => TrustLevel::Quarantined,
+                    "release" => TrustLevel::Probation,
+                    _ => TrustLevel::Removed,
+                };
+                self.hub.api_fact(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
+            }
+            ["charge", amount, "credits"] => {
+                let old = self.hub.leader.ledger.prices().expect("the genesis batch sets prices").clone();
+                let prices = vec![("fake".into(), Rate { num: credits(amount).0 as u64, den: 1 })];
+                self.hub.api_fact(PricesChanged { version: old.version + 1, prices, ..old })
+            }
+            ["checks"] => {
+                let named =
+                    VerificationSetting::ALL.into_iter().filter(|setting| command.text(setting.name()).is_some());
+                let settings = named.map(|setting| (setting, command.number(setting.name(), 0) as u32)).collect();
+                self.hub.api_fact(VerificationChanged { settings })
+            }
+            [provider, "asks", "for", amount, "credits"] => {
+                self.hub.api_fact(PayoutRequested { provider: self.providers[provider], amount: credits(amount) })
+            }
+            [verb @ ("pay" | "refuse"), provider] => {
+                let (open, provider) = (&self.hub.leader.ledger, self.providers[provider]);
+                let payout = open.payouts().find(|(_, payout)| payout.provider == provider);
+                let (payout, amount) =
+                    payout.map(|(id, p)| (id, p.amount)).expect("the provider should have a pending payout");
+                match verb {
+                    "pay" => {
+                        self.hub.api_fact(PayoutConfirmed { payout, provider, amount, reference: "bank 1".into() })
+                    }
+                    _ => self.hub.api_fact(PayoutReturned { payout, provider, reason: "as scripted".into() }),
+                }
+            }
+            ["start", "effect", "of", job] => {
+                let effect = self.hub.effect(self.jobs[job]);
+                effect.unwrap_or_else(|| panic!("{job} has no pending effect")).0.into()
+            }
+            [outcome @ ("finish" | "fail"), "effect", "of", job] => {
+                let job = self.hub.leader.jobs.get(self.jobs[job]).expect("the job should exist");
+                let running = job.running.expect("an effect should be running");
+                let try_number = command.number("try", u64::from(running.try_number)) as u8;
+                if outcome == "finish" {
+                    self.hub.outcome(running.effect, try_number).into()
+                } else {
+                    let code = command.text("code").unwrap_or("broken".into());
+                    EffectFailed { effect: running.effect, try_number, code, detail: "as scripted".into() }.into()
+                }
+            }
+            ["add", "node", node] => self.added_node(node.parse().unwrap()),
+            [node, "is", "lost"] => NodeLost { node: node.parse().unwrap(), term: 1 }.into(),
+            [node, "leads"] => {
+                let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
+                let extend_ms = command.options.get("extend").map_or(0, |t| milliseconds(t));
+                LeaderStarted { node: node.parse().unwrap(), term, wall: self.hub.now, extend_ms }.into()
+            }
+            [agent, ..] if self.agents.contains_key(agent) => self.agent_fact(self.agents[agent], command),
+            _ => panic!("unknown command or name: {}", command.words.join(" ")),
+        };
+        vec![fact]
+    }
+
+    fn agent_fact(&self, agent: AgentId, command: &Command<'_>) -> Fact {
+        let epoch = command.number("epoch", self.hub.epoch(agent));
+        let attempt = command.number("attempt", 1) as u16;
+        match command.words[1..] {
+            ["joins"] => self.joined(agent, command),
+            ["disconnects"] => AgentLost { agent, epoch, reason: LostReason::Disconnected }.into(),
+            ["leaves"] => AgentLost { agent, epoch, reason: LostReason::Left }.into(),
+            ["drains"] => AgentDraining { agent, epoch }.into(),
+            ["returns", what, ..] => {
+                let (job, shards) = shards(what);
+                let byte = command.number("byte", 1) as u8;
+                let bytes = if command.has("bad") { fake::bad() } else { fake::good(byte) };
+                let mut fact = self.hub.received(agent, self.jobs[job], attempt, shards, bytes);
+                if let Event::ResultReceived(e) = &mut fact.event {
+                    e.epoch = epoch;
+                    e.position += command.number("position", 0);
+                }
+                fact
+            }
+            ["signs"] => {
+                let last = self.hub.position(agent);
+                self.hub.signed(agent, command.number("upto", last))
+            }
+            ["fails", what] => {
+                let (job, shards) = shards(what);
+                let code = command.text("code").unwrap_or("crashed".into());
+                ShardReportedFailed { job: self.jobs[job], agent, epoch, attempt, shards, code }.into()
+            }
+            _ => panic!("unknown agent command: {}", command.words.join(" ")),
+        }
+    }
+
+    fn joined(&self, agent: AgentId, command: &Command<'_>) -> Fact {
+        let default = Hub::capabilities();
+        let capabilities = Capabilities {
+            cpu_class: command.text("cpu").unwrap_or(default.cpu_class),
+            gpu: command.text("gpu"),
+            mem_bytes: command.number("mem_gib", default.mem_bytes >> 30) << 30,
+            region: command.text("region").unwrap_or(default.region),
+            software: command.list("software"),
+        };
+        let node = command.options.get("node").map_or(NodeId(1), |n| n.parse().unwrap());
+        self.hub.joined(agent, node, command.number("slots", 1) as u32, capabilities)
+    }
+
+    fn submission(&self, command: &Command<'_>) -> Fact {
+        let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
+        let shards = command.number("shards", 1);
+        let mut job = Hub::submission(project, shards);
+        for option in ["stages", "accumulator_mib"] {
+            if let Some(value) = command.options.get(option) {
+                job.spec = format!("{{\"shards\":{shards},\"{option}\":{value}}}").into_bytes();
+            }
+        }
+        job.priority = command.number("priority", 5) as u8;
+        job.allow_wait = command.has("wait");
+        if command.has("video") {
+            job.adapter_version = fake::VIDEOS.version;
+        }
+        job.limits.max_credits = command.options.get("max").map(|m| credits(m));
+        job.limits.deadline_ms = command.options.get("deadline").map(|d| milliseconds(d));
+        job.limits.max_attempts = command.options.get("attempts").map(|n| n.parse().unwrap());
+        job.requirements = Requirements {
+            cpu_class: command.text("cpu"),
+            gpu: command.text("gpu"),
+            mem_bytes_min: command.number("mem_gib", 0) << 30,
+            regions: command.list("regions"),
+            software: command.list("software"),
+        };
+        let digest = |name: &str| command.options.get(name).map(|text| Digest::of(text.as_bytes()));
+        let by = RequestOrigin { key: Some(self.hub.key), idempotency: digest("key"), request: digest("request") };
+        Fact { origin: Some(by), event: job.into() }
+    }
+
+    fn added_node(&mut self, node: NodeId) -> Fact {
+        let public_key = [node.0 as u8; 32];
+        let expires_at = self.hub.now.after(DurationMs(1000));
+        let invited = self.hub.api_fact(NodeInvited { token_digest: Digest(public_key), expires_at });
+        let invite = self.hub.batch(vec![invited]).expect("the token should be unused");
+        let addresses = Addresses::default();
+        NodeAdmitted { node, invite: Some(invite), addresses, public_key }.into()
+    }
+}
