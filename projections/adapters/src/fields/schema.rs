@@ -3,6 +3,7 @@
 use super::{Field, Kind, Presence, Type, Variant};
 use alloc::format;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use serde_json::{Map, Value, json};
 
 impl Kind {
@@ -57,7 +58,10 @@ fn schema(value: &Type, variants: &[Variant]) -> Value {
                 schema["title"] = variant.value.into();
                 schema
             };
-            json!({"anyOf": variants.iter().map(titled).collect::<Value>()})
+            // Generated clients pick the first alternative whose required fields are present.
+            let mut alternatives: Vec<Value> = variants.iter().map(titled).collect();
+            alternatives.sort_by_key(|schema| Reverse(schema["required"].as_array().map_or(0, Vec::len)));
+            json!({"anyOf": alternatives})
         }
         Type::Map(entries) => {
             let value = schema(&entries.value, variants);
@@ -88,7 +92,10 @@ fn property(field: &Field, variants: &[Variant]) -> Value {
     if !matches!(field.presence, Presence::Required) {
         schema = nullable(schema);
     }
-    if let Presence::Default(default) = &field.presence {
+    // Client generators reject object defaults, and the nested fields state their own.
+    if let Presence::Default(default) = &field.presence
+        && !default.is_object()
+    {
         schema["default"] = default.clone();
     }
     schema["description"] = match field.unit {
