@@ -106,10 +106,10 @@ fn property(field: &Field, variants: &[Variant]) -> Value {
 }
 
 fn nullable(mut schema: Value) -> Value {
-    for (keyword, null) in [("anyOf", json!({"type": "null"})), ("enum", Value::Null), ("type", json!("null"))] {
+    for (keyword, none) in [("anyOf", json!({"type": "null"})), ("enum", Value::Null), ("type", json!("null"))] {
         match schema.get_mut(keyword) {
-            Some(Value::Array(alternatives)) => alternatives.push(null),
-            Some(single) => *single = json!([single.take(), null]),
+            Some(Value::Array(alternatives)) => alternatives.push(none),
+            Some(single) => *single = json!([single.take(), none]),
             None => {}
         }
     }
