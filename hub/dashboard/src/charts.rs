@@ -43,7 +43,7 @@ pub fn table(table: &Table) -> Markup {
                         @for (column, name) in table.columns.iter().enumerate() {
                             th scope="col" class=[(column > 0).then_some("num")] { (name) }
                         }
-                        @if !table.bars.is_empty() { th scope="col" {} }
+                        @if !table.bars.is_empty() { td {} }
                     }
                 }
                 tbody {
