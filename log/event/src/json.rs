@@ -25,7 +25,8 @@ impl Serialize for Run {
 /// Defines a fieldless enum with an `ALL` constant and a `name` method that returns each variant's wire name.
 #[macro_export]
 macro_rules! named {
-    ($(#[$doc:meta])* pub enum $type:ident { $($(#[$value_doc:meta])* $value:ident = $name:literal,)* }) => {
+    // `$name` is a `tt` because utoipa ignores a `rename` whose value was captured as a `literal`.
+    ($(#[$doc:meta])* pub enum $type:ident { $($(#[$value_doc:meta])* $value:ident = $name:tt,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize, Debug)]
         pub enum $type {
