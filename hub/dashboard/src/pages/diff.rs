@@ -81,8 +81,8 @@ fn row(session: &Session, change: &Change) -> Markup {
         tr {
             th scope="row" { (id_link(session, &change.subject)) @if let Some(name) = &change.name { " " (name) } }
             td { (label(change.field.name())) }
-            td class="num muted" { (change.before.as_deref().map_or(MISSING.into(), format)) }
-            td class="num" { (change.after.as_deref().map_or(MISSING.into(), format)) }
+            td class="num muted wrap" { (change.before.as_deref().map_or(MISSING.into(), format)) }
+            td class="num wrap" { (change.after.as_deref().map_or(MISSING.into(), format)) }
             td class="num hide-sm" { (change.difference.as_deref().map(signed).unwrap_or_default()) }
         }
     }

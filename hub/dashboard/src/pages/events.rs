@@ -50,7 +50,7 @@ pub fn describe(event: &CloudEvent) -> String {
 fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {
-        JobSubmitted { kind, .. } => format!("Submitted as a {kind} job"),
+        JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
         JobAdmitted { max_cost, .. } => format!("Admitted with a maximum cost of {} credits", credits(&max_cost)),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
         JobCancelled { reason, .. } => with_reason("Job cancelled", reason),

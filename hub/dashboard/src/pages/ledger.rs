@@ -84,7 +84,7 @@ fn row(session: &Session, entry: &LedgerEntry) -> Markup {
     html! {
         tr id={ "e" (entry.index) } {
             td class="nowrap" { (session.clock.seconds(&entry.at)) }
-            td class="id" { (entry.r#type) }
+            td class="id wrap" { (entry.r#type) }
             td {
                 @if let Some(job) = &entry.job { (id_link(session, job)) }
                 @if let Some(reference) = &entry.reference { (reference) }
