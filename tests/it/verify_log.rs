@@ -252,7 +252,7 @@ fn forgeries_are_detected(log: &[u8]) {
         assert!(std::iter::from_fn(|| reader.next()).all(|step| step.is_ok()), "{what}: all hashes should be valid");
         let fault = verify(&bad).fault.unwrap_or_else(|| panic!("undetected forgery: {what}"));
         assert_eq!((fault.code, fault.index.0), (FaultCode::DecisionDiffers, index), "{what}: {fault:?}");
-        let (ours, theirs) = fault.detail.split_once(" here, the log has ").expect("the detail shows both events");
+        let (ours, theirs) = fault.detail.split_once(", but the log has ").expect("the detail shows both events");
         assert!(!ours.ends_with(theirs), "{what}: the two events are displayed identically: {}", fault.detail);
     }
 }

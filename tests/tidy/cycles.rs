@@ -1,4 +1,4 @@
-//! The top-level modules of the hub must not form an import cycle.
+//! The top-level modules of the hub and of the projections must not form import cycles.
 
 use crate::source::tokens;
 use crate::tree::{Source, TREE, source};
@@ -81,6 +81,10 @@ fn hub_modules_are_acyclic() {
     assert_none(violations(&TREE.sources, "hub/src/"));
 }
 
+#[test]
+fn projection_modules_are_acyclic() {
+    assert_none(violations(&TREE.sources, "projections/src/"));
+}
 #[test]
 fn cycles_and_root_reexports_are_detected() {
     let sources = [

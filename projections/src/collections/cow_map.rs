@@ -293,11 +293,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
 
     /// Returns the keys starting at a uniformly random one. Takes time linear in the number of chunks.
     pub fn keys_from_random(&self, mut random: Random) -> impl Iterator<Item = &K> {
-        let (pages, mut skip) = (self.len.div_ceil(64) as u32, u64::MAX);
-        while skip >= self.len && self.len > 0 {
-            skip = u64::from(random.below(pages)) * 64 + u64::from(random.below(64));
-        }
-        self.keys().skip(skip as usize)
+        self.keys().skip(random.below(self.len.max(1) as u32) as usize)
     }
 
     /// Returns the items from `key` onwards, in ascending order.

@@ -212,7 +212,7 @@ impl Explainer<'_> {
             Reason::BehindOtherJobs => {
                 let others = self.other_jobs(id.job, job, work).count();
                 let jobs = if others == 1 { "another job".into() } else { format!("{others} other jobs") };
-                format!("{busy}, and the job shares them with {jobs} of its project")
+                format!("{busy}, and the job shares capacity with {jobs} of its project")
             }
             _ => match work.unassigned.first().map_or(0, |f| id.shard.saturating_sub(f.next)) {
                 0 => busy,

@@ -184,8 +184,8 @@ event_data! { |e, cx|
     }
     JobSucceeded "job.succeeded" {
         version: u32, digest: Digest, bytes: u64,
-        assurance: String = cx.world.verification.of_job(e.job).assurance(&cx.world.jobs[e.job]).0.into(),
-        error_bound: String = cx.world.verification.of_job(e.job).assurance(&cx.world.jobs[e.job]).1,
+        assurance: String = assurance(cx.world, e.job).0.into(),
+        error_bound: String = assurance(cx.world, e.job).1,
         verification: VerificationCounts = VerificationCounts {
             spot_checked: cx.world.jobs.get(e.job).map_or(0, |job| job.shard_count - e.structural),
             structural: e.structural,
@@ -356,4 +356,9 @@ impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
     fn export(&self) -> Vec<T> {
         self.iter().map(S::export).collect()
     }
+}
+
+/// Returns the assurance level and the error bound of a job that has succeeded.
+fn assurance(world: &World, id: JobId) -> (&'static str, String) {
+    world.jobs.get(id).map_or(("none", "1".into()), |job| world.verification.of_job(id).assurance(job))
 }

@@ -1,7 +1,8 @@
 //! State transitions of the ledger.
 
 use super::account::Split;
-use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout, ShardCosts};
+use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout};
+use crate::adapter::ShardCosts;
 use crate::agents::Agents;
 use crate::cluster::Now;
 use crate::jobs::{Job, Jobs};

@@ -9,8 +9,9 @@ mod holdback;
 mod price;
 
 pub use account::{Account, Entry};
-pub use price::{Price, ShardCosts};
+pub use price::Price;
 
+use crate::adapter::ShardCosts;
 use crate::agents::Agents;
 use crate::collections::CowMap;
 use crate::digest::impl_root;

@@ -8,6 +8,7 @@ use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::Value;
 
 #[path = "../../../log/event/tests/samples/mod.rs"]
+#[expect(dead_code, reason = "only the events are needed here")]
 mod samples;
 
 #[test]

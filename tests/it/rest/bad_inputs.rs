@@ -81,7 +81,7 @@ async fn invalid_input_is_rejected_at_its_field_without_side_effects() {
     }
     // JSON has no NaN or infinity.
     for literal in ["NaN", "Infinity", "1e999"] {
-        let body = format!(r#"{{"kind": "blas", "spec": {{"op": "gemm", "dtype": "f64", "alpha": {word}}}}}"#);
+        let body = format!(r#"{{"kind": "blas", "spec": {{"op": "gemm", "dtype": "f64", "alpha": {literal}}}}}"#);
         let response = client.try_send(Method::POST, "/v1/jobs", &[], Some(body.into_bytes())).await;
         assert_eq!(response.expect("a response").is(400).problem(), "invalid-request", "{literal}");
     }

@@ -248,7 +248,7 @@ async fn misconfigured_store_fails_startup_with_a_reason(
     wrong_credentials[1].1 = "another".into();
     for (from, to, environment, expected_error) in [
         ("bucket = \"forge\"", "bucket = \"nobodys\"", store.environment(), "does not exist"),
-        ("bucket", "bucket", wrong_credentials, "refuses this node's credentials"),
+        ("bucket", "bucket", wrong_credentials, "access to the object store was denied"),
         ("http://127.0.0.1", "http://10.0.0.1", store.environment(), "must use HTTPS"),
         ("prefix", "secret_access_key", store.environment(), "unknown field `secret_access_key`"),
     ] {

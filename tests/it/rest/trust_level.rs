@@ -117,7 +117,7 @@ async fn operator_sets_and_resets_the_spot_check_rate() {
     let result = &client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["result"];
     assert_eq!((&result["verification"]["spot_checked"], &result["providers"]), (&json!(200), &json!(2)));
 
-    assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 5);
+    assert_eq!(change(json!({"standard_percent": null})).await.is(200).json()["data"][0]["value"], 8);
     assert_eq!(client.get(&format!("/v1/verification?at={set}")).await.is(200).json()["data"][0]["value"], 100);
     agents.iter().for_each(AgentHandle::stop);
 }

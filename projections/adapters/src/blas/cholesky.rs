@@ -16,8 +16,7 @@ use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, FinishedStage};
-use forge_projections::ledger::ShardCosts;
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of tiles along the diagonal. A plan lists up to 32 × 32 finished tiles inline.

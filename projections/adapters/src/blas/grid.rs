@@ -9,7 +9,7 @@ use crate::npy::Dtype;
 use alloc::format;
 use core::ops::Range;
 use forge_projections::adapter::Fault;
-use forge_projections::ledger::ShardCosts;
+use forge_projections::adapter::ShardCosts;
 use serde::{Deserialize, Serialize};
 
 pub const TILES_MAX: u64 = 65_536;

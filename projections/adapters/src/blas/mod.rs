@@ -33,9 +33,9 @@ use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
+    SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 use grid::Grid;
 use payload::{Payload, TileResult};
 use result::BlasResult;

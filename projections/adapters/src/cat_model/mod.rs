@@ -35,9 +35,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 use formats::{RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
 use serde_json::Value;

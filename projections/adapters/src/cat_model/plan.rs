@@ -19,8 +19,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, SpecFault};
-use forge_projections::ledger::ShardCosts;
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
 
 /// Maximum number of events per job.
 pub const CELLS_MAX: u64 = 1 << 22;

@@ -35,9 +35,9 @@ use convert::ConvertedMember;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
+    SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 use grid::Grid;
 use serde_json::Value;
 use spec::{Output, Spec};

@@ -20,8 +20,7 @@ use crate::shard_size::cells_per_shard;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, SpecFault};
-use forge_projections::ledger::ShardCosts;
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts, SpecFault};
 
 /// Maximum order of the matrix to decompose.
 pub const ORDER_MAX: u64 = 4096;

@@ -38,9 +38,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
+    SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 use serde_json::Value;
 use spec::Spec;
 use stages::Stage;

@@ -22,8 +22,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
-use forge_projections::ledger::ShardCosts;
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
 /// Estimated encoding time per frame when the resolution is unknown.
 const FRAME_COST_NS: u64 = 20_000_000;

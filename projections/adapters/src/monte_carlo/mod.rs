@@ -32,9 +32,8 @@ use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 use model::Model;
 use plan::ShardLayout;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! Invalid and unusual `cat_model` specs and input files.
 
-use super::{Cases, Of, with};
+use super::{Cases, Variations, with};
 use forge_event::Digest;
 use serde_json::{Value, json};
 

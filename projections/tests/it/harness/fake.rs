@@ -4,9 +4,8 @@ use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, ShardCosts, SpecFault,
 };
-use forge_projections::ledger::ShardCosts;
 
 #[derive(Debug)]
 pub struct Fake {

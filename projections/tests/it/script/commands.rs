@@ -37,14 +37,14 @@ impl Runner {
                 self.hub.issue(self.projects[project], credits(amount).0);
                 self.record_decisions();
             }
-            ["enrol", kind @ ("agent" | "stranger"), name] => {
+            ["enrol", kind @ ("anchor" | "agent"), name] => {
                 let provider = command.options.get("provider").copied().unwrap_or("v");
                 if !self.providers.contains_key(provider) {
                     let id = self.hub.provider();
                     self.providers.insert(provider.into(), id);
                 }
                 let provider = self.providers[provider];
-                let id = if kind == "agent" { self.hub.agent(provider) } else { self.hub.untrusted_agent(provider) };
+                let id = if kind == "anchor" { self.hub.agent(provider) } else { self.hub.untrusted_agent(provider) };
                 self.agents.insert(name.into(), id);
             }
             ["plan" | "reduce", job] => {
@@ -90,21 +90,17 @@ impl Runner {
                 };
                 self.hub.api_fact(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
             }
-            ["charge", amount, "credits"] => {
-                let old = self.hub.leader.ledger.prices().expect("the genesis batch sets prices").clone();
-                let prices = vec![("fake".into(), Rate { num: credits(amount).0 as u64, den: 1 })];
-                self.hub.api_fact(PricesChanged { version: old.version + 1, prices, ..old })
-            }
-            ["checks"] => {
+
+            ["configure", "verification"] => {
                 let named =
                     VerificationSetting::ALL.into_iter().filter(|setting| command.text(setting.name()).is_some());
                 let settings = named.map(|setting| (setting, command.number(setting.name(), 0) as u32)).collect();
                 self.hub.api_fact(VerificationChanged { settings })
             }
-            [provider, "asks", "for", amount, "credits"] => {
+            [provider, "requests", amount, "credits"] => {
                 self.hub.api_fact(PayoutRequested { provider: self.providers[provider], amount: credits(amount) })
             }
-            [verb @ ("pay" | "refuse"), provider] => {
+            [verb @ ("pay" | "reject"), provider] => {
                 let (open, provider) = (&self.hub.leader.ledger, self.providers[provider]);
                 let payout = open.payouts().find(|(_, payout)| payout.provider == provider);
                 let (payout, amount) =

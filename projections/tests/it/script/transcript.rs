@@ -65,26 +65,26 @@ impl Runner {
             }
             "shard.requeued" => format!("{} after attempt {attempt}: {}", shards(), text("reason")),
             "shard.skipped" => shards(),
-            "lease.expired" => format!("{} of {agent}, attempt {attempt}", shards()),
-            "lease.revoked" => format!("{} of {agent}, attempt {attempt}, {}", shards(), text("reason")),
+            "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
+            "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
             "result.rejected" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
             "credit.held" => format!("{} for {job}", text("amount")),
-            "credit.released" | "credit.refunded" => format!("{} of {job}", text("amount")),
+            "credit.released" | "credit.refunded" => format!("{} from {job}", text("amount")),
             "credit.accrued" => {
                 let (results, provider) = (pluralize(&data["count"], "result"), self.name_of(&text("provider")));
-                format!("{} for {results} of {job}, {} of it to provider {provider}", text("charge"), text("payout"))
+                format!("{} for {results} of {job}, {} to provider {provider}", text("charge"), text("payout"))
             }
             "job.recalled" => format!("{job} because of {agent}"),
             "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
-            "stages.compared" => format!("{job} has other results in stage {}", text("changed")),
-            "credit.posted" => format!("{} of {agent}, {}", text("amount"), text("reason")),
-            "credit.forfeited" => format!("{} of {agent}", text("amount")),
+            "stages.compared" => format!("{job} has different results in stage {}", text("changed")),
+            "credit.posted" => format!("{} for {agent}, {}", text("amount"), text("reason")),
+            "credit.forfeited" => format!("{} by {agent}", text("amount")),
             "credit.voided" => {
                 let back = |field: &str| data["entries"][0][field].as_str().unwrap_or_default().to_string();
                 format!("{} for {job} back to {}", back("amount"), back("account"))
             }
-            "spot_check.chosen" => format!("{} of {agent}, attempt {attempt}", shards()),
+            "spot_check.chosen" => format!("{} on {agent}, attempt {attempt}", shards()),
             "spot_check.abandoned" => format!("{}, {}", shards(), text("reason")),
             "shard.verified" => format!("{}, attempt {attempt}", shards()),
             "agent.proven_wrong" => {
@@ -140,7 +140,7 @@ impl Runner {
                 let project = world.tenants.idempotency_scope(Some(self.hub.key));
                 match world.tenants.prior_request(project, Digest::of(key.as_bytes()), self.hub.now) {
                     Some(first) => format!("key {key} was used at {}", first.index),
-                    None => format!("key {key} is not remembered"),
+                    None => format!("key {key} is unknown"),
                 }
             }
             ["rates"] => {
@@ -155,7 +155,7 @@ impl Runner {
                 let used = world.accumulator_bytes_by_project().remove(&id).unwrap_or(0);
                 let project = world.tenants.project(id).expect("the project should exist");
                 let (charged, max) = (world.jobs.load(id).accumulator_bytes, project.accumulator_bytes_max());
-                format!("accumulators of {name} take {used} bytes, and count as {charged} of {max}")
+                format!("accumulators of {name} use {used} bytes; {charged} of {max} are reserved")
             }
             ["size"] => {
                 let bytes = postcard::to_allocvec(world).expect("the state should serialize").len();
@@ -188,7 +188,7 @@ impl Runner {
         }
         for agent in &e.agents {
             let by = agent.excluded_by.as_ref().map_or(String::new(), |by| format!(" by {by}"));
-            let runs = agent.lease.map_or(String::new(), |runs| format!(", runs {runs}"));
+            let runs = agent.lease.map_or(String::new(), |runs| format!(", running {runs}"));
             lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id.to_string()), agent.verdict));
         }
         for help in &e.suggestions {

@@ -134,7 +134,7 @@ async fn removal_reason(client: &Client, id: &str) -> Result<Option<String>> {
     let seen = format!("{id} {} after {} wrong results", agent.trust_level, agent.accepted);
     let proven_wrong = agent.trust_level_change.filter(|change| change.code == TrustReason::ProvenWrong);
     let is_caught = agent.trust_level == TrustLevel::Removed && proven_wrong.is_some();
-    expect(is_caught, "liar", seen, "removal for a wrong result")?;
+    expect(is_caught, "dishonest agent", seen, "removal for a wrong result")?;
     Ok(proven_wrong.map(|change| change.text))
 }
 
