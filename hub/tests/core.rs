@@ -80,16 +80,9 @@ fn job(shards: u32) -> JobSubmitted {
         project: ProjectId(4),
         kind: "null".into(),
         adapter_version: 1,
-        name: None,
-        labels: vec![],
         spec: spec.into_bytes(),
-        shard_cells: None,
-        requirements: Requirements::default(),
-        limits: Limits::default(),
         priority: 5,
-        allow_wait: false,
-        verify: None,
-        inputs: vec![],
+        ..JobSubmitted::default()
     }
 }
 

@@ -120,15 +120,13 @@ impl Client {
             kind: kind.into(),
             adapter_version: adapter.version(),
             name: Some(format!("job {number} of client {}", self.number)),
-            labels: Vec::new(),
             spec: checked.spec,
             shard_cells,
-            requirements: Requirements::default(),
             limits: Limits { max_attempts: Some(50), ..Limits::default() },
             priority: rng.below(10) as u8,
             allow_wait: true,
-            verify: None,
             inputs: checked.inputs,
+            ..JobSubmitted::default()
         }
         .into()
     }

@@ -87,16 +87,9 @@ mod tests {
             project,
             kind: "null".into(),
             adapter_version: 1,
-            name: None,
-            labels: Vec::new(),
             spec: br#"{"shards":1,"sleep_us":0,"payload_bytes":0}"#.to_vec(),
-            shard_cells: None,
-            requirements: Requirements::default(),
-            limits: Limits::default(),
             priority: 5,
-            allow_wait: false,
-            verify: None,
-            inputs: Vec::new(),
+            ..JobSubmitted::default()
         }
         .into()
     }

@@ -289,16 +289,11 @@ impl Hub {
             project,
             kind: "null".into(),
             adapter_version: 1,
-            name: None,
-            labels: Vec::new(),
             spec,
-            shard_cells: None,
             requirements,
-            limits: forge_event::Limits::default(),
             priority,
             allow_wait: true,
-            verify: None,
-            inputs: Vec::new(),
+            ..JobSubmitted::default()
         };
         let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
         let due = self.world.jobs.effect_due(job, &self.world.cluster);

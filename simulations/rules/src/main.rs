@@ -7,12 +7,15 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str =
-    "forge-rule-simulations [--agents N] [--shards N] [--seeds N] [--threads N] [--only PREFIX] [--chart FILE.svg]
+const USAGE: &str = "forge-rule-simulations [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
-    --only     run only the scenarios whose name starts with PREFIX";
+    --only     run only the scenarios whose name starts with this prefix
+    --rate     percentage of a dishonest agent's results that are wrong (default: the worst of five rates)
+    --share    percentage of agents that are dishonest, except when re-enrolling (default: 5 and 20)
+    --threads  number of threads (default: one per core)
+    --chart    write an SVG chart to this file";
 
 /// Cheat rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
@@ -56,6 +59,8 @@ struct Arguments {
     seeds: u64,
     threads: usize,
     only: String,
+    rates: Vec<u32>,
+    shares: Vec<usize>,
     chart_file: Option<String>,
 }
 
@@ -65,6 +70,8 @@ fn arguments() -> Result<Arguments, String> {
         seeds: 5,
         threads: core_count(),
         only: String::new(),
+        rates: RATES.into(),
+        shares: vec![5, 20],
         chart_file: None,
     };
     let mut words = std::env::args().skip(1);
@@ -76,6 +83,8 @@ fn arguments() -> Result<Arguments, String> {
             "--shards" => parsed.scenario.shards_per_agent = number()?,
             "--seeds" => parsed.seeds = number()?,
             "--threads" => parsed.threads = number()? as usize,
+            "--rate" => parsed.rates = vec![10 * number()?.min(100) as u32],
+            "--share" => parsed.shares = vec![number()?.min(100) as usize],
             "--only" => parsed.only = value,
             "--chart" => parsed.chart_file = Some(value),
             _ => return Err(USAGE.into()),
@@ -116,7 +125,9 @@ fn print_headings(headings: &[&str]) {
     println!("|---|---|{}", "---|".repeat(headings.len()));
 }
 
-fn print_attacks(&Arguments { scenario, seeds, threads, ref only, .. }: &Arguments) -> Vec<(&'static str, Row)> {
+fn print_attacks(
+    &Arguments { scenario, seeds, threads, ref only, ref rates, ref shares, .. }: &Arguments,
+) -> Vec<(&'static str, Row)> {
     print_headings(&[
         "Worst cheat rate",
         "Wrong (ppm)",
@@ -128,10 +139,10 @@ fn print_attacks(&Arguments { scenario, seeds, threads, ref only, .. }: &Argumen
     let mut rows = Vec::new();
     let all = ATTACKS.map(|cheat| (true, cheat)).into_iter().chain(BLIND.map(|cheat| (false, cheat)));
     for (knows_checks, (bad, bad_per_provider, what)) in all.filter(|(_, (.., what))| what.starts_with(only)) {
-        for bad_percent in [5, 20] {
+        for &bad_percent in shares {
             let row = Row::run(
                 Scenario { bad, bad_percent, bad_per_provider, knows_checks, ..scenario },
-                &RATES,
+                rates,
                 seeds,
                 threads,
             );
@@ -150,12 +161,12 @@ fn print_attacks(&Arguments { scenario, seeds, threads, ref only, .. }: &Argumen
     rows
 }
 
-fn print_returning(&Arguments { scenario, threads, ref only, .. }: &Arguments) -> Vec<Outcome> {
+fn print_returning(&Arguments { scenario, threads, ref only, ref rates, .. }: &Arguments) -> Vec<Outcome> {
     print_headings(&["Worst cheat rate", "Wrong (ppm)", "Reported bound", "Overhead", "Identities removed"]);
     let mut runs = Vec::new();
     for (bad, bad_per_provider, what) in RETURNING.into_iter().filter(|(.., what)| what.starts_with(only)) {
         let returning = Scenario { bad, bad_percent: 20, bad_per_provider, returning: true, ..scenario };
-        let cell = worst_cell(returning, &RATES, 1, threads, run);
+        let cell = worst_cell(returning, rates, 1, threads, run);
         let outcome = cell.runs[0];
         println!(
             "| {what} | 20% | {}% | {:.0} | {:.0} | {:.1}% | {} |",

@@ -209,15 +209,9 @@ pub fn submission(kind: &str, adapter_version: u16, spec: Vec<u8>, verify: Optio
         project: PROJECT,
         kind: kind.into(),
         adapter_version,
-        name: None,
-        labels: Vec::new(),
         spec,
-        shard_cells: None,
-        requirements: Requirements::default(),
-        limits: Limits::default(),
         priority: 5,
-        allow_wait: false,
         verify,
-        inputs: Vec::new(),
+        ..JobSubmitted::default()
     }
 }

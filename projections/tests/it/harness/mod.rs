@@ -243,16 +243,9 @@ impl Hub {
             project,
             kind: "fake".into(),
             adapter_version: 1,
-            name: None,
-            labels: Vec::new(),
             spec: format!("{{\"shards\":{shards}}}").into_bytes(),
-            shard_cells: None,
-            requirements: Requirements::default(),
-            limits: Limits::default(),
             priority: 5,
-            allow_wait: false,
-            verify: None,
-            inputs: Vec::new(),
+            ..JobSubmitted::default()
         }
     }
 

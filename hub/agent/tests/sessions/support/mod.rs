@@ -134,16 +134,12 @@ impl TestHub {
             project: PROJECT,
             kind: kind.into(),
             adapter_version: adapter.version(),
-            name: None,
-            labels: vec![],
             spec: checked.spec,
             shard_cells,
-            requirements: Requirements::default(),
-            limits: Limits::default(),
             priority: 5,
             allow_wait: true,
-            verify: None,
             inputs: checked.inputs,
+            ..JobSubmitted::default()
         };
         JobId::from_event(self.commit(job).await.index)
     }
