@@ -445,8 +445,5 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
     let submitted = ["job submitted", "kind=\"null\"", "name=\"forty\"", "project=p", "key=k", "index="];
     assert!(submitted.iter().all(|part| of_job[0].contains(part)), "{}", of_job[0]);
     assert!(["shards=40 ", "credits="].iter().all(|part| of_job[1].contains(part)), "{}", of_job[1]);
-    assert!(
-        ["a node leads node=n1", "an agent was enrolled agent=a"].iter().all(|part| lines.contains(part)),
-        "{lines}"
-    );
+    assert!(["leader elected node=n1", "agent enrolled agent=a"].iter().all(|part| lines.contains(part)), "{lines}");
 }

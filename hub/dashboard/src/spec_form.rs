@@ -175,8 +175,8 @@ mod tests {
         for kind in KINDS.iter() {
             for example in kind.variants.iter().map(|variant| &variant.example).chain([&kind.example]) {
                 let mut expected = example.clone();
-                if kind.name == "monte_carlo" && expected["params"].is_null() {
-                    expected["params"] = json!({});
+                for variant in selected_variants(kind, example).filter(|v| example.pointer(v.object).is_none()) {
+                    insert(&mut expected, variant.object, json!({}));
                 }
                 assert_eq!(round_trip(kind, example), expected, "{}", kind.name);
             }

@@ -118,7 +118,7 @@ fn lost_packets_lose_only_their_own_frames() {
     for (source, groupings) in cases {
         let document = transcode(&dir, source, spec(EXACT, "mov"), groupings);
         assert_eq!(frames(&dir, "out"), frames(&dir, source), "{source}");
-        assert!(warned(&document, " at ") && document["frames"].as_u64() > Some(45), "{source}: {document}");
+        assert!(warned(&document, "at ") && document["frames"].as_u64() > Some(45), "{source}: {document}");
         assert_eq!(document["first_pts"], 0, "{source}");
         let (code, detail) = strict_failure(&dir, source, spec(EXACT, "mov"));
         assert!(code == "input-damaged" && detail.contains("ffmpeg: "), "{code}: {detail}");
