@@ -17,7 +17,7 @@ use forge_network::{Link, LinkKind, Transport};
 use forge_projections::genesis::{Genesis, first_batch};
 use forge_projections::job_of;
 use forge_projections::jobs::JobState;
-use forge_projections::{Command, CommandError, Delivery, Refusing, Rejection};
+use forge_projections::{Command, CommandError, Delivery, NotAccepting, Rejection};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use memory::MemoryLog;
@@ -129,7 +129,7 @@ async fn full_disk_rejects_commands_immediately_until_space_is_freed() {
     for attempt in 1..=3 {
         let submitted = fact(hub, by(None, "j"), job(1));
         let result = tokio::time::timeout(Duration::from_secs(1), submitted).await.expect("the command fails fast");
-        let full = CommandError::Refusing(Refusing::StorageDegraded);
+        let full = CommandError::NotAccepting(NotAccepting::StorageDegraded);
         assert_eq!(result, Err(full), "attempt {attempt}");
     }
     log.set_storage_degraded(false);
@@ -177,8 +177,8 @@ async fn job_runs_from_submission_to_result() {
             let chain = &w.aggregation.chains()[agent];
             (chain.position(), chain.head)
         });
-        let seal = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
-        fact(hub, None, seal).await.expect("sign results");
+        let signed = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
+        fact(hub, None, signed).await.expect("sign results");
     }
     let (state, result) = until(hub, |w| {
         let job = w.jobs.get(id)?;

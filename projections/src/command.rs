@@ -57,7 +57,7 @@ pub enum CommandError {
     /// A queue is full; nothing was applied.
     Overloaded,
     /// The node is not accepting commands; nothing was applied.
-    Refusing(Refusing),
+    NotAccepting(NotAccepting),
     /// The command may or may not have been committed. Retry with the same idempotency key to find out.
     Unknown,
     /// The hub hit a bug; nothing was applied.
@@ -66,7 +66,7 @@ pub enum CommandError {
 
 /// Why a node is not accepting commands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Refusing {
+pub enum NotAccepting {
     Draining,
     StorageDegraded,
 }

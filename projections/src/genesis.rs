@@ -1,6 +1,8 @@
 //! The first batch of a cluster: its first node, the prices, a project and an admin key.
 
-use crate::{Adapters, Rejection, World};
+use crate::adapter::Adapters;
+use crate::rejection::Rejection;
+use crate::world::World;
 use alloc::vec;
 use forge_event::*;
 

@@ -37,7 +37,7 @@ pub mod verification;
 mod world;
 
 pub use adapter::Adapters;
-pub use command::{Command, CommandError, Committed, Delivery, Refusing};
+pub use command::{Command, CommandError, Committed, Delivery, NotAccepting};
 pub use rejection::{FieldFault, Rejection};
 pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
 pub use world::{AccumulatorUsage, EventMetadata, ShardPart, StateDigest, World, job_of};

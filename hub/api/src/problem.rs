@@ -1,7 +1,7 @@
 //! Error responses: `application/problem+json` (RFC 9457).
 
 use crate::code::Code;
-use forge_projections::{CommandError, FieldFault, Refusing, Rejection};
+use forge_projections::{CommandError, FieldFault, NotAccepting, Rejection};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -208,9 +208,8 @@ impl From<Rejection> for Problem {
             }
             Rejection::IdempotencyInFlight => Problem::new(Code::IdempotencyInFlight, detail),
             Rejection::IdempotencyFull | Rejection::TooManyJobs { .. } => Problem::new(Code::RateLimited, detail),
-            Rejection::Unschedulable { .. } => {
-                Problem::new(Code::Unschedulable, detail).with_fix("set \"allow_wait\": true to wait for such an agent")
-            }
+            Rejection::Unschedulable { .. } => Problem::new(Code::Unschedulable, detail)
+                .with_fix("relax them, or set \"allow_wait\": true to wait for such an agent"),
             Rejection::QuotaExceeded { .. } => Problem::new(Code::QuotaExceeded, detail),
             Rejection::StaleEtag { .. } => Problem::new(Code::StaleEtag, detail),
             Rejection::Forbidden { .. } => Problem::new(Code::Forbidden, detail),
@@ -236,10 +235,10 @@ impl From<CommandError> for Problem {
             CommandError::Rejected(rejection) => rejection.into(),
             CommandError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
             CommandError::Overloaded => Problem::new(Code::Overloaded, "the leader's queue is full; try again"),
-            CommandError::Refusing(Refusing::Draining) => {
+            CommandError::NotAccepting(NotAccepting::Draining) => {
                 Problem::new(Code::Draining, "the node is shutting down; try another node")
             }
-            CommandError::Refusing(Refusing::StorageDegraded) => {
+            CommandError::NotAccepting(NotAccepting::StorageDegraded) => {
                 Problem::new(Code::StorageDegraded, "the node is low on disk space and only serves reads")
             }
             CommandError::Unknown => Problem::new(Code::OutcomeUnknown, Code::OutcomeUnknown.example()),

@@ -192,14 +192,14 @@ pub fn reason(body: &Value) -> Validated<Option<String>> {
 
 request! {
     /// Body of actions that require a reason, such as `POST /v1/agents/{id}/quarantine`.
-    pub struct TrustLevelRequest {
-        /// Why the action was taken. Visible to the provider.
+    pub struct JustificationRequest {
+        /// Why the action was taken. Visible to the affected provider.
         reason: String = required(line("inconsistent results")),
     }
 }
 
 pub fn trust_level(body: &Value) -> Validated<String> {
-    Ok(TrustLevelRequest::read(body)?.reason)
+    Ok(JustificationRequest::read(body)?.reason)
 }
 
 request! {

@@ -121,7 +121,7 @@ impl Failure {
             output::err(&format!("  note: the request may have been applied{advice}"));
         }
         if let Some(id) = self.problem.as_ref().and_then(|problem| problem.more.get("request_id")?.as_str()) {
-            output::err(&format!("  request ID: {id}    docs: /docs/errors/{}", self.code));
+            output::err(&format!("  request ID: {id}    see /docs/errors/{} on the hub", self.code));
         }
     }
 

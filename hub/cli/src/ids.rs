@@ -50,14 +50,16 @@ impl Resource {
             return last.map(|last| last.id.clone()).ok_or_else(|| Failure::not_found(missing));
         }
         let not_found = || Failure::not_found(format!("{name} `{text}` not found"));
-        if let Some(exact) = newest(self.name_filter.ok_or_else(not_found)?, Some(text), 1).await?.pop() {
-            return Ok(exact.id.clone());
+        // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
+        let count = if is_job { 1 } else { CANDIDATES_MAX };
+        let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
+        if found.is_empty() {
+            // Only jobs support a prefix filter. The other lists are short enough to search locally.
+            let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
+            found = newest("name_prefix", is_job.then_some(text), count).await?;
+            found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
+            found.truncate(CANDIDATES_MAX);
         }
-        // Only jobs support a prefix filter. The other lists are short enough to search locally.
-        let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
-        let mut found = newest("name_prefix", is_job.then_some(text), count).await?;
-        found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
-        found.truncate(CANDIDATES_MAX);
         match found.as_slice() {
             [] => Err(not_found()),
             [only] => Ok(only.id.clone()),

@@ -21,7 +21,7 @@ pub enum FoundError {
     #[error("the genesis batch was not committed ({0:?}); delete the directory and try again")]
     NotCommitted(Appended),
     #[error("the genesis batch was rejected: {0}")]
-    Refused(Rejection),
+    Rejected(Rejection),
     #[error("timed out waiting for the node to become leader of the new cluster")]
     Deadline,
 }
@@ -44,7 +44,7 @@ pub async fn found(
     let mut role = log.role();
     let leads = tokio::time::timeout(BOOTSTRAP_TIMEOUT, role.wait_for(|r| r.leads().is_some())).await;
     let term = leads.ok().and_then(Result::ok).map(|r| r.term).ok_or(FoundError::Deadline)?;
-    let batch = first_batch(genesis, clock.now(), clock.random(), adapters).map_err(FoundError::Refused)?;
+    let batch = first_batch(genesis, clock.now(), clock.random(), adapters).map_err(FoundError::Rejected)?;
     match tokio::time::timeout(BOOTSTRAP_TIMEOUT, log.append(term, codec::encode_batch(&batch))).await {
         Ok(Appended::Committed { .. }) => Ok(()),
         Ok(other) => Err(FoundError::NotCommitted(other)),

@@ -43,7 +43,7 @@ pub enum JoinError {
     #[error("the join token is unknown or has expired; create a new one with `forge cluster add`")]
     Unknown,
     #[error("the cluster rejected the request: {0}")]
-    Refused(String),
+    Rejected(String),
     #[error("the cluster has no leader; try again")]
     NoLeader,
     #[error("lost the connection to the cluster: {0}")]
@@ -102,7 +102,7 @@ async fn admit(
     let committed = hub.command(command).await.map_err(|error| match error {
         CommandError::Rejected(Rejection::EnrolmentSpent) => JoinError::Spent,
         CommandError::Rejected(Rejection::TokenUnknown) => JoinError::Unknown,
-        CommandError::Rejected(other) => JoinError::Refused(other.to_string()),
+        CommandError::Rejected(other) => JoinError::Rejected(other.to_string()),
         _ => JoinError::NoLeader,
     })?;
     hub.wait_applied(committed.index, JOIN_TIMEOUT).await;

@@ -50,7 +50,7 @@ fn rejected(error: CommandError) -> LeaderReply {
         CommandError::Rejected(_) => LeaderReply::Rejected,
         CommandError::NoLeader
         | CommandError::Overloaded
-        | CommandError::Refusing(_)
+        | CommandError::NotAccepting(_)
         | CommandError::Unknown
         | CommandError::Internal => LeaderReply::Retry,
     }

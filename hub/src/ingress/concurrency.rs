@@ -96,9 +96,9 @@ mod tests {
         let (greedy, other) = (Some(ProjectId(4)), Some(ProjectId(5)));
         let mut held: Vec<_> = std::iter::from_fn(|| limits.acquire_in_project(greedy).ok()).collect();
         assert_eq!(held.len(), 2048);
-        let refused = limits.acquire_in_project(greedy).expect_err("the limit is exceeded").0;
-        assert_eq!(refused.code, Code::RateLimited);
-        assert!(refused.detail.contains("2048") && refused.detail.contains("project p4"), "{}", refused.detail);
+        let rejected = limits.acquire_in_project(greedy).expect_err("the limit is exceeded").0;
+        assert_eq!(rejected.code, Code::RateLimited);
+        assert!(rejected.detail.contains("2048") && rejected.detail.contains("project p4"), "{}", rejected.detail);
         assert!(limits.acquire_in_project(other).is_ok() && limits.acquire_in_project(None).is_ok());
         held.pop();
         assert!(limits.acquire_in_project(greedy).is_ok(), "a permit was released");

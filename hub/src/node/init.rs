@@ -163,7 +163,7 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 transport.close();
                 return Ok(welcome.node);
             }
-            Err(error @ (JoinError::Spent | JoinError::Unknown | JoinError::Refused(_))) => return Err(error.into()),
+            Err(error @ (JoinError::Spent | JoinError::Unknown | JoinError::Rejected(_))) => return Err(error.into()),
             Err(error) => last = error.into(),
         }
     }

@@ -112,7 +112,7 @@ impl<T> Machine<T> {
         !self.broken && self.open.as_ref().is_none_or(|o| o.bytes < BATCH_FACT_BYTES_MAX / 2)
     }
 
-    /// Returns when to call [`Machine::seal`] even if no command arrives.
+    /// Returns when to call [`Machine::close_batch`] even if no command arrives.
     pub fn wake_at(&self) -> Option<Timestamp> {
         if self.broken || self.open.is_some() || !self.in_flight.is_empty() {
             return None;
@@ -255,7 +255,7 @@ impl<T> Machine<T> {
     }
 
     /// Closes the open batch and encodes it. Returns `None` if it should wait for more commands or there is nothing to write.
-    pub fn seal(
+    pub fn close_batch(
         &mut self,
         now: Timestamp,
         salt: impl FnOnce() -> [u8; 32],

@@ -11,7 +11,7 @@ use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
 use forge_log::{AppendRejection, Appended, Log};
 use forge_network::Transport;
 use forge_projections::agents::GRACE;
-use forge_projections::{Adapters, Command, CommandError, Refusing, World};
+use forge_projections::{Adapters, Command, CommandError, NotAccepting, World};
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesOrdered;
@@ -90,7 +90,7 @@ pub async fn run(mut sequencer: Sequencer) {
                 changed = role.changed() => if changed.is_err() { return },
                 changed = degraded.changed() => if changed.is_err() { return },
                 request = sequencer.requests.recv() => match request {
-                    Some(request) => request.reply.send(Err(CommandError::Refusing(Refusing::StorageDegraded))),
+                    Some(request) => request.reply.send(Err(CommandError::NotAccepting(NotAccepting::StorageDegraded))),
                     None => return,
                 },
             },
@@ -143,7 +143,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     let mut appends = Appends::new();
     start_term(sequencer, &mut machine, &time, term);
     while !(machine.is_broken() && machine.in_flight() == 0) {
-        seal(sequencer, &mut machine, &time, &mut appends, term);
+        close_batch(sequencer, &mut machine, &time, &mut appends, term);
         send_responses(sequencer, &mut machine);
         let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(time.at(sequencer.clock.now())).0));
         tokio::select! { biased;
@@ -228,9 +228,15 @@ fn submit(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock
     machine.submit(request.command, request.reply, now, salt, sequencer.adapters);
 }
 
-fn seal(sequencer: &Sequencer, machine: &mut Machine<ReplyTo>, time: &LogClock, appends: &mut Appends, term: Term) {
+fn close_batch(
+    sequencer: &Sequencer,
+    machine: &mut Machine<ReplyTo>,
+    time: &LogClock,
+    appends: &mut Appends,
+    term: Term,
+) {
     let now = || time.at(sequencer.clock.now());
-    while let Some(frame) = machine.seal(now(), || sequencer.clock.random(), sequencer.adapters) {
+    while let Some(frame) = machine.close_batch(now(), || sequencer.clock.random(), sequencer.adapters) {
         let (append, since) = (sequencer.log.append(term, frame), Instant::now());
         appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
     }
@@ -248,10 +254,10 @@ fn handle_outcome(
             sequencer.metrics.commit.record(took);
             machine.committed();
         }
-        Appended::Rejected(refusal) => {
-            stall.lost(&refusal);
-            machine.not_committed(match refusal {
-                AppendRejection::StorageDegraded => CommandError::Refusing(Refusing::StorageDegraded),
+        Appended::Rejected(rejection) => {
+            stall.lost(&rejection);
+            machine.not_committed(match rejection {
+                AppendRejection::StorageDegraded => CommandError::NotAccepting(NotAccepting::StorageDegraded),
                 AppendRejection::TooLong => CommandError::Internal,
                 _ => CommandError::NoLeader,
             });

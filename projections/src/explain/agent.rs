@@ -155,7 +155,8 @@ impl Explainer<'_> {
             (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(n))),
         };
         let mut why = Why::new(code, worker.freed_by, headline);
-        why.funnel = alloc::vec![step("jobs with pending shards", pending.len()), step("requirements met", fits.len())];
+        why.funnel =
+            alloc::vec![step("jobs with pending shards", pending.len()), step("that this agent can run", fits.len())];
         if sees_agents && let Some(first) = fits.first() {
             why.headline = format!("{}, starting with {first}", why.headline);
         }

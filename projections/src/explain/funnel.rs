@@ -1,4 +1,4 @@
-//! The placement funnel: how many agents remain after each filter, from "enrolled" to "free slot".
+//! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free slot".
 
 use super::Explainer;
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
@@ -56,7 +56,7 @@ impl Explainer<'_> {
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Requirements, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = conditions_of(required);
-        let after = ["not draining", "no earlier failure", "free slot"];
+        let after = ["not draining", "with no prior failure", "with a free slot"];
         let (first, last) = (2, 2 + conditions.len());
         let mut counts = alloc::vec![0u64; last + after.len()];
         let mut listed = Vec::new();

@@ -63,8 +63,10 @@ impl Exported {
         if !self.causes.is_empty() {
             line = line.field("causes", runs_of(&self.causes));
         }
-        if let Some(by) = &self.by {
-            line = fields!(line, by, idempotency request);
+        for (name, digest) in self.by.iter().flat_map(|by| [("idempotency", by.idempotency), ("request", by.request)]) {
+            if let Some(digest) = digest {
+                line = line.field(name, digest);
+            }
         }
         if let Some(head) = &self.head {
             line = line.field("head", head);

@@ -2,7 +2,7 @@
 //!
 //! Only the replicated state runs; there is no Raft log, network or disk.
 
-pub mod cheating;
+pub mod attacks;
 mod marked;
 pub mod rng;
 pub mod scale;

@@ -1,6 +1,6 @@
 //! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
 
-use forge_rule_simulations::cheating::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
+use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
 use forge_rule_simulations::{core_count, run_on_threads};
 use std::process::ExitCode;
 
@@ -17,7 +17,7 @@ const USAGE: &str = "forge-rule-simulations [OPTIONS]
     --threads  number of threads (default: one per core)
     --chart    write an SVG chart to this file";
 
-/// Cheat rates to try, in permille. The tables show the most damaging one.
+/// Attack rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
 
 /// Attacks as (behaviour, dishonest agents per provider, scenario name).
@@ -129,7 +129,7 @@ fn print_attacks(
     &Arguments { scenario, seeds, threads, ref only, ref rates, ref shares, .. }: &Arguments,
 ) -> Vec<(&'static str, Row)> {
     print_headings(&[
-        "Worst cheat rate",
+        "Worst attack rate",
         "Wrong (ppm)",
         "95% upper limit",
         "Reported bound",
@@ -137,7 +137,7 @@ fn print_attacks(
         "Overhead",
     ]);
     let mut rows = Vec::new();
-    let all = ATTACKS.map(|cheat| (true, cheat)).into_iter().chain(BLIND.map(|cheat| (false, cheat)));
+    let all = ATTACKS.map(|attack| (true, attack)).into_iter().chain(BLIND.map(|attack| (false, attack)));
     for (knows_checks, (bad, bad_per_provider, what)) in all.filter(|(_, (.., what))| what.starts_with(only)) {
         for &bad_percent in shares {
             let row = Row::run(
@@ -148,7 +148,7 @@ fn print_attacks(
             );
             println!(
                 "| {what} | {bad_percent}% | {}% | {:.0} | {:.0} | {:.0} | {:.0} | {:.1}% |",
-                f64::from(row.hub.cheating_permille) / 10.0,
+                f64::from(row.hub.attack_permille) / 10.0,
                 1e6 * row.hub.mean(Outcome::wrong_share),
                 1e6 * row.hub.wrong_share_max(),
                 1e6 * row.hub.mean(Outcome::reported_bound),
@@ -162,7 +162,7 @@ fn print_attacks(
 }
 
 fn print_returning(&Arguments { scenario, threads, ref only, ref rates, .. }: &Arguments) -> Vec<Outcome> {
-    print_headings(&["Worst cheat rate", "Wrong (ppm)", "Reported bound", "Overhead", "Identities removed"]);
+    print_headings(&["Worst attack rate", "Wrong (ppm)", "Reported bound", "Overhead", "Identities removed"]);
     let mut runs = Vec::new();
     for (bad, bad_per_provider, what) in RETURNING.into_iter().filter(|(.., what)| what.starts_with(only)) {
         let returning = Scenario { bad, bad_percent: 20, bad_per_provider, returning: true, ..scenario };
@@ -170,7 +170,7 @@ fn print_returning(&Arguments { scenario, threads, ref only, ref rates, .. }: &A
         let outcome = cell.runs[0];
         println!(
             "| {what} | 20% | {}% | {:.0} | {:.0} | {:.1}% | {} |",
-            f64::from(cell.cheating_permille) / 10.0,
+            f64::from(cell.attack_permille) / 10.0,
             1e6 * outcome.wrong_share(),
             1e6 * outcome.reported_bound(),
             100.0 * outcome.extra_share(),

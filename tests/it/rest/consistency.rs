@@ -72,7 +72,7 @@ async fn state_digest_reports_its_index_and_tracks_the_state() {
     let client = cluster.client();
     let one = client.get("/v1/state/digest").await.is(200).json();
     assert!(one["digest"].as_str().is_some_and(|d| d.starts_with("blake3:") && d.len() == 71), "{one}");
-    assert!(one["parts"]["accounting"].is_string() && one["index"].is_u64(), "{one}");
+    assert!(one["parts"]["ledger"].is_string() && one["index"].is_u64(), "{one}");
     let written = client.post("/v1/projects", json!({"name": "x"})).await.is(201).index();
     let two = client.get("/v1/state/digest").await.is(200).json();
     assert!(two["index"].as_u64() >= Some(written), "the digest does not include index {written}: {two}");

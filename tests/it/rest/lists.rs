@@ -175,7 +175,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
         ("/v1/jobs?state=running,done", "done", "use one of: planning"),
         ("/v1/jobs?kind=ffmpg", "ffmpg", "did you mean `ffmpeg`?"),
         (&*format!("/v1/jobs/{job}/shards?state=verifed"), "verifed", "did you mean `verified`?"),
-        ("/v1/keys?state=dead", "dead", "use one of: live"),
+        ("/v1/keys?state=dead", "dead", "use one of: active"),
         ("/v1/agents?state=idle", "idle", "use one of: ready"),
         ("/v1/agents?trust_level=bad", "bad", "use one of: probation"),
         ("/v1/events?type=job.*,job.done", "job.done", "job."),

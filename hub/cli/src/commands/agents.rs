@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use forge_api::agent::{Agent, AgentStatus, Enrolment, Provider, TrustLevel};
 use forge_api::fields::suggestion;
 use forge_api::readable::{counted, credits, slowdown};
-use forge_api::requests::{EnrolmentRequest, ReasonRequest, TrustLevelRequest};
+use forge_api::requests::{EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_api::verification::{Setting, Settings};
 use forge_event::VerificationSetting;
 use std::collections::BTreeMap;
@@ -137,7 +137,7 @@ const DETAILS: &[Column<Agent>] = &[
     field!("region", region),
     column("gpu", |agent| agent.gpu.clone().unwrap_or_default()),
     field!("slots", slots),
-    column("leases", |agent| format!("{} (limit {})", agent.leases, agent.lease_limit)),
+    column("leases", |agent| format!("{} (its trust level allows {})", agent.leases, agent.lease_limit)),
     field!("node", node),
     column("results", results),
     column("slowdown", relative_latency),
@@ -258,6 +258,6 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
 
 async fn change_trust_level(session: &Session, action: &str, arguments: TrustLevelArguments) -> CommandResult {
     let id = ids::AGENT.find(&session.client, &arguments.id).await?;
-    let request = TrustLevelRequest { reason: arguments.reason };
+    let request = JustificationRequest { reason: arguments.reason };
     session.print(Request::post(format!("/v1/agents/{id}/{action}"), &request), DETAILS).await
 }

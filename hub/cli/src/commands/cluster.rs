@@ -21,11 +21,11 @@ pub const HELP: &str = "\
 Common tasks:
   Add a node       forge cluster add              prints a join token; then, on the new machine:
                    forge hub init --data DIR --join TOKEN && forge hub run --data DIR
-                   The node becomes a voter once it has caught up. The number of voters is kept odd, so a second
-                   node remains a standby until a third joins.
-  Remove a node    forge cluster remove NODE      the node shuts down; then delete its data directory
-  Replace a node   forge cluster replace NODE     removes a permanently lost node and prints a join token
-  Move leadership  forge cluster transfer NODE    a leader also does this automatically on shutdown
+                   The node becomes a voter once it has caught up. The number of voters is
+                   kept odd, so a second node remains a standby until a third joins.
+  Remove a node    forge cluster remove NODE      the node shuts down; delete its data directory
+  Replace a node   forge cluster replace NODE     removes a lost node and prints a join token
+  Move leadership  forge cluster transfer NODE    a leader also does this when it shuts down
   Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost";
 
 #[derive(Subcommand)]

@@ -41,8 +41,7 @@ Use this command only if they are permanently lost:
   3. forge hub run --data DIR                existing agents, clients and keys keep working
   4. forge cluster add                       run twice to get back to three nodes
 
-Events that had not been replicated to this node are lost, even if they were acknowledged. The command reports where
-the log ends. Delete the data directories of the lost nodes; a removed node that is started by mistake shuts down.";
+Events that had not been replicated to this node are lost, even if they were acknowledged. The command reports where the log ends. Delete the data directories of the lost nodes; a removed node that is started by mistake shuts down.";
 
 #[derive(Subcommand)]
 pub enum HubVerb {
@@ -90,6 +89,7 @@ pub enum HubVerb {
 #[derive(Subcommand)]
 pub enum AgentVerb {
     /// Enrol this machine as an agent
+    #[command(alias = "enroll")]
     Enrol {
         /// Enrolment token from `forge agents invite`
         token: String,
@@ -353,7 +353,7 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
                 ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
-                ReplaceKeyError::Rejected(refusal) => Failure::new(AUTH, refusal.code(), error.to_string()),
+                ReplaceKeyError::Rejected(rejection) => Failure::new(AUTH, rejection.code(), error.to_string()),
                 _ => Failure::from(anyhow::Error::from(error)),
             })?;
             output::json(&json!({"agent": stored.agent.to_string(), "provider": stored.provider.to_string()}));
@@ -412,7 +412,7 @@ fn enrol_failure(error: EnrolError) -> Failure {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let detail = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
     match &error {
-        EnrolError::Rejected(_) => Failure::new(AUTH, error.code().unwrap_or("refused"), detail),
+        EnrolError::Rejected(_) => Failure::new(AUTH, error.code().unwrap_or("rejected"), detail),
         EnrolError::Token(_) | EnrolError::NodeToken | EnrolError::Enrolled { .. } => Failure::usage(detail),
         EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
         _ => Failure::from(anyhow::Error::from(error)),

@@ -127,8 +127,8 @@ const ENTRY: &[Column<LogEntry>] = &[
     field!("cause", cause),
     field!("API key", key),
     field!("data", data),
-    field!("hash", hash),
-    field!("previous hash", previous_hash),
+    field!("batch hash", hash),
+    field!("previous batch hash", previous_hash),
 ];
 
 const CHANGES: &[Column<Change>] = &[

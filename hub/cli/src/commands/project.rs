@@ -139,7 +139,9 @@ const QUOTA: &[Column<Quota>] = &[
     column("memory bytes", |quota| usage(&quota.used.vmem_bytes, &quota.limits.vmem_bytes)),
     field!("uploads per node", limits.uploads),
     column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),
-    column("jobs per minute", |quota| usage(&quota.used.submissions_per_minute, &quota.limits.submissions_per_minute)),
+    column("submissions per minute", |quota| {
+        usage(&quota.used.submissions_per_minute, &quota.limits.submissions_per_minute)
+    }),
 ];
 
 /// Lists the limits that differ from the defaults.

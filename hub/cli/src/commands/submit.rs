@@ -19,7 +19,8 @@ use std::time::Duration;
 #[derive(Args)]
 #[command(after_help = "Examples:
   forge job submit monte_carlo model=pi samples=1e8 --wait
-  forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 dividend_yield=0 volatility=0.2 maturity=1 option=call samples=1e7
+  forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
+      volatility=0.2 maturity=1 option=call samples=1e7
   forge job submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    uploads both files
   forge job submit null shards=1000 --priority 9 --label team=ocean
   forge job submit --spec job.json")]
@@ -261,7 +262,7 @@ mod tests {
     #[test]
     fn invalid_verification_mode_lists_the_valid_ones() {
         for text in ["foo", "redundant", "quorum:x", "quorum:3:2:1", "full:9"] {
-            let failure = super::verify(text).err().expect("mode is rejected");
+            let failure = super::verify(text).expect_err("mode is rejected");
             assert!(failure.to_string().contains("critical"), "{text}");
         }
     }

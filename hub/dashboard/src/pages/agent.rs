@@ -11,7 +11,7 @@ use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
 use forge_api::readable::{bytes, grouped, rounded_to};
-use forge_api::requests::TrustLevelRequest;
+use forge_api::requests::JustificationRequest;
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -146,7 +146,7 @@ pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, 
     if verb == "drain" {
         session.post_and_redirect(&path, &json!({}), &next).await
     } else if ACTIONS.iter().any(|action| action.verb == verb) {
-        session.post_and_redirect(&path, &TrustLevelRequest { reason: form.get("reason").into() }, &next).await
+        session.post_and_redirect(&path, &JustificationRequest { reason: form.get("reason").into() }, &next).await
     } else {
         Err(Problem::not_found(format!("action {verb}")).into())
     }

@@ -167,7 +167,7 @@ fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Ma
                 h2 { "Error: " code { (error.code) } }
                 p { (sentence(&error.detail)) }
             }
-            p class="muted" { "Credits reserved for unfinished shards were released." }
+            p class="muted" { "The project is not charged for unfinished shards." }
             @if let Some(explanation) = explanation { (explanation::last_failure(explanation)) }
         }
     }
@@ -175,12 +175,12 @@ fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Ma
 
 /// Renders the submitted request, omitting unset fields.
 fn parameters(job: &Job, request: &JobRequest) -> Markup {
-    let mut rows = add_fields(Properties::new().add("kind", &job.kind), &request.spec, 1);
+    let mut rows = add_fields(Properties::new().add("kind", &job.kind), "", &request.spec, 1);
     let mut requirements = request.requirements.clone().unwrap_or_default();
     requirements.mem_bytes_min.take_if(|bytes| *bytes == 0);
     let general = json!({"shard_cells": request.shard_cells, "priority": request.priority, "verify": request.verify});
     for fields in [json!(requirements), json!(request.limits), general] {
-        rows = add_fields(rows, &fields, 0);
+        rows = add_fields(rows, "", &fields, 0);
     }
     rows.add_if_some("labels", (!job.labels.is_empty()).then(|| label_links(job)))
         .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| link(&format!("/jobs/{id}"), id)))
@@ -188,13 +188,14 @@ fn parameters(job: &Job, request: &JobRequest) -> Markup {
 }
 
 /// Adds a row for each non-empty field of an object, and flattens nested objects up to `depth` levels.
-fn add_fields(rows: Properties, object: &Value, depth: u8) -> Properties {
+fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Properties {
     object.as_object().into_iter().flatten().fold(rows, |rows, (name, value)| match value {
         Value::Null => rows,
         Value::Array(items) if items.is_empty() => rows,
         Value::Object(fields) if fields.is_empty() => rows,
-        Value::Object(_) if depth > 0 => add_fields(rows, value, depth - 1),
-        _ => rows.add(name, readable::value(value)),
+        Value::Object(_) if name == "params" => add_fields(rows, prefix, value, 0),
+        Value::Object(_) if depth > 0 => add_fields(rows, &format!("{prefix}{name}."), value, depth - 1),
+        _ => rows.add(format!("{prefix}{name}"), readable::value(value)),
     })
 }
 

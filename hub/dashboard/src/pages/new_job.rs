@@ -301,7 +301,7 @@ fn job_options(draft: &Draft) -> Markup {
                             option selected { (json!(verify).to_string()) }
                         }
                     }
-                    small { "How many results other agents recompute. Standard spot checks are free; more cost extra." }
+                    small { "How many results other agents recompute. Standard spot checks are free; higher levels cost extra." }
                 }
             }
         }

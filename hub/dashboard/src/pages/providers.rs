@@ -18,8 +18,7 @@ use forge_event::Scope;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
-const HOLDBACK: &str =
-    "Held credits become payable once two later results of the same agent are confirmed, or after two days at most.";
+const HOLDBACK: &str = "Held credits become payable once two later results from the same agent are confirmed, or after one to two days unless the agent is quarantined.";
 const COLUMNS: [(&str, &str); 6] = [
     ("Provider", ""),
     ("Earned", "num"),

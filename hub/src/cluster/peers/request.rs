@@ -78,7 +78,7 @@ pub enum TransferError {
     /// The target is not a voter.
     NotAVoter,
     /// Raft rejected the transfer.
-    Refused { reason: String },
+    Rejected { reason: String },
     /// The leader received the request, but the outcome is unknown.
     Unknown,
     /// A membership change is in progress.
@@ -92,7 +92,7 @@ impl From<MembershipError> for TransferError {
             MembershipError::UnknownNode { .. } => TransferError::NotAVoter,
             MembershipError::Busy => TransferError::Busy,
             MembershipError::Deadline | MembershipError::Stopped => TransferError::Unknown,
-            other => TransferError::Refused { reason: other.to_string() },
+            other => TransferError::Rejected { reason: other.to_string() },
         }
     }
 }

@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
 use forge_api::page::{Page, PageParams};
-use forge_api::requests::{self, EnrolmentRequest, ReasonRequest, TrustLevelRequest};
+use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_event::*;
 use forge_projections::Rejection;
 use forge_projections::agents::AgentState;
@@ -168,7 +168,7 @@ fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
 ///
 /// The agent is limited to one shard at a time, and every result is spot-checked.
 #[utoipa::path(post, path = "/v1/agents/{id}/quarantine", operation_id = "quarantineAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
 pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Quarantined).await
@@ -176,7 +176,7 @@ pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body)
 
 /// Releases an agent from quarantine and puts it on probation.
 #[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
 pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Probation).await
@@ -186,7 +186,7 @@ pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 ///
 /// The agent is disconnected and cannot reconnect.
 #[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
     security(("key" = ["agents:admin"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Removed).await

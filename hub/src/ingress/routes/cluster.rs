@@ -225,7 +225,7 @@ fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
         TransferError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
         TransferError::NotAVoter => Problem::new(Code::InvalidTransition, format!("transfer: {node} is not a voter")),
         TransferError::Busy => Problem::new(Code::InvalidTransition, "a membership change is in progress; try again"),
-        TransferError::Refused { reason } => Problem::new(Code::InvalidTransition, reason),
+        TransferError::Rejected { reason } => Problem::new(Code::InvalidTransition, reason),
         TransferError::Unknown => Problem::new(
             Code::OutcomeUnknown,
             "the leader did not respond to the transfer request; check the cluster status",

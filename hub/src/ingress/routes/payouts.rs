@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::ledger::{Payout, PayoutState, SettledPayout};
 use forge_api::page::{Page, PageParams};
-use forge_api::requests::{self, ConfirmRequest, PayoutRequest, TrustLevelRequest};
+use forge_api::requests::{self, ConfirmRequest, JustificationRequest, PayoutRequest};
 use forge_event::*;
 use forge_projections::ledger::Payout as PendingPayout;
 
@@ -64,7 +64,7 @@ pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 
 /// Rejects a payout. The provider keeps the credits and can request them again.
 #[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "agents",
-    params(("id" = String, Path)), request_body = TrustLevelRequest, responses((status = 200, body = SettledPayout)),
+    params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = SettledPayout)),
     security(("key" = ["cluster:admin"])))]
 pub async fn reject(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;

@@ -113,7 +113,7 @@ impl Replay {
 pub async fn ndjson(rest: &RestState, from: EventIndex, to: EventIndex) -> Result<Body, ApiError> {
     let full = |_| Problem::new(Code::Overloaded, "the node has reached its limit of concurrent exports; try again");
     let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
-    let replay = Replay::new(&rest, from, ReplayEnd::NotPast(to)).await?;
+    let replay = Replay::new(rest, from, ReplayEnd::NotPast(to)).await?;
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
 }
 

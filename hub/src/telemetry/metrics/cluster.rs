@@ -69,7 +69,7 @@ impl Counts {
     /// Scans all jobs and agents.
     pub fn of(world: &World, kinds: &[&'static str]) -> Counts {
         let mut counts = Counts {
-            open_checks: world.verification.spot_checks().count() as u64,
+            open_checks: world.verification.spot_checks().count(),
             checks_percent: world.verification.checks_percent(None).into(),
             open_payouts: world.ledger.payouts().count() as u64,
             ledger_sum: world.ledger.sum(),

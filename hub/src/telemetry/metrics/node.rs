@@ -48,7 +48,7 @@ impl<'a> NodeState<'a> {
     fn add_log(&self, all: &mut Readings) {
         let status = &self.status;
         let flag = |is: bool| f64::from(u8::from(is));
-        all.add("1 if this node is the leader", "1 if this node leads", flag(status.role.leads().is_some()));
+        all.add("forge_raft_is_leader", "1 if this node is the leader", flag(status.role.leads().is_some()));
         let help = "1 if this node can reach a leader with a quorum";
         all.add("forge_raft_has_leader", help, flag(self.has_leader));
         all.add("forge_raft_term", "Current Raft term", status.role.term as f64);

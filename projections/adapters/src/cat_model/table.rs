@@ -347,12 +347,9 @@ impl Header {
     /// Fails with `missing-column` or `duplicate-column`.
     pub fn require(&self, names: &[&str]) -> Result<usize, Fault> {
         self.find(names)?.ok_or_else(|| {
-            let present: Vec<&str> = self.0.iter().take(12).map(String::as_str).collect();
-            let detail = format!(
-                "missing column `{}`; the header has `{}`",
-                names.join("` or `"),
-                crate::faults::excerpt(&present.join("`, `"))
-            );
+            let present: Vec<_> = self.0.iter().take(12).map(|name| crate::faults::excerpt(name)).collect();
+            let detail =
+                format!("missing column `{}`; the header has `{}`", names.join("` or `"), present.join("`, `"));
             Fault::new("missing-column", detail)
         })
     }

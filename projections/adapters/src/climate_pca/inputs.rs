@@ -159,8 +159,7 @@ fn check_counts(spec: &Spec, ensemble: &Ensemble, faults: &mut Faults) {
         return;
     }
     if spec.divisor(n).is_none() {
-        let detail =
-            format!("{n} samples leave no degrees of freedom with `ddof` {} and {} mean(s)", spec.ddof, spec.means());
+        let detail = format!("{n} samples leave no degrees of freedom after centering with `ddof` {}", spec.ddof);
         faults.add("/spec/ddof", "out-of-range", detail, "lower `ddof`, or add samples");
     }
     check_modes(spec, n, p, faults);
@@ -171,8 +170,7 @@ pub fn check_modes(spec: &Spec, samples: u64, points: u64, faults: &mut Faults) 
     let most = samples.saturating_sub(spec.means()).min(points);
     if spec.modes > most {
         let detail = format!(
-            "{samples} samples, {} mean(s) and {points} grid points allow at most {most} modes, but {} were requested",
-            spec.means(),
+            "{samples} samples and {points} grid points allow at most {most} modes after centering, but {} were requested",
             spec.modes
         );
         faults.add("/spec/modes", "out-of-range", detail, &format!("the nearest allowed value is {most}"));

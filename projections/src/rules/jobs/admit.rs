@@ -225,7 +225,7 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
 fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
     let mut classes = world.scheduler.workers().classes().peekable();
     ensure(e.allow_wait || classes.peek().is_none() || classes.any(|class| class.meets(&e.requirements)), || {
-        let detail = "no known agent meets `requirements`; relax them, or set allow_wait to queue the job anyway";
+        let detail = "no agent meets the job's requirements";
         Rejection::Unschedulable { detail: detail.into() }
     })
 }
@@ -240,10 +240,7 @@ pub fn open_job<'w>(
     let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
     let job = job.ok_or_else(|| Rejection::not_found(id))?;
     let Some(ended) = job.ended else { return Ok(job) };
-    Err(Rejection::invalid_transition(
-        action,
-        format!("it has already finished ({}, at index {ended})", job.state.name()),
-    ))
+    Err(Rejection::invalid_transition(action, format!("it already finished at index {ended} ({})", job.state.name())))
 }
 
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {

@@ -24,29 +24,29 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     let job = &world.jobs[id];
     let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
     let cost = stage_cost(world, id).ok_or_else(no_price)?;
-    let refuse = |cost: Credits, why| {
+    let reject = |cost: Credits, why| {
         Err(Failure::new(Failure::QUOTA, format!("the job may cost up to {cost} credits, but {why}")))
     };
 
     let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + cost.0);
     if let Some(max) = job.submitted.limits.max_credits.filter(|max| total > *max) {
-        return refuse(total, format!("limits.max_credits is {max}"));
+        return reject(total, format!("limits.max_credits is {max}"));
     }
     check_accumulator_quota(world, job)?;
     let (id, project) = (job.project(), &world.tenants[job.project()]);
     let (available, escrow) = (world.ledger.available(id), world.ledger.escrow(id));
     if cost > available {
-        return refuse(cost, format!("project {id} has only {available} available ({escrow} in escrow)"));
+        return reject(cost, format!("project {id} has only {available} available ({escrow} in escrow)"));
     }
     if let Some(limit) = project.quota.credits_per_day.filter(|limit| cost > *limit) {
-        return refuse(cost, format!("project {id} is limited to {limit} per day; ask an operator to raise the limit"));
+        return reject(cost, format!("project {id} is limited to {limit} per day; ask an operator to raise the limit"));
     }
     if let Some(left) = project.credits_left_today(world.at).filter(|left| cost > *left) {
-        return refuse(cost, format!("project {id} may spend only {left} more today (UTC)"));
+        return reject(cost, format!("project {id} may spend only {left} more today (UTC)"));
     }
     match project.quota.credits {
         Some(quota) if escrow.0 + cost.0 > quota.0 => {
-            refuse(cost, format!("the project's quota is {quota} and {escrow} are in escrow"))
+            reject(cost, format!("the project's quota is {quota} and {escrow} are in escrow"))
         }
         _ => Ok(cost),
     }
@@ -61,16 +61,16 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
     let quota = world.tenants[id].accumulator_bytes_max();
     let own = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
-    let refuse =
+    let reject =
         |code, why| Err(Failure::new(code, format!("the job needs up to {own} bytes of accumulator memory, {why}")));
     if own > quota {
-        return refuse(
+        return reject(
             Failure::ACCUMULATOR_TOO_LARGE,
             format!("which exceeds the quota of project {id} ({quota} bytes)"),
         );
     }
     if others + if job.hold.is_none() { own } else { 0 } > quota {
-        return refuse(
+        return reject(
             Failure::ACCUMULATOR_BUDGET_IN_USE,
             format!("but other jobs have reserved {others} of the {quota} bytes of project {id}"),
         );

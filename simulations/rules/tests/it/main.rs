@@ -1,5 +1,5 @@
 //! Tests of verification, scheduling and scale against the hub's rules.
 
-mod cheating;
+mod attacks;
 mod scale;
 mod scheduling;

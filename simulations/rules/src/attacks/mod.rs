@@ -47,7 +47,7 @@ pub struct Scenario {
     /// Number of dishonest agents per provider.
     pub bad_per_provider: usize,
     /// Probability that a dishonest agent cheats when it has the opportunity.
-    pub cheating_permille: u32,
+    pub attack_permille: u32,
     /// Whether dishonest agents can recognise spot checks. If not, they cheat on those too and get caught sooner.
     pub knows_checks: bool,
     /// Whether removed agents immediately re-enrol under a new identity. If not, honest agents replace them.
@@ -68,7 +68,7 @@ impl Default for Scenario {
             bad: Kind::Honest,
             bad_percent: 0,
             bad_per_provider: HONEST_PER_PROVIDER,
-            cheating_permille: 0,
+            attack_permille: 0,
             knows_checks: true,
             returning: false,
             rare_agents: 0,

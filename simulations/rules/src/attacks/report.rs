@@ -11,7 +11,7 @@ const POISSON_ZERO: f64 = 2.996;
 /// The outcomes of one scenario with different seeds.
 #[derive(Clone, Debug)]
 pub struct Cell {
-    pub cheating_permille: u32,
+    pub attack_permille: u32,
     pub runs: Vec<Outcome>,
 }
 
@@ -40,7 +40,7 @@ pub struct Row {
     pub duplication: Cell,
 }
 
-/// Runs a scenario once per cheat rate, then runs the most damaging rate with the remaining seeds.
+/// Runs a scenario once per attack rate, then runs the most damaging rate with the remaining seeds.
 pub fn worst_cell(
     scenario: Scenario,
     rates_permille: &[u32],
@@ -50,13 +50,13 @@ pub fn worst_cell(
 ) -> Cell {
     let rates: Vec<u64> = rates_permille.iter().map(|rate| u64::from(*rate)).collect();
     let first =
-        run_on_threads(&rates, threads, |rate| run(Scenario { seed: 1, cheating_permille: rate as u32, ..scenario }));
+        run_on_threads(&rates, threads, |rate| run(Scenario { seed: 1, attack_permille: rate as u32, ..scenario }));
     let worst = rates.iter().zip(&first).max_by(|(_, a), (_, b)| a.wrong_share().total_cmp(&b.wrong_share()));
-    let (rate, first) = worst.expect("at least one cheat rate is given");
-    let cheating_permille = *rate as u32;
+    let (rate, first) = worst.expect("at least one attack rate is given");
+    let attack_permille = *rate as u32;
     let seeds: Vec<u64> = (2..=seeds).collect();
-    let more = run_on_threads(&seeds, threads, |seed| run(Scenario { seed, cheating_permille, ..scenario }));
-    Cell { cheating_permille, runs: [vec![*first], more].concat() }
+    let more = run_on_threads(&seeds, threads, |seed| run(Scenario { seed, attack_permille, ..scenario }));
+    Cell { attack_permille, runs: [vec![*first], more].concat() }
 }
 
 impl Row {

@@ -1,16 +1,16 @@
 //! Verification against dishonest and unreliable agents. The `forge-rule-simulations` binary prints the full tables.
 
 use forge_event::{Assurance, Verify};
-use forge_rule_simulations::cheating::{Kind, Outcome, Scenario, run, run_with_duplication};
+use forge_rule_simulations::attacks::{Kind, Outcome, Scenario, run, run_with_duplication};
 
-fn small(bad: Kind, bad_percent: usize, cheating_permille: u32) -> Scenario {
+fn small(bad: Kind, bad_percent: usize, attack_permille: u32) -> Scenario {
     Scenario {
         agents: 100,
         anchors: 3,
         shards_per_agent: 200,
         bad,
         bad_percent,
-        cheating_permille,
+        attack_permille,
         ..Scenario::default()
     }
 }

@@ -78,7 +78,7 @@ pub enum Response {
     Leaves,
 }
 
-/// State shared by dishonest agents: their cheat rate and the shards they collude on.
+/// State shared by dishonest agents: their attack rate and the shards they collude on.
 #[derive(Debug)]
 pub struct Adversary {
     permille: u32,
@@ -92,7 +92,7 @@ impl Adversary {
     pub fn new(scenario: &Scenario) -> Adversary {
         let rng = SimRng::of(scenario.seed, "cheats");
         Adversary {
-            permille: scenario.cheating_permille,
+            permille: scenario.attack_permille,
             knows_checks: scenario.knows_checks,
             shards: BTreeMap::new(),
             rng,
