@@ -125,7 +125,7 @@ fn fact_envelope_includes_the_request_origin() {
     assert_eq!(line["request"], Digest::of(b"R").to_string());
     assert_eq!(line["subject"], format!("j{}", line["index"]));
     let issued = find(&lines, "credits.issued");
-    assert!(issued["idempotency"].is_null() && issued.get("request").is_some());
+    assert!(issued.get("idempotency").is_none() && issued["key"].is_string(), "{issued}");
     assert!(find(&lines, "agent.joined").get("request").is_none());
 }
 

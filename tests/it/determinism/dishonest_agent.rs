@@ -48,8 +48,10 @@ async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
     for case in others.iter().take(PAUSED_MAX - 1) {
         submitted.push((case, Job::submit(&client, case.jobs[2].clone()).await));
     }
-    let are_reduced = async || (cluster.paused_reductions(&leader).len() == submitted.len()).then_some(());
-    until("all reductions are paused", are_reduced).await;
+    for count in 1..=submitted.len() {
+        let are_paused = async || (cluster.paused_reductions(&leader).len() >= count).then_some(());
+        until(&format!("{count} reductions are paused"), are_paused).await;
+    }
 
     cluster.start_agents(2, 1).await;
     submitted.push((monte_carlo, Job::submit(&client, monte_carlo.jobs[2].clone()).await));

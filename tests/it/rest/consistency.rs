@@ -77,5 +77,5 @@ async fn state_digest_reports_its_index_and_tracks_the_state() {
     let two = client.get("/v1/state/digest").await.is(200).json();
     assert!(two["index"].as_u64() >= Some(written), "the digest does not include index {written}: {two}");
     assert_ne!(one["digest"], two["digest"]);
-    assert_ne!(one["parts"]["projects"], two["parts"]["projects"]);
+    assert_ne!(one["parts"]["tenants"], two["parts"]["tenants"]);
 }
