@@ -37,7 +37,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted) {
     let outcome = if is_spot_check { Outcome::AcceptedSpotCheck } else { Outcome::Accepted };
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
 
-    // A dishonest agent is fast, so only a trusted one whose results are checked may set the pace of its class.
+    // A dishonest agent can answer instantly, so only trusted agents with checked results update the timing profile.
     let job = &world.jobs[e.job];
     let is_checked = job.submitted.verify != Some(Verify::None) || world.agents[e.agent].anchor;
     let is_reference = is_checked && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
