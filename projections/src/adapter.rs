@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Range;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// A problem with one field of a spec.
@@ -199,6 +199,13 @@ pub trait Adapter: Sync + Send + Debug {
     /// the stage is split.
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan))
+    }
+
+    /// Returns an upper bound on what an agent needs for any one shard of a stage. It is reserved while the shard runs.
+    ///
+    /// The default is one core, for shards that need no memory or disk space worth reserving.
+    fn shard_resources(&self, _spec: &[u8], _plan: &Plan) -> Resources {
+        Resources::one_core(0)
     }
 
     /// Describes a job for users, given its spec and the plans of its stages so far.

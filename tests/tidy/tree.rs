@@ -84,7 +84,7 @@ fn walk(root: &Path, dir: &Path, files: &mut Vec<File>) {
             if ours && !built {
                 walk(root, &path, files);
             }
-        } else if let Ok(text) = fs::read_to_string(&path) {
+        } else if let (false, Ok(text)) = (name == ".git", fs::read_to_string(&path)) {
             let path = path.strip_prefix(root).expect("path is under the root").to_str().expect("paths are UTF-8");
             files.push(File { path: path.to_owned(), text });
         }

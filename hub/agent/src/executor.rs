@@ -3,8 +3,8 @@
 use crate::blobs::ShardBlobs;
 use crate::executors::{BUILT_IN, Kernel};
 use crate::session::ShardEvent;
-use forge_event::LeaseId;
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
+use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, NoBlobs};
 use std::fmt;
@@ -66,6 +66,7 @@ pub trait Executor: Send + Sync + 'static {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardHost {
     cancelled: Arc<AtomicBool>,
+    resources: Resources,
     blobs: Option<ShardBlobs>,
     checkpoints: Option<Checkpoints>,
 }
@@ -88,8 +89,8 @@ impl Checkpoints {
 }
 
 impl ShardHost {
-    pub(crate) fn new(blobs: Option<ShardBlobs>, checkpoints: Checkpoints) -> ShardHost {
-        ShardHost { cancelled: Arc::default(), blobs, checkpoints: Some(checkpoints) }
+    pub(crate) fn new(resources: Resources, blobs: Option<ShardBlobs>, checkpoints: Checkpoints) -> ShardHost {
+        ShardHost { cancelled: Arc::default(), resources, blobs, checkpoints: Some(checkpoints) }
     }
 
     pub(crate) fn cancel(&self) {
@@ -108,6 +109,10 @@ impl Host for ShardHost {
 
     fn blobs(&self) -> &dyn Blobs {
         self.blobs.as_ref().map_or(&NoBlobs, |blobs| blobs)
+    }
+
+    fn resources(&self) -> Resources {
+        self.resources
     }
 
     /// True once the interval has elapsed and enough cells are complete for the hub to accept another checkpoint.

@@ -95,7 +95,7 @@ impl Work {
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
-            let host = ShardHost::new(blobs, checkpoints);
+            let host = ShardHost::new(assign.resources, blobs, checkpoints);
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(Task {
                 lease: assign.lease,

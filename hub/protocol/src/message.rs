@@ -161,6 +161,8 @@ pub struct Assign {
     pub adapter_version: u16,
     /// The latest possible end of the lease, in log time. The hub usually cancels an overdue attempt much earlier.
     pub deadline: Timestamp,
+    /// What the shard may use. The agent starts it only once this much is free.
+    pub resources: Resources,
     /// Input for the executor of this kind and version.
     pub payload: Vec<u8>,
     /// Access to the attempt's blobs, if it has any.

@@ -61,6 +61,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
     ];
     let welcome = Welcome { epoch: 5, position: 301, chain: [7; 32], signed: 256, leases, hubs: hubs() };
     let assign = Assign {
+        resources: forge_event::Resources::one_core(1 << 30),
         lease: lease(),
         kind: "null".into(),
         adapter_version: 1,

@@ -231,7 +231,15 @@ impl Rig {
             match action {
                 Action::Open(lease) => {
                     let (kind, deadline) = (String::from("null"), Timestamp(0));
-                    let assign = Assign { lease, kind, adapter_version: 1, deadline, payload: vec![], blobs: None };
+                    let assign = Assign {
+                        lease,
+                        kind,
+                        adapter_version: 1,
+                        deadline,
+                        resources: forge_event::Resources::one_core(0),
+                        payload: vec![],
+                        blobs: None,
+                    };
                     self.to_agent.push_back((lease, HubToAgent::Assign(assign)));
                 }
                 Action::Ack { lease, position, outcome } => {

@@ -7,6 +7,7 @@ use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Operation, UNREADABLE, View};
 use forge_event::*;
 use forge_projections::adapter::Adapter;
+use forge_projections::jobs::Stage;
 use forge_projections::scheduler::LEASE_TIME_MAX;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
@@ -20,7 +21,7 @@ const JOBS_MAX: usize = 8;
 #[derive(Clone)]
 struct Job {
     submitted: Arc<JobSubmitted>,
-    stages: Vec<(Run, Arc<[u8]>)>,
+    stages: Vec<Stage>,
     adapter: &'static dyn Adapter,
 }
 
@@ -41,6 +42,7 @@ impl JobCache {
             adapter_version: job.submitted.adapter_version,
             // Spot checks have shorter leases, but the agent must not be able to tell them from regular work.
             deadline: hub.clock().now().after(LEASE_TIME_MAX),
+            resources: job.stage_of(lease.shard)?.resources,
             payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
             blobs: job.uses_blobs().then(|| blob_access(dispatcher, job, &plan, shard, lease.job)).flatten(),
         })
@@ -77,8 +79,8 @@ impl JobCache {
         {
             return Some((job, Cow::Owned(rest), 0));
         }
-        let (run, plan) = job.stage_of(lease.shard)?;
-        Some((job, Cow::Borrowed(plan), lease.shard - run.first))
+        let stage = job.stage_of(lease.shard)?;
+        Some((job, Cow::Borrowed(&stage.plan_body), stage.local(lease.shard)))
     }
 }
 
@@ -188,8 +190,7 @@ impl Job {
         hub.read(|world| {
             let job = world.jobs.get(id)?;
             let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version)?;
-            let stages = job.stages.iter().map(|s| (s.shards, s.plan_body.clone())).collect();
-            Some(Job { submitted: job.submitted.clone(), stages, adapter })
+            Some(Job { submitted: job.submitted.clone(), stages: job.stages.clone(), adapter })
         })
     }
 
@@ -198,8 +199,7 @@ impl Job {
         !self.submitted.inputs.is_empty()
     }
 
-    fn stage_of(&self, shard: ShardIndex) -> Option<(Run, &[u8])> {
-        let stage = self.stages.iter().find(|(run, _)| (run.first..=run.last).contains(&shard));
-        stage.map(|(run, plan)| (*run, plan.as_ref()))
+    fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
+        self.stages.iter().find(|stage| (stage.shards.first..=stage.shards.last).contains(&shard))
     }
 }

@@ -48,6 +48,8 @@ pub struct Stage {
     pub accumulator_bytes: u64,
     /// Run time of a typical shard, according to the adapter's cost model.
     pub shard_cost_ns: u64,
+    /// What each running shard reserves on its agent.
+    pub resources: Resources,
 }
 
 impl Stage {

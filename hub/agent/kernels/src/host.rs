@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, Resources};
 use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
 /// Why a shard stopped without a result.
@@ -39,6 +39,11 @@ pub trait Host {
 
     /// Returns the blob store. A stored blob is durable once [`Blobs::put`] returns.
     fn blobs(&self) -> &dyn Blobs;
+
+    /// Returns what is reserved for the shard.
+    fn resources(&self) -> Resources {
+        Resources::one_core(0)
+    }
 
     /// Fills `buffer` from a blob, starting at offset `first`.
     ///

@@ -172,7 +172,15 @@ fn lease(shard: ShardIndex) -> LeaseId {
 }
 
 fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
-    Assign { lease: lease(shard), kind: kind.into(), adapter_version: 1, deadline: Timestamp(0), payload, blobs: None }
+    Assign {
+        lease: lease(shard),
+        kind: kind.into(),
+        adapter_version: 1,
+        deadline: Timestamp(0),
+        resources: forge_event::Resources::one_core(0),
+        payload,
+        blobs: None,
+    }
 }
 
 fn null(shard: ShardIndex) -> Assign {

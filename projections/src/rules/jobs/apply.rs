@@ -51,6 +51,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         discarded: false,
         accumulator_bytes: adapter.accumulator_bytes_max(spec, &plan),
         shard_cost_ns: adapter.shard_cost_ns(spec, &plan),
+        resources: adapter.shard_resources(spec, &plan),
     };
     world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
     world.jobs.add_stage(e.job, stage);

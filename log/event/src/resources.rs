@@ -1,0 +1,75 @@
+//! Amounts of hardware: what an agent offers, and what a running shard reserves.
+
+use serde::{Deserialize, Serialize};
+
+/// Cores, memory, GPUs and scratch space.
+///
+/// # Examples
+///
+/// ```
+/// use forge_event::Resources;
+///
+/// let machine = Resources { cores: 16, memory_bytes: 32 << 30, ..Resources::NONE };
+/// let shard = Resources::one_core(10 << 30);
+/// assert_eq!(machine.count_of(shard), 3);
+/// assert_eq!(machine.minus(shard.times(3)).memory_bytes, 2 << 30);
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct Resources {
+    pub cores: u32,
+    pub memory_bytes: u64,
+    pub gpus: u32,
+    /// Disk space for temporary files.
+    pub scratch_bytes: u64,
+}
+
+impl Resources {
+    pub const NONE: Resources = Resources { cores: 0, memory_bytes: 0, gpus: 0, scratch_bytes: 0 };
+
+    /// Returns one core with this much memory.
+    pub const fn one_core(memory_bytes: u64) -> Resources {
+        Resources { cores: 1, memory_bytes, ..Resources::NONE }
+    }
+
+    /// Returns whether these resources are enough for `needed`.
+    pub fn covers(self, needed: Resources) -> bool {
+        self.at_least(needed) == self
+    }
+
+    /// Returns how many times `each` fits into these resources, at most `u32::MAX`.
+    pub fn count_of(self, each: Resources) -> u32 {
+        let counts = self.amounts().into_iter().zip(each.amounts()).filter_map(|(all, each)| all.checked_div(each));
+        counts.fold(u32::MAX.into(), u64::min) as u32
+    }
+
+    /// Returns the larger amount of each resource.
+    pub fn at_least(self, other: Resources) -> Resources {
+        self.combine(other, u64::max)
+    }
+
+    /// Adds `other`, saturating on overflow.
+    pub fn plus(self, other: Resources) -> Resources {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// Subtracts `other`, saturating at zero.
+    pub fn minus(self, other: Resources) -> Resources {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    /// Multiplies each resource by `count`, saturating on overflow.
+    pub fn times(self, count: u64) -> Resources {
+        self.combine(self, |amount, _| amount.saturating_mul(count))
+    }
+
+    fn amounts(self) -> [u64; 4] {
+        [self.cores.into(), self.memory_bytes, self.gpus.into(), self.scratch_bytes]
+    }
+
+    fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
+        let (left, right) = (self.amounts(), other.amounts());
+        let [cores, memory_bytes, gpus, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
+        let narrow = |count| u32::try_from(count).unwrap_or(u32::MAX);
+        Resources { cores: narrow(cores), memory_bytes, gpus: narrow(gpus), scratch_bytes }
+    }
+}
