@@ -125,6 +125,11 @@ impl Client {
             limits: Limits { max_attempts: Some(50), ..Limits::default() },
             priority: rng.below(10) as u8,
             allow_wait: true,
+            verify: match number % 8 {
+                3 => Some(Verify::Adaptive { assurance: Assurance::High }),
+                7 => Some(Verify::Redundant { percent: 50 }),
+                _ => None,
+            },
             inputs: checked.inputs,
             ..JobSubmitted::default()
         }
@@ -199,6 +204,10 @@ impl Client {
         let name = format!("c{} money {number}", self.number);
         let issued = CreditsIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
         self.send(&name, &issued.into()).await;
+        // Only the first client to get here raises the prices, because the others repeat the version.
+        let mut prices = PricesChanged { version: 2, ..forge_projections::genesis::prices(&Registry) };
+        prices.prices.iter_mut().for_each(|(_, rate)| rate.num *= 2);
+        self.send(&format!("{name} prices"), &prices.into()).await;
     }
 
     /// Reads an acknowledged job from a random node, after a barrier.

@@ -19,6 +19,7 @@ pub mod invariants;
 pub mod network;
 mod node;
 mod oracle;
+mod payments;
 pub mod plan;
 mod report;
 mod setup;

@@ -89,8 +89,8 @@ pub struct JobResult {
     pub providers: Option<u32>,
     /// Spot checks that were skipped because no eligible agent completed them.
     pub skipped_checks: u64,
-    /// Index of the latest `job.recalled` event: an agent that contributed to this result was later proven wrong, so
-    /// the job should be rerun.
+    /// Present if the result contains unchecked results from an agent that was later proven wrong, so the job should
+    /// be rerun. It is the log index of the latest such verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recalled_index: Option<u64>,
 }
@@ -119,11 +119,15 @@ pub struct Job {
     pub plan_digest: Option<String>,
     pub result: Option<JobResult>,
     pub error: Option<JobError>,
+    /// Wrong shard results that validation or a spot check caught in this job, and that were discarded. Absent until
+    /// the job finishes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wrong_results: Option<u64>,
     pub created_index: u64,
     pub updated_index: u64,
     pub created_at: String,
     pub updated_at: String,
-    /// Absent until the job finishes. `updated_at` can be later, for example after a recall.
+    /// Absent until the job finishes. `updated_at` can be later, for example after a payment is voided.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<String>,
     pub priority: u8,
@@ -163,6 +167,7 @@ impl Job {
             plan_digest: None,
             result: None,
             error: None,
+            wrong_results: None,
             created_index: id.0,
             updated_index: id.0,
             created_at: at.to_string(),
@@ -188,7 +193,8 @@ impl Job {
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
             result: result(id, job, world),
             error: job.error.as_ref().map(|e| JobError { code: e.code.clone(), detail: e.detail.clone() }),
-            updated_index: job.updated.0,
+            wrong_results: job.ended.map(|_| job.wrong_result_count),
+            updated_index: Job::last_change(job, world).0,
             updated_at: job.updated_at.to_string(),
             ended_at: job.ended_at.map(|at| at.to_string()),
             ..submitted
@@ -205,8 +211,13 @@ impl Job {
     }
 
     /// Returns an ETag that changes whenever the job does.
-    pub fn etag(id: JobId, job: &JobRecord) -> String {
-        format!("\"{id}@{}\"", job.updated)
+    pub fn etag(id: JobId, job: &JobRecord, world: &World) -> String {
+        format!("\"{id}@{}\"", Job::last_change(job, world))
+    }
+
+    /// Returns the last event that changed the job's status: one of its own, or a verdict that recalled it.
+    pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
+        job.updated.max(world.verification.recalled_at(job).unwrap_or(job.updated))
     }
 }
 
@@ -249,7 +260,8 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let spot_checks = world.verification.of_job(id);
     let spot_checked = spot_checks.confirmed_count;
     let verification = Verification { spot_checked, structural: job.shard_count.saturating_sub(spot_checked) };
-    let (assurance, error_bound) = spot_checks.assurance(job);
+    let recalled = world.verification.recalled_at(job);
+    let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
     let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
     let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
     Some(JobResult {
@@ -261,7 +273,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
         bytes: result.bytes,
         providers: Some(spot_checks.provider_count),
         skipped_checks: spot_checks.missed_count,
-        recalled_index: spot_checks.recalled.map(|index| index.0),
+        recalled_index: recalled.map(|index| index.0),
         assurance: assurance.into(),
         error_bound,
         verification,

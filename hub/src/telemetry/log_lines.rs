@@ -142,9 +142,6 @@ fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &
         Event::StagesCompared(StagesCompared { job, changed: Some(stage) }) => {
             line!(warn, index, "stage had incorrect results; rerunning later stages", %job, stage);
         }
-        Event::JobRecalled(e) => {
-            line!(warn, index, "job recalled: its result includes work from a dishonest agent", job = %e.job, agent = %e.agent);
-        }
         _ => {}
     }
 }

@@ -131,7 +131,6 @@ events! {
     AgentQuarantined Decision "agent.quarantined",
     AgentReleased Decision "agent.released",
     AgentRemoved Decision "agent.removed",
-    JobRecalled Decision "job.recalled" (job),
     StagesCompared Decision "stages.compared" (job),
     ShardSkipped Decision "shard.skipped" (job),
 
@@ -144,6 +143,7 @@ events! {
     CreditRefunded Decision "credit.refunded" (job),
     CreditPosted Decision "credit.posted",
     CreditForfeited Decision "credit.forfeited",
+    CreditShared Decision "credit.shared" (job),
     PayoutRequested Fact(AgentsAdmin) "payout.requested",
     PayoutConfirmed Fact(ClusterAdmin) "payout.confirmed",
     PayoutReturned Fact(ClusterAdmin) "payout.returned",

@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A new price table. Running jobs keep the prices they were admitted with.
+/// A new price table. Jobs keep the prices that applied when they were submitted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PricesChanged {
     /// The price table's version, starting at 1.
@@ -38,8 +38,11 @@ pub struct CreditHeld {
 named! {
     /// What a provider is being paid for.
     pub enum Purpose {
+        /// A result or a spot check that the job's price includes.
         Result = "result",
+        /// Any other spot check. The project's verification budget pays for it.
         SpotCheck = "spot_check",
+        /// A result that replaces one for which the job has already paid. The verification budget pays for it.
         Rerun = "rerun",
     }
 }
@@ -60,6 +63,7 @@ pub struct CreditAccrued {
     pub purpose: Purpose,
     pub results: Vec<PaidResults>,
     pub count: u64,
+    /// The charge per result. It is below the price if the verification budget cannot afford more.
     pub rate: Rate,
     /// Version of the price table that applies.
     pub prices: u32,
@@ -79,7 +83,7 @@ pub struct CreditReleased {
     pub amount: Credits,
 }
 
-/// The hub refunds what a job paid for discarded stages. The agents keep their earnings.
+/// The project's verification budget refunds as much as it can of what a job paid for discarded stages.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditRefunded {
     pub job: JobId,
@@ -104,9 +108,20 @@ pub struct CreditPosted {
     pub reason: PostReason,
 }
 
-/// An agent that was proven wrong or refuted loses the earnings still in holdback.
+/// An agent that was proven wrong or refuted loses the earnings still in holdback. They go to the verification budget
+/// of the project that paid them, so there is one event per project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditForfeited {
+    pub agent: AgentId,
+    pub project: ProjectId,
+    pub amount: Credits,
+}
+
+/// An agent shares its payment with the agent that recomputed its result, because the project's verification budget
+/// cannot pay in full. The amount moves from its holdback into that budget, which pays the accrual that follows.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct CreditShared {
+    pub job: JobId,
     pub agent: AgentId,
     pub amount: Credits,
 }

@@ -137,16 +137,6 @@ pub struct AgentRemoved {
     pub reason: TrustReason,
 }
 
-/// An agent that contributed to a finished job was later proven wrong or refuted. The result remains available
-/// but is no longer trustworthy.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct JobRecalled {
-    pub job: JobId,
-    pub agent: AgentId,
-    /// Version of the affected result.
-    pub version: u32,
-}
-
 /// The outcome of recomputing recalled results on which later stages had already been planned.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StagesCompared {

@@ -30,9 +30,19 @@ struct Partition {
     accumulator: StoredAccumulator,
     /// The shards with results here, including partly done ones. All parts of a shard are in the same partition.
     shards: ShardSet,
-    /// Agents of other partitions that finished a shard of this one.
-    helpers: Vec<AgentId>,
 }
+
+/// One agent's results in one partition.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+struct Contribution {
+    /// Results for whole shards.
+    shard_count: u64,
+    /// Results, including those for part of a shard, that no spot check has confirmed.
+    unchecked_count: u64,
+}
+
+/// How many whole shards each agent had contributed to accumulators that were dropped.
+type Authors = Vec<(AgentId, u64)>;
 
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct StageResults {
@@ -53,6 +63,9 @@ pub struct Accumulators {
     partitions: CowMap<(StageId, u16), Arc<Partition>>,
     /// The partition of each agent that has contributed to a stage.
     agents: CowMap<(StageId, AgentId), u16>,
+    /// An agent contributes to its own partition, and to those in which it finishes a resumed shard. A stage without
+    /// partitions counts as partition 0.
+    contributions: CowMap<((StageId, u16), AgentId), Contribution>,
     /// The partitions of removed and suspended agents, which go to the next newcomers. Otherwise dishonest agents that
     /// keep re-enrolling would get into every partition, and no result would survive until the end of the job.
     vacant: CowMap<(StageId, u16), ()>,
@@ -60,7 +73,7 @@ pub struct Accumulators {
     reserved_bytes: CowMap<ProjectId, u64>,
 }
 
-impl_root!(Accumulators { stages, partitions, agents, vacant, reserved_bytes });
+impl_root!(Accumulators { stages, partitions, agents, contributions, vacant, reserved_bytes });
 
 /// A cheap copy of all accumulators of a stage. Merging them may be slow, so do that outside any lock.
 #[derive(Clone, Debug)]
@@ -115,6 +128,21 @@ impl Accumulators {
         self.agents.of(stage).map(|(agent, _)| *agent)
     }
 
+    /// Returns the agents that have unconfirmed results in a stage, possibly with duplicates.
+    pub(crate) fn unchecked_agents(&self, stage: StageId) -> impl Iterator<Item = AgentId> {
+        let contributions = self.contributions.range_from(&((stage, 0), AgentId::default()));
+        let contributions = contributions.take_while(move |(((of, _), _), _)| *of == stage);
+        contributions.filter(|(_, contribution)| contribution.unchecked_count > 0).map(|((_, agent), _)| *agent)
+    }
+
+    /// Records that an agent's result for a whole shard was confirmed, or that its confirmation was withdrawn.
+    pub(crate) fn set_checked(&mut self, stage: StageId, agent: AgentId, is_checked: bool) {
+        let own = self.agents.get(&(stage, agent)).copied();
+        let contribution = own.and_then(|own| self.contributions.get_mut(&((stage, own), agent)));
+        let unchecked = &mut contribution.expect("only results in an accumulator are checked").unchecked_count;
+        *unchecked = if is_checked { *unchecked - 1 } else { *unchecked + 1 };
+    }
+
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
         let own = self.agents.get(&(stage, agent)).copied();
@@ -135,12 +163,18 @@ impl Accumulators {
         self.stages.insert(id, StageResults { shared, partition_count, agent_count: 0, reserved_bytes });
     }
 
-    pub(crate) fn remove_stage(&mut self, project: ProjectId, id: StageId) {
-        let Some(stage) = self.stages.remove(&id) else { return };
+    pub(crate) fn remove_stage(&mut self, project: ProjectId, id: StageId) -> Authors {
+        let Some(stage) = self.stages.remove(&id) else { return Authors::new() };
         *self.reserved_bytes.get_or_default(project) -= stage.reserved_bytes;
-        self.partitions.take_of(id);
         self.agents.take_of(id);
         self.vacant.take_of(id);
+        let partitions = self.partitions.take_of(id).into_iter().map(|(number, _)| number);
+        self.take_contributions(id, partitions.chain([0]))
+    }
+
+    fn take_contributions(&mut self, id: StageId, partitions: impl IntoIterator<Item = u16>) -> Authors {
+        let contributions = partitions.into_iter().flat_map(|number| self.contributions.take_of((id, number)));
+        contributions.map(|(agent, contribution)| (agent, contribution.shard_count)).collect()
     }
 
     /// Folds one result for each of `shards`. If `is_resumed`, there is one shard, and it goes where its earlier cells are.
@@ -154,19 +188,19 @@ impl Accumulators {
         result: &[u8],
     ) {
         let own = self.partition_of(id, agent);
+        let earlier =
+            is_resumed.then(|| self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0])));
+        let home = earlier.flatten().map_or(own, |(number, _)| *number);
+        let contribution = self.contributions.get_or_default(((id, home), agent));
+        contribution.shard_count += if is_resumed { 0 } else { shards.len() as u64 };
+        contribution.unchecked_count += shards.len() as u64;
         let accumulator = if self.stages.get(&id).is_some_and(|stage| stage.partition_count == 1) {
             &mut self.stage_mut(id).shared
         } else {
-            let earlier =
-                is_resumed.then(|| self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0])));
-            let home = earlier.flatten().map_or(own, |(number, _)| *number);
             let partition = Arc::make_mut(self.partitions.get_or_insert_with((id, home), || {
                 let accumulator = StoredAccumulator::new(stage.new_accumulator());
-                Arc::new(Partition { accumulator, shards: ShardSet::default(), helpers: Vec::new() })
+                Arc::new(Partition { accumulator, shards: ShardSet::default() })
             }));
-            if home != own && !partition.helpers.contains(&agent) {
-                partition.helpers.push(agent);
-            }
             for run in shards.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
                 partition.shards.insert(Run { first: run[0], last: run[run.len() - 1] });
             }
@@ -192,9 +226,9 @@ impl Accumulators {
         number
     }
 
-    /// Drops every accumulator that holds results of an agent, and returns their shards.
+    /// Drops every accumulator that holds results of an agent, and returns their shards and authors.
     ///
-    /// Returns `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving` marks the
+    /// The shards are `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving` marks the
     /// agent's partition as vacant.
     pub(crate) fn recall(
         &mut self,
@@ -202,8 +236,10 @@ impl Accumulators {
         stage: BoundStage<'_>,
         agent: AgentId,
         is_leaving: bool,
-    ) -> Option<ShardSet> {
-        let Some(own) = self.agents.get(&(id, agent)).copied() else { return Some(ShardSet::default()) };
+    ) -> (Option<ShardSet>, Authors) {
+        let Some(own) = self.agents.get(&(id, agent)).copied() else {
+            return (Some(ShardSet::default()), Authors::new());
+        };
         if is_leaving {
             self.vacant.insert((id, own), ());
         }
@@ -211,13 +247,13 @@ impl Accumulators {
         if results.partition_count == 1 {
             results.shared = StoredAccumulator::new(stage.new_accumulator());
             self.agents.take_of(id);
-            return None;
+            return (None, self.take_contributions(id, [0]));
         }
-        let tainted =
-            self.partitions.of(id).filter(|(number, partition)| **number == own || partition.helpers.contains(&agent));
-        let tainted: Vec<u16> = tainted.map(|(number, _)| *number).collect();
-        let dropped: Vec<_> = tainted.into_iter().filter_map(|number| self.partitions.remove(&(id, number))).collect();
-        Some(dropped.iter().flat_map(|partition| partition.shards.runs()).collect())
+        let numbers = self.partitions.of(id).map(|(number, _)| *number);
+        let tainted: Vec<u16> = numbers.filter(|number| self.contributions.contains(&((id, *number), agent))).collect();
+        let dropped: Vec<_> = tainted.iter().filter_map(|number| self.partitions.remove(&(id, *number))).collect();
+        let shards = dropped.iter().flat_map(|partition| partition.shards.runs()).collect();
+        (Some(shards), self.take_contributions(id, tainted))
     }
 
     fn stage_mut(&mut self, id: StageId) -> &mut StageResults {

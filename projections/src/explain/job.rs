@@ -3,7 +3,7 @@
 use super::Explainer;
 use super::{Cost, Explanation, Reason, Suggestion, Why};
 use crate::jobs::{Job, JobState};
-use crate::rules::{reservation, stage_cost};
+use crate::rules::{reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
 use forge_event::*;
@@ -20,14 +20,15 @@ impl Explainer<'_> {
         let max = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
-            hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_cost(self, id)?.0),
+            hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
         };
-        Some(Cost { charged: Some(Credits(job.charged)), max })
+        // Payments for discarded stages may exceed the price of the stages that have been planned since.
+        Some(Cost { charged: Some(Credits(job.charged)), max: max.max(Credits(job.charged)) })
     }
 
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if let Some(ended) = job.ended {
-            return Why::new(Reason::JobFinished, ended, outcome(job));
+            return self.why_finished(id, job, ended);
         }
         if job.state == JobState::Verifying {
             return self.why_verifying(id, sees_agents);
@@ -58,6 +59,22 @@ impl Explainer<'_> {
             return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
         self.why_open(id, job, sees_agents)
+    }
+
+    fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
+        let mut why = Why::new(Reason::JobFinished, ended, outcome(job));
+        if self.verification.recalled_at(job).is_some() {
+            why.headline +=
+                ", but is recalled: it contains unchecked results from an agent that was later proven wrong";
+            let (change, command) = ("run the job again".into(), Some(format!("forge job retry {id}")));
+            why.suggestions.push(Suggestion { change, command, ..Suggestion::default() });
+        }
+        match job.wrong_result_count {
+            0 => {}
+            1 => why.headline += ". 1 wrong result was caught and discarded",
+            count => why.headline += &format!(". {count} wrong results were caught and discarded"),
+        }
+        why
     }
 
     /// Returns `None` unless the job is paused.

@@ -194,7 +194,6 @@ event_data! { |e, cx|
     }
     JobFailed "job.failed" { code: String, detail: String }
     JobCancelled "job.cancelled" { reason: Option<String> }
-    JobRecalled "job.recalled" { agent: String, version: u32 }
     StagesCompared "stages.compared" { changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
@@ -274,7 +273,12 @@ event_data! { |e, cx|
         reason: PostReason,
     }
     CreditForfeited "credit.forfeited" {
-        transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
+        transfer: String = cx.transfer(), agent: String, project: String, amount: String,
+        entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditShared "credit.shared" {
+        transfer: String = cx.transfer(), job: String, agent: String, amount: String,
+        entries: Vec<LedgerPosting> = cx.entries(),
     }
     PayoutRequested "payout.requested" { amount: String }
     PayoutConfirmed "payout.confirmed" {
@@ -295,6 +299,7 @@ impl EventData {
             | EventData::CreditRefunded { entries, .. }
             | EventData::CreditPosted { entries, .. }
             | EventData::CreditForfeited { entries, .. }
+            | EventData::CreditShared { entries, .. }
             | EventData::PayoutConfirmed { entries, .. } => entries,
             _ => &[],
         }

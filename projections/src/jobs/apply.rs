@@ -77,13 +77,14 @@ impl Jobs {
         self.jobs.get_mut(&id).expect("events refer only to existing jobs")
     }
 
-    pub(crate) fn submit(&mut self, e: &JobSubmitted, by: RequestOrigin, adapter: &dyn Adapter, now: Now) {
+    pub(crate) fn submit(&mut self, e: &JobSubmitted, by: RequestOrigin, adapter: &dyn Adapter, prices: u32, now: Now) {
         let id = JobId::from_event(now.index);
         let job = Job {
             submitted: Arc::new(e.clone()),
             by,
             is_reproducible: adapter.has_equal_results(),
             created_at: now.at,
+            prices,
             expected_accumulator_bytes: adapter.accumulator_bytes_expected(&e.spec),
             ..Job::default()
         };
@@ -161,12 +162,12 @@ impl Jobs {
         self.awaiting_midnight.set_member(project, after_midnight);
     }
 
-    /// Records the reservation for the current stage. The first one fixes the job's price table.
-    pub(crate) fn fund_stage(&mut self, e: &CreditHeld, prices: u32, index: EventIndex) {
-        self.set_unfunded(e.job, false);
-        self.update(e.job, |job| {
-            let first = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index, prices };
-            job.hold.get_or_insert(first).amount.0 += e.amount.0;
+    /// Records that the `price` of the current stage is covered.
+    pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
+        self.set_unfunded(id, false);
+        self.update(id, |job| {
+            let first = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
+            job.hold.get_or_insert(first).amount.0 += price.0;
             job.accumulator_bytes += job.current_stage().1.accumulator_bytes;
         });
     }
@@ -181,6 +182,10 @@ impl Jobs {
     pub(crate) fn charge(&mut self, id: JobId, amount: i128) {
         let job = self.job_mut(id);
         job.charged = job.charged.saturating_add_signed(amount);
+    }
+
+    pub(crate) fn count_wrong_results(&mut self, id: JobId, count: u64) {
+        self.job_mut(id).wrong_result_count += count;
     }
 
     /// Records the progress of `count` shards.
@@ -255,11 +260,17 @@ impl Jobs {
         });
     }
 
-    pub(crate) fn set_result(&mut self, e: &JobReduced, reduced: EventIndex) {
+    pub(crate) fn set_result(&mut self, e: &JobReduced, unchecked_agents: Arc<[AgentId]>, reduced: EventIndex) {
         self.end_effect(e.job);
         let document = e.document.as_deref().map(Into::into);
-        self.job_mut(e.job).result =
-            Some(JobResult { version: e.version, digest: e.digest, bytes: e.bytes, document, reduced });
+        self.job_mut(e.job).result = Some(JobResult {
+            version: e.version,
+            digest: e.digest,
+            bytes: e.bytes,
+            document,
+            reduced,
+            unchecked_agents,
+        });
     }
 
     /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.

@@ -64,12 +64,10 @@ impl Stage {
 pub struct Hold {
     /// The first `credit.held` event.
     pub transfer: TransferId,
-    /// The total over all stages.
+    /// The price of the funded stages that have not been discarded.
     pub amount: Credits,
     /// The `job.admitted` event.
     pub admitted: EventIndex,
-    /// The version of the price table that applies to the job.
-    pub prices: u32,
 }
 
 /// An effect that has started and has no outcome yet.
@@ -90,6 +88,9 @@ pub struct JobResult {
     pub document: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
+    /// The agents with results in it that neither an anchor nor another provider confirmed, in ascending order. See
+    /// [`Verification::recalled_at`](crate::verification::Verification::recalled_at).
+    pub unchecked_agents: Arc<[AgentId]>,
 }
 
 /// Why a job failed or was cancelled.
@@ -137,6 +138,8 @@ pub struct Job {
     pub paused: Option<EventIndex>,
     pub stages: Vec<Stage>,
     pub running: Option<RunningEffect>,
+    /// The version of the price table at submission, which applies to all stages.
+    pub prices: u32,
     pub hold: Option<Hold>,
     /// Shards planned so far, over all stages.
     pub shard_count: u64,
@@ -151,6 +154,8 @@ pub struct Job {
     pub failed_attempt_count: u64,
     /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u64,
+    /// Results that failed validation, plus spot checks in which agents disagreed.
+    pub wrong_result_count: u64,
     pub error: Option<Failure>,
     pub result: Option<JobResult>,
     /// Hash chain over the events that accepted or voided results: BLAKE3(previous ‖ event), starting from zeros.

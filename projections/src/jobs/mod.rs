@@ -126,11 +126,6 @@ impl Jobs {
         self.unfunded.of(project).next().map(|((_, id), ())| *id)
     }
 
-    /// Returns the project of each unfunded job, in ascending order.
-    pub(crate) fn projects_with_unfunded_jobs(&self) -> impl Iterator<Item = ProjectId> {
-        self.unfunded.keys().map(|(project, _)| *project)
-    }
-
     pub(crate) fn first_fundable_project(&self) -> Option<ProjectId> {
         self.fundable.first_key().copied()
     }

@@ -109,8 +109,13 @@ impl Split {
         Split { charge, payout, fee, verification }
     }
 
+    /// Returns the part of the charge that the hub keeps.
+    pub fn hub_share(&self) -> u128 {
+        self.charge - self.payout
+    }
+
     fn rounding(&self) -> u128 {
-        self.charge - self.payout - self.fee - self.verification
+        self.hub_share() - self.fee - self.verification
     }
 
     /// Returns the entries that change what `payer` has paid from `self` to `after`.

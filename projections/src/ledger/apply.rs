@@ -13,7 +13,7 @@ impl Ledger {
     /// Applies an event about prices, credits or payouts, and returns the entries that it posted.
     ///
     /// # Panics
-    /// If the entries do not sum to zero, or overdraw an account that must not be negative.
+    /// If the entries do not sum to zero, or overdraw a verification budget or an account that must not be negative.
     pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, agents: &Agents, now: Now) -> Vec<Entry> {
         let transfer = TransferId::from_event(now.index);
         let mut entries = self.entries_of(event, jobs, agents).unwrap_or_default();
@@ -21,15 +21,27 @@ impl Ledger {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
-                let paid_by_hub = purpose != Purpose::Result;
-                let accrual = Accrual { job, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
-                self.earnings.get_or_default(provider).earned += self.split(&accrual, count).payout;
+                let (project, paid_by_hub) = (jobs[job].project(), purpose != Purpose::Result);
+                let accrual = Accrual { project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
+                let payout = self.split(&accrual, count).payout;
+                if paid_by_hub {
+                    self.spend_budget(project, payout);
+                }
+                self.earnings.get_or_default(provider).earned += payout;
                 self.accruals.insert(transfer, accrual);
             }
             Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job]),
+            Event::CreditRefunded(e) => {
+                self.spend_budget(jobs[e.job].project(), e.amount.0);
+                self.prepaid.get_or_default(e.job).0 -= e.amount.0;
+            }
             Event::CreditForfeited(e) => {
-                self.holdback.forfeit(e.agent);
+                self.take_holdback(e.agent, e.project, e.amount);
                 self.earnings.get_or_default(agents[e.agent].provider).clawed_back += e.amount.0;
+            }
+            Event::CreditShared(e) => {
+                self.take_holdback(e.agent, jobs[e.job].project(), e.amount);
+                self.earnings.get_or_default(agents[e.agent].provider).earned -= e.amount.0;
             }
             Event::PayoutRequested(e) => {
                 self.payouts.insert(transfer, Payout { provider: e.provider, amount: e.amount, requested_at: now.at });
@@ -62,8 +74,23 @@ impl Ledger {
         }
     }
 
+    fn add_to_budget(&mut self, project: ProjectId, amount: u128) {
+        self.verification_budgets.get_or_default(project).0 += amount;
+    }
+
+    fn spend_budget(&mut self, project: ProjectId, amount: u128) {
+        let budget = self.verification_budgets.get_or_default(project);
+        budget.0 = budget.0.checked_sub(amount).expect("a verification budget must not be overdrawn");
+    }
+
+    /// Moves some of what an agent has earned from a project into that project's verification budget.
+    fn take_holdback(&mut self, agent: AgentId, project: ProjectId, amount: Credits) {
+        self.holdback.take(agent, project, amount);
+        self.add_to_budget(project, amount.0);
+    }
+
     fn split(&self, accrual: &Accrual, count: u64) -> Split {
-        Split::new(self.prices.get(&accrual.prices).expect("price tables are never removed"), accrual.rate, count)
+        Split::new(self.table(accrual.prices), accrual.rate, count)
     }
 
     /// Takes `count` results off an accrual's unsigned ones, and returns the accrual as it was before.
@@ -84,6 +111,9 @@ impl Ledger {
         // The difference of two charges, unlike the charge for `count` results, leaves no rounding remainder.
         let (before, after) = (self.split(&accrual, accrual.count), self.split(&accrual, accrual.count - count));
         self.earnings.get_or_default(accrual.provider).clawed_back += before.payout - after.payout;
+        if accrual.paid_by_hub {
+            self.add_to_budget(accrual.project, before.payout - after.payout);
+        }
         let payer = match job.ended {
             _ if accrual.paid_by_hub => Account::HubVerification,
             Some(_) => Account::ProjectAvailable(job.project()),
@@ -92,9 +122,10 @@ impl Ledger {
         before.entries_to(after, payer, accrual.provider)
     }
 
-    /// Moves the pay for `count` newly signed results of an accrual into the agent's holdback.
+    /// Moves the pay for `count` newly signed results of an accrual into the agent's holdback, and the hub's share into
+    /// the verification budget. The hub must not spend it earlier, because voiding a result refunds the whole charge.
     ///
-    /// It is released two independent confirmations after `confirmations`, or by expiry unless it `is_frozen`.
+    /// The pay is released two independent confirmations after `confirmations`, or by expiry unless it `is_frozen`.
     pub(crate) fn hold_back(
         &mut self,
         agent: AgentId,
@@ -107,8 +138,11 @@ impl Ledger {
         let accrual = self.resolve(id, count, false);
         // The difference of two payouts, so that the parts add up to the whole.
         let signed_count = accrual.count - accrual.unsigned_count;
-        let amount = self.split(&accrual, signed_count + count).payout - self.split(&accrual, signed_count).payout;
-        self.holdback.add(agent, accrual.job, Credits(amount), confirmations, is_frozen, now);
+        let (before, after) = (self.split(&accrual, signed_count), self.split(&accrual, signed_count + count));
+        if !accrual.paid_by_hub {
+            self.add_to_budget(accrual.project, after.hub_share() - before.hub_share());
+        }
+        self.holdback.add(agent, accrual.project, Credits(after.payout - before.payout), confirmations, is_frozen, now);
     }
 
     /// Removes releasable earnings from an agent's holdback, and returns the last event that added to them.
@@ -125,14 +159,19 @@ impl Ledger {
         self.shard_costs.insert(stage, costs);
     }
 
-    /// Prepares for the reservation of a job's current stage, of which `for_spot_checks` pays for ordered spot checks.
-    pub(crate) fn fund_stage(&mut self, id: JobId, job: &Job, for_spot_checks: Credits) {
-        if for_spot_checks.0 > 0 {
-            self.spot_check_funds.get_or_default(id).0 += for_spot_checks.0;
+    /// Records that `reserved` was reserved for a job's current stage, and that the rest of its `price` was prepaid.
+    pub(crate) fn fund_stage(&mut self, id: JobId, job: &Job, price: Credits, reserved: Credits) {
+        let for_results = self.stage_charge(id, job).expect("a funded job has a price");
+        if let for_spot_checks @ 1.. = reserved.0.saturating_sub(for_results.0) {
+            self.spot_check_funds.get_or_default(id).0 += for_spot_checks;
         }
         let previous = job.valid_stages().map(|(number, _)| number).take_while(|n| *n < job.current_stage().0).last();
         if let (Some(hold), Some(previous)) = (job.hold, previous) {
-            self.costs_so_far.insert((id, previous), CostSoFar { charged: Credits(job.charged), held: hold.amount });
+            let charged = Credits(job.charged.saturating_sub(self.prepaid(id).unwrap_or_default().0));
+            self.costs_so_far.insert((id, previous), CostSoFar { charged, price: hold.amount });
+        }
+        if let Some(prepaid) = self.prepaid.get_mut(&id) {
+            prepaid.0 -= price.0 - reserved.0;
         }
     }
 
@@ -141,16 +180,23 @@ impl Ledger {
         self.spot_check_funds.get_mut(&id).filter(|funds| funds.0 >= charge).map(|funds| funds.0 -= charge).is_some()
     }
 
-    /// Forgets a discarded stage. The job's whole escrow is about to be released, including its spot check funds.
-    pub(crate) fn discard_stage(&mut self, stage: (JobId, u16)) {
-        self.shard_costs.remove(&stage);
-        self.spot_check_funds.remove(&stage.0);
+    /// Forgets a job's stages after `last_valid`, counts what it paid for them as prepaid, and returns the price of the
+    /// others. The job's whole escrow is about to be released, including its spot check funds.
+    pub(crate) fn discard_stages_after(&mut self, id: JobId, job: &Job, last_valid: u16) -> Option<Credits> {
+        for stage in last_valid + 1..job.stages.len() as u16 {
+            self.shard_costs.remove(&(id, stage));
+        }
+        self.spot_check_funds.remove(&id);
+        let valid = self.costs_so_far.get(&(id, last_valid)).copied()?;
+        self.prepaid.insert(id, Credits(job.charged.saturating_sub(valid.charged.0)));
+        Some(valid.price)
     }
 
     pub(crate) fn remove_job(&mut self, id: JobId) {
         self.shard_costs.take_of(id);
         self.costs_so_far.take_of(id);
         self.spot_check_funds.remove(&id);
+        self.prepaid.remove(&id);
     }
 
     /// Returns by how much the entries of an accrual, a void or a refund raise what the job has been charged.

@@ -6,7 +6,7 @@
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use alloc::collections::BTreeSet;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 const CONFIRMATIONS_MIN: u64 = 2;
 /// A tranche collects earnings for at most this long, and is released at the latest this long after it closes.
 const TRANCHE_TIME: DurationMs = DurationMs(86_400_000);
-/// Maximum number of jobs per tranche that are flagged if the tranche is forfeited.
-const JOBS_MAX: usize = 1024;
 
 /// What an agent earned between two independent confirmations, within one day.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -26,8 +24,8 @@ struct Tranche {
     opened: Timestamp,
     /// The event that signed its last result.
     last: EventIndex,
-    amount: Credits,
-    jobs: Vec<JobId>,
+    /// By the project that paid.
+    amounts: BTreeMap<ProjectId, Credits>,
 }
 
 impl Tranche {
@@ -55,20 +53,19 @@ impl Holdback {
         self.tranches.get(&agent).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns everything that an agent can still forfeit.
-    pub fn held(&self, agent: AgentId) -> Credits {
-        Credits(self.of(agent).iter().map(|tranche| tranche.amount.0).sum())
-    }
-
-    /// Returns the jobs in which an agent earned what is still held.
-    pub fn jobs_of(&self, agent: AgentId) -> BTreeSet<JobId> {
-        self.of(agent).iter().flat_map(|tranche| tranche.jobs.iter().copied()).collect()
+    /// Returns what an agent can still forfeit, by the project that paid it. No amount is zero.
+    pub fn held(&self, agent: AgentId) -> BTreeMap<ProjectId, Credits> {
+        let mut held: BTreeMap<ProjectId, Credits> = BTreeMap::new();
+        for (project, amount) in self.of(agent).iter().flat_map(|tranche| &tranche.amounts).filter(|(_, a)| a.0 > 0) {
+            held.entry(*project).or_default().0 += amount.0;
+        }
+        held
     }
 
     /// Returns the amount that can be released now, or `None` if no tranche can.
     pub fn releasable(&self, agent: AgentId, confirmations: u64, at: Timestamp) -> Option<Credits> {
         let releasable = self.of(agent).iter().take_while(|tranche| tranche.is_releasable(confirmations, at));
-        releasable.map(|tranche| tranche.amount).reduce(|sum, amount| Credits(sum.0 + amount.0))
+        releasable.flat_map(|tranche| tranche.amounts.values().copied()).reduce(|sum, amount| Credits(sum.0 + amount.0))
     }
 
     /// Returns the agents whose oldest tranche has expired.
@@ -83,7 +80,7 @@ impl Holdback {
     pub(super) fn add(
         &mut self,
         agent: AgentId,
-        job: JobId,
+        project: ProjectId,
         amount: Credits,
         confirmations: u64,
         is_frozen: bool,
@@ -94,21 +91,11 @@ impl Holdback {
         // `confirmations` drops when a spot check ends without one. That opens no tranche, which keeps the list short.
         let is_open = |last: &Tranche| last.confirmations >= confirmations && now.at < last.opened.after(TRANCHE_TIME);
         if !tranches.last().is_some_and(is_open) {
-            tranches.push(Tranche {
-                confirmations,
-                opened: now.at,
-                last: now.index,
-                amount: Credits(0),
-                jobs: Vec::new(),
-            });
+            tranches.push(Tranche { confirmations, opened: now.at, last: now.index, amounts: BTreeMap::new() });
         }
         let tranche = tranches.last_mut().expect("a tranche is open");
-        tranche.amount.0 += amount.0;
+        tranche.amounts.entry(project).or_default().0 += amount.0;
         tranche.last = now.index;
-        // Search from the end, because consecutive results are usually for the same job.
-        if tranche.jobs.len() < JOBS_MAX && !tranche.jobs.iter().rev().any(|known| *known == job) {
-            tranche.jobs.push(job);
-        }
         if is_first {
             self.set_frozen(agent, is_frozen);
         }
@@ -126,15 +113,32 @@ impl Holdback {
         let mut tranches = self.remove(agent);
         let count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
         let last = tranches.drain(..count).map(|tranche| tranche.last).max();
-        if !tranches.is_empty() {
-            self.tranches.insert(agent, tranches);
-            self.set_frozen(agent, false);
-        }
+        self.insert(agent, tranches, false);
         last
     }
 
-    pub(super) fn forfeit(&mut self, agent: AgentId) {
-        self.remove(agent);
+    /// Takes away some of what an agent has earned from a project, newest first.
+    ///
+    /// # Panics
+    /// If less than `amount` is held.
+    pub(super) fn take(&mut self, agent: AgentId, project: ProjectId, mut amount: Credits) {
+        let is_frozen = self.of(agent).first().is_none_or(|oldest| !self.expiries.contains(&(oldest.expiry(), agent)));
+        let mut tranches = self.remove(agent);
+        for held in tranches.iter_mut().rev().filter_map(|tranche| tranche.amounts.get_mut(&project)) {
+            let part = held.0.min(amount.0);
+            held.0 -= part;
+            amount.0 -= part;
+        }
+        assert!(amount.0 == 0, "only held earnings can be taken");
+        tranches.retain(|tranche| tranche.amounts.values().any(|held| held.0 > 0));
+        self.insert(agent, tranches, is_frozen);
+    }
+
+    fn insert(&mut self, agent: AgentId, tranches: Vec<Tranche>, is_frozen: bool) {
+        if !tranches.is_empty() {
+            self.tranches.insert(agent, tranches);
+            self.set_frozen(agent, is_frozen);
+        }
     }
 
     fn remove(&mut self, agent: AgentId) -> Vec<Tranche> {

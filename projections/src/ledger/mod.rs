@@ -1,6 +1,11 @@
 //! The double-entry ledger, in integer micro-credits: prices, escrow, payments to providers, holdback and payouts.
 //!
-//! Invariant: the balances sum to zero after every event.
+//! Invariants, after every event:
+//!
+//! * The balances sum to zero.
+//! * Providers have earned no more from a project's jobs than the project has paid. Whatever a job's price does not
+//!   include is paid from the project's *verification budget*, which cannot be overdrawn.
+//! * A job has been charged no more than its price, which its escrow enforces.
 
 mod account;
 mod admit;
@@ -26,7 +31,7 @@ use serde::{Deserialize, Serialize};
 /// A payment that can still be voided, because not all of its results have been signed.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Accrual {
-    job: JobId,
+    project: ProjectId,
     provider: ProviderId,
     paid_by_hub: bool,
     rate: Rate,
@@ -52,17 +57,17 @@ pub struct Payout {
     pub requested_at: Timestamp,
 }
 
-/// What a job had been charged and had reserved at some point.
+/// What a job had been charged for its valid stages at some point, and their price.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-pub(crate) struct CostSoFar {
-    pub charged: Credits,
-    pub held: Credits,
+struct CostSoFar {
+    charged: Credits,
+    price: Credits,
 }
 
 /// All accounts, and what is needed to price and pay for results.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Ledger {
-    /// Every price table, by version. A job keeps the one it was admitted under.
+    /// Every price table, by version. A job keeps the one that applied when it was submitted.
     prices: CowMap<u32, PricesChanged>,
     /// Only non-zero balances are stored.
     balances: CowMap<Account, i128>,
@@ -74,6 +79,12 @@ pub struct Ledger {
     costs_so_far: CowMap<(JobId, u16), CostSoFar>,
     /// The part of a job's escrow that is left for the spot checks that its client ordered.
     spot_check_funds: CowMap<JobId, Credits>,
+    /// For each open job with discarded stages, what it paid for them and has not got back. Its next stages cost that
+    /// much less.
+    prepaid: CowMap<JobId, Credits>,
+    /// The hub's share of each project's payments for signed results, plus what agents have forfeited or shared, less
+    /// what the hub has spent on the project's spot checks, reruns and refunds.
+    verification_budgets: CowMap<ProjectId, Credits>,
     accruals: CowMap<TransferId, Accrual>,
     earnings: CowMap<ProviderId, Earnings>,
     holdback: Holdback,
@@ -87,6 +98,8 @@ impl_root!(Ledger {
     shard_costs,
     costs_so_far,
     spot_check_funds,
+    prepaid,
+    verification_budgets,
     accruals,
     earnings,
     holdback,
@@ -119,6 +132,38 @@ impl Ledger {
         Credits(self.escrow.get(&project).copied().unwrap_or(0))
     }
 
+    /// Returns what the hub may still spend on a project's spot checks, reruns and refunds.
+    pub fn verification_budget(&self, project: ProjectId) -> Credits {
+        self.verification_budgets.get(&project).copied().unwrap_or_default()
+    }
+
+    /// Returns by how much the verification budget falls short of paying for `count` results of a job at `rate`.
+    pub(crate) fn shortfall(&self, job: &Job, rate: Rate, count: u64) -> Credits {
+        let payout = Split::new(self.table(job.prices), rate, count).payout;
+        Credits(payout.saturating_sub(self.verification_budget(job.project()).0))
+    }
+
+    /// Returns the highest rate, up to `rate`, at which the verification budget can pay for `count` results of a job.
+    pub(crate) fn affordable_rate(&self, job: &Job, rate: Rate, count: u64) -> Rate {
+        if self.shortfall(job, rate, count).0 == 0 {
+            return rate;
+        }
+        let (budget, share) = (self.verification_budget(job.project()).0, self.table(job.prices).payout);
+        let each = budget * u128::from(share.den) / (u128::from(share.num) * u128::from(count));
+        Rate { num: u64::try_from(each).expect("the rate is below one that the budget cannot afford"), den: 1 }
+    }
+
+    /// Returns what an open job has paid towards its next stages, or `None` if none of its stages was discarded.
+    pub(crate) fn prepaid(&self, id: JobId) -> Option<Credits> {
+        self.prepaid.get(&id).copied()
+    }
+
+    /// Returns the part of a job's escrow that is not set aside for spot checks.
+    pub(crate) fn escrow_for_results(&self, id: JobId) -> Credits {
+        let for_spot_checks = self.spot_check_funds.get(&id).map_or(0, |funds| funds.0);
+        Credits(self.balance(Account::JobEscrow(id)).unsigned_abs() - for_spot_checks)
+    }
+
     pub fn earnings(&self, provider: ProviderId) -> Earnings {
         self.earnings.get(&provider).copied().unwrap_or_default()
     }
@@ -148,27 +193,28 @@ impl Ledger {
         self.prices.last().map(|(_, table)| table)
     }
 
-    /// Returns a job's price and the version of its price table: the one it was admitted under, or else the current one.
-    pub(crate) fn price_of(&self, job: &Job) -> Option<(u32, Price)> {
-        let table = job.hold.map_or_else(|| self.prices(), |hold| self.prices.get(&hold.prices))?;
-        Some((table.version, Price::of(table, &job.submitted.kind)?))
+    fn table(&self, version: u32) -> &PricesChanged {
+        self.prices.get(&version).expect("an admitted job has a price table")
+    }
+
+    pub(crate) fn price_of(&self, job: &Job) -> Option<Price> {
+        Price::of(self.prices.get(&job.prices)?, &job.submitted.kind)
     }
 
     /// Returns the charge for the results of an open job's current stage, without spot checks.
     pub(crate) fn stage_charge(&self, id: JobId, job: &Job) -> Option<Credits> {
         let costs = self.shard_costs.get(&(id, job.stages.len().checked_sub(1)? as u16))?;
-        Some(Credits(self.price_of(job)?.1.of_stage(costs)))
+        Some(Credits(self.price_of(job)?.of_stage(costs)))
     }
 
     /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
-        self.price_of(job).expect("an admitted job has a price").1.of_shard(job.shard_cost_ns()).num
+        self.price_of(job).expect("an admitted job has a price").of_shard(job.shard_cost_ns()).num
     }
 
     /// Groups shards by the charge for each one. The map is empty if the job has no price.
     pub(crate) fn group_by_charge(&self, id: JobId, job: &Job, shards: &Runs) -> BTreeMap<Rate, Runs> {
-        let (Some((_, price)), Some(first), Some(last)) = (self.price_of(job), shards.0.first(), shards.0.last())
-        else {
+        let (Some(price), Some(first), Some(last)) = (self.price_of(job), shards.0.first(), shards.0.last()) else {
             return BTreeMap::new();
         };
         let charge = |shard| {
@@ -185,11 +231,6 @@ impl Ledger {
         let mut groups: BTreeMap<Rate, Runs> = BTreeMap::new();
         shards.iter().for_each(|shard| groups.entry(charge(shard)).or_default().push(shard));
         groups
-    }
-
-    /// Returns what an open job had cost when the stage after `stage` was funded.
-    pub(crate) fn cost_up_to(&self, id: JobId, stage: u16) -> Option<CostSoFar> {
-        self.costs_so_far.get(&(id, stage)).copied()
     }
 
     /// Returns the charge and the payout of an accrual, or `None` if its price table is unknown.
@@ -217,8 +258,10 @@ impl Ledger {
             Event::CreditPosted(e) => {
                 transfer(ProviderHeld(provider(e.agent)?), ProviderPayable(provider(e.agent)?), e.amount)
             }
-            // Forfeits go to the hub, which paid to have the work redone.
-            Event::CreditForfeited(e) => transfer(ProviderHeld(provider(e.agent)?), HubVerification, e.amount),
+            Event::CreditForfeited(CreditForfeited { agent, amount, .. })
+            | Event::CreditShared(CreditShared { agent, amount, .. }) => {
+                transfer(ProviderHeld(provider(*agent)?), HubVerification, *amount)
+            }
             Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
             _ => return None,
         })

@@ -90,7 +90,6 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
-        Event::JobRecalled(e) => recall::job_recalled(world, e),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 
@@ -103,6 +102,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::CreditRefunded(_)
         | Event::CreditPosted(_)
         | Event::CreditForfeited(_)
+        | Event::CreditShared(_)
         | Event::PayoutRequested(_)
         | Event::PayoutConfirmed(_)
         | Event::PayoutReturned(_) => payments::apply(world, event, adapters),

@@ -22,7 +22,7 @@ mod verification;
 pub use jobs::admit::{
     OPEN_JOBS_MIN, QUORUM_COPIES_MAX, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
 };
-pub(crate) use jobs::funding::{reservation, stage_cost};
+pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;

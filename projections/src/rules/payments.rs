@@ -1,10 +1,13 @@
 //! Paying for results, returning unused escrow, and releasing or forfeiting holdback.
+//!
+//! A job pays for what its price includes. Other spot checks and reruns are paid from the project's verification budget.
+//! If that falls short, the agent that recomputed a result and the one that was first paid for it each bear half of the
+//! shortfall.
 
 use super::decide::Decider;
 use super::jobs::funding;
 use crate::adapter::Adapters;
 use crate::aggregation::Outcome;
-use crate::jobs::JobState;
 use crate::ledger::{Account, Ledger};
 use crate::world::{UnpaidResults, World};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -19,11 +22,6 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
     let entries = world.ledger.apply(event, &world.jobs, &world.agents, now);
     match event {
-        Event::PricesChanged(_) => {
-            for project in world.jobs.projects_with_unfunded_jobs().collect::<BTreeSet<_>>() {
-                funding::refresh(world, project);
-            }
-        }
         Event::CreditHeld(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
@@ -40,9 +38,13 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             world.batch.because(world.batch.trust_cause.filter(|_| e.reason == PostReason::Verified));
         }
         Event::CreditForfeited(e) => {
-            let at = world.batch.forfeits.iter().position(|(agent, _)| *agent == e.agent);
-            let (_, verdict) = at.and_then(|at| world.batch.forfeits.remove(at)).expect("a forfeit follows a verdict");
-            world.batch.because(verdict);
+            let verdict = world.batch.forfeits.iter().rfind(|(agent, _)| *agent == e.agent);
+            world.batch.because(verdict.expect("a forfeit follows a verdict").1);
+        }
+        Event::CreditShared(e) => {
+            let shared =
+                world.batch.unpaid.iter().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
+            world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
         }
         _ => {}
     }
@@ -62,24 +64,43 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
 pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
     let (job, cause) = (e.job, world.batch.index);
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
-        let mut bill = |purpose, shards: Runs| {
+        let bill = |world: &mut World, purpose, shards: Runs, partners| {
             if !shards.is_empty() {
                 let results = PaidResults { agent: e.agent, attempt: e.attempt, shards };
-                world.batch.unpaid.push_back(UnpaidResults { job, results, purpose, rate, cause });
+                world.batch.unpaid.push_back(UnpaidResults { job, results, purpose, rate, partners, cause });
             }
         };
-        if e.class == Class::Recomputed {
-            // The job pays for spot checks while the funds that it reserved for them last. The hub pays for the rest.
-            let job_pays = world.ledger.draw_spot_check_funds(job, rate.of(shards.count().into()));
-            bill(if job_pays { Purpose::Result } else { Purpose::SpotCheck }, shards);
-        } else if let Some(recall) = world.verification.recalls().of_job(job) {
-            // The job has already paid once for a recalled shard, so the hub pays for the rerun.
-            bill(Purpose::Result, Runs::ascending(shards.iter().filter(|shard| !recall.contains(*shard))));
-            bill(Purpose::Rerun, Runs::ascending(shards.iter().filter(|shard| recall.contains(*shard))));
+        if e.class != Class::Recomputed {
+            let (charged, reruns) = split_off_reruns(world, job, rate, shards);
+            let partners = world.verification.recalls_mut().take_replaced(job, reruns.count());
+            bill(world, Purpose::Result, charged, Vec::new());
+            bill(world, Purpose::Rerun, reruns, partners);
+        } else if world.ledger.draw_spot_check_funds(job, rate.of(shards.count().into())) {
+            bill(world, Purpose::Result, shards, Vec::new());
         } else {
-            bill(Purpose::Result, shards);
+            let checks = world.verification.spot_checks_mut();
+            let partners = shards.iter().filter_map(|shard| checks.take_partner(job, shard)).collect();
+            bill(world, Purpose::SpotCheck, shards, partners);
         }
     }
+}
+
+/// Splits shards into those that a job has yet to pay for, and those that it has paid for once already: recalled
+/// shards, and the prepaid part of a stage that replaces a discarded one.
+fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Runs, Runs) {
+    let recall = world.verification.recalls().of_job(job);
+    let chargeable_count = world.ledger.prepaid(job).and_then(|_| {
+        let billed = world.batch.unpaid.iter().filter(|unpaid| (unpaid.job, unpaid.purpose) == (job, Purpose::Result));
+        let billed: u128 = billed.map(|unpaid| unpaid.rate.of(unpaid.results.shards.count().into())).sum();
+        (world.ledger.escrow_for_results(job).0 - billed).checked_div(rate.of(1))
+    });
+    if recall.is_none() && chargeable_count.is_none() {
+        return (shards, Runs::default());
+    }
+    let new = shards.iter().filter(|shard| recall.is_none_or(|recall| !recall.contains(*shard)));
+    let charged = Runs::ascending(new.take(chargeable_count.and_then(|n| n.try_into().ok()).unwrap_or(usize::MAX)));
+    let reruns = Runs::ascending(shards.iter().filter(|shard| !charged.contains(*shard)));
+    (charged, reruns)
 }
 
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
@@ -128,15 +149,49 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
 
 /// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and rate.
 pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
-    let mut groups: BTreeMap<(JobId, ProviderId, Purpose, Rate), Vec<PaidResults>> = BTreeMap::new();
+    let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>)> = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
-        groups.entry((unpaid.job, provider, unpaid.purpose, unpaid.rate)).or_default().push(unpaid.results.clone());
+        let (results, partners) = groups.entry((unpaid.job, provider, unpaid.purpose, unpaid.rate)).or_default();
+        results.push(unpaid.results.clone());
+        partners.extend(&unpaid.partners);
     }
-    for ((job, provider, purpose, rate), results) in groups {
-        let prices = d.world.jobs[job].hold.expect("only an admitted job has results").prices;
+    for ((job, provider, purpose, mut rate), (results, partners)) in groups {
         let count = results.iter().map(|paid| paid.shards.count()).sum();
-        d.emit(CreditAccrued { job, provider, purpose, results, count, rate, prices });
+        if purpose != Purpose::Result {
+            share_shortfall(d, job, rate, count, partners);
+            rate = d.world.ledger.affordable_rate(&d.world.jobs[job], rate, count);
+        }
+        d.emit(CreditAccrued { job, provider, purpose, results, count, rate, prices: d.world.jobs[job].prices });
+    }
+}
+
+/// Has the `partners` of `count` recomputed results make up half of what the verification budget cannot pay for them,
+/// as far as their earnings from the project are still held.
+fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut partners: Vec<AgentId>) {
+    let (project, shortfall) = (d.world.jobs[job].project(), d.world.ledger.shortfall(&d.world.jobs[job], rate, count));
+    if shortfall.0 == 0 {
+        return;
+    }
+    partners.sort_unstable();
+    for results in partners.chunk_by(|a, b| a == b) {
+        let (agent, due) = (results[0], Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count)));
+        let amount = d.world.ledger.holdback().held(agent).remove(&project).unwrap_or_default().min(due);
+        if amount.0 > 0 {
+            d.emit(CreditShared { job, agent, amount });
+        }
+    }
+}
+
+/// Refunds as much as the verification budget allows of what a job paid for stages that have just been discarded.
+pub(super) fn refund_discarded_stages(d: &mut Decider<'_>, job: JobId) {
+    let budget = d.world.ledger.verification_budget(d.world.jobs[job].project());
+    let amount = d.world.ledger.prepaid(job).unwrap_or_default().min(budget);
+    if amount.0 > 0 {
+        d.emit(CreditRefunded { job, amount });
+    }
+    if d.world.ledger.balance(Account::JobEscrow(job)) > 0 {
+        release_escrow(d, job);
     }
 }
 
@@ -149,21 +204,14 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     d.emit(CreditReleased { job, of: hold.transfer, amount });
 }
 
-/// Takes the holdback of agents that lost a verdict in this batch, and flags the succeeded jobs in which they earned it.
+/// Takes the holdback of agents that lost a verdict in this batch.
 pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
     while let Some((agent, _)) = d.world.batch.forfeits.front().copied() {
-        for id in d.world.ledger.holdback().jobs_of(agent) {
-            let job = &d.world.jobs[id];
-            if let Some(version) =
-                job.result.as_ref().filter(|_| job.state == JobState::Succeeded).map(|result| result.version)
-            {
-                d.emit(JobRecalled { job: id, agent, version });
-            }
+        for (project, amount) in d.world.ledger.holdback().held(agent) {
+            d.emit(CreditForfeited { agent, project, amount });
         }
-        match d.world.ledger.holdback().held(agent) {
-            Credits(0) => drop(d.world.batch.forfeits.pop_front()),
-            amount => d.emit(CreditForfeited { agent, amount }),
-        }
+        // Only now, because applying `credit.forfeited` looks up its cause here.
+        d.world.batch.forfeits.pop_front();
     }
 }
 

@@ -28,7 +28,9 @@ impl Tenants {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
         let count = self.project(scope).map_or(0, |project| project.idempotency_key_count);
-        ensure(count < IDEMPOTENCY_COUNT_MAX, || Rejection::IdempotencyFull)
+        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, at).is_some(), || {
+            Rejection::IdempotencyFull
+        })
     }
 
     pub(crate) fn require(&self, id: ProjectId) -> Result<&Project, Rejection> {

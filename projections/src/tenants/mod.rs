@@ -62,10 +62,12 @@ pub struct Tenants {
     /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_expiries: CowMap<(Timestamp, ProjectId, Digest), ()>,
+    /// The same keys, with each project's in order of expiry.
+    project_request_expiries: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
     blobs: Blobs,
 }
 
-impl_root!(Tenants { projects, keys, requests, request_expiries, blobs });
+impl_root!(Tenants { projects, keys, requests, request_expiries, project_request_expiries, blobs });
 
 impl Index<ProjectId> for Tenants {
     type Output = Project;
@@ -179,6 +181,11 @@ impl Tenants {
         }
         let (scope, expires_at) = (self.idempotency_scope(by.key), now.at.after(IDEMPOTENCY_MS));
         self.forget(scope, idempotency);
+        // A project at its limit is admitted on the strength of this key, which the sweep may not have reached yet.
+        if let Some(expired) = self.expired_request(scope, now.at) {
+            self.forget(scope, expired);
+        }
+        self.project_request_expiries.insert((scope, (expires_at, idempotency)), ());
         self.requests.insert((scope, idempotency), PriorRequest { request: by.request, index: now.index, expires_at });
         self.request_expiries.insert((expires_at, scope, idempotency), ());
         if let Some(project) = self.projects.get_mut(&scope) {
@@ -186,9 +193,16 @@ impl Tenants {
         }
     }
 
+    /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
+    fn expired_request(&self, scope: ProjectId, at: Timestamp) -> Option<Digest> {
+        let ((expires_at, idempotency), ()) = self.project_request_expiries.of(scope).next()?;
+        (*expires_at <= at).then_some(*idempotency)
+    }
+
     fn forget(&mut self, scope: ProjectId, idempotency: Digest) {
         let Some(prior) = self.requests.remove(&(scope, idempotency)) else { return };
         self.request_expiries.remove(&(prior.expires_at, scope, idempotency));
+        self.project_request_expiries.remove(&(scope, (prior.expires_at, idempotency)));
         if let Some(project) = self.projects.get_mut(&scope) {
             project.idempotency_key_count -= 1;
         }
@@ -196,5 +210,51 @@ impl Tenants {
 
     fn project_mut(&mut self, id: ProjectId) -> &mut Project {
         self.projects.get_mut(&id).expect("events refer only to existing projects")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rejection::{Admitted, Rejection};
+
+    /// Creates a project and an API key for it.
+    fn create_project(tenants: &mut Tenants, index: u64) -> (ProjectId, KeyId) {
+        let (project, scopes) = (ProjectId(index), Scope::ALL.to_vec());
+        tenants.apply(&ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into(), EventIndex(index));
+        let key = KeyCreated {
+            label: "k".into(),
+            scopes,
+            project: Some(project),
+            expires_at: None,
+            digest: Digest::default(),
+        };
+        tenants.apply(&key.into(), EventIndex(index + 1));
+        (project, KeyId(index + 1))
+    }
+
+    fn submit(tenants: &mut Tenants, key: KeyId, idempotency: u8, at_ms: u64) -> Admitted {
+        let by = RequestOrigin { key: Some(key), idempotency: Some(Digest::of(&[idempotency])), request: None };
+        tenants.authorise(&Fact { origin: Some(by), event: JobSubmitted::default().into() }, Timestamp(at_ms))?;
+        tenants.remember(&by, Now { index: EventIndex(100), at: Timestamp(at_ms) });
+        Ok(())
+    }
+
+    #[test]
+    fn project_at_the_idempotency_limit_can_submit_once_for_each_expired_key() {
+        let mut tenants = Tenants::default();
+        let ((_, other), (full, key)) = (create_project(&mut tenants, 1), create_project(&mut tenants, 3));
+        // The other project's keys expire first, and keep the sweep busy.
+        (0..20).for_each(|n| submit(&mut tenants, other, n, 0).unwrap());
+        tenants.project_mut(full).idempotency_key_count = IDEMPOTENCY_COUNT_MAX - 3;
+        for (n, at_ms) in [(0, 10), (1, 10), (2, 20)] {
+            submit(&mut tenants, key, n, at_ms).unwrap();
+        }
+        let expiry = 10 + IDEMPOTENCY_MS.0;
+        assert_eq!(submit(&mut tenants, key, 3, expiry - 1), Err(Rejection::IdempotencyFull));
+        assert_eq!(submit(&mut tenants, key, 3, expiry), Ok(()));
+        assert_eq!(submit(&mut tenants, key, 4, expiry), Ok(()));
+        assert_eq!(submit(&mut tenants, key, 5, expiry), Err(Rejection::IdempotencyFull));
+        assert_eq!(tenants[full].idempotency_key_count, IDEMPOTENCY_COUNT_MAX);
     }
 }

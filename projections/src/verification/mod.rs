@@ -28,8 +28,8 @@ const WATCHED_PERCENT: u32 = 50;
 /// …until this many consecutive results have been confirmed.
 const WATCHED_FOR: u32 = 40;
 
-/// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The hub pays for
-/// the standard ones.
+/// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The project's
+/// verification budget pays for the standard ones.
 pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
     match verify {
         None | Some(Verify::None | Verify::Adaptive { assurance: Assurance::Standard }) => 0,
@@ -84,6 +84,16 @@ impl Verification {
     /// Returns the tally of an open or succeeded job.
     pub fn of_job(&self, id: JobId) -> JobChecks {
         self.jobs.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns the latest verdict against an agent whose unchecked results are in a job's result, if there has been one
+    /// since that result was built. Earlier verdicts took the agent's results out of the job.
+    ///
+    /// This needs only the job's record and the agents' reputations, so a verdict never has to find finished jobs.
+    pub fn recalled_at(&self, job: &Job) -> Option<EventIndex> {
+        let result = job.result.as_ref()?;
+        let verdicts = result.unchecked_agents.iter().filter_map(|agent| self.trust[*agent].last_verdict);
+        verdicts.max().filter(|verdict| *verdict > result.reduced)
     }
 
     /// Returns the percentage of a trusted agent's results that are checked in such a job, whoever pays for it. It is
@@ -168,10 +178,6 @@ impl Verification {
         }
         self.remove_job(id);
         self.jobs.insert(id, checks);
-    }
-
-    pub(crate) fn job_recalled(&mut self, id: JobId, index: EventIndex) {
-        self.jobs.get_or_default(id).recalled = Some(index);
     }
 
     pub(crate) fn remove_job(&mut self, id: JobId) {

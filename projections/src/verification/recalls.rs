@@ -10,6 +10,7 @@
 use crate::collections::{CowMap, ShardSet};
 use crate::digest::impl_root;
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
@@ -49,9 +50,11 @@ pub struct Recalls {
     /// Finished stages that are being partly rerun, with the digest of the results that the next stage was planned from.
     /// It is `None` once a later shard has been skipped, which forces the later stages to be planned again.
     doubted: CowMap<(JobId, u16), Option<Digest>>,
+    /// The number of each agent's results that were recalled or discarded, and that no rerun has replaced yet.
+    replaced: CowMap<(JobId, AgentId), u64>,
 }
 
-impl_root!(Recalls { recalls, doubted });
+impl_root!(Recalls { recalls, doubted, replaced });
 
 impl Recalls {
     pub fn of_job(&self, job: JobId) -> Option<&Recall> {
@@ -95,6 +98,27 @@ impl Recalls {
         recall.cause
     }
 
+    /// Records how many results of each agent were dropped from a job.
+    pub(crate) fn add_replaced(&mut self, job: JobId, authors: Vec<(AgentId, u64)>) {
+        for (agent, count) in authors.into_iter().filter(|(_, count)| *count > 0) {
+            *self.replaced.get_or_default((job, agent)) += count;
+        }
+    }
+
+    /// Matches up to `count` reruns with dropped results, and returns the agent of each of those.
+    pub(crate) fn take_replaced(&mut self, job: JobId, count: u64) -> Vec<AgentId> {
+        let mut agents = Vec::new();
+        while (agents.len() as u64) < count {
+            let Some((agent, left)) = self.replaced.of(job).next().map(|(agent, left)| (*agent, *left)) else { break };
+            agents.push(agent);
+            match left {
+                1 => self.replaced.remove(&(job, agent)),
+                _ => self.replaced.insert((job, agent), left - 1),
+            };
+        }
+        agents
+    }
+
     pub(crate) fn add_orphan(&mut self, job: JobId, shard: ShardIndex) {
         self.recalls.get_or_default(job).orphaned.insert(Run { first: shard, last: shard });
     }
@@ -121,5 +145,6 @@ impl Recalls {
     pub(super) fn remove_job(&mut self, job: JobId) {
         self.clear_shards(job);
         self.clear_doubts(job);
+        self.replaced.take_of(job);
     }
 }

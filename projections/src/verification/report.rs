@@ -45,8 +45,6 @@ pub struct JobChecks {
     pub recent: RecentChecks,
     /// The number of providers whose agents computed the result. Set when the job succeeds.
     pub provider_count: u32,
-    /// The last `job.recalled` event.
-    pub recalled: Option<EventIndex>,
 }
 
 impl JobChecks {
@@ -58,7 +56,7 @@ impl JobChecks {
     pub fn assurance(&self, job: &Job) -> (&'static str, String) {
         let verify = job.submitted.verify;
         let all_missed = self.confirmed_count == 0 && self.missed_count > 0;
-        if verify == Some(Verify::None) || self.recent.count == 0 || all_missed || self.recalled.is_some() {
+        if verify == Some(Verify::None) || self.recent.count == 0 || all_missed {
             return ("none", "1".into());
         }
         let assurance = match verify {

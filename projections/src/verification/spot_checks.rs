@@ -66,6 +66,8 @@ pub struct SpotCheck {
     pub by_anchor: bool,
     /// Seeds the choice of agents.
     pub seed: u32,
+    /// Whether the result's agent can still be made to share its payment, which it does with one answer at most.
+    pub may_share: bool,
 }
 
 impl SpotCheck {
@@ -215,6 +217,12 @@ impl SpotChecks {
             Arc::make_mut(check).answers.push(answer);
         }
         is_current
+    }
+
+    /// Returns the agent that shares its payment with an answer to a check. Later answers get `None`.
+    pub(crate) fn take_partner(&mut self, job: JobId, shard: ShardIndex) -> Option<AgentId> {
+        let check = Arc::make_mut(self.open.get_mut(&(job, shard))?);
+        core::mem::take(&mut check.may_share).then_some(check.result.agent)
     }
 
     pub(crate) fn close(&mut self, job: JobId, shard: ShardIndex) -> Arc<SpotCheck> {

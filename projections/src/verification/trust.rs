@@ -22,6 +22,8 @@ pub struct Reputation {
     pub confirmed_count: u64,
     /// Those confirmed by an anchor or, if there are no anchors, by another provider. They release its holdback.
     pub independent_count: u64,
+    /// The last event that proved one of its results wrong, or in which an anchor refuted one.
+    pub last_verdict: Option<EventIndex>,
     /// On probation, the agent may hold 2 to this power leases.
     doublings: u8,
     /// Failures since its last accepted result. Shards that fail together count once.
@@ -159,6 +161,10 @@ impl Trust {
 
     pub(crate) fn set_strikes(&mut self, provider: ProviderId, strikes: u32) {
         self.strikes.insert(provider, strikes);
+    }
+
+    pub(crate) fn record_verdict(&mut self, id: AgentId, index: EventIndex) {
+        self.reputation_mut(id).last_verdict = Some(index);
     }
 
     pub(crate) fn record_confirmation(&mut self, id: AgentId, is_independent: bool) {

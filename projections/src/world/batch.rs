@@ -53,6 +53,8 @@ pub(crate) struct UnpaidResults {
     pub purpose: Purpose,
     /// The charge per result.
     pub rate: Rate,
+    /// For spot checks and reruns, the agents that were paid for the same work, with at most one entry per result.
+    pub partners: Vec<AgentId>,
     /// The `result.accepted` event.
     pub cause: EventIndex,
 }

@@ -52,7 +52,9 @@ impl CreditsPaidOnce {
             Event::CreditAccrued(e) => {
                 touched.insert(e.job);
                 let rate = *self.rates.entry(e.job).or_insert(e.rate);
-                ensure(rate == e.rate, || format!("equal shards of {} are charged {rate:?} and {:?}", e.job, e.rate))?;
+                // The verification budget may pay less than the job's rate.
+                let is_valid = e.rate == rate || e.purpose != Purpose::Result && e.rate.of(1) < rate.of(1);
+                ensure(is_valid, || format!("equal shards of {} are charged {rate:?} and {:?}", e.job, e.rate))?;
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
                         let due = self.unpaid.remove(&paid) && self.paid.insert(paid, e.purpose).is_none();

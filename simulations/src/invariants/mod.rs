@@ -4,7 +4,9 @@ mod acknowledged_not_lost;
 mod archive_covers_purge;
 pub mod batch_is_reproducible;
 mod chain_intact;
+mod charges_within_quote;
 mod credits_paid_once;
+mod earnings_within_payments;
 mod every_job_ends;
 mod idempotent_submissions;
 mod leases_exclusive_and_fenced;
@@ -81,6 +83,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
         Box::new(ledger_zero::LedgerZero),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),
+        Box::new(earnings_within_payments::EarningsWithinPayments::default()),
+        Box::new(charges_within_quote::ChargesWithinQuote::default()),
         Box::new(one_final_result::OneFinalResult::default()),
         Box::new(result_matches_oracle::ResultMatchesOracle::default()),
         Box::new(idempotent_submissions::IdempotentSubmissions::default()),

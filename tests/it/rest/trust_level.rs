@@ -196,3 +196,29 @@ async fn slow_agents_are_flagged() {
     assert!(listed["slow"] == true && listed["slowdown_percent"].as_u64() >= Some(200), "{listed}");
     assert!(client.get("/v1/agents/summary").await.is(200).json()["slow"].as_u64() >= Some(1));
 }
+
+#[tokio::test]
+async fn jobs_report_wrong_results_and_later_verdicts_against_their_agents() {
+    let mut cluster = LocalCluster::start().await;
+    let config = AgentConfig::new(enrol_untrusted(&mut cluster).await);
+    let config = AgentConfig { registry: Registry::dishonest(), ..config };
+    let _dishonest = Fleet::default().start(config).await.expect("the agent starts");
+    let client = cluster.client();
+    // No other agent is connected, so nothing can be checked.
+    let spoilt = Job::submit(&client, call_option_job(4_000, json!(1_000))).await;
+    let job = spoilt.finished(&client).await;
+    assert_eq!((&job["wrong_results"], &job["result"]["recalled_index"]), (&json!(0), &Value::Null), "{job}");
+    let path = format!("/v1/jobs/{}", spoilt.id);
+    let etag = client.get(&path).await.header("etag").expect("a job has an ETag").to_owned();
+    client.post(&format!("{path}/retry"), json!({})).await.is(409);
+
+    cluster.start_agents(2, 1).await;
+    let caught = Job::submit(&client, call_option_job(200_000, json!(1_000))).await.finished(&client).await;
+    assert!(caught["wrong_results"].as_u64() >= Some(1) && caught["result"]["recalled_index"].is_null(), "{caught}");
+    let job = client.send(Method::GET, &path, &[("if-none-match", &etag)], None).await.is(200).json();
+    assert_eq!(
+        (&job["result"]["recalled_index"], &job["result"]["assurance"]),
+        (&job["updated_index"], &json!("none"))
+    );
+    client.post(&format!("{path}/retry"), json!({})).await.is(201);
+}

@@ -52,7 +52,7 @@ const DETAILS: &[Column<View>] = &[
     column("shards", |view| shards(&view.job)),
     column("elapsed", |view| elapsed(&view.job, view.now)),
     column("cost", |view| cost(&view.job)),
-    column("verification", |view| join(&view.job.result, "", |result| verification(&view.job.id, result))),
+    column("verification", |view| verification(&view.job)),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
     field!("submitted", job.created_at),
     wide(column("metadata", metadata)),
@@ -194,29 +194,34 @@ fn error(job: &Job) -> String {
 
 /// Returns the result's summary or, failing that, why there is none.
 fn outcome(job: &Job) -> String {
-    let summary = job.result.as_ref().and_then(|result| result.summary.clone());
+    let summary = job.result.as_ref().and_then(|result| match result.recalled_index {
+        Some(_) => Some("recalled".into()),
+        None => result.summary.clone(),
+    });
     let error = job.error.as_ref().filter(|_| job.state != JobState::Cancelled).map(|error| error.code.clone());
     let waiting = job.waiting_reason.as_ref().map(|reason| reason.code.to_string());
     summary.or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
 }
 
-fn verification(id: &str, result: &JobResult) -> String {
+fn verification(job: &Job) -> String {
+    let wrong = job.wrong_results.filter(|count| *count > 0);
+    let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
+    let Some(result) = &job.result else { return wrong.unwrap_or_default() };
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
     let mut lines = vec![match checked {
         0 => "plausibility checks only; no shards were spot-checked".into(),
-        _ => format!("{} of {} spot-checked, all matched", grouped(checked), counted(total, "shard")),
+        _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, "shard")),
     }];
+    lines.extend(wrong);
     if result.skipped_checks > 0 {
         lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));
     }
     // On a new hub, there have been too few spot checks for the bound to be informative.
     let bound = result.error_bound.parse::<f64>().ok().filter(|bound| *bound <= 0.01 && checked < total);
     if result.recalled_index.is_some() {
-        lines.insert(
-            0,
-            format!("recalled: one of its agents was later proven wrong; rerun it with `forge job retry {id}`"),
-        );
+        let reason = "recalled: contains unchecked results from an agent that was later proven wrong";
+        lines.insert(0, format!("{reason}\nrun it again with `forge job retry {}`", job.id));
     } else if let Some(bound) = bound {
         lines.push(format!("error rate on this hub: at most {:.2}% (95% confidence)", 100.0 * bound));
     }

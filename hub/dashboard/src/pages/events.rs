@@ -58,7 +58,6 @@ fn details(data: EventData) -> Option<String> {
             let changes: Vec<String> = changes.iter().map(|(field, new)| change(field, new)).collect();
             with_reason(&capitalize(&changes.join(", ")), reason)
         }
-        JobRecalled { agent, .. } => format!("Result recalled: contributing agent {agent} was proven wrong"),
         StagePlanned { shards, .. } => format!("Stage planned with {}", counted(shards.count(), "shard")),
         StagesCompared { changed: None, .. } => "Earlier stages recomputed with identical results".into(),
         StagesCompared { .. } => "An earlier stage had wrong results; rerunning the later stages".into(),
@@ -94,8 +93,14 @@ fn details(data: EventData) -> Option<String> {
             with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
         }
         CreditHeld { amount, .. } => format!("{} credits reserved", credits(&amount)),
-        CreditAccrued { charge, count, .. } => {
+        CreditAccrued { charge, count, purpose: forge_event::Purpose::Result, .. } => {
             format!("{} credits charged for {}", credits(&charge), counted(count, "result"))
+        }
+        CreditAccrued { payout, count, .. } => {
+            format!("{} credits paid from the verification budget for {}", credits(&payout), counted(count, "result"))
+        }
+        CreditShared { amount, agent, .. } => {
+            format!("{} credits shared by {agent} with the agent that recomputed its work", credits(&amount))
         }
         CreditReleased { amount, .. } => format!("{} unused credits released", credits(&amount)),
         CreditRefunded { amount, .. } => format!("{} credits refunded for rerun stages", credits(&amount)),

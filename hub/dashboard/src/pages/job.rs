@@ -60,6 +60,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         (page_header(name_of(&job), Some(details), actions))
         @if !is_final { (progress(&session, &job)) }
         @if let Some(error) = &job.error { (failure(&job, error, explanation.as_ref())) }
+        @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)
         div class="with-sidebar" {
             div {
@@ -155,6 +156,15 @@ fn progress(session: &Session, job: &Job) -> Markup {
     html! { div #progress class="progress" { (stats.stats()) (progress_bar(job)) } }
 }
 
+fn recall_notice() -> Markup {
+    html! {
+        section #recalled class="failure" {
+            h2 { "Recalled" }
+            p { "This result contains unchecked results from an agent that was later proven wrong. Retry the job." }
+        }
+    }
+}
+
 /// Renders why the job failed or was cancelled.
 fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Markup {
     let is_cancelled = job.state == JobState::Cancelled;
@@ -216,6 +226,7 @@ fn verification(job: &Job) -> Markup {
     let rows = Properties::new()
         .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
+        .add_if_some("Wrong results caught", job.wrong_results.and_then(non_zero))
         .add_if_some("Skipped checks", result.and_then(|result| non_zero(result.skipped_checks)))
         .add_if_some("Error rate (95% bound)", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Providers", result.and_then(|result| result.providers))
@@ -224,12 +235,6 @@ fn verification(job: &Job) -> Markup {
         section #verification {
             h2 { "Verification" }
             (rows)
-            @if result.is_some_and(|result| result.recalled_index.is_some()) {
-                p {
-                    strong class="status warn" { "Recalled" }
-                    " An agent that contributed to this result was later proven wrong. Retry the job."
-                }
-            }
             @if result.is_some_and(|result| result.verification.structural > 0) {
                 p class="muted small" { "Shards that were not spot-checked passed plausibility checks only." }
             } @else if !job.state.is_final() {

@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 const PAGE_SIZE: &str = "60";
 /// Types of the events that report a wrong result or a skipped spot check.
-pub const FAILED_CHECKS: &str = "agent.proven_wrong,agent.quarantined,spot_check.abandoned,job.recalled";
+pub const FAILED_CHECKS: &str = "agent.proven_wrong,agent.quarantined,spot_check.abandoned";
 /// Options of the type filter: label and event types.
 const CATEGORIES: [(&str, &str); 9] = [
     ("Jobs", "job.*,stage.planned"),

@@ -70,7 +70,7 @@ async fn apply(
         let is_paused = world.jobs[job].paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished: the leader must reject that.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
-        Ok::<_, Problem>((job, Job::etag(job, known), changes))
+        Ok::<_, Problem>((job, Job::etag(job, known, world), changes))
     })?;
     if !replayed {
         request.check_if_match(&etag)?;
@@ -80,7 +80,7 @@ async fn apply(
     }
     let adapters = request.hub().adapters();
     let shown = |known: &JobRecord, world: &World| {
-        (EventIndex(world.head.events), Job::etag(job, known), explained(job, known, world, adapters))
+        (EventIndex(world.head.events), Job::etag(job, known, world), explained(job, known, world, adapters))
     };
     let found = request.hub().read(|world| world.jobs.get(job).map(|known| shown(known, world)));
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
@@ -101,7 +101,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let adapters = request.hub().adapters();
     let submission = request.hub().read(|world| {
         let (job, known) = request.job(world, &id)?;
-        let is_recalled = world.verification.of_job(job).recalled.is_some();
+        let is_recalled = world.verification.recalled_at(known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
@@ -124,7 +124,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
     request.wait_for_consistency().await?;
-    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, Job::etag(n, j)));
+    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, Job::etag(n, j, w)));
     let (job, state, etag) = request.hub().read(read)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {

@@ -256,7 +256,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
         let changed = |w: &World| match wait.since {
-            Some(since) => w.jobs.get(number).is_some_and(|j| j.updated.0 > since),
+            Some(since) => w.jobs.get(number).is_some_and(|j| Job::last_change(j, w).0 > since),
             None => is_final(w, number),
         };
         in_time = wait.until(&request, changed).await;
@@ -264,7 +264,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     }
     let adapters = request.hub().adapters();
     let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
-    let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j), shown(n, j, w)));
+    let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j, w), shown(n, j, w)));
     let (index, etag, job) = view.find(read)?;
     let body = || match wait {
         Some(_) => response::json(StatusCode::OK, &with_meta(&job, in_time)),

@@ -59,6 +59,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         Event::ResultAccepted(e) if e.attempt > 1 => e.job,
         Event::ResultRejected(e) if e.attempt > 1 => e.job,
         Event::AgentProvenWrong(e) => e.job,
+        Event::CreditShared(e) => e.job,
         Event::CreditAccrued(e) if e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1) => {
             e.job
         }
@@ -110,7 +111,6 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::PayoutRequested(_)
         | Event::PayoutConfirmed(_)
         | Event::PayoutReturned(_)
-        | Event::JobRecalled(_)
         | Event::StagesCompared(_)
         | Event::ShardSkipped(_)
         | Event::CreditRefunded(_)

@@ -16,8 +16,8 @@ type Label = (&'static str, String);
 type Amount = Counter<f64, AtomicU64>;
 
 const CHECKS: [&str; 4] = ["confirmed", "disputed", "wrong", "abandoned"];
-const FLOWS: [&str; 9] =
-    ["issued", "reserved", "released", "charged", "refunded", "earned", "voided", "forfeited", "paid"];
+const FLOWS: [&str; 10] =
+    ["issued", "reserved", "released", "charged", "refunded", "earned", "voided", "shared", "forfeited", "paid"];
 
 #[derive(Debug)]
 pub struct EventCounters {
@@ -72,7 +72,8 @@ impl EventCounters {
         registry.register("spot_checks", help, self.checks.clone());
         let help = "Credit flows: `issued` to projects, `reserved` for jobs and `released` afterwards, `charged` for results, \
             `earned` by providers, `forfeited` by dishonest agents, and `paid` out. Unsigned results are recomputed, so \
-            subtract `refunded` from `charged` and `voided` from `earned`";
+            subtract `refunded` from `charged` and `voided` from `earned`. Also subtract `shared`, which agents passed on to \
+            those that recomputed their results";
         registry.register("credits", help, self.credits.clone());
     }
 
@@ -129,6 +130,7 @@ impl EventCounters {
                 }
             }
             Event::CreditRefunded(e) => self.credit("refunded", e.amount),
+            Event::CreditShared(e) => self.credit("shared", e.amount),
             Event::CreditForfeited(e) => self.credit("forfeited", e.amount),
             Event::PayoutConfirmed(e) => self.credit("paid", e.amount),
             _ => {}

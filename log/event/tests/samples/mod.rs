@@ -239,7 +239,8 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         CreditPosted { agent, amount: Credits(1_500_000), reason: PostReason::Verified }.into(),
-        CreditForfeited { agent, amount: Credits(250_000) }.into(),
+        CreditForfeited { agent, project: ProjectId(4), amount: Credits(250_000) }.into(),
+        CreditShared { job, agent, amount: Credits(125_000) }.into(),
         PayoutRequested { provider: ProviderId(12), amount: Credits(10_000_000) }.into(),
         PayoutConfirmed {
             payout: TransferId(1900),
@@ -249,7 +250,6 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         PayoutReturned { payout: TransferId(1900), provider: ProviderId(12), reason: "unknown account".into() }.into(),
-        JobRecalled { job, agent, version: 1 }.into(),
         QuotaSet {
             project: ProjectId(3),
             quota: Quota {

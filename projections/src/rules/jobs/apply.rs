@@ -9,7 +9,8 @@ use forge_event::*;
 
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
-    world.jobs.submit(e, by.copied().unwrap_or_default(), adapter, world.now());
+    let prices = world.ledger.prices().map_or(0, |table| table.version);
+    world.jobs.submit(e, by.copied().unwrap_or_default(), adapter, prices, world.now());
     world.tenants.count_submission(e.project, world.at);
 }
 
@@ -96,7 +97,10 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 }
 
 pub fn reduced(world: &mut World, e: &JobReduced) {
-    world.jobs.set_result(e, world.batch.index);
+    let (stages, accumulators) = (world.jobs[e.job].valid_stages(), world.aggregation.accumulators());
+    let unchecked: BTreeSet<AgentId> =
+        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
+    world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
     world.tenants.keep_blobs(world.jobs[e.job].project(), &e.outputs);
     world.batch.reduced.push(e.job);
 }

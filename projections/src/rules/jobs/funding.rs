@@ -7,13 +7,18 @@ use crate::world::World;
 use alloc::format;
 use forge_event::*;
 
-/// Returns the charge for an open job's current stage, including the spot checks that its client ordered.
+/// Returns the price of an open job's current stage, including the spot checks that its client ordered.
 ///
 /// Returns `None` if the job has no plan or no price.
-pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
+pub(crate) fn stage_price(world: &World, id: JobId) -> Option<Credits> {
     let job = &world.jobs[id];
     let results = world.ledger.stage_charge(id, job)?.0;
     Some(Credits(results + results * u128::from(ordered_checks_percent(job.submitted.verify)) / 100))
+}
+
+/// Returns [`stage_price`], less what the job has already paid for discarded stages.
+pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
+    Some(Credits(stage_price(world, id)?.0.saturating_sub(world.ledger.prepaid(id).unwrap_or_default().0)))
 }
 
 /// Returns the credits to reserve for a job's current stage.
@@ -23,12 +28,12 @@ pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
 pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
     let no_price = || Failure::new(Failure::NO_PRICE, format!("no price is set for kind `{}`", job.submitted.kind));
-    let cost = stage_cost(world, id).ok_or_else(no_price)?;
+    let (price, cost) = stage_price(world, id).zip(stage_cost(world, id)).ok_or_else(no_price)?;
     let reject = |cost: Credits, why| {
         Err(Failure::new(Failure::QUOTA, format!("the job may cost up to {cost} credits, but {why}")))
     };
 
-    let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + cost.0);
+    let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0);
     if let Some(max) = job.submitted.limits.max_credits.filter(|max| total > *max) {
         return reject(total, format!("limits.max_credits is {max}"));
     }
@@ -80,7 +85,7 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 
 /// Re-evaluates whether a project can fund its first waiting job.
 ///
-/// Call it whenever the project's credits, quota or prices change, or another job becomes the first to wait.
+/// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
     let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
     let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
@@ -91,11 +96,10 @@ pub fn refresh(world: &mut World, project: ProjectId) {
 pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     let (now, job) = (world.now(), &world.jobs[e.job]);
     let (project, is_admitted) = (job.project(), job.hold.is_some());
-    let ((prices, _), results) =
-        world.ledger.price_of(job).zip(world.ledger.stage_charge(e.job, job)).expect("a funded job has a price");
-    world.ledger.fund_stage(e.job, job, Credits(e.amount.0 - results.0));
+    let price = stage_price(world, e.job).expect("a funded job has a price");
+    world.ledger.fund_stage(e.job, job, price, e.amount);
     world.tenants.spend(project, e.amount, now);
-    world.jobs.fund_stage(e, prices, now.index);
+    world.jobs.fund_stage(e.job, price, now.index);
 
     let job = &world.jobs[e.job];
     let (number, stage) = job.current_stage();

@@ -66,6 +66,7 @@ pub fn rejected(world: &mut World, e: &ResultRejected) {
     let received = set_outcome(world, agent, first, shards.count(), Outcome::Rejected(code));
     // With any other code, the agent's lease is not affected.
     if code == ResultRejection::BadResult {
+        world.jobs.count_wrong_results(job, shards.count());
         end_without_result(
             world,
             LeaseEnd { agent, job, attempt, shards, freed_by: received },

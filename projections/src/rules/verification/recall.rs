@@ -5,11 +5,10 @@ use crate::adapter::Adapters;
 use crate::aggregation::StageAccumulators;
 use crate::collections::ShardSet;
 use crate::jobs::{BoundStage, Failure, JobState, Progress};
-use crate::ledger::Account;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::{decide::fail, funding};
-use crate::rules::payments::release_escrow;
+use crate::rules::payments::refund_discarded_stages;
 use crate::rules::scheduling::retry::LAST_ATTEMPT;
 use crate::world::World;
 use alloc::vec::Vec;
@@ -46,7 +45,8 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         let before = is_first_doubt.then(|| world.aggregation.accumulators().of_stage(id, stage)).flatten();
         let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
         let bound = world.jobs[id].bind(stage, adapters);
-        let dropped = world.aggregation.accumulators_mut().recall((id, stage), bound, agent, is_leaving);
+        let (dropped, authors) = world.aggregation.accumulators_mut().recall((id, stage), bound, agent, is_leaving);
+        world.verification.recalls_mut().add_replaced(id, authors);
         let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound.stage.shards));
         if let Some(before) = before.filter(|_| !dropped.is_empty()) {
             world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound, &before)));
@@ -168,7 +168,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
 
 /// Compares stages that were partly rerun with their earlier results, once their job has nothing else left to do.
 ///
-/// If one has changed, the later stages are discarded and the project is refunded, so that it can pay for the new ones.
+/// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new ones.
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
         if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(d.world, id) || d.is_full()
@@ -183,13 +183,8 @@ pub fn compare_stages(d: &mut Decider<'_>) {
         };
         let changed = world.verification.recalls().doubted_stages(id).find(has_changed).map(|(stage, _)| stage);
         d.emit(StagesCompared { job: id, changed });
-        let Some(changed) = changed else { continue };
-        let charged_before = d.world.ledger.cost_up_to(id, changed).map(|cost| cost.charged.0);
-        if let amount @ 1.. = charged_before.map_or(0, |before| d.world.jobs[id].charged.saturating_sub(before)) {
-            d.emit(CreditRefunded { job: id, amount: Credits(amount) });
-        }
-        if d.world.ledger.balance(Account::JobEscrow(id)) > 0 {
-            release_escrow(d, id);
+        if changed.is_some() {
+            refund_discarded_stages(d, id);
         }
     }
 }
@@ -202,21 +197,14 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
         let later: Vec<(u16, Run)> =
             stages.filter(|(number, _)| *number > changed).map(|(number, stage)| (number, stage.shards)).collect();
         for (number, shards) in later {
-            world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
-            world.ledger.discard_stage((e.job, number));
+            let authors = world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
+            world.verification.recalls_mut().add_replaced(e.job, authors);
             spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
         }
         // The stages that replace them have to fit within the job's credit limit.
-        let held = world.ledger.cost_up_to(e.job, changed).map(|cost| cost.held);
+        let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed);
         world.jobs.discard_stages_after(e.job, changed, held);
         funding::refresh(world, project);
     }
     spot_checks::try_finish_stage(world, e.job);
-}
-
-/// Flags a succeeded job to which a discredited agent contributed.
-pub fn job_recalled(world: &mut World, e: &JobRecalled) {
-    world.verification.job_recalled(e.job, world.batch.index);
-    let verdict = world.batch.forfeits.iter().find(|(agent, _)| *agent == e.agent).map(|(_, verdict)| *verdict);
-    world.batch.because(verdict.expect("a job is recalled only after a verdict"));
 }

@@ -49,6 +49,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             origin: world.batch.index,
             by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
             seed: random.below(u32::MAX),
+            // A result that is checked again may have shared its payment the first time.
+            may_share: last_attempt == result.lease.attempt,
         };
         world.verification.spot_checks_mut().add(check);
     }
@@ -56,10 +58,15 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
 
 /// Records a signed answer to a spot check.
 pub fn answered(world: &mut World, answer: SignedResult) {
-    let now = world.now();
+    let (now, LeaseId { job, shard, .. }) = (world.now(), answer.lease);
     world.batch.trust_cause = Some(now.index);
+    let check = world.verification.spot_checks().get(job, shard);
+    let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
     if world.verification.spot_checks_mut().answer(answer, now) {
-        world.batch.answered.push_back((answer.lease.job, answer.lease.shard));
+        world.batch.answered.push_back((job, shard));
+        if opens_dispute {
+            world.jobs.count_wrong_results(job, 1);
+        }
     }
 }
 
@@ -73,6 +80,10 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         if is_independent {
             world.batch.confirmed.insert(agent);
             trust::resolve_probe(world, e.job, shard);
+        }
+        let is_credible = |witness: &&SignedResult| world.verification.trust()[witness.agent].lease_limit() > 0;
+        if check.confirmations().filter(is_credible).any(|witness| is_outsider(world, witness.agent, agent)) {
+            set_checked(world, &check.result, true);
         }
         world.verification.record_outcome(&check.result, false);
         world.verification.spot_checks_mut().record_witness(&check);
@@ -88,6 +99,18 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
 fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
     let (witness, agent) = (&world.agents[witness], &world.agents[agent]);
     witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
+}
+
+/// Returns whether a witness is an anchor or belongs to another provider. A result that only its own provider has
+/// confirmed still counts as unchecked if its agent is proven wrong.
+fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider
+}
+
+fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
+    let LeaseId { job, shard, .. } = result.lease;
+    let stage = (job, world.jobs[job].stage_number_of(shard));
+    world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
 }
 
 pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
@@ -132,6 +155,11 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
     for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
         if world.jobs[job].result.is_some() {
             continue;
+        }
+        for Candidate { result, .. } in &results {
+            if is_outsider(world, witness, result.agent) {
+                set_checked(world, result, false);
+            }
         }
         let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len());
         world.batch.chosen.extend(results.iter().take(room));

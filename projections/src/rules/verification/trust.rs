@@ -67,7 +67,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     e.against.iter().chain([&e.result]).for_each(|received| batch.because(*received));
     batch.trust_cause = Some(batch.index);
     batch.proof = Some((batch.index, ShardId { job: e.job, shard: e.shard }));
-    batch.forfeits.push_back((e.agent, batch.index));
+    record_verdict(world, e.agent);
     // Only the sampled result belongs to the random sample; a wrong answer to a check does not.
     let sampled = world.verification.spot_checks().get(e.job, e.shard).map(|check| check.result);
     if let Some(result) = sampled.filter(|result| result.received == e.result) {
@@ -77,6 +77,13 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     spot_checks::recheck_witnessed(world, e.agent);
 }
 
+/// Records that the current event shows a result of an agent to be wrong. It forfeits its holdback, and the finished
+/// jobs with its unchecked results count as recalled from now on.
+fn record_verdict(world: &mut World, agent: AgentId) {
+    world.batch.forfeits.push_back((agent, world.batch.index));
+    world.verification.trust_mut().record_verdict(agent, world.batch.index);
+}
+
 pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Quarantined, e.reason);
     if e.reason.is_dispute() {
@@ -84,7 +91,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
     }
     if e.reason == TrustReason::Refuted {
         // Otherwise its wrong results would be paid for once it is released.
-        world.batch.forfeits.push_back((e.agent, world.batch.index));
+        record_verdict(world, e.agent);
     }
     if e.reason.is_dispute() || e.reason == TrustReason::Suspended {
         recall::recall_everything(world, e.agent, adapters);

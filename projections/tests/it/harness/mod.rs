@@ -2,8 +2,10 @@
 
 #![allow(dead_code)]
 
+mod books;
 pub mod fake;
 
+use books::Books;
 use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
@@ -23,6 +25,7 @@ pub struct Hub {
     pub exported: Vec<Exported>,
     pub key: KeyId,
     pub batches: u64,
+    books: Books,
 }
 
 impl Hub {
@@ -36,6 +39,7 @@ impl Hub {
             exported: Vec::new(),
             key: KeyId(5),
             batches: 0,
+            books: Books::default(),
         };
         let node = |number: u8| NodeAdmitted {
             node: NodeId(u64::from(number)),
@@ -111,6 +115,7 @@ impl Hub {
             .fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
                 assert_eq!(world.ledger.sum(), 0, "the ledger is unbalanced after {} at {index}", event.name());
                 assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
+                self.books.check(event, meta, world);
                 if event.category() == Category::Decision && event.name() != "state.rooted" {
                     let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has no cause", event.name()));
                     assert!(cause < index, "{} at {index} does not follow its cause {cause}", event.name());

@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod ledger;
+mod payments;
 mod prices;
 mod quotas;
 mod recall;

@@ -24,3 +24,17 @@ fn each_shard_is_charged_by_its_own_cost() {
         );
     }
 }
+
+#[test]
+fn waiting_job_keeps_the_price_at_its_submission() {
+    let (mut hub, _, _) = Hub::with_project_and_agent();
+    let project = hub.project(1, None);
+    let fact = hub.api_fact(JobSubmitted { allow_wait: true, ..Hub::submission(project, 3) });
+    let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
+    hub.run_effect(job).unwrap();
+    let old = hub.leader.ledger.prices().unwrap().clone();
+    let prices = vec![("fake".into(), Rate { num: 5_000_000, den: 1 })];
+    hub.batch(vec![hub.api_fact(PricesChanged { version: 2, prices, ..old })]).unwrap();
+    hub.issue(project, 100_000_000);
+    assert_eq!(hub.leader.ledger.escrow(project), Credits(3_000_000));
+}

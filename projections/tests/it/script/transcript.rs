@@ -75,11 +75,10 @@ impl Runner {
                 let (results, provider) = (pluralize(&data["count"], "result"), self.name_of(&text("provider")));
                 format!("{} for {results} of {job}, {} to provider {provider}", text("charge"), text("payout"))
             }
-            "job.recalled" => format!("{job} because of {agent}"),
             "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
             "stages.compared" => format!("{job} has different results in stage {}", text("changed")),
             "credit.posted" => format!("{} for {agent}, {}", text("amount"), text("reason")),
-            "credit.forfeited" => format!("{} by {agent}", text("amount")),
+            "credit.forfeited" | "credit.shared" => format!("{} by {agent}", text("amount")),
             "credit.voided" => {
                 let back = |field: &str| data["entries"][0][field].as_str().unwrap_or_default().to_string();
                 format!("{} for {job} back to {}", back("amount"), back("account"))

@@ -1,0 +1,35 @@
+//! After every event, providers have earned no more from a project's jobs than that project has paid.
+//!
+//! Both amounts are computed from events. After every batch, their difference must be what the ledger says the hub has.
+
+use super::{Invariant, Observation, ensure};
+use crate::payments::Payments;
+use forge_projections::ledger::Account;
+
+#[derive(Default)]
+pub struct EarningsWithinPayments(Payments);
+
+impl Invariant for EarningsWithinPayments {
+    fn name(&self) -> &'static str {
+        "earnings_within_payments"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        let (payments, mut outcome) = (&mut self.0, Ok(()));
+        for (index, event) in batch.batch.events() {
+            payments.apply(index, event);
+            for (project, earned) in &payments.earned {
+                let paid = payments.paid_by_project.get(project).copied().unwrap_or(0);
+                outcome = outcome.and(ensure(*earned <= paid, || {
+                    format!("after event {index}, {project} has paid {paid}, but providers have earned {earned}")
+                }));
+            }
+        }
+        outcome?;
+        let expected = payments.paid_by_project.values().sum::<i128>() - payments.earned.values().sum::<i128>();
+        let accounts = [Account::HubFee, Account::HubRounding, Account::HubVerification];
+        let kept: i128 = accounts.into_iter().map(|account| world.ledger.balance(account)).sum();
+        ensure(kept == expected, || format!("the hub's accounts have {kept}; expected {expected}"))
+    }
+}
