@@ -213,7 +213,8 @@ pub struct Provider {
     /// Earnings that can be paid out now.
     pub payable: String,
     pub paid: String,
-    pub clawed_back: String,
+    /// Held earnings that its agents lost because of wrong results.
+    pub forfeited: String,
 }
 
 impl Provider {
@@ -226,7 +227,7 @@ impl Provider {
             held: text::signed_credits(world.ledger.balance(Account::ProviderHeld(id))),
             payable: world.ledger.payable(id).to_string(),
             paid: Credits(earnings.paid).to_string(),
-            clawed_back: Credits(earnings.clawed_back).to_string(),
+            forfeited: Credits(earnings.forfeited).to_string(),
         }
     }
 }

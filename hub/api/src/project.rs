@@ -26,7 +26,7 @@ pub struct VMem {
 /// The effective limits of a project. Null means unlimited.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Limits {
-    /// Credits in escrow.
+    /// Credits reserved for active jobs.
     pub credits: Option<String>,
     /// Running shards.
     pub shards: Option<u64>,
@@ -123,7 +123,7 @@ pub struct Project {
     #[schema(example = "p7")]
     pub id: String,
     pub name: String,
-    /// Maximum credits in escrow.
+    /// Maximum credits reserved for active jobs.
     pub quota: Option<String>,
     /// All configured limits, including `quota`. Null means that the default applies.
     pub quota_overrides: QuotaRequest,

@@ -28,7 +28,7 @@ request! {
     pub struct ProjectRequest {
         /// Display name.
         name: String = required(line("research")),
-        /// Maximum credits held in escrow at one time.
+        /// Maximum credits reserved at one time.
         quota: Option<String> = optional(formats::credits()),
         /// Fair-share weight relative to other projects.
         weight: Option<u16> = with_default(Type::Integer(1..=1000), 100),
@@ -43,7 +43,7 @@ pub fn project(body: &Value) -> Validated<ProjectCreated> {
 request! {
     /// Body of `PUT /v1/projects/{id}/quota`. A null or omitted field selects the default limit, if there is one.
     pub struct QuotaRequest {
-        /// Maximum credits held in escrow at one time.
+        /// Maximum credits reserved at one time.
         credits: Option<String> = optional(formats::credits()),
         /// Maximum number of running shards.
         shards: Option<u64> = optional(Type::Integer(0..=u64::MAX)),

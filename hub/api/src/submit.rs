@@ -2,7 +2,7 @@
 
 use crate::fields::formats::{self, format, line, valid, valid_duration};
 use crate::fields::{self, Request, filled, request};
-use forge_adapters::faults::{Faults, excerpt, suggestion};
+use forge_adapters::faults::{Faults, did_you_mean, excerpt};
 use forge_adapters::fields::{Type, list};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
 use forge_event::*;
@@ -210,7 +210,8 @@ fn check_spec<'a>(
     let Some(adapter) = adapters.newest(kind) else {
         let kinds = adapters.kinds();
         let detail = format!("unknown kind `{}`; expected one of {}", excerpt(kind), kinds.join(", "));
-        faults.add("/kind", "unknown-kind", detail, &suggestion(kind, &kinds));
+        let fix = did_you_mean(kind, &kinds).unwrap_or_else(|| "use one of these kinds".into());
+        faults.add("/kind", "unknown-kind", detail, &fix);
         return None;
     };
     let spec = body.get("spec").filter(|spec| !spec.is_null())?;

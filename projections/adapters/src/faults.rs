@@ -21,10 +21,12 @@ pub fn excerpt(text: &str) -> String {
 
 /// Returns "did you mean …?" if `word` is close to one of `known`, and lists them all otherwise.
 pub fn suggestion(word: &str, known: &[&str]) -> String {
-    match nearest(word, known) {
-        Some(near) => format!("did you mean `{near}`?"),
-        None => format!("use one of: {}", known.join(", ")),
-    }
+    did_you_mean(word, known).unwrap_or_else(|| format!("use one of: {}", known.join(", ")))
+}
+
+/// Returns "did you mean …?" if `word` is close to one of `known`. Use it where the message already lists them.
+pub fn did_you_mean(word: &str, known: &[&str]) -> Option<String> {
+    nearest(word, known).map(|near| format!("did you mean `{near}`?"))
 }
 
 /// Returns the candidate that `word` is most likely a misspelling of, if any.

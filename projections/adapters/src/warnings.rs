@@ -3,6 +3,7 @@
 //! A result lists them under `warnings`, each with a count and the location of its first occurrence. With
 //! `"strict": true` in the spec they are errors instead.
 
+use crate::results::format::counted;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -13,8 +14,8 @@ use forge_projections::adapter::Fault;
 struct Kind {
     code: &'static str,
     text: String,
-    /// The number of occurrences and the location of the first. `None` for a one-off warning.
-    count: Option<(u64, String)>,
+    /// The number of occurrences, what they are, and the location of the first. `None` for a one-off warning.
+    count: Option<(u64, &'static str, String)>,
 }
 
 /// An input's warnings, grouped by kind, in order of discovery.
@@ -27,12 +28,12 @@ impl Warnings {
         self.0.push(Kind { code, text: text.into(), count: None });
     }
 
-    /// Counts an occurrence. The message is "{count} {text} (the first {place})", where `place` is a phrase such as
-    /// "on line 9".
-    pub fn count(&mut self, code: &'static str, text: &str, place: impl Display) {
+    /// Counts an occurrence. The message is "{count} {noun} {text} (the first {place})", where `noun` has a regular
+    /// plural and `place` is a phrase such as "on line 9".
+    pub fn count(&mut self, code: &'static str, (noun, text): (&'static str, &str), place: impl Display) {
         match self.0.iter_mut().find(|kind| kind.code == code && kind.text == text) {
-            Some(Kind { count: Some((count, _)), .. }) => *count += 1,
-            _ => self.0.push(Kind { code, text: text.into(), count: Some((1, place.to_string())) }),
+            Some(Kind { count: Some((count, ..)), .. }) => *count += 1,
+            _ => self.0.push(Kind { code, text: text.into(), count: Some((1, noun, place.to_string())) }),
         }
     }
 
@@ -50,7 +51,9 @@ impl Warnings {
     pub fn faults(&self) -> impl Iterator<Item = Fault> + '_ {
         self.0.iter().map(|kind| match &kind.count {
             None => Fault::new(kind.code, &*kind.text),
-            Some((count, place)) => Fault::new(kind.code, format!("{count} {} (the first {place})", kind.text)),
+            Some((count, noun, place)) => {
+                Fault::new(kind.code, format!("{} {} (the first {place})", counted(*count, noun), kind.text))
+            }
         })
     }
 }
@@ -63,7 +66,7 @@ mod tests {
     fn warnings_are_counted_with_their_first_location() {
         let mut warnings = Warnings::default();
         (7..10).for_each(|line| {
-            warnings.count("no-wind", "points without wind speed were skipped", format_args!("in line {line}"))
+            warnings.count("no-wind", ("point", "without wind speed were skipped"), format_args!("in line {line}"))
         });
         warnings.add("odd", "the file is \"odd\"");
         let texts = warnings.texts();

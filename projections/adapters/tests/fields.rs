@@ -88,9 +88,8 @@ impl Checker {
         let faults = self.faults(&self.with(example, object, "qqqqqqqqqqqq", Some(json!(1))));
         let unknown = faults.iter().find(|fault| fault.code == "unknown-field");
         let unknown = unknown.unwrap_or_else(|| panic!("{}{object} accepts unknown fields: {faults:?}", self.kind));
-        let fix = unknown.fix.as_deref().unwrap_or_default();
-        let known = fix.strip_prefix("use one of: ").map_or(vec![], |list| list.split(", ").collect());
-        let mut known: Vec<&str> = known;
+        let listed = unknown.detail.split_once("expected one of ");
+        let mut known: Vec<&str> = listed.map_or(vec![], |(_, list)| list.split(", ").collect());
         let mut described: Vec<&str> = fields.iter().map(|field| field.name).collect();
         known.sort_unstable();
         described.sort_unstable();

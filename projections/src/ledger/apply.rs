@@ -37,7 +37,7 @@ impl Ledger {
             }
             Event::CreditForfeited(e) => {
                 self.take_holdback(e.agent, e.project, e.amount);
-                self.earnings.get_or_default(agents[e.agent].provider).clawed_back += e.amount.0;
+                self.earnings.get_or_default(agents[e.agent].provider).forfeited += e.amount.0;
             }
             Event::CreditShared(e) => {
                 self.take_holdback(e.agent, jobs[e.job].project(), e.amount);
@@ -110,7 +110,7 @@ impl Ledger {
         let accrual = self.resolve(e.of, count, true);
         // The difference of two charges, unlike the charge for `count` results, leaves no rounding remainder.
         let (before, after) = (self.split(&accrual, accrual.count), self.split(&accrual, accrual.count - count));
-        self.earnings.get_or_default(accrual.provider).clawed_back += before.payout - after.payout;
+        self.earnings.get_or_default(accrual.provider).earned -= before.payout - after.payout;
         if accrual.paid_by_hub {
             self.add_to_budget(accrual.project, before.payout - after.payout);
         }

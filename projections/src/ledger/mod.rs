@@ -44,8 +44,9 @@ struct Accrual {
 /// A provider's lifetime totals, in micro-credits.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct Earnings {
+    /// Excludes voided payments, and what its agents shared with others.
     pub earned: u128,
-    pub clawed_back: u128,
+    pub forfeited: u128,
     pub paid: u128,
 }
 

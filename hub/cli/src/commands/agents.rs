@@ -171,7 +171,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     column("held", |status| amount(status, |provider| &provider.held, " (released once later results are confirmed)")),
     column("payable", |status| amount(status, |provider| &provider.payable, " (ask the operator for a payout)")),
     column("paid", |status| amount(status, |provider| &provider.paid, "")),
-    column("clawed back", |status| amount(status, |provider| &provider.clawed_back, " (for a wrong result)")),
+    column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result)")),
     wide(field!("class", agent.class)),
     wide(field!("region", agent.region)),
     wide(field!("slots", agent.slots)),

@@ -143,7 +143,7 @@ fn cost(job: &Job) -> String {
     match (&*credits(&job.credits.spent), &*credits(&job.credits.escrow)) {
         ("0", "0") => String::new(),
         (spent, "0") => format!("{spent} credits"),
-        (spent, escrow) => format!("{spent} credits spent, {escrow} in escrow"),
+        (spent, escrow) => format!("{spent} credits spent, {escrow} reserved"),
     }
 }
 

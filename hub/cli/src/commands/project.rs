@@ -26,7 +26,7 @@ pub enum Verb {
     Create {
         /// Project name
         name: String,
-        /// Maximum credits held in escrow for active jobs
+        /// Maximum credits reserved for active jobs
         #[arg(long)]
         quota: Option<String>,
         /// Fair-share weight relative to other projects, from 1 to 1000
@@ -59,7 +59,7 @@ pub enum Verb {
 
 #[derive(Args, Default, PartialEq)]
 pub struct QuotaChanges {
-    /// Maximum credits held in escrow for active jobs, or `none`
+    /// Maximum credits reserved for active jobs, or `none`
     #[arg(long)]
     credits: Option<String>,
     /// Maximum concurrently running shards, or `none`
@@ -123,7 +123,7 @@ const PROJECT: &[Column<Project>] = &[
     field!("ID", id),
     field!("NAME", name),
     field!("AVAILABLE", available),
-    field!("ESCROW", escrow),
+    field!("RESERVED", escrow),
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
     column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
@@ -132,11 +132,11 @@ const PROJECT: &[Column<Project>] = &[
 
 const QUOTA: &[Column<Quota>] = &[
     field!("project", project),
-    column("credits", |quota| usage(&quota.used.credits, &quota.limits.credits)),
+    column("reserved credits", |quota| usage(&quota.used.credits, &quota.limits.credits)),
     column("shards", |quota| usage(&quota.used.shards, &quota.limits.shards)),
-    column("blob bytes", |quota| usage(&quota.used.blob_bytes, &quota.limits.blob_bytes)),
+    column("blob storage", |quota| usage(&bytes(quota.used.blob_bytes), &bytes(quota.limits.blob_bytes))),
     column("blobs", |quota| usage(&quota.used.blob_count, &quota.limits.blob_count)),
-    column("memory bytes", |quota| usage(&quota.used.vmem_bytes, &quota.limits.vmem_bytes)),
+    column("memory", |quota| usage(&bytes(quota.used.vmem_bytes), &bytes(quota.limits.vmem_bytes))),
     field!("uploads per node", limits.uploads),
     column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),
     column("submissions per minute", |quota| {
@@ -147,9 +147,10 @@ const QUOTA: &[Column<Quota>] = &[
 /// Lists the limits that differ from the defaults.
 fn overrides(quota: &QuotaRequest) -> String {
     match super::submit::without_unset(crate::body::to_json(quota)) {
-        Some(set) => {
-            output::join(set.as_object().into_iter().flatten(), ", ", |(name, value)| format!("{name}={}", text(value)))
-        }
+        Some(set) => output::join(set.as_object().into_iter().flatten(), ", ", |(name, value)| {
+            let size = value.as_u64().filter(|_| name.ends_with("_bytes"));
+            format!("{name}={}", size.map_or_else(|| text(value), bytes))
+        }),
         None => NONE.into(),
     }
 }

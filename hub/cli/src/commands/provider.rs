@@ -59,7 +59,7 @@ const PROVIDER: &[Column<Provider>] = &[
     field!("HELD", held),
     field!("PAYABLE", payable),
     field!("PAID", paid),
-    field!("CLAWED BACK", clawed_back),
+    field!("FORFEITED", forfeited),
 ];
 const PAYOUT: &[Column<Payout>] =
     &[field!("ID", id), field!("PROVIDER", provider), field!("AMOUNT", amount), field!("REQUESTED", requested_at)];

@@ -25,7 +25,7 @@ const COLUMNS: [(&str, &str); 6] = [
     ("Held", "num hide-sm"),
     ("Payable", "num"),
     ("Paid", "num hide-sm"),
-    ("Clawed back", "num hide-md"),
+    ("Forfeited", "num hide-md"),
 ];
 
 /// Fetches all providers.
@@ -36,8 +36,8 @@ pub async fn by_id(session: &Session) -> Result<BTreeMap<String, Provider>, Prob
 
 /// Returns the provider's credits in the order of [`COLUMNS`], with the label and class of each column.
 fn amounts(provider: &Provider) -> impl Iterator<Item = ((&'static str, &'static str), String)> {
-    let Provider { earned, held, payable, paid, clawed_back, .. } = provider;
-    COLUMNS.into_iter().skip(1).zip([earned, held, payable, paid, clawed_back].map(|amount| credits(amount)))
+    let Provider { earned, held, payable, paid, forfeited, .. } = provider;
+    COLUMNS.into_iter().skip(1).zip([earned, held, payable, paid, forfeited].map(|amount| credits(amount)))
 }
 
 /// Appends the provider's credits to `rows`.

@@ -27,7 +27,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
         held: nothing(),
         payable: nothing(),
         paid: nothing(),
-        clawed_back: nothing(),
+        forfeited: nothing(),
     };
     Ok(request.created(&committed, Some(format!("/v1/providers/{id}")), &provider))
 }

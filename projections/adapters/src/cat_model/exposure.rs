@@ -73,7 +73,7 @@ impl Reader {
         let lon = row.optional("lon", lon, -180.0, 360.0)?;
         let value = row.optional("value", value, 0.0, f64::MAX)?;
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
-            let what = "exposure point(s) skipped because `lat`, `lon` or `value` is missing";
+            let what = ("exposure point", "skipped because `lat`, `lon` or `value` is missing");
             self.warnings.count("missing-value", what, format_args!("on line {}", row.line));
             return Ok(());
         };

@@ -39,7 +39,7 @@ pub fn default_penv(lat: f64, lon: f64) -> f64 {
 
 /// Fills the gaps in a track. A track with no pressure or wind data ends up empty.
 pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
-    let mut warn = |code, what: &str, lines: &[u64]| {
+    let mut warn = |code, what: (&'static str, &str), lines: &[u64]| {
         lines.iter().for_each(|line| warnings.count(code, what, format_args!("on line {line}")));
     };
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
@@ -47,12 +47,12 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     }
     interpolate(parsed, |n| &mut n.lon, wrapped);
     let filled = interpolate(parsed, |n| &mut n.lat, same);
-    warn("missing-position", "missing position(s) interpolated", &filled);
+    warn("missing-position", ("missing position", "interpolated"), &filled);
     parsed.iter_mut().for_each(|s| s.node.lon = wrapped(s.node.lon));
     let removed = remove_nodes(parsed, |n| n.lat.is_nan());
-    warn("missing-position", "leading or trailing track point(s) skipped because the position is missing", &removed);
+    warn("missing-position", ("leading or trailing track point", "skipped because the position is missing"), &removed);
     let filled = interpolate(parsed, |n| &mut n.pcen, same);
-    warn("missing-pressure", "missing central pressure(s) interpolated", &filled);
+    warn("missing-pressure", ("missing central pressure", "interpolated"), &filled);
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.penv.is_nan()) {
         node.penv = default_penv(node.lat, node.lon);
     }
@@ -60,23 +60,23 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     if needs_vmax || parsed.iter().any(|s| s.node.pcen.is_nan()) {
         let filled = interpolate(parsed, |n| &mut n.vmax_kn, same);
         if needs_vmax {
-            warn("missing-wind", "missing maximum wind speed(s) interpolated", &filled);
+            warn("missing-wind", ("missing maximum wind speed", "interpolated"), &filled);
         }
     }
     for ParsedNode { line, node, .. } in parsed.iter_mut() {
         if node.pcen.is_nan() && !node.vmax_kn.is_nan() {
             node.pcen = pressure_from_wind(node.vmax_kn, node.penv);
-            warn("missing-pressure", "missing central pressure(s) estimated from wind speed", &[*line]);
+            warn("missing-pressure", ("missing central pressure", "estimated from wind speed"), &[*line]);
         } else if needs_vmax && node.vmax_kn.is_nan() && !node.pcen.is_nan() {
             node.vmax_kn = wind_from_pressure(node.pcen, node.penv);
-            warn("missing-wind", "missing maximum wind speed(s) estimated from pressure", &[*line]);
+            warn("missing-wind", ("missing maximum wind speed", "estimated from pressure"), &[*line]);
         }
     }
     if parsed.iter().all(|s| s.node.pcen.is_nan()) {
         parsed.clear();
     }
     let removed = remove_nodes(parsed, |n| n.pcen.is_nan());
-    warn("missing-pressure", "track point(s) skipped because both pressure and wind speed are missing", &removed);
+    warn("missing-pressure", ("track point", "skipped because both pressure and wind speed are missing"), &removed);
 }
 
 fn same(difference: f64) -> f64 {
@@ -153,7 +153,7 @@ mod tests {
         let (found, warnings) = filled(Wind::H08, &[(179.0, NAN, 960.0), (NAN, NAN, NAN), (-179.0, NAN, 940.0)]);
         assert_eq!(found[1].0, -180.0);
         assert_eq!(found[1].2, 950.0);
-        assert!(warnings[1].starts_with("1 missing central pressure(s) interpolated"), "{warnings:?}");
+        assert!(warnings[1].starts_with("1 missing central pressure interpolated"), "{warnings:?}");
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl FormatReader for Reader {
 
     fn end(&mut self, builder: &mut Builder) {
         if self.found != self.declared {
-            let what = "storm(s) whose row count does not match the header";
+            let what = ("storm", "with a row count that does not match the header");
             builder.warnings.count("row-count-mismatch", what, format_args!("on line {}", self.header));
         }
     }

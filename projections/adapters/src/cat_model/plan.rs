@@ -11,6 +11,7 @@ use super::tracks::{self, TRACK_NODES_MAX, Tracks};
 use super::{elt, wind};
 use crate::exact_sum::total;
 use crate::faults::Faults;
+use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use crate::shard_size::{EqualShards, cells_per_shard};
 use crate::warnings::Warnings;
@@ -67,8 +68,10 @@ pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
 fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {
     let count = tracks.len();
     if spec.strict && tracks.notes.capped > 0 {
-        let detail =
-            format!("central pressure exceeds environmental pressure at {} track point(s)", tracks.notes.capped);
+        let detail = format!(
+            "central pressure exceeds environmental pressure at {}",
+            counted(tracks.notes.capped.into(), "track point")
+        );
         faults.add("/spec/tracks", "out-of-range", detail, "fix the file, or turn off `strict`");
     }
     if (count as u64).saturating_mul(spec.cells_per_track()) > CELLS_MAX {

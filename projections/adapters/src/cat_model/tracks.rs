@@ -183,7 +183,7 @@ pub fn read(
     };
     each_row(blobs, digest, &mut |row| match rows.row(row, &mut builder) {
         Err(fault) if format != Format::Csv && ROW_FAULTS.contains(&fault.code) => {
-            builder.warnings.count(fault.code, "malformed row(s) skipped", format_args!("on {}", fault.detail));
+            builder.warnings.count(fault.code, ("malformed row", "skipped"), format_args!("on {}", fault.detail));
             Ok(())
         }
         read => read,
@@ -307,7 +307,7 @@ impl Builder {
             gaps::fill(&mut parsed, wind, &mut self.warnings);
             is_any_used |= !parsed.is_empty();
             if parsed.is_empty() {
-                let what = "storm(s) assigned zero loss because position or intensity data is missing";
+                let what = ("storm", "assigned zero loss because position or intensity data is missing");
                 self.warnings.count("missing-pressure", what, format_args!("on line {line}"));
             }
             tracks.add(&parsed);
@@ -336,7 +336,7 @@ fn sorted_by_time(mut nodes: Vec<ParsedNode>, warnings: &mut Warnings) -> Result
             (Time::At(at), Some(last)) => at.saturating_sub(last) as f64 / 3600.0,
         };
         if matches!(found.time, Time::At(at) if last == Some(at)) {
-            let what = "track point(s) skipped because of a duplicate time";
+            let what = ("track point", "skipped because of a duplicate time");
             warnings.count("not-ascending", what, format_args!("on line {}", found.line));
             continue;
         }

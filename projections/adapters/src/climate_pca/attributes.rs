@@ -6,6 +6,7 @@ use super::ensemble::ValueRules;
 use super::netcdf::{AttributeValue, Variable};
 use crate::faults::{FileFault, excerpt};
 use crate::number::Number;
+use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -129,8 +130,9 @@ impl Stored<'_> {
             let usable = exact.filter(|exact| exact.len() == count);
             if usable.is_none() {
                 warnings.push(format!(
-                    "ignored attribute `{name}` of `{}`: expected {count} value(s) of the variable's type",
-                    excerpt(&self.variable.name)
+                    "ignored attribute `{name}` of `{}`: expected {} of the variable's type",
+                    excerpt(&self.variable.name),
+                    counted(count as u64, "value")
                 ));
             }
             usable

@@ -16,6 +16,7 @@ use super::subtitles::{ExpectedSubtitles, SubtitleHeader, SubtitleTrack};
 use crate::canonical::parse_checked;
 use crate::encoding;
 use crate::results::Document;
+use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::string::String;
@@ -98,9 +99,9 @@ fn plan_encode(
     for audio in spec.output_tracks(&index) {
         let Some(stream) = index.audio_tracks.get(usize::from(audio.track)) else {
             let detail = format!(
-                "audio track {} does not exist; the input has {} audio track(s)",
+                "audio track {} does not exist; the input has {}",
                 audio.track,
-                index.audio_tracks.len()
+                counted(index.audio_tracks.len() as u64, "audio track")
             );
             return Err(Fault::new("no-such-track", detail));
         };

@@ -1,7 +1,7 @@
 //! Validates JSON against field descriptions and fills in defaults.
 
 use super::{Entries, Field, Format, Kind, Presence, Type, Variant};
-use crate::faults::{Faults, excerpt, suggestion};
+use crate::faults::{Faults, did_you_mean, excerpt};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -201,7 +201,8 @@ impl<'a> Node<'a> {
         values.iter().position(|value| *value == text).or_else(|| {
             let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
             let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
-            self.reject("unknown-value", detail, &suggestion(text, values), faults)
+            let fix = did_you_mean(text, values).unwrap_or_else(|| "use one of these values".into());
+            self.reject("unknown-value", detail, &fix, faults)
         })
     }
 
@@ -256,7 +257,10 @@ impl<'a> Node<'a> {
         for (key, value) in map.iter().filter(|(key, _)| !names.contains(&key.as_str())).take(UNKNOWN_FIELDS_MAX) {
             let (expected, fix) = match names.is_empty() {
                 true => (format!("`{}` has no fields", self.name()), "remove it".into()),
-                false => (format!("expected one of {}", names.join(", ")), suggestion(key, &names)),
+                false => (
+                    format!("expected one of {}", names.join(", ")),
+                    did_you_mean(key, &names).unwrap_or_else(|| "remove it".into()),
+                ),
             };
             let detail = format!("unknown field `{}`; {expected}", excerpt(key));
             faults.add(self.child(key, value).pointer, "unknown-field", detail, &fix);
@@ -370,7 +374,7 @@ mod tests {
         let expected = [
             "/knid unknown-field did you mean `kind`?",
             "/kind missing-field add \"kind\": \"null\"",
-            "/limits/a~1b~0c unknown-field use one of: credits",
+            "/limits/a~1b~0c unknown-field remove it",
         ];
         assert_eq!(faults(&body, json!({"knid": "null", "limits": {"a/b~c": 1}})), expected);
     }

@@ -41,7 +41,7 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     let (id, project) = (job.project(), &world.tenants[job.project()]);
     let (available, escrow) = (world.ledger.available(id), world.ledger.escrow(id));
     if cost > available {
-        return reject(cost, format!("project {id} has only {available} available ({escrow} in escrow)"));
+        return reject(cost, format!("project {id} has only {available} available ({escrow} reserved)"));
     }
     if let Some(limit) = project.quota.credits_per_day.filter(|limit| cost > *limit) {
         return reject(cost, format!("project {id} is limited to {limit} per day; ask an operator to raise the limit"));
@@ -51,7 +51,7 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     }
     match project.quota.credits {
         Some(quota) if escrow.0 + cost.0 > quota.0 => {
-            reject(cost, format!("the project's quota is {quota} and {escrow} are in escrow"))
+            reject(cost, format!("the project's quota is {quota} and {escrow} are reserved"))
         }
         _ => Ok(cost),
     }

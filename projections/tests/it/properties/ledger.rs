@@ -14,26 +14,23 @@ const OPERATIONS_PER_HUB: usize = 2_000;
 fn ledger_balances_after_any_operation() {
     let count = if std::env::var_os("FORGE_FULL").is_some() { 1_000_000 } else { 2 * OPERATIONS_PER_HUB };
     let mut random = TestRunner::deterministic();
-    let (mut batches, mut clawbacks) = (0, 0);
+    let (mut batches, mut voids) = (0, 0);
     for _ in 0..count / OPERATIONS_PER_HUB {
         let mut driver = Driver::new();
         for _ in 0..OPERATIONS_PER_HUB {
             let action = actions().new_tree(&mut random).expect("the strategy should generate an action").current();
             if let Action::Tick(ms) = action {
-                driver.hub.advance(u64::from(ms) * 100, |_| {});
+                driver.hub.advance(u64::from(ms) * 100, |hub| {
+                    voids += hub.exported.iter().filter(|event| event.name == "credit.voided").count();
+                });
             }
             let facts = driver.facts(&action);
             driver.hub.batch_of_admitted(facts);
         }
         batches += driver.hub.batches;
-        clawbacks += driver
-            .providers
-            .iter()
-            .filter(|provider| driver.hub.leader.ledger.earnings(**provider).clawed_back > 0)
-            .count();
     }
     assert!(
-        batches > count as u64 / 4 && clawbacks > 0,
-        "too few operations had an effect: {batches} batches, {clawbacks} providers with clawbacks"
+        batches > count as u64 / 4 && voids > 0,
+        "too few operations had an effect: {batches} batches, {voids} voided payments"
     );
 }

@@ -5,7 +5,7 @@ use crate::rng::SimRng;
 use forge_event::{AttemptNumber, JobId, ShardIndex};
 use std::collections::BTreeMap;
 
-/// Number of correct results that a sleeper returns before it starts cheating.
+/// Number of correct results that a sleeper returns before it starts returning wrong ones.
 const SLEEPS_FOR: u64 = 400;
 /// Number of results that an agent returns before it breaks; enough to become trusted.
 const BREAKS_AFTER: u64 = 50;
@@ -90,7 +90,7 @@ pub struct Adversary {
 
 impl Adversary {
     pub fn new(scenario: &Scenario) -> Adversary {
-        let rng = SimRng::of(scenario.seed, "cheats");
+        let rng = SimRng::of(scenario.seed, "attacks");
         Adversary {
             permille: scenario.attack_permille,
             knows_checks: scenario.knows_checks,
@@ -121,19 +121,19 @@ impl Adversary {
         }
     }
 
-    /// Decides whether to cheat on this task. Cheating on a recognised spot check gains nothing.
-    fn should_cheat(&mut self, task: &Task) -> bool {
+    /// Decides whether to falsify this task's result. Falsifying a recognised spot check gains nothing.
+    fn should_falsify(&mut self, task: &Task) -> bool {
         !(task.is_check && self.knows_checks) && self.rng.chance(self.permille)
     }
 
     fn alone(&mut self, task: &Task) -> Response {
-        if self.should_cheat(task) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
+        if self.should_falsify(task) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
     }
 
-    /// `may_cheat` controls whether the agent may introduce a wrong result. It always confirms existing ones.
-    fn together(&mut self, task: &Task, may_cheat: bool) -> Response {
+    /// `may_falsify` controls whether the agent may introduce a wrong result. It always confirms existing ones.
+    fn together(&mut self, task: &Task, may_falsify: bool) -> Response {
         let shard = (task.job, task.shard);
-        if may_cheat && self.should_cheat(task) {
+        if may_falsify && self.should_falsify(task) {
             self.shards.insert(shard, ());
         }
         if self.shards.contains_key(&shard) { Response::Wrong(COLLUSION_MARK) } else { Response::Correct }

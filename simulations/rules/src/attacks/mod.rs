@@ -46,9 +46,9 @@ pub struct Scenario {
     pub bad_percent: usize,
     /// Number of dishonest agents per provider.
     pub bad_per_provider: usize,
-    /// Probability that a dishonest agent cheats when it has the opportunity.
+    /// Probability that a dishonest agent falsifies a result when it has the opportunity.
     pub attack_permille: u32,
-    /// Whether dishonest agents can recognise spot checks. If not, they cheat on those too and get caught sooner.
+    /// Whether dishonest agents can recognise spot checks. If not, they falsify those too and get caught sooner.
     pub knows_checks: bool,
     /// Whether removed agents immediately re-enrol under a new identity. If not, honest agents replace them.
     pub returning: bool,

@@ -85,12 +85,12 @@ fn jobs_finish_when_no_agent_is_eligible_for_spot_checks() {
 }
 
 #[test]
-fn spot_check_rate_is_constant_whether_or_not_agents_cheat() {
+fn spot_check_rate_is_constant_whether_or_not_agents_are_honest() {
     // Probation adds four checks to each agent's 200 results, which is 2%.
     let checked = |scenario| run(scenario).checks as f64 / 20_000.0;
-    let (honest, cheating) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Independent, 20, 40)));
+    let (honest, attacked) = (checked(small(Kind::Honest, 0, 0)), checked(small(Kind::Independent, 20, 40)));
     assert!((0.085..0.11).contains(&honest), "8% and probation: {honest}");
-    assert!((0.085..0.125).contains(&cheating), "8%, probation and disputes: {cheating}");
+    assert!((0.085..0.125).contains(&attacked), "8%, probation and disputes: {attacked}");
 }
 
 #[test]

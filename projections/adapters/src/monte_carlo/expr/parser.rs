@@ -5,6 +5,7 @@
 use super::lexer::{Lexer, Token};
 use super::{DEPTH_MAX, ExprFault, FUNCTIONS, Names, OPS_MAX, Op, TEXT_BYTES_MAX, VARIABLES_MAX, Variable};
 use crate::faults::{excerpt, nearest};
+use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -188,7 +189,7 @@ impl<'a> Parser<'a> {
         for i in 0..arity {
             let argument_at = self.at;
             if self.next == Token::Symbol(")") {
-                return Err(self.fault(&format!("`{name}` takes {arity} argument(s), got {i}"), ""));
+                return Err(self.fault(&format!("`{name}` takes {}, got {i}", counted(arity as u64, "argument")), ""));
             }
             let found = self.expression(0)?;
             let wanted = if name == "if" && i == 0 { Type::Boolean } else { Type::Number };
@@ -200,7 +201,7 @@ impl<'a> Parser<'a> {
             }
         }
         if self.next == Token::Symbol(",") {
-            return Err(self.fault(&format!("`{name}` takes only {arity} argument(s)"), ""));
+            return Err(self.fault(&format!("`{name}` takes only {}", counted(arity as u64, "argument")), ""));
         }
         self.close()?;
         self.emit(*op)?;

@@ -157,7 +157,7 @@ fn six_hourly_pressures_are_interpolated() {
     // 918 lies between 913 and 923.
     assert_eq!(gaps.0, whole.0);
     assert!(
-        gaps.1[0].starts_with("1 missing central pressure(s) interpolated") && gaps.1[0].contains("line 3"),
+        gaps.1[0].starts_with("1 missing central pressure interpolated") && gaps.1[0].contains("line 3"),
         "{:?}",
         gaps.1
     );
@@ -182,7 +182,7 @@ fn missing_pressures_are_estimated_from_winds() {
     let given = document_and_warnings(&job("hurdat2", given.as_bytes(), EXPOSURE.as_bytes())).0;
     assert!(float(&given["aal"]["value"]) > 0.0);
     near(float(&document["aal"]["value"]), float(&given["aal"]["value"]), "aal");
-    assert!(warnings[0].starts_with("2 missing central pressure(s) estimated from wind speed"), "{warnings:?}");
+    assert!(warnings[0].starts_with("2 missing central pressures estimated from wind speed"), "{warnings:?}");
 }
 
 #[test]
@@ -192,9 +192,9 @@ fn invalid_rows_are_skipped_with_a_warning() {
         + "19920824, 1500,  , HU, 25.6 ,  82.2W, 115,  950, -999, -999,\n19920824, 1200,  , HU, 25.6N,  81.2W, 115,  951,\n";
     let (document, warnings) = document_and_warnings(&job("hurdat2", odd.as_bytes(), EXPOSURE.as_bytes()));
     assert_eq!(document, whole.0);
-    assert!(warnings[0].starts_with("1 malformed row(s) skipped"), "{warnings:?}");
+    assert!(warnings[0].starts_with("1 malformed row skipped"), "{warnings:?}");
     assert!(warnings[0].contains("line 5: `lat` must end with N or S"), "{warnings:?}");
-    assert!(warnings[1].starts_with("1 track point(s) skipped because of a duplicate time"), "{warnings:?}");
+    assert!(warnings[1].starts_with("1 track point skipped because of a duplicate time"), "{warnings:?}");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn unusable_storm_keeps_its_track_index() {
     let (document, warnings) = document_and_warnings(&both);
     let rows = both.rows(&document);
     assert!(rows.len() == 8 && rows[..4].iter().all(|row| row.loss == 0.0) && rows[4].loss > 0.0);
-    assert!(warnings[0].starts_with("1 storm(s) assigned zero loss"), "{warnings:?}");
+    assert!(warnings[0].starts_with("1 storm assigned zero loss"), "{warnings:?}");
     let alone = faults(&job("hurdat2", nothing.as_bytes(), EXPOSURE.as_bytes()));
     assert_eq!((alone[0].code, alone.len()), ("missing-pressure", 1));
 }
@@ -216,7 +216,7 @@ fn points_without_a_value_are_skipped_with_a_warning() {
     let (document, warnings) = document_and_warnings(&job("csv", TRACKS.as_bytes(), gaps.as_bytes()));
     assert_eq!(document, document_and_warnings(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0);
     let line = EXPOSURE.lines().count() + 1;
-    assert!(warnings[0].starts_with("3 exposure point(s) skipped"), "{warnings:?}");
+    assert!(warnings[0].starts_with("3 exposure points skipped"), "{warnings:?}");
     assert!(warnings[0].contains(&format!("line {line}")), "{warnings:?}");
 }
 
