@@ -6,10 +6,12 @@
 //! * [`node`]: configuration, the data directory, startup and shutdown
 //! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
 //! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
+//! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
 //! * [`telemetry`]: metrics and log lines
 //! * [`handle`]: [`Hub`] and the committed state
 //! * [`clock`]: time and randomness
 
+pub mod budget;
 pub mod clock;
 pub mod cluster;
 pub mod dispatcher;

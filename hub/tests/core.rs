@@ -5,9 +5,9 @@
 mod memory;
 
 use forge_event::*;
+use forge_hub::budget::Offload;
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
-use forge_hub::planner::Offload;
 use forge_hub::storage::history::{self, History, IndexKey, Search};
 use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};

@@ -79,6 +79,18 @@ impl Fault {
     }
 }
 
+/// The memory that a method of an [`Adapter`] may use on top of what it has reserved with [`Blobs::reserve`].
+pub const UNRESERVED_BYTES_MAX: u64 = 8 << 20;
+
+/// The part of a spec that makes some work need memory, for the error if it needs too much.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemoryCause {
+    /// JSON pointer into the request body, e.g. `/spec/tile`.
+    pub pointer: &'static str,
+    /// How to need less, e.g. "use smaller tiles".
+    pub fix: &'static str,
+}
+
 /// The blobs of a job's project, by digest.
 pub trait Blobs {
     /// Returns the size of a blob in bytes.
@@ -98,6 +110,24 @@ pub trait Blobs {
     /// # Errors
     /// The first error in `parts`, or `blob-unwritable`.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault>;
+
+    /// Declares that the caller is about to hold up to `bytes` of memory in total. Reservations do not add up: the
+    /// largest one applies until the adapter's method returns.
+    ///
+    /// # Errors
+    /// If the work must stop. The hub then runs it again once that much memory is free, or fails it if it can never
+    /// be, so reserve before doing anything slow.
+    fn reserve(&self, _bytes: u64, _cause: MemoryCause) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    /// Checks that the work is still wanted, as all other methods do. A long loop that reads nothing must call this.
+    ///
+    /// # Errors
+    /// If the work must stop.
+    fn ensure_wanted(&self) -> Result<(), Fault> {
+        Ok(())
+    }
 
     /// Reads a whole blob of at most `bytes_max` bytes.
     ///

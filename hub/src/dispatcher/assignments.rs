@@ -4,9 +4,9 @@
 
 use super::Dispatcher;
 use crate::handle::Hub;
-use crate::storage::blobs::{Grant, Operation, UNREADABLE, View};
+use crate::storage::blobs::{Grant, Operation, UNREADABLE};
 use forge_event::*;
-use forge_projections::adapter::Adapter;
+use forge_projections::adapter::{Adapter, Blobs};
 use forge_projections::jobs::Stage;
 use forge_projections::scheduler::LEASE_TIME_MAX;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
@@ -168,20 +168,10 @@ impl BlobChecks {
         if !kept() {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
-        let runtime = tokio::runtime::Handle::current();
-        let work = move || {
-            let view = View { store: &dispatcher.blobs, runtime, job: None };
-            let bits = job.adapter.check_blobs(&spec.spec, &plan, shard, &result, &view);
-            bits.map(|bits| (result, Checks { bits: checks.bits | bits }))
-        };
-        match tokio::task::spawn_blocking(work).await {
-            Ok(Ok(checked)) => Ok(checked),
-            Ok(Err(fault)) => {
-                tracing::warn!(%id, shard, code = fault.code, detail = fault.detail, "failed to validate result");
-                Err(fault.code)
-            }
-            Err(_) => Err("check-panicked"),
-        }
+        let (adapter, bytes) = (job.adapter, result.clone());
+        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec.spec, &plan, shard, &bytes, blobs);
+        let bits = super::checks::run(&dispatcher, (project, id), Digest::of(&result), check).await?;
+        Ok((result, Checks { bits: checks.bits | bits }))
     }
 }
 

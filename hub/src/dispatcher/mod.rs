@@ -5,6 +5,8 @@
 
 mod assignments;
 mod checkpoint;
+mod checks;
+mod crashes;
 mod enrol;
 mod join;
 mod lazy_timer;
@@ -18,10 +20,12 @@ mod status;
 mod streams;
 mod submit;
 
+pub use crashes::{CHECKS_DIR, CheckCrashes};
 pub use listener::AgentListener;
 pub use router::{SessionEvent, Sessions};
 pub use session::serve as serve_session;
 
+use crate::budget::Budget;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;
 use crate::telemetry::metrics::Metrics;
@@ -44,6 +48,8 @@ pub struct RestAccess {
 pub struct Dispatcher {
     hub: Hub,
     blobs: BlobStore,
+    budget: Budget,
+    crashes: Arc<CheckCrashes>,
     metrics: Arc<Metrics>,
     /// `None` on simulated nodes, which do not serve REST.
     rest: Option<RestAccess>,
@@ -51,19 +57,37 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub fn new(hub: Hub, blobs: BlobStore, metrics: Arc<Metrics>, rest: Option<RestAccess>) -> Arc<Dispatcher> {
-        Arc::new(Dispatcher { hub, blobs, metrics, rest, sessions: Sessions::default() })
+    pub fn new(
+        hub: Hub,
+        blobs: BlobStore,
+        budget: Budget,
+        crashes: CheckCrashes,
+        metrics: Arc<Metrics>,
+        rest: Option<RestAccess>,
+    ) -> Arc<Dispatcher> {
+        Arc::new(Dispatcher {
+            hub,
+            blobs,
+            budget,
+            crashes: crashes.into(),
+            metrics,
+            rest,
+            sessions: Sessions::default(),
+        })
     }
 
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// Spawns event routing, load reporting and stale session cleanup. They run until `stop` is cancelled.
+    /// Spawns crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is
+    /// cancelled.
     pub fn spawn_background_tasks(&self, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
         let (hub, sessions, stop) = (self.hub.clone(), self.sessions.clone(), stop.clone());
+        let crashes = self.crashes.clone();
         tasks.spawn(async move {
-            let work = futures::future::join3(
+            let work = futures::future::join4(
+                checks::report_crashes(&hub, &crashes),
                 router::route(&hub, &sessions),
                 observe::run(&hub, &sessions),
                 stale_sessions::run(&hub, &sessions),

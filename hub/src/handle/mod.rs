@@ -29,6 +29,8 @@ pub const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach a leader.
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Time between the checks of [`Hub::eventually`].
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Rate limit for [`Hub::barrier_for_unknown_key`].
 const UNKNOWN_KEYS_PER_SECOND: NonZeroU32 = NonZeroU32::new(100).expect("nonzero");
 
@@ -168,6 +170,17 @@ impl Hub {
         let mut applied = self.applied();
         let reached = tokio::time::timeout(within, applied.wait_for(|at| *at >= index)).await;
         matches!(reached, Ok(Ok(_)))
+    }
+
+    /// Resolves once `condition` holds for the committed state. It polls, which is cheaper than following every batch,
+    /// so it may take a moment to notice.
+    pub(crate) async fn eventually(&self, condition: impl Fn(&World) -> bool) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.read(&condition) {
+                return;
+            }
+        }
     }
 
     /// Watches the index of the last applied event.

@@ -1,5 +1,6 @@
-//! Configurable limits of the REST server.
+//! Configurable limits of a node.
 
+use crate::budget::WorkMemory;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 
@@ -20,6 +21,8 @@ pub struct LimitsConfig {
     pub requests_per_key: Option<NonZeroU32>,
     /// Requests per second per project. Defaults to 2,000.
     pub requests_per_project: Option<NonZeroU32>,
+    /// Memory for validation, planning, result checks, reduction and past states. Defaults to 1 GiB.
+    pub work_memory_bytes: Option<WorkMemory>,
 }
 
 /// The effective limits, with defaults applied.

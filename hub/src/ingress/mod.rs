@@ -6,6 +6,7 @@
 mod body_drain;
 mod concurrency;
 mod connections;
+mod dry_run;
 mod limits;
 mod long_poll;
 mod middleware;
@@ -19,6 +20,7 @@ mod state;
 mod tls;
 mod trace_context;
 mod view;
+mod work;
 
 pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;

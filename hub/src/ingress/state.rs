@@ -5,6 +5,7 @@ use super::concurrency::ConcurrencyLimits;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
+use crate::budget::Budget;
 use crate::cluster::peers::Peers;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;
@@ -44,6 +45,7 @@ pub struct Services {
     pub hub: Hub,
     pub peers: Peers,
     pub blobs: BlobStore,
+    pub budget: Budget,
     pub history: History,
     pub past: Arc<PastStates>,
     pub metrics: Arc<Metrics>,

@@ -7,7 +7,7 @@ use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, text};
-use forge_event::{EventIndex, Timestamp};
+use forge_event::{EventIndex, ProjectId, Timestamp};
 use forge_projections::World;
 use serde::Serialize;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl View {
             Moment::Event(_) => true,
             Moment::Time(time) => self.hub.read(|world| world.at > time),
         };
-        let world = state_at(&request.rest.past, moment).await?;
+        let world = state_at(&request.rest.past, request.key_project, moment).await?;
         let time = match moment {
             Moment::Event(_) => world.at,
             Moment::Time(time) => time,
@@ -145,12 +145,16 @@ impl View {
     }
 }
 
-/// Returns the state at `moment`.
+/// Returns the state at `moment`, for a key of `project` or a cluster key.
 ///
 /// # Errors
 /// 404 if it is outside the log, 410 if this node no longer has that history, or 503 if the replay times out.
-pub async fn state_at(past: &Arc<PastStates>, moment: Moment) -> Result<Arc<World>, ApiError> {
-    Ok(past.state_at(moment).await.map_err(past_problem)?)
+pub async fn state_at(
+    past: &Arc<PastStates>,
+    project: Option<ProjectId>,
+    moment: Moment,
+) -> Result<Arc<World>, ApiError> {
+    Ok(past.state_at(project, moment).await.map_err(past_problem)?)
 }
 
 /// Parses a point in the log: an event index, a date or a timestamp.

@@ -1,12 +1,13 @@
 //! The core of a node: the subsystems that also run under the simulator.
 
+use crate::budget::{Budget, Offload, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
 use crate::cluster::upkeep;
-use crate::dispatcher::{Dispatcher, RestAccess};
+use crate::dispatcher::{CheckCrashes, Dispatcher, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
-use crate::planner::{Offload, Planner};
+use crate::planner::Planner;
 use crate::sequencer;
 use crate::storage::blobs::{BlobDir, BlobStore, Bucket};
 use crate::telemetry::metrics::Metrics;
@@ -30,6 +31,8 @@ pub struct NodeResources {
     pub blobs: Option<BlobDir>,
     pub bucket: Option<Bucket>,
     pub rest: Option<RestAccess>,
+    pub work_memory: WorkMemory,
+    pub check_crashes: CheckCrashes,
 }
 
 /// The inputs of [`start`].
@@ -52,6 +55,7 @@ pub struct Core {
     pub hub: Hub,
     pub peers: Peers,
     pub blobs: BlobStore,
+    pub budget: Budget,
     pub dispatcher: Arc<Dispatcher>,
     pub tasks: JoinSet<()>,
     pub joiners: mpsc::Receiver<Incoming>,
@@ -84,13 +88,21 @@ pub fn start(parts: CoreParts) -> Core {
     let hub = Hub::new(node, log, committed, clock, adapters, requests, forwarder);
     let peers = Peers::new(hub.clone(), transport.clone(), resources.log_dir);
     let blobs = BlobStore::new(hub.clone(), identity, transport, resources.blobs, resources.bucket);
-    let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), metrics.clone(), resources.rest);
-    tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), offload).run()));
+    let budget = Budget::new(resources.work_memory, offload);
+    let dispatcher = Dispatcher::new(
+        hub.clone(),
+        blobs.clone(),
+        budget.clone(),
+        resources.check_crashes,
+        metrics.clone(),
+        resources.rest,
+    );
+    tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics)));
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
     let (blob_sender, blob_links) = mpsc::channel(LINKS_MAX);
     tasks.spawn(run_until(stop, serve_links(peers.clone(), inbox, joining, blob_sender)));
-    Core { hub, peers, blobs, dispatcher, tasks, joiners, blob_links }
+    Core { hub, peers, blobs, budget, dispatcher, tasks, joiners, blob_links }
 }
 
 /// Runs `work` until it completes or `stop` is cancelled.

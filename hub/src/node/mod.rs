@@ -16,16 +16,16 @@ use self::config::{ConfigError, Listen, NodeFile};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
+use crate::budget::Offload;
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Peers;
 use crate::cluster::{removal, voters};
-use crate::dispatcher::{AgentListener, RestAccess};
+use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
 use crate::ingress::{self, RestCa, RestLimits, ServeError, Services, TlsError};
-use crate::planner::Offload;
 use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
 use crate::storage::history::{self, History};
 use crate::storage::kv::{self, Kv};
@@ -79,6 +79,8 @@ pub enum NodeError {
     Rest(#[from] ServeError),
     #[error("failed to open the blob directory")]
     Blobs(#[source] io::Error),
+    #[error("failed to open the `{CHECKS_DIR}` directory")]
+    Checks(#[source] io::Error),
     #[error("cannot use object store bucket {bucket}")]
     Store { bucket: String, source: StoreError },
     #[error("recovery of {0} was interrupted; run `forge hub recover --data {0}` again")]
@@ -161,7 +163,7 @@ impl Node {
         let opening =
             open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
-        let core::Core { hub, peers, blobs, dispatcher, mut tasks, joiners, blob_links } = started;
+        let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, joiners, blob_links } = started;
         tasks.spawn(os_limits::keep_blocking_thread(stop.clone()));
         // Open the database only now that the log's lock keeps other processes out of the directory.
         let kv = open_kv(dir).await;
@@ -170,7 +172,8 @@ impl Node {
             peers: peers.clone(),
             blobs: blobs.clone(),
             history: History::new(hub.clone(), kv.clone()),
-            past: PastStates::new(hub.clone()),
+            past: PastStates::new(hub.clone(), budget.clone()),
+            budget,
             metrics: metrics.clone(),
             activity: Arc::default(),
             login_links: forge_dashboard::LoginLinks::default(),
@@ -322,6 +325,8 @@ async fn open(
     directory.set_log(&log);
     resources.log_dir = Some(dir.join(LOG_DIR));
     resources.blobs = Some(BlobDir::open(dir.join(blobs::DIR)).map_err(NodeError::Blobs)?);
+    resources.check_crashes = CheckCrashes::open(dir.join(CHECKS_DIR)).map_err(NodeError::Checks)?;
+    resources.work_memory = file.limits.work_memory_bytes.unwrap_or_default();
     let parts = CoreParts {
         node,
         identity,

@@ -1,37 +1,50 @@
-//! Executes planning and reduction effects. They run outside the state machine, at least once, with a timeout.
+//! Executes planning and reduction effects. They run outside the state machine, at least once, within the node's budget.
 
-use super::{Offload, Planner, plan, reduce};
+use super::{Planner, plan, reduce};
+use crate::budget::{Class, Lane, Meter};
+use crate::handle::Hub;
 use crate::storage::blobs::View;
+use forge_api::text;
 use forge_event::*;
-use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, NoBlobs};
-use std::time::Duration;
+use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, MemoryCause, NoBlobs};
 use tokio::runtime::Handle;
 
-const EFFECT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum length of a failure's message. The leader rejects a longer one, which would leave the effect running.
+const DETAIL_BYTES_MAX: usize = 4096;
+/// Memory per byte of a stage's accumulators. They are copied and merged, and adapters encode and decode them again.
+const ACCUMULATOR_FACTOR: u64 = 8;
+const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "use fewer, larger shards" };
+
+/// What an effect works with.
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
+    pub hub: &'a Hub,
+    meter: &'a Meter,
+    blobs: &'a dyn Blobs,
+}
 
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
-pub async fn run(planner: &Planner, effect: EffectId, try_number: u8) -> Fact {
-    let (offload, planner) = (planner.offload, planner.clone());
-    // Effects on blocking threads use this runtime for network I/O.
-    let runtime = (offload == Offload::Threads).then(Handle::current);
-    let work = move || match effect {
-        EffectId::Plan { job, stage } => plan::run(&planner, runtime, job, stage, try_number),
-        EffectId::Reduce { job, version } => reduce::run(&planner, runtime, job, version, try_number),
-    };
-    let work = async move {
-        match offload {
-            Offload::Threads => tokio::task::spawn_blocking(work).await,
-            Offload::Inline => Ok(work()),
+pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
+    let Planner { hub, blobs: store, budget } = planner.clone();
+    // Effects on blocking threads use this runtime for network I/O. Others have no blobs.
+    let runtime = budget.has_threads().then(Handle::current);
+    let work = move |meter: &Meter| {
+        let job = Some((project, effect.job()));
+        let view = runtime.clone().map(|runtime| View { store: &store, runtime, stop: meter.stop(), job });
+        let blobs = meter.watch(view.as_ref().map_or(&NoBlobs as &dyn Blobs, |view| view));
+        let context = Context { hub: &hub, meter, blobs: &blobs };
+        match effect {
+            EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
+            EffectId::Reduce { job, version } => reduce::run(context, job, version, try_number),
+            EffectId::Check { .. } => unreachable!("result checks are never due"),
         }
     };
-    let failed =
-        |code: &str, detail: &str| EffectFailed { effect, try_number, code: code.into(), detail: detail.into() }.into();
-    match tokio::time::timeout(EFFECT_TIMEOUT, work).await {
-        Ok(Ok(Ok(fact))) => fact,
-        Ok(Ok(Err(fault))) => failed(fault.code, &fault.detail),
-        Ok(Err(_)) => failed("effect-panicked", "internal error in the hub, possibly triggered by the job's input"),
-        Err(_) => failed("effect-timeout", "planning or reduction timed out after 600 s"),
-    }
+    let (code, detail) = match budget.run(Lane { project: Some(project), class: Class::Effect }, work).await {
+        Ok(Ok(fact)) => return fact,
+        Ok(Err(fault)) => (fault.code, fault.detail),
+        Err(error) => error.failure(if matches!(effect, EffectId::Plan { .. }) { "planning" } else { "reduction" }),
+    };
+    EffectFailed { effect, try_number, code: code.into(), detail: text::clean(&detail, DETAIL_BYTES_MAX) }.into()
 }
 
 pub(super) fn fault(code: &'static str, detail: String) -> Fault {
@@ -39,10 +52,9 @@ pub(super) fn fault(code: &'static str, detail: String) -> Fault {
 }
 
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is
-/// due. Blobs are unavailable without a `runtime`.
+/// due.
 pub(super) fn with_adapter<R>(
-    Planner { hub, blobs, .. }: &Planner,
-    runtime: Option<Handle>,
+    Context { hub, meter, blobs }: Context<'_>,
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, Fault>,
 ) -> Result<R, Fault> {
@@ -56,6 +68,9 @@ pub(super) fn with_adapter<R>(
     let (submitted, stages) = known.ok_or_else(|| fault("job-unknown", format!("job {job} not found on this node")))?;
     let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
     let adapter = adapter.ok_or_else(|| fault("unknown-kind", format!("unknown job kind `{}`", submitted.kind)))?;
+    let stored =
+        stages.iter().filter_map(|(stage, stored)| Some(stored.as_ref()?.bytes().min(stage.accumulator_bytes)));
+    meter.hold(ACCUMULATOR_FACTOR * stored.sum::<u64>(), ACCUMULATORS)?;
     let mut accumulators = Vec::new();
     for (stage, accumulator) in &stages {
         let decoded = accumulator.as_ref().and_then(|stored| {
@@ -70,9 +85,5 @@ pub(super) fn with_adapter<R>(
         accumulator: accumulator.as_ref(),
     });
     let progress = JobProgress { spec: &submitted.spec, stages: &stages.collect::<Vec<_>>() };
-    let job = Some((submitted.project, job));
-    match runtime {
-        Some(runtime) => call(adapter, &progress, &View { store: blobs, runtime, job }),
-        None => call(adapter, &progress, &NoBlobs),
-    }
+    call(adapter, &progress, blobs)
 }

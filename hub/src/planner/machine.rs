@@ -4,9 +4,9 @@ use forge_event::{EffectId, JobId, ProjectId, Term};
 use forge_projections::World;
 use std::collections::BTreeMap;
 
-/// Maximum number of concurrent effects.
-const RUNNING_MAX: usize = 8;
-/// Maximum number of concurrent effects per project, so that slow ones cannot starve other projects.
+/// Maximum number of effects that have started. Most of them may be waiting for the node's budget.
+const RUNNING_MAX: usize = 256;
+/// The same limit per project.
 const RUNNING_PER_PROJECT_MAX: usize = 6;
 /// Maximum number of jobs examined per project in one poll.
 const SCAN_MAX: usize = 64;
@@ -14,6 +14,7 @@ const SCAN_MAX: usize = 64;
 /// An effect to start, with its attempt number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
+    pub project: ProjectId,
     pub effect: EffectId,
     pub try_number: u8,
 }
@@ -22,7 +23,7 @@ pub struct Start {
 #[derive(Debug, Default)]
 pub struct Machine {
     term: Term,
-    running: BTreeMap<EffectId, ProjectId>,
+    running: BTreeMap<EffectId, Start>,
     /// The project served most recently.
     last: ProjectId,
 }
@@ -40,34 +41,40 @@ impl Machine {
         }
         let mut starts = Vec::new();
         while self.running.len() < RUNNING_MAX
-            && let Some((project, start)) = self.next(world)
+            && let Some(start) = self.next(world)
         {
-            self.running.insert(start.effect, project);
-            self.last = project;
+            self.running.insert(start.effect, start);
+            self.last = start.project;
             starts.push(start);
         }
         starts
     }
 
     /// Picks the next effect, round-robin across projects regardless of how many jobs each has.
-    fn next(&self, world: &World) -> Option<(ProjectId, Start)> {
+    fn next(&self, world: &World) -> Option<Start> {
         let project_from =
             |from: ProjectId| world.jobs.with_effects_from((from, JobId(0))).next().map(|(project, _)| project);
         let next_after = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
         let rest = std::iter::successors(next_after(&self.last), next_after);
         let again = std::iter::successors(project_from(ProjectId(0)), next_after).take_while(|p| *p <= self.last);
-        rest.chain(again).find_map(|project| Some((project, self.first_of(world, project)?)))
+        rest.chain(again).find_map(|project| self.first_of(world, project))
     }
 
     fn first_of(&self, world: &World, project: ProjectId) -> Option<Start> {
-        if self.running.values().filter(|p| **p == project).count() >= RUNNING_PER_PROJECT_MAX {
+        if self.running.values().filter(|start| start.project == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;
         }
         let due = world.jobs.with_effects_from((project, JobId(0)));
         let due = due.take_while(|(p, _)| *p == project).take(SCAN_MAX);
         let mut due = due.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
-        let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
-        Some(Start { effect, try_number })
+        // An effect that dies with a second leader fails its job. Retries run one at a time, so that the one that
+        // crashes leaders does not take those with it that merely ran beside it the first time.
+        let is_retrying = self.running.values().any(|start| start.try_number > 1);
+        let may_start = |(effect, try_number): &(EffectId, u8)| {
+            !self.running.contains_key(effect) && (*try_number == 1 || !is_retrying)
+        };
+        let (effect, try_number) = due.find(may_start)?;
+        Some(Start { project, effect, try_number })
     }
 
     /// Records that an effect has finished or failed to start.
@@ -94,29 +101,56 @@ mod tests {
         .into()
     }
 
-    #[test]
-    fn projects_are_served_round_robin() {
+    fn leader(term: Term) -> Event {
+        LeaderStarted { node: NodeId(1), term, wall: Timestamp(0), extend_ms: 0 }.into()
+    }
+
+    /// Returns a state in term 1 with three projects, and one job for each entry of `jobs`.
+    fn world_with(jobs: &[u64]) -> World {
         let mut world = World::default();
         world.begin_batch(Timestamp(0), [0; 32]);
         let project = || ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into();
-        let (first, second, third) = (ProjectId(1), ProjectId(2), ProjectId(3));
-        let leader = LeaderStarted { node: NodeId(1), term: 1, wall: Timestamp(0), extend_ms: 0 };
-        let jobs = [vec![first; 100], vec![second], vec![third; 2]].concat();
-        let events = [project(), project(), project(), leader.into()];
-        for event in events.into_iter().chain(jobs.into_iter().map(submitted)) {
+        let events = [project(), project(), project(), leader(1)];
+        for event in events.into_iter().chain(jobs.iter().map(|project| submitted(ProjectId(*project)))) {
             world.apply(None, &event, &Registry);
         }
+        world
+    }
+
+    fn projects(starts: &[Start]) -> Vec<u64> {
+        starts.iter().map(|start| start.project.0).collect()
+    }
+
+    #[test]
+    fn projects_are_served_round_robin() {
+        let world = world_with(&[vec![1; 100], vec![2], vec![3; 2]].concat());
         let mut machine = Machine::default();
-        let projects = |starts: Vec<Start>| -> Vec<u64> {
-            let job = |start: Start| world.jobs.get(start.effect.job()).expect("exists").project().0;
-            starts.into_iter().map(job).collect()
-        };
         let starts = machine.poll(&world, 1);
-        let (of_first, last) = (starts[0].effect, starts[7].effect);
-        assert_eq!(projects(starts), [1, 2, 3, 1, 3, 1, 1, 1]);
-        assert!(machine.poll(&world, 1).is_empty(), "the concurrency limit has been reached");
-        machine.ended(of_first);
-        machine.ended(last);
-        assert_eq!(projects(machine.poll(&world, 1)), [1, 1]);
+        assert_eq!(projects(&starts), [1, 2, 3, 1, 3, 1, 1, 1, 1]);
+        assert!(machine.poll(&world, 1).is_empty(), "the first project has reached its limit");
+        machine.ended(starts[0].effect);
+        machine.ended(starts[8].effect);
+        assert_eq!(projects(&machine.poll(&world, 1)), [1, 1]);
+    }
+
+    #[test]
+    fn interrupted_effects_are_retried_one_at_a_time() {
+        let mut world = world_with(&[1, 2]);
+        let mut machine = Machine::default();
+        for Start { effect, try_number, .. } in machine.poll(&world, 1) {
+            world.apply(None, &EffectStarted { effect, try_number, node: NodeId(1) }.into(), &Registry);
+        }
+        world.apply(None, &leader(2), &Registry);
+        world.apply(None, &submitted(ProjectId(3)), &Registry);
+        let starts = machine.poll(&world, 2);
+        let tries: Vec<u8> = starts.iter().map(|start| start.try_number).collect();
+        assert_eq!((projects(&starts), tries), (vec![1, 3], vec![2, 1]), "new work does not wait for retries");
+        machine.ended(starts[0].effect);
+        world.apply(
+            None,
+            &EffectStarted { effect: starts[0].effect, try_number: 2, node: NodeId(1) }.into(),
+            &Registry,
+        );
+        assert_eq!(projects(&machine.poll(&world, 2)), [2]);
     }
 }

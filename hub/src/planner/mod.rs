@@ -6,29 +6,21 @@ mod plan;
 mod reduce;
 mod task;
 
+use crate::budget::Budget;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;
-
-/// Where effects run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Offload {
-    /// On Tokio's blocking thread pool.
-    Threads,
-    /// On the current thread, for the single-threaded simulator.
-    Inline,
-}
 
 /// Runs the effects that the committed state calls for.
 #[derive(Clone)]
 pub struct Planner {
     hub: Hub,
     blobs: BlobStore,
-    offload: Offload,
+    budget: Budget,
 }
 
 impl Planner {
-    pub fn new(hub: Hub, blobs: BlobStore, offload: Offload) -> Planner {
-        Planner { hub, blobs, offload }
+    pub fn new(hub: Hub, blobs: BlobStore, budget: Budget) -> Planner {
+        Planner { hub, blobs, budget }
     }
 
     /// Runs until the log shuts down.

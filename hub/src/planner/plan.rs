@@ -1,23 +1,21 @@
 //! Splits the next stage of a job into shards.
 
-use super::Planner;
-use super::effect::{fault, with_adapter};
+use super::effect::{Context, fault, with_adapter};
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Fault, Plan, PlanHints};
-use tokio::runtime::Handle;
 
 /// # Errors
 /// A fault that becomes the job's `error`.
-pub fn run(planner: &Planner, runtime: Option<Handle>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
-    let known = planner.hub.read(|w| {
+pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
+    let known = context.hub.read(|w| {
         let state = w.jobs.get(job)?;
         Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&state.submitted.requirements)))
     });
     // `with_adapter` reports an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();
     let hints = PlanHints { shard_cells, slots };
-    let plan = with_adapter(planner, runtime, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
+    let plan = with_adapter(context, job, |adapter, past, blobs| adapter.plan(past, hints, blobs))?;
     let shards = shards(&plan, first)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())

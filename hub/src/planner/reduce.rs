@@ -1,24 +1,16 @@
 //! Combines a job's finished stages into its result document.
 
-use super::Planner;
-use super::effect::{fault, with_adapter};
+use super::effect::{Context, fault, with_adapter};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::*;
 use forge_projections::adapter::Fault;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use tokio::runtime::Handle;
 
 /// # Errors
 /// A fault that becomes the job's `error`.
-pub fn run(
-    planner: &Planner,
-    runtime: Option<Handle>,
-    job: JobId,
-    version: u32,
-    try_number: u8,
-) -> Result<Fact, Fault> {
-    let document = with_adapter(planner, runtime, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
+pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
+    let document = with_adapter(context, job, |adapter, past, blobs| adapter.reduce(past, blobs))?;
     if document.len() > INLINE_BYTES_MAX {
         let detail = format!("the result is {} bytes, exceeding the limit of {INLINE_BYTES_MAX}", document.len());
         return Err(fault("too-large-inline", detail));

@@ -3,7 +3,7 @@
 use super::machine::{Machine, Start};
 use super::{Planner, effect};
 use forge_event::{EffectId, EffectStarted};
-use forge_projections::Command;
+use forge_projections::{Command, World};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
@@ -17,9 +17,14 @@ pub async fn run(planner: &Planner) {
     let mut machine = Machine::default();
     let mut running: FuturesUnordered<BoxFuture<'static, EffectId>> = FuturesUnordered::new();
     let (mut applied, mut role) = (hub.applied(), hub.log().role());
+    let mut term = role.borrow().term;
     loop {
         let now = *role.borrow_and_update();
         let leads = now.leads().is_some();
+        if std::mem::replace(&mut term, now.term) != now.term {
+            // The next leader starts these effects again, so stop them.
+            running.clear();
+        }
         if leads {
             for start in hub.read(|world| machine.poll(world, now.term)) {
                 running
@@ -43,14 +48,25 @@ pub async fn run(planner: &Planner) {
 /// apply the newer state first.
 async fn work(planner: Planner, start: Start) -> EffectId {
     let hub = &planner.hub;
-    let Start { effect, try_number } = start;
+    let Start { project, effect, try_number } = start;
     let record = EffectStarted { effect, try_number, node: hub.node() };
-    if let Err(error) = hub.command_as_leader(Command::Fact(record.into())).await {
-        debug!(%effect, ?error, "failed to start effect");
-        tokio::time::sleep(INTERVAL).await;
-        return effect;
-    }
-    let outcome = effect::run(&planner, effect, try_number).await;
+    let started = match hub.command_as_leader(Command::Fact(record.into())).await {
+        Ok(committed) => committed.index,
+        Err(error) => {
+            debug!(%effect, ?error, "failed to start effect");
+            tokio::time::sleep(INTERVAL).await;
+            return effect;
+        }
+    };
+    // For example because the job was cancelled, or a recall discarded the stage that the effect reads.
+    let is_obsolete = |world: &World| {
+        let running = world.jobs.get(effect.job()).and_then(|job| job.running);
+        world.head.events >= started.0 && running.is_none_or(|running| running.started != started)
+    };
+    let outcome = tokio::select! { biased;
+    outcome = effect::run(&planner, project, effect, try_number) => outcome,
+    () = hub.eventually(is_obsolete) => return effect,
+    };
     if let Err(error) = hub.command_as_leader(Command::Fact(outcome)).await {
         debug!(%effect, ?error, "failed to record effect outcome");
         tokio::time::sleep(INTERVAL).await;

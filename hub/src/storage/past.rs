@@ -4,6 +4,7 @@
 //! checkpoint in memory. Nothing is cached until the first query. Replays leave checkpoints behind to speed up later
 //! queries, and those share whatever memory did not change between them.
 
+use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
 use forge_event::*;
@@ -15,18 +16,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Maximum number of concurrent replays. One is enough, since the others usually need its checkpoints.
-const REPLAYS_MAX: usize = 1;
-/// Maximum number of queries waiting for a replay. Further ones are told to retry, leaving capacity for regular
-/// requests.
-const WAITING_MAX: usize = 32;
-/// How long a query waits for its state. The replay continues after a timeout, so a retry is faster.
+/// Maximum number of concurrent replays, each of which holds a state. A project runs one at a time, so it cannot block
+/// the others.
+const REPLAYS_MAX: usize = 2;
+/// How long a query waits for its state. Its replay then stops, but leaves checkpoints, so a retry is faster.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of events between checkpoints, or about 50 ms of replay.
 const CHECKPOINT_EVENTS: u64 = if cfg!(test) { 8 } else { 8_192 };
 const CHECKPOINTS_MAX: usize = 256;
+/// Estimated memory that a cached state does not share with the one before it, apart from its accumulators. Measured
+/// with 8,192 events of small jobs between them.
+const STATE_BYTES: u64 = 8 << 20;
 /// A snapshot is loaded from disk only if it saves replaying more than this many events. Loading one evicts the
 /// checkpoints, so a lower threshold would make random queries load a snapshot every time.
 const SNAPSHOT_EVENTS: u64 = if cfg!(test) { 8 } else { 524_288 };
@@ -73,7 +76,7 @@ pub enum PastError {
     NotReached { last: EventIndex },
     #[error("the log starts at {first}")]
     BeforeStart { first: Timestamp },
-    #[error("this node is still replaying the log up to that point; try again")]
+    #[error("this node has not finished replaying the log up to that point; try again")]
     Busy,
     #[error("the replay failed with an internal error")]
     Failed,
@@ -86,38 +89,56 @@ pub enum PastError {
 pub struct PastStates {
     hub: Hub,
     cache: Mutex<Cache>,
+    budget: Budget,
     replays: Arc<Semaphore>,
-    waiting: Semaphore,
+}
+
+/// A cached state and its estimated memory.
+#[derive(Clone, Debug)]
+struct Cached {
+    world: Arc<World>,
+    bytes: u64,
+}
+
+impl Cached {
+    fn new(world: Arc<World>) -> Cached {
+        // A single result makes an accumulator differ from its copy, so assume that none is shared.
+        let accumulators: u64 = world.aggregation.accumulators().sizes().map(|(_, bytes)| bytes).sum();
+        Cached { world, bytes: STATE_BYTES + accumulators }
+    }
 }
 
 #[derive(Debug)]
 struct Cache {
     /// Keyed by event count.
-    checkpoints: BTreeMap<u64, Arc<World>>,
+    checkpoints: BTreeMap<u64, Cached>,
     /// Most recently used last.
-    recent: VecDeque<(Moment, Arc<World>)>,
+    recent: VecDeque<(Moment, Cached)>,
+    bytes_max: u64,
     last_used: Instant,
 }
 
-impl Default for Cache {
-    fn default() -> Cache {
-        Cache { checkpoints: BTreeMap::new(), recent: VecDeque::new(), last_used: Instant::now() }
-    }
-}
-
 impl Cache {
+    fn new(bytes_max: u64) -> Cache {
+        Cache { checkpoints: BTreeMap::new(), recent: VecDeque::new(), bytes_max, last_used: Instant::now() }
+    }
+
+    fn states(&self) -> impl Iterator<Item = &Cached> {
+        self.checkpoints.values().chain(self.recent.iter().map(|(_, cached)| cached))
+    }
+
     fn find(&mut self, moment: Moment) -> Option<Arc<World>> {
         self.last_used = Instant::now();
         let at = self.recent.iter().position(|(known, _)| *known == moment)?;
         let found = self.recent.remove(at)?;
-        let world = found.1.clone();
+        let world = found.1.world.clone();
         self.recent.push_back(found);
         Some(world)
     }
 
     /// Returns the latest cached state at or before `moment`.
     fn nearest(&self, moment: Moment) -> Option<Arc<World>> {
-        let all = self.checkpoints.values().chain(self.recent.iter().map(|(_, world)| world));
+        let all = self.states().map(|cached| &cached.world);
         all.filter(|world| moment.is_at_or_after(world)).max_by_key(|world| world.head.events).cloned()
     }
 
@@ -125,53 +146,72 @@ impl Cache {
         if self.recent.len() >= RECENT_MAX {
             self.recent.pop_front();
         }
-        self.recent.push_back((moment, world));
+        self.recent.push_back((moment, Cached::new(world)));
+        self.shrink(None);
     }
 
     fn add_checkpoint(&mut self, world: World) {
-        self.checkpoints.insert(world.head.events, Arc::new(world));
-        if self.checkpoints.len() > CHECKPOINTS_MAX {
+        let events = world.head.events;
+        self.checkpoints.insert(events, Cached::new(Arc::new(world)));
+        self.shrink(Some(events));
+    }
+
+    /// Evicts states until the cache is within its limits. A `new` checkpoint stays even if it exceeds them by itself,
+    /// or a replay that is stopped could never get any further.
+    fn shrink(&mut self, new: Option<u64>) {
+        while self.checkpoints.len() > CHECKPOINTS_MAX
+            || self.states().map(|cached| cached.bytes).sum::<u64>() > self.bytes_max
+        {
             // Evict the checkpoint whose neighbours are closest together.
             let keys: Vec<u64> = self.checkpoints.keys().copied().collect();
-            let least = keys.windows(3).min_by_key(|near| near[2] - near[0]).map(|near| near[1]);
-            least.and_then(|least| self.checkpoints.remove(&least));
+            let inner = keys.windows(3).filter(|near| Some(near[1]) != new).min_by_key(|near| near[2] - near[0]);
+            match inner.map(|near| near[1]).or_else(|| keys.iter().copied().find(|key| Some(*key) != new)) {
+                Some(key) => drop(self.checkpoints.remove(&key)),
+                None if self.recent.pop_front().is_some() => {}
+                None => return,
+            }
         }
     }
 }
 
 impl PastStates {
-    pub fn new(hub: Hub) -> Arc<PastStates> {
-        let (replays, waiting) = (Arc::new(Semaphore::new(REPLAYS_MAX)), Semaphore::new(WAITING_MAX));
-        Arc::new(PastStates { hub, cache: Mutex::default(), replays, waiting })
+    pub fn new(hub: Hub, budget: Budget) -> Arc<PastStates> {
+        let cache = Mutex::new(Cache::new(budget.memory().past_bytes()));
+        Arc::new(PastStates { hub, cache, budget, replays: Arc::new(Semaphore::new(REPLAYS_MAX)) })
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the state at `moment`.
+    /// Returns the state at `moment`, replaying the log in the turn of `project` if necessary.
     ///
     /// # Errors
     /// [`PastError`]. After `Busy`, retrying the same query is faster.
-    pub async fn state_at(self: &Arc<Self>, moment: Moment) -> Result<Arc<World>, PastError> {
+    pub async fn state_at(
+        self: &Arc<Self>,
+        project: Option<ProjectId>,
+        moment: Moment,
+    ) -> Result<Arc<World>, PastError> {
         if let Some(latest) = self.latest_state(moment) {
             return latest;
         }
         if let Some(world) = self.cache().find(moment) {
             return Ok(world);
         }
-        let _waiting = self.waiting.try_acquire().map_err(|_| PastError::Busy)?;
-        let past = self.clone();
+        let (past, stop) = (self.clone(), CancellationToken::new());
+        let _stop_on_drop = stop.clone().drop_guard();
         let result = timeout(QUERY_TIMEOUT, async move {
+            let turn = past.budget.admit(Lane { project, class: Class::Replay }).await.map_err(|_| PastError::Busy)?;
             let permit = past.replays.clone().acquire_owned().await.map_err(|_| PastError::Busy)?;
-            // A dedicated thread keeps the replay from blocking anything else. It continues if the caller gives up.
+            // A dedicated thread keeps the replay from blocking anything else.
             let (runtime, (done, result)) = (tokio::runtime::Handle::current(), oneshot::channel());
             let replay = std::thread::Builder::new().name("past".into()).spawn(move || {
-                let _permit = permit;
+                let _permits = (turn, permit);
                 // Elsewhere this would renice the whole process.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::setpriority_process(None, NICE);
-                let _ = done.send(runtime.block_on(replay(&past, moment)));
+                let _ = done.send(runtime.block_on(replay(&past, moment, &stop)));
             });
             replay.map_err(|_| PastError::Busy)?;
             result.await.unwrap_or(Err(PastError::Failed))
@@ -206,8 +246,8 @@ pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
     RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans) }
 }
 
-/// Replays the log up to `moment`.
-async fn replay(past: &PastStates, moment: Moment) -> Result<Arc<World>, PastError> {
+/// Replays the log up to `moment`, or until `stop` is cancelled.
+async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> Result<Arc<World>, PastError> {
     let hub = &past.hub;
     let start = {
         let mut cache = past.cache();
@@ -225,6 +265,9 @@ async fn replay(past: &PastStates, moment: Moment) -> Result<Arc<World>, PastErr
     drop(start);
     let mut batches = hub.log().read(EventIndex(world.head.events + 1));
     while let Some(read) = batches.next().await {
+        if stop.is_cancelled() {
+            return Err(PastError::Busy);
+        }
         let read = read?;
         if !moment.includes(&read.batch) {
             if world.head.batches == 0 {
@@ -257,8 +300,9 @@ async fn load_snapshot(past: &PastStates, moment: Moment, near: u64) -> Option<W
     let saved = saved.inspect_err(|error| warn!(%error, "failed to read snapshot; replaying from an earlier state"));
     let world = committed::decode(&saved.ok()??).ok()?;
     let copy = world.clone();
-    // A state loaded from disk shares no memory with the existing checkpoints, so drop them.
-    let others = std::mem::take(&mut past.cache().checkpoints);
+    // A state loaded from disk shares no memory with the cached ones, so drop them.
+    let empty = Cache::new(past.budget.memory().past_bytes());
+    let others = std::mem::replace(&mut *past.cache(), empty);
     drop(others);
     past.cache().add_checkpoint(copy);
     Some(world)
@@ -303,7 +347,7 @@ mod tests {
 
     #[test]
     fn checkpoints_stay_spread_across_the_log() {
-        let mut cache = Cache::default();
+        let mut cache = Cache::new(u64::MAX);
         (1..=1000).for_each(|n| cache.add_checkpoint(world(n * 100)));
         assert_eq!(cache.checkpoints.len(), CHECKPOINTS_MAX);
         let ends: Vec<u64> = cache.checkpoints.keys().copied().collect();
@@ -312,8 +356,19 @@ mod tests {
     }
 
     #[test]
+    fn cache_stays_within_its_memory_and_keeps_the_newest_checkpoint() {
+        for (bytes_max, states) in [(10 * STATE_BYTES, 10), (STATE_BYTES / 2, 1)] {
+            let mut cache = Cache::new(bytes_max);
+            (1..=3).for_each(|n| cache.add_recent(Moment::Event(EventIndex(n)), Arc::new(world(n))));
+            (1..=100).chain([50]).for_each(|n| cache.add_checkpoint(world(n * 100)));
+            assert_eq!(cache.states().count(), states);
+            assert!(cache.checkpoints.contains_key(&5000), "{:?}", cache.checkpoints.keys());
+        }
+    }
+
+    #[test]
     fn replay_starts_from_the_nearest_earlier_state() {
-        let mut cache = Cache::default();
+        let mut cache = Cache::new(u64::MAX);
         [100, 200, 300].into_iter().for_each(|events| cache.add_checkpoint(world(events)));
         cache.add_recent(Moment::Event(EventIndex(240)), Arc::new(world(250)));
         let nearest = |moment| cache.nearest(moment).map(|world| world.head.events);

@@ -147,19 +147,21 @@ impl FromStr for ShardId {
     }
 }
 
-/// Work that is too slow to run while applying events, written `j1842:plan:0` or `j1842:reduce:1`.
+/// Work that is too slow to run while applying events, written `j1842:plan:0`, `j1842:reduce:1` or `j1842:check`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EffectId {
     /// Split a job's stage into shards.
     Plan { job: JobId, stage: u16 },
     /// Build a job's result document.
     Reduce { job: JobId, version: u32 },
+    /// Check the blobs of a job's results. Any node does this as results arrive, so only a failure is recorded.
+    Check { job: JobId },
 }
 
 impl EffectId {
     pub fn job(self) -> JobId {
         match self {
-            EffectId::Plan { job, .. } | EffectId::Reduce { job, .. } => job,
+            EffectId::Plan { job, .. } | EffectId::Reduce { job, .. } | EffectId::Check { job } => job,
         }
     }
 }
@@ -169,6 +171,7 @@ impl fmt::Display for EffectId {
         match self {
             EffectId::Plan { job, stage } => write!(f, "{job}:plan:{stage}"),
             EffectId::Reduce { job, version } => write!(f, "{job}:reduce:{version}"),
+            EffectId::Check { job } => write!(f, "{job}:check"),
         }
     }
 }

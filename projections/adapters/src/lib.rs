@@ -33,6 +33,7 @@ pub mod faults;
 pub mod ffmpeg;
 pub mod fields;
 pub mod json;
+mod memory;
 pub mod monte_carlo;
 pub mod npy;
 pub mod null;

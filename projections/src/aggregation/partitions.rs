@@ -83,6 +83,11 @@ pub struct StageAccumulators {
 }
 
 impl StageAccumulators {
+    /// Returns their approximate total size on this node, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.partitions.iter().chain([&self.shared]).map(|accumulator| accumulator.bytes() as u64).sum()
+    }
+
     /// Merges all results of the stage into one accumulator. Returns `None` if `decode` fails.
     pub fn merged(&self, decode: impl Fn(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Box<dyn Accumulator>> {
         let mut merged = self.shared.decoded(decode)?;

@@ -131,6 +131,7 @@ impl<F: Adapters> StateOnly<F> {
         let outcome = match effect {
             EffectId::Plan { stage, .. } => self.plan(job, stage, try_number),
             EffectId::Reduce { version, .. } => self.reduce(job, version, try_number),
+            EffectId::Check { .. } => unreachable!("result checks are never due"),
         };
         self.batch(self.world.at, vec![started.into(), outcome.into()]);
     }

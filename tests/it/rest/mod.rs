@@ -20,3 +20,4 @@ mod response_fields;
 mod store;
 mod streams;
 mod trust_level;
+mod work_memory;

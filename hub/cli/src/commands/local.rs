@@ -83,6 +83,9 @@ pub enum HubVerb {
         data: PathBuf,
         #[command(flatten)]
         flags: ListenFlags,
+        /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
+        #[arg(long, value_name = "SIZE", value_parser = hub::work_memory)]
+        work_memory: Option<forge_hub::budget::WorkMemory>,
     },
 }
 
@@ -314,8 +317,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &[run_command(&data)]);
             Ok(0)
         }
-        HubVerb::Run { data, flags } => {
-            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output))?
+        HubVerb::Run { data, flags, work_memory } => {
+            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, work_memory, global.output))?
         }
     }
 }

@@ -6,6 +6,8 @@ use crate::commands::CommandResult;
 use crate::fail::{Failure, OTHER, STORAGE_FAILED};
 use crate::output::{self, Format};
 use anyhow::{Context, Result};
+use bytesize::ByteSize;
+use forge_hub::budget::WorkMemory;
 use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT};
 use forge_hub::node::data_dir::{self, RecoveryAdvice};
 use forge_hub::node::init::{self, Settings};
@@ -49,6 +51,14 @@ impl ListenFlags {
             peers: other(self.listen_peers, base.peers, PEERS_PORT - REST_PORT),
         }
     }
+}
+
+/// Parses `--work-memory`.
+///
+/// # Errors
+/// If it is not a size, or out of range.
+pub fn work_memory(text: &str) -> Result<WorkMemory, &'static str> {
+    text.parse::<ByteSize>().map_err(|_| "expected a size such as 4GiB")?.as_u64().try_into()
 }
 
 /// The output of `forge hub init`.
@@ -136,9 +146,10 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
 ///
 /// # Errors
 /// Fails if the node cannot start.
-pub async fn run(data: &Path, flags: &ListenFlags, output: Format) -> CommandResult {
+pub async fn run(data: &Path, flags: &ListenFlags, work_memory: Option<WorkMemory>, output: Format) -> CommandResult {
     let shutdown = signal::shutdown().context("installing signal handlers").map_err(Failure::from)?;
-    let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
+    let mut file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
+    file.limits.work_memory_bytes = work_memory.or(file.limits.work_memory_bytes);
     let name = file.node.clone();
     let node = Node::start(data, file).await.map_err(|error| startup_failure(error.into(), &name, data))?;
     let line = Ready {

@@ -1,19 +1,17 @@
 //! Compares the states at two points in the log.
 
+use crate::budget::Meter;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::{moment, state_at};
+use crate::ingress::work;
 use crate::storage::past;
 use axum::http::StatusCode;
+use forge_api::Problem;
 use forge_api::diff::{Diff, LogPosition, Subject};
-use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::World;
-use tokio::sync::Semaphore;
-
-/// Limits the number of concurrent diffs on a node.
-static COMPARISONS: Semaphore = Semaphore::const_new(2);
 
 /// Lists the changes between two points in the log.
 ///
@@ -37,9 +35,9 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         false => Some(request.project()?),
     };
     let view = request.view().await?.fixed();
-    let before = state_at(&request.rest.past, from).await?;
+    let before = state_at(&request.rest.past, request.key_project, from).await?;
     let after = match to {
-        Some(to) => state_at(&request.rest.past, to).await?,
+        Some(to) => state_at(&request.rest.past, request.key_project, to).await?,
         None => view.read(|world| std::sync::Arc::new(world.clone())),
     };
     if before.head.events > after.head.events {
@@ -48,20 +46,16 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     paging.moment = Some(after.head.events);
     let (sees_agents, subject) = (request.may_see_agents(), request.parameter("subject").map(String::from));
     let (hub, from, to) = (request.hub().clone(), before.clone(), after.clone());
-    // Later pages are slow because all earlier changes are recomputed. The task outlives a client that disconnects,
-    // so it owns the permit.
-    let permit = COMPARISONS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
-    let compare = move || {
-        let _permit = permit;
-        let subjects = subjects(&to, &from, project, sees_agents);
+    // Later pages are slow because all earlier changes are recomputed.
+    let compare = move |meter: &Meter| {
+        let subjects = subjects(&to, &from, project, sees_agents).take_while(|_| !meter.stop().is_cancelled());
         let subjects = subjects.filter(|one| subject.as_ref().is_none_or(|subject| one.id() == *subject));
         let changes = subjects.flat_map(|one| one.changes(&from, &to, hub.adapters()));
         // Both states are fixed across pages, so a change's position in the list is a stable key.
         let changes = (1..).zip(changes).filter(|(position, _)| paging.includes(*position));
         paging.page_of(changes, to.head.events)
     };
-    let page = tokio::task::spawn_blocking(compare).await;
-    let page = page.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    let page = work::run(&request, request.key_project, compare).await?;
     if page.next_page_token.is_some() {
         request.rest.past.keep_state(after.clone());
     }

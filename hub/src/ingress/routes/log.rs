@@ -61,7 +61,8 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
     if from > to {
         return Ok(data);
     }
-    let replay = Replay::new(&request.rest, EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
+    let replay =
+        Replay::new(&request.rest, request.key_project, EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
             let entry: LogEntry = serde_json::from_str(&event.line()).expect("an exported line is a log entry");
@@ -106,7 +107,7 @@ pub async fn export(request: ApiRequest) -> ApiResult {
             "application/octet-stream",
             Body::from_stream(request.hub().log().export(request.hub().cluster(), from, to)),
         ),
-        Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, from, to).await?),
+        Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, request.key_project, from, to).await?),
         Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
     let mut response = response::with_type(StatusCode::OK, kind, body);

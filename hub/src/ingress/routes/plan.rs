@@ -1,7 +1,10 @@
 //! Dry runs that estimate a job's shard count, duration and cost.
 
+use crate::budget::Meter;
+use crate::ingress::dry_run::DryRun;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, ApiResult};
+use crate::ingress::work;
 use crate::storage::blobs::{UNREADABLE, View};
 use axum::body::Body;
 use forge_api::plan::{
@@ -13,15 +16,11 @@ use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::FieldFault;
 use forge_projections::World;
-use forge_projections::adapter::{Adapter, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
+use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
 use forge_projections::ledger::Account;
 use forge_projections::ledger::Price;
 use forge_projections::rules;
 use forge_projections::verification::ordered_checks_percent;
-use tokio::sync::Semaphore;
-
-/// Limits how many requests on a node read job inputs concurrently.
-static READERS: Semaphore = Semaphore::const_new(8);
 
 /// Maximum number of rejected agents listed in a plan.
 const REJECTED_MAX: usize = 100;
@@ -48,9 +47,9 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
     let slots = request.hub().read(|w| w.slots_for(&submission.fact.requirements));
-    with_adapter(request, submission, move |adapter, fact, view| {
+    with_adapter(request, submission, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
-        adapter.plan(&JobProgress::new(&fact.spec), hints, view).map_err(|Fault { code, detail, .. }| {
+        adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|Fault { code, detail, .. }| {
             let fix = Some("correct the spec or its input files".into());
             vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
         })
@@ -68,33 +67,32 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     }
     request.barrier().await?;
     request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
-    with_adapter(request, submission, |adapter, fact, view| adapter.check_inputs(&fact.spec, view)).await
+    with_adapter(request, submission, |adapter, fact, blobs| adapter.check_inputs(&fact.spec, blobs)).await
 }
 
-/// Runs `work` with the submission's adapter on a blocking thread, where it can read blobs.
+/// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs.
 async fn with_adapter<T: Send + 'static>(
     request: &ApiRequest,
     submission: &Submission,
-    work: impl FnOnce(&dyn Adapter, &JobSubmitted, &View<'_>) -> Result<T, Vec<SpecFault>> + Send + 'static,
+    call: impl Fn(&dyn Adapter, &JobSubmitted, &dyn Blobs) -> Result<T, Vec<SpecFault>> + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
-    let (rest, fact) = (request.rest.clone(), submission.fact.clone());
+    let (store, fact) = (request.rest.blobs.clone(), submission.fact.clone());
+    let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
+    let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     let runtime = tokio::runtime::Handle::current();
-    // The task outlives a client that disconnects, so it owns the permit.
-    let permit = READERS.acquire().await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
-    let work = move || {
-        let _permit = permit;
-        let adapter = rest.hub.adapters().adapter(&fact.kind, fact.adapter_version);
-        let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
-        work(adapter, &fact, &View { store: &rest.blobs, runtime, job: None }).map_err(|faults| {
-            // An unreachable object store is not the client's fault.
-            match faults.iter().find(|fault| fault.code == UNREADABLE && rest.blobs.bucket().is_some()) {
-                Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
-                None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
-            }
-        })
+    let work = move |meter: &Meter| {
+        let view = View { store: &store, runtime: runtime.clone(), stop: meter.stop(), job: None };
+        let blobs = DryRun::new(&view);
+        call(adapter, &fact, &meter.watch(&blobs))
     };
-    let done = tokio::task::spawn_blocking(work).await;
-    Ok(done.map_err(|_| Problem::new(Code::Internal, "internal error while reading the inputs"))??)
+    let outcome = work::run(request, Some(submission.fact.project), work).await?;
+    Ok(outcome.map_err(|faults| {
+        // An unreachable object store is not the client's fault.
+        match faults.iter().find(|fault| fault.code == UNREADABLE && request.rest.blobs.bucket().is_some()) {
+            Some(fault) => Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str()),
+            None => Problem::fields(faults.into_iter().map(FieldFault::from).collect()),
+        }
+    })?)
 }
 
 fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan: &FirstStage) -> Result<Plan, Problem> {

@@ -55,11 +55,16 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Starts a replay that renders the events from `from` onwards.
+    /// Starts a replay that renders the events from `from` onwards, for a key of `project` or a cluster key.
     ///
     /// # Errors
     /// If this node cannot read the events or cannot currently rebuild the state that precedes them.
-    pub async fn new(rest: &RestState, from: EventIndex, end: ReplayEnd) -> Result<Replay, ApiError> {
+    pub async fn new(
+        rest: &RestState,
+        project: Option<ProjectId>,
+        from: EventIndex,
+        end: ReplayEnd,
+    ) -> Result<Replay, ApiError> {
         let hub = &rest.hub;
         let mut batches = hub.log().read(from).peekable();
         let before = match Pin::new(&mut batches).peek().await {
@@ -69,7 +74,7 @@ impl Replay {
         };
         let world = match before {
             0 => World::default(),
-            last => Arc::unwrap_or_clone(state_at(&rest.past, Moment::Event(EventIndex(last))).await?),
+            last => Arc::unwrap_or_clone(state_at(&rest.past, project, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
@@ -110,10 +115,15 @@ impl Replay {
 ///
 /// # Errors
 /// As for [`Replay::new`], or if too many exports are already running.
-pub async fn ndjson(rest: &RestState, from: EventIndex, to: EventIndex) -> Result<Body, ApiError> {
+pub async fn ndjson(
+    rest: &RestState,
+    project: Option<ProjectId>,
+    from: EventIndex,
+    to: EventIndex,
+) -> Result<Body, ApiError> {
     let full = |_| Problem::new(Code::Overloaded, "the node has reached its limit of concurrent exports; try again");
     let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
-    let replay = Replay::new(rest, from, ReplayEnd::NotPast(to)).await?;
+    let replay = Replay::new(rest, project, from, ReplayEnd::NotPast(to)).await?;
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
 }
 

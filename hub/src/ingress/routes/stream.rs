@@ -175,7 +175,7 @@ impl EventFilter {
         // The ledger entries of these events require a replay.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
-            let replay = Replay::new(rest, first, ReplayEnd::Including(batch.last())).await?;
+            let replay = Replay::new(rest, self.project, first, ReplayEnd::Including(batch.last())).await?;
             let each = |events: Vec<Exported>, _: &Head, _: &Head| {
                 for event in events {
                     if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {

@@ -9,6 +9,7 @@ use std::io;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Error code for a storage failure, as opposed to a blob with invalid contents.
 pub const UNREADABLE: &str = "blob-unreadable";
@@ -22,6 +23,8 @@ pub struct View<'h> {
     pub store: &'h BlobStore,
     /// The runtime used for network I/O.
     pub runtime: Handle,
+    /// Ends the retries.
+    pub stop: &'h CancellationToken,
     /// The job that owns any blobs the adapter writes. They are deleted when it finishes, unless its result references
     /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried.
     pub job: Option<(ProjectId, JobId)>,
@@ -46,6 +49,7 @@ impl View<'_> {
         self.runtime.block_on(async {
             loop {
                 match operation().await {
+                    result if self.stop.is_cancelled() => return result,
                     Err(error) if error.is_transient() && self.store.hub.is_leader() && Instant::now() < deadline => {
                         tracing::debug!(%error, "retrying blob operation");
                         tokio::time::sleep(RETRY_DELAY).await;

@@ -1,6 +1,7 @@
 //! Streams computed tiles into a single output array.
 
 use super::grid::{Grid, length};
+use super::memory::{TILE, pieces};
 use super::payload::TileResult;
 use crate::npy::{Dtype, Header};
 use alloc::vec;
@@ -21,7 +22,8 @@ pub struct Band {
 
 /// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size.
 ///
-/// `complete` post-processes each chunk of rows, given the index of its first row.
+/// `complete` post-processes each chunk of rows, given the index of its first row. Rows that exceed the buffer are
+/// copied piece by piece instead, which the limits on tiles rule out for a square output.
 ///
 /// # Errors
 /// If a blob cannot be read or stored.
@@ -34,7 +36,12 @@ pub fn store(
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
     let (entry, line) = (dtype.bytes(), (cols * dtype.bytes()) as usize);
-    let held = (BUFFER_BYTES / line as u64).max(1);
+    let bytes = shape.iter().product::<u64>() * entry;
+    blobs.reserve(2 * bytes.min(BUFFER_BYTES), TILE)?;
+    if line as u64 > BUFFER_BYTES {
+        return Header::c_order(dtype, shape).store(wide_rows(entry, bands, blobs), blobs);
+    }
+    let held = BUFFER_BYTES / line as u64;
     let mut above = 0;
     let complete = &complete;
     let rows = bands.flat_map(|Band { height, tiles }| {
@@ -57,6 +64,26 @@ pub fn store(
         })
     });
     Header::c_order(dtype, shape).store(rows, blobs)
+}
+
+/// Reads the rows of `bands` in pieces of at most one buffer. `entry` is the size of an entry.
+fn wide_rows(
+    entry: u64,
+    bands: impl Iterator<Item = Band>,
+    blobs: &dyn Blobs,
+) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+    let rows = bands.flat_map(|Band { height, tiles }| (0..height).map(move |row| (row, tiles.clone())));
+    let ranges = rows.flat_map(move |(row, tiles)| {
+        tiles.into_iter().flat_map(move |(blob, cols)| {
+            let width = length(&cols) * entry;
+            pieces(row * width..(row + 1) * width, BUFFER_BYTES).map(move |range| (blob, range))
+        })
+    });
+    ranges.map(move |(blob, range)| {
+        let mut piece = vec![0; length(&range) as usize];
+        blobs.read(&blob, range.start, &mut piece)?;
+        Ok(piece)
+    })
 }
 
 /// Stores a matrix product. `parts` must be in tile order.

@@ -116,6 +116,11 @@ impl CholeskyStage {
         [self.side; 2]
     }
 
+    /// Returns an upper bound on an agent's memory for one tile.
+    pub fn kernel_bytes(&self) -> u64 {
+        super::memory::kernel_bytes(self.dtype, 1, self.tile_shape(), self.col * self.side)
+    }
+
     /// Estimated run time per tile.
     pub fn tile_cost_ns(&self) -> u64 {
         let products = self.side * self.side * (self.side * (self.col + 1) + 16);

@@ -1,6 +1,7 @@
 //! Reads the inputs of a Cholesky tile and checks a computed tile.
 
 use super::freivalds::{self, Equation};
+use super::memory;
 use super::payload::{FactorTile, TileResult};
 use super::real::Real;
 use super::recompute::EntriesToRecompute;
@@ -99,6 +100,7 @@ pub fn negated<T: Real>(mut matrix: Vec<T>) -> Vec<T> {
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn check<T: Real>(work: &FactorTile, result: &TileResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    blobs.reserve(memory::factor_check_bytes(work.side, work.inner()), memory::TILE)?;
     let Some(tile) = tile::<T>(result, blobs)? else { return Ok(CHECK_LENGTH) };
     let (height, width) = (result.rows as usize, result.cols as usize);
     let on_diagonal = work.is_diagonal();

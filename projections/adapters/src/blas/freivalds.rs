@@ -8,7 +8,8 @@
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3; N.
 //! Higham and T. Mary 2019 for the probabilistic bound.
 
-use super::gemm::{Gemm, ReferenceGemm, inner_blocks};
+use super::gemm::{Gemm, ReferenceGemm};
+use super::memory::check_panels;
 use super::real::Real;
 use crate::check_rng::CheckRng;
 use alloc::vec;
@@ -114,7 +115,7 @@ pub fn run<T: Real>(equation: &mut Equation<'_, T>, rng: &mut CheckRng) -> Resul
         let x: Vec<f64> = (0..cols * TRIALS).map(|at| sign(at / TRIALS, at % TRIALS)).collect();
         let mut product = Sums::new(rows);
         let mut found = vec![false; cols];
-        for inner in inner_blocks(rows as u64, cols as u64, equation.inner) {
+        for inner in check_panels(rows as u64, cols as u64, equation.inner) {
             let right = (equation.right)(inner.clone())?;
             for (at, _) in right.iter().enumerate().filter(|(_, e)| !e.is_finite()) {
                 found[at % cols] = true;

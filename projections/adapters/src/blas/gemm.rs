@@ -44,9 +44,14 @@ fn naive<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T])
 
 /// Partitions `0..inner` into ascending blocks that take milliseconds to multiply and have panels of a few megabytes.
 pub fn inner_blocks(rows: u64, cols: u64, inner: u64) -> impl Iterator<Item = Range<u64>> {
+    let length = inner_block_length(rows, cols);
+    (0..inner.div_ceil(length)).map(move |at| at * length..((at + 1) * length).min(inner))
+}
+
+/// Returns the length of all [`inner_blocks`] but the last.
+pub fn inner_block_length(rows: u64, cols: u64) -> u64 {
     const PRODUCTS: u64 = 1 << 27;
     const PANEL_ENTRIES: u64 = 1 << 23;
     let few = (PRODUCTS / (rows * cols).max(1)).max(64);
-    let length = few.min(PANEL_ENTRIES / (rows + cols)).max(1);
-    (0..inner.div_ceil(length)).map(move |at| at * length..((at + 1) * length).min(inner))
+    few.min(PANEL_ENTRIES / (rows + cols)).max(1)
 }

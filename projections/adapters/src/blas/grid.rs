@@ -205,6 +205,11 @@ impl Grid {
         [self.tile_rows, self.tile_cols]
     }
 
+    /// Returns an upper bound on an agent's memory for one tile.
+    pub fn kernel_bytes(&self) -> u64 {
+        super::memory::kernel_bytes(self.dtype, self.products_per_tile, self.tile_shape(), self.inner)
+    }
+
     /// Estimated run time per tile.
     pub fn tile_cost_ns(&self) -> u64 {
         cost_ns(self.products_per_tile * self.tile_rows * self.tile_cols, self.inner + 16)
@@ -233,10 +238,14 @@ pub fn length(range: &Range<u64>) -> u64 {
 
 /// Number of entries on and below the matrix diagonal.
 pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
-    match rows.start + 1 >= cols.end {
-        true => length(rows) * length(cols),
-        false => rows.clone().map(|row| (row + 1).min(cols.end).saturating_sub(cols.start)).sum(),
-    }
+    // In closed form, because every replica computes this for each tile. The first `end` rows hold a triangle, and full
+    // rows below it.
+    let up_to = |end: u64| {
+        let (height, width) = (u128::from(end.saturating_sub(cols.start)), u128::from(length(cols)));
+        let side = height.min(width);
+        side * (side + 1) / 2 + (height - side) * width
+    };
+    (up_to(rows.end) - up_to(rows.start)) as u64
 }
 
 /// Estimated time to compute `entries` dot products of length `products`.
@@ -278,4 +287,19 @@ fn choose_group_size(products: u64, entries: u64, inner: u64, slots: u32) -> u64
     let products_per_tile =
         (SHARD_PRODUCTS / cost.max(1)).min(products.div_ceil(TILES_PER_SLOT * u64::from(slots.max(1))));
     products_per_tile.max(products.div_ceil(TILES_MAX)).min(TILE_ENTRIES_MAX / entries.max(1)).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lower_entries_match_a_count() {
+        let ranges = || (0..7).flat_map(|start| (start..7).map(move |end| start..end));
+        for (rows, cols) in ranges().flat_map(|rows| ranges().map(move |cols| (rows.clone(), cols))) {
+            let count: usize = rows.clone().map(|row| cols.clone().filter(|col| *col <= row).count()).sum();
+            assert_eq!(lower_entries(&rows, &cols), count as u64, "{rows:?} × {cols:?}");
+        }
+        assert_eq!(lower_entries(&(0..1 << 60), &(1..2)), (1 << 60) - 1, "no loop over the rows");
+    }
 }

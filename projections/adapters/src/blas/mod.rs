@@ -11,6 +11,7 @@ pub(crate) mod fields;
 mod freivalds;
 pub mod gemm;
 pub mod grid;
+mod memory;
 pub mod payload;
 pub mod real;
 mod recompute;
@@ -31,7 +32,7 @@ use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
 use cholesky::CholeskyStage;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
     SpecFault,
@@ -165,6 +166,13 @@ impl Adapter for Blas {
             Stage::Product(grid) => grid.costs(),
             Stage::Factor(level) => level.costs(),
         }
+    }
+
+    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
+        crate::memory::shard_resources(match Stage::decode(&plan.body) {
+            Stage::Product(grid) => grid.kernel_bytes(),
+            Stage::Factor(level) => level.kernel_bytes(),
+        })
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {

@@ -5,7 +5,8 @@
 //! few random entries are always included. Rows beyond the budget are covered only by the worst-case rounding bound.
 
 use super::freivalds::{FreivaldsResult, Panel, TRIALS};
-use super::gemm::{ReferenceGemm, inner_blocks};
+use super::gemm::ReferenceGemm;
+use super::memory::check_panels;
 use super::real::Real;
 use crate::check_rng::CheckRng;
 use alloc::vec::Vec;
@@ -13,6 +14,8 @@ use forge_projections::adapter::Fault;
 
 /// Number of random entries. A tile with a fraction p of wrong entries passes with probability (1 - p)^8.
 const RANDOM_ENTRIES: usize = 8;
+/// Maximum number of entries that are recomputed as columns, as rows and singly, which bounds the memory.
+pub const PLACES_MAX: usize = 1 << 16;
 
 /// The rows, columns and single entries selected for recomputation.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -40,16 +43,17 @@ impl EntriesToRecompute {
             let first = if list.is_empty() { 0 } else { rng.next_below(list.len()) };
             [&list[first..], &list[..first]].concat()
         };
-        for col in rotated(&found.non_finite_cols) {
+        for col in rotated(&found.non_finite_cols).into_iter().take(PLACES_MAX / rows) {
             spend(&mut budget, rows * inner, || chosen.cols.push(col));
         }
-        for row in rotated(&found.non_finite_rows).iter().chain(&found.suspicious_rows) {
+        for row in rotated(&found.non_finite_rows).iter().chain(&found.suspicious_rows).take(PLACES_MAX / cols) {
             spend(&mut budget, inner * cols, || chosen.rows.push(*row));
         }
-        let zeros: Vec<usize> = (0..tile.len()).filter(|at| tile[*at] == T::ZERO).collect();
+
         let drawn: Vec<usize> = (0..RANDOM_ENTRIES).map(|_| rng.next_below(tile.len())).collect();
-        let first = if zeros.is_empty() { 0 } else { rng.next_below(zeros.len()) };
-        for at in zeros[first..].iter().chain(&zeros[..first]) {
+        let first = rng.next_below(tile.len());
+        let zeros = (first..tile.len()).chain(0..first).filter(|at| tile[*at] == T::ZERO);
+        for at in zeros.take(PLACES_MAX) {
             spend(&mut budget, inner, || chosen.entries.push((at / cols, at % cols)));
         }
         chosen.entries.extend(drawn.iter().map(|at| (at / cols, at % cols)));
@@ -77,7 +81,7 @@ impl EntriesToRecompute {
         let places: [Vec<(usize, usize)>; 3] = [of_rows.collect(), of_cols.collect(), self.entries.clone()];
         let mut sums = places.clone().map(|places| places.iter().map(|(row, col)| start(*row, *col)).collect());
         let [row_sums, col_sums, entry_sums]: &mut [Vec<T>; 3] = &mut sums;
-        for piece in inner_blocks(rows as u64, cols as u64, inner) {
+        for piece in check_panels(rows as u64, cols as u64, inner) {
             let length = (piece.end - piece.start) as usize;
             let (left, right) = (left(piece.clone())?, right(piece)?);
             let some_rows: Vec<T> =

@@ -7,7 +7,7 @@ use super::plan::elt_part;
 use super::result::{AggregateLoss, CatModelResult, Loss, TailLoss};
 use super::spec::Spec;
 use super::tracks::Notes;
-use super::{tracks, wind};
+use super::{memory, tracks, wind};
 use crate::exact_sum::{total, total_of_products};
 use crate::results::format::counted;
 use crate::results::{Document, Float};
@@ -29,8 +29,10 @@ pub fn document(
     years: Option<&FinishedStage<'_>>,
     blobs: &dyn Blobs,
 ) -> Result<Vec<u8>, Fault> {
-    let table = Table::read(spec, &ShardResults::of(events), blobs)?;
-    let annual = years.map(|years| read_years(&ShardResults::of(years), blobs)).transpose()?;
+    let year_count = spec.years_simulated.unwrap_or(0);
+    memory::reserve_document(stage.shards, year_count, blobs)?;
+    let table = Table::read(spec, stage.shards.cells, &ShardResults::of(events), blobs)?;
+    let annual = years.map(|years| read_years(year_count, &ShardResults::of(years), blobs)).transpose()?;
     let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
     let pairs = table.losses.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
     let curve = Exceedance::new(pairs.clone());
@@ -69,8 +71,8 @@ struct Table {
 }
 
 impl Table {
-    fn read(spec: &Spec, parts: &ShardResults, blobs: &dyn Blobs) -> Result<Table, Fault> {
-        let mut losses = Vec::new();
+    fn read(spec: &Spec, cells: u64, parts: &ShardResults, blobs: &dyn Blobs) -> Result<Table, Fault> {
+        let mut losses = Vec::with_capacity(cells as usize);
         let mut texts = parts.parts().map(|part| {
             let mut text = String::new();
             for row in elt_part(part, blobs)? {
@@ -87,8 +89,8 @@ impl Table {
     }
 }
 
-fn read_years(parts: &ShardResults, blobs: &dyn Blobs) -> Result<Annual, Fault> {
-    let mut years = Vec::new();
+fn read_years(count: u64, parts: &ShardResults, blobs: &dyn Blobs) -> Result<Annual, Fault> {
+    let mut years = Vec::with_capacity(count as usize);
     for part in parts.parts() {
         let part: ShardResult = decode(part).expect("folded results were validated");
         let bytes = blobs.whole(&part.blob, part.cells * YEAR_BYTES as u64)?;

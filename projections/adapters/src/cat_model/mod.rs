@@ -14,6 +14,7 @@ mod gaps;
 pub mod geo;
 mod hurdat2;
 mod ibtracs;
+mod memory;
 mod plan;
 mod rates;
 pub mod result;
@@ -33,7 +34,7 @@ use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
 };
@@ -97,6 +98,10 @@ impl Adapter for CatModel {
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
         plan::stage(&plan.body).costs()
+    }
+
+    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
+        crate::memory::shard_resources(memory::kernel_bytes(&plan::stage(&plan.body)))
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {

@@ -8,9 +8,9 @@ use super::formats::{
 use super::rates::Rates;
 use super::spec::Spec;
 use super::tracks::{self, TRACK_NODES_MAX, Tracks};
-use super::{elt, wind};
+use super::{elt, memory, wind};
 use crate::exact_sum::total;
-use crate::faults::Faults;
+use crate::faults::{Faults, FileFault};
 use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use crate::shard_size::{EqualShards, cells_per_shard};
@@ -43,6 +43,7 @@ pub struct Inputs {
 /// # Errors
 /// Returns every error, each pointing at its spec field. With `strict`, warnings are errors too.
 pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
+    memory::reserve_inputs(spec, blobs).map_err(|fault| alloc::vec![FileFault::from(fault).at("/spec")])?;
     let mut faults = Faults::default();
     let (mut track_warnings, mut exposure_warnings) = (Warnings::default(), Warnings::default());
     let tracks = tracks::read(blobs, &spec.tracks, spec.tracks_format, spec.wind, &mut track_warnings);
@@ -153,6 +154,7 @@ pub fn years(
     hints: PlanHints,
     blobs: &dyn Blobs,
 ) -> Result<Plan, Fault> {
+    memory::reserve_shard(stage(done.plan).shards().cells_per_shard, blobs)?;
     let (mut rate, mut loss_min, mut count) = (0.0, f64::INFINITY, 0);
     let parts = ShardResults::of(done);
     let mut parts = parts.parts().map(|part| {

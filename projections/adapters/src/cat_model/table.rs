@@ -35,6 +35,25 @@ pub fn fault(line: u64, code: &'static str, detail: &str) -> Fault {
 /// A callback that receives each row.
 pub type RowHandler<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<(), Fault>;
 
+/// Returns an upper bound on the number of rows that [`each_row`] finds in a blob, or `max` if that is less.
+///
+/// # Errors
+/// Fails if the blob cannot be read.
+pub fn line_count(blobs: &dyn Blobs, digest: &Digest, max: u64) -> Result<u64, Fault> {
+    let bytes = blobs.bytes(digest)?.min(TEXT_BYTES_MAX);
+    let (mut buffer, mut first, mut count, mut previous) = (Vec::new(), 0, 1, 0);
+    while first < bytes && count < max {
+        buffer.resize((bytes - first).min(CHUNK_BYTES) as usize, 0);
+        blobs.read(digest, first, &mut buffer)?;
+        for byte in &buffer {
+            count += u64::from(*byte == b'\r' || (*byte == b'\n' && previous != b'\r'));
+            previous = *byte;
+        }
+        first += buffer.len() as u64;
+    }
+    Ok(count.min(max))
+}
+
 /// Calls `on_row` for every row of a blob, including the header.
 ///
 /// # Errors

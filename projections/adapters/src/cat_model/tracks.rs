@@ -9,7 +9,6 @@ use crate::warnings::Warnings;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
@@ -213,8 +212,8 @@ struct Storm {
 #[derive(Debug, Default)]
 pub struct Builder {
     storms: Vec<Storm>,
-    /// Index of each storm by its id.
-    ids: BTreeMap<String, usize>,
+    /// Index of each storm by the digest of its id, which may be as long as a row.
+    ids: BTreeMap<Digest, usize>,
     /// Index of the storm being parsed.
     current: usize,
     node_count: usize,
@@ -224,7 +223,7 @@ pub struct Builder {
 impl Builder {
     /// Whether `id` is the track being parsed.
     pub fn is_current(&self, id: &str) -> bool {
-        self.ids.get(id).is_some_and(|storm| *storm == self.current)
+        self.ids.get(&Digest::of(id.as_bytes())).is_some_and(|storm| *storm == self.current)
     }
 
     /// Starts a track.
@@ -232,7 +231,7 @@ impl Builder {
     /// # Errors
     /// Fails with `duplicate-track`, or like [`Builder::resume`].
     pub fn start(&mut self, line: u64, id: &str) -> Result<(), Fault> {
-        if self.ids.contains_key(id) {
+        if self.ids.contains_key(&Digest::of(id.as_bytes())) {
             let shown = crate::faults::excerpt(id);
             let detail =
                 format!("duplicate track `{shown}`; track IDs must be unique and each track's rows contiguous");
@@ -249,7 +248,7 @@ impl Builder {
         if id.is_empty() {
             return Err(fault(line, "bad-line", "missing track ID"));
         }
-        if let Some(storm) = self.ids.get(id) {
+        if let Some(storm) = self.ids.get(&Digest::of(id.as_bytes())) {
             self.current = *storm;
             return Ok(());
         }
@@ -257,7 +256,7 @@ impl Builder {
             return Err(fault(line, "too-many-tracks", &format!("the file exceeds the limit of {TRACKS_MAX} tracks")));
         }
         self.current = self.storms.len();
-        self.ids.insert(id.into(), self.current);
+        self.ids.insert(Digest::of(id.as_bytes()), self.current);
         self.storms.push(Storm { line, nodes: Vec::new() });
         Ok(())
     }
@@ -295,7 +294,8 @@ impl Builder {
             let none = Fault::new("no-tracks", "the file contains no tracks");
             return Err(self.warnings.faults().next().unwrap_or(none));
         }
-        let mut tracks = Tracks::default();
+        let nodes = Vec::with_capacity(self.node_count + self.storms.len());
+        let mut tracks = Tracks { nodes, ..Tracks::default() };
         let mut is_any_used = false;
         for Storm { line, nodes } in self.storms {
             let mut parsed = sorted_by_time(nodes, &mut self.warnings)?;

@@ -46,6 +46,7 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
     if blobs.bytes(&part.blob)? != bytes {
         return Ok(LENGTH);
     }
+    super::memory::reserve_shard(count, blobs)?;
     let bytes = blobs.whole(&part.blob, bytes)?;
     Ok(match whole {
         Stage::Events(stage) => {

@@ -14,6 +14,9 @@ use alloc::vec::Vec;
 /// NetCDF's default fill value for `float` and `double`: 0x1.ep+122.
 const FLOAT_FILL: f64 = f64::from_bits(0x479e_0000_0000_0000);
 
+/// Maximum number of fill and missing values across all members. Every plan lists them.
+pub(super) const MISSING_MAX: usize = 2048;
+
 /// How to turn a variable's stored values into physical values.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Decoding {
@@ -41,6 +44,12 @@ impl Decoding {
                 "choose a numeric variable",
             ));
         };
+        let is_long =
+            |name| matches!(variable.attribute(name), Some(AttributeValue::Numbers(_, all)) if all.len() > MISSING_MAX);
+        if is_long("_FillValue") || is_long("missing_value") {
+            let detail = format!("`{name}` declares more than {MISSING_MAX} fill and missing values");
+            return Err(FileFault::new("too-many-fill-values", detail, "use a single `_FillValue` per file"));
+        }
         let unsigned = match number {
             Number::BigI8 => Some(Number::BigU8),
             Number::BigI16 => Some(Number::BigU16),

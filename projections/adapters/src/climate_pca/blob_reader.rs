@@ -33,7 +33,7 @@ impl BlobReader for HubBlobs<'_> {
     }
 
     fn progress(&mut self, _: u64) -> Result<(), Fault> {
-        Ok(())
+        self.0.ensure_wanted()
     }
 }
 

@@ -11,6 +11,7 @@ use super::stage::{PlanBody, Stage};
 use crate::encoding::decode;
 use crate::npy::Header;
 use crate::shard_results::ShardResults;
+use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
@@ -139,7 +140,14 @@ pub fn members(spec: &Spec, converted: Option<&FinishedStage<'_>>, blobs: &dyn B
         None => in_c_order(blob, blobs),
         Some(_) => Ok(whole.iter().find(|(file, _)| file == blob).map_or(*blob, |(_, whole)| *whole)),
     };
-    spec.members.iter().map(read).collect()
+    // A file that is named many times is copied once.
+    let mut readable = BTreeMap::new();
+    for blob in &spec.members {
+        if !readable.contains_key(blob) {
+            readable.insert(*blob, read(blob)?);
+        }
+    }
+    Ok(spec.members.iter().map(|blob| readable[blob]).collect())
 }
 
 /// Concatenates blobs.
@@ -168,6 +176,7 @@ fn in_c_order(blob: &Digest, blobs: &dyn Blobs) -> Result<Digest, Fault> {
     };
     let (points, width) = (space.iter().product::<u64>(), header.number.bytes());
     let block = (BLOCK_BYTES / (points * width).max(1)).clamp(1, (*samples).max(1));
+    blobs.reserve(block * (points + 1) * width, super::memory::MEMBERS)?;
     let rows = (0..*samples).step_by(block as usize).map(|first| {
         let count = block.min(samples - first);
         let (mut rows, mut column) = (vec![0; (count * points * width) as usize], vec![0; (count * width) as usize]);

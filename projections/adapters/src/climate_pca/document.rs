@@ -4,9 +4,10 @@ use super::blob_reader::{HubBlobs, bytes_of, doubles};
 use super::convert;
 use super::eigen::EigenPairs;
 use super::ensemble::Ensemble;
-use super::gram::{Basis, gap_points, valid_points};
+use super::gram::{Basis, MaskSummary, mask_summary, valid_points};
 use super::inputs::Inputs;
 use super::mean::first_gap;
+use super::memory;
 use super::plan::{pairs, results};
 use super::project::series;
 use super::result::ClimatePcaResult;
@@ -47,13 +48,18 @@ pub fn bytes_max(spec: &Spec) -> u64 {
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec: Spec = parse_checked(past.spec);
     let (_, stages) = convert::split_conversion(past);
-    let (body, pairs, _) = pairs(&stages[2], blobs)?;
+    if let Some(projection) = stages.get(3) {
+        blobs.reserve(memory::document_bytes(&PlanBody::decode(projection.plan)), memory::MEMBERS)?;
+    }
+    let body = PlanBody::decode(stages[2].plan);
     let Stage::Eigen { centering, basis, trace, .. } = body.stage else {
         unreachable!("the third stage computes the eigenvectors");
     };
     let ensemble = &body.ensemble;
-    let (n, p, valid) =
-        (ensemble.samples(), ensemble.points(), valid_points(&mut HubBlobs(blobs), &centering, ensemble)?);
+    let mask = mask_summary(&mut HubBlobs(blobs), &centering, ensemble)?;
+    let warnings = warnings(&spec, ensemble, mask, blobs)?;
+    let (_, pairs, _) = pairs(&stages[2], blobs)?;
+    let (n, p, p_valid) = (ensemble.samples(), ensemble.points(), mask.valid);
     let divisor = spec.divisor(n).expect("the inputs were checked") as f64;
     let values: Vec<f64> = pairs.values.iter().map(|value| value / divisor).collect();
     let total = trace / divisor;
@@ -61,13 +67,17 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let north: Vec<f64> = values.iter().map(|value| value * spread).collect();
     // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
     let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).map(|k| [k, k + 1]);
-    let p_valid = valid.len() as u64;
+
     let arrays = match stages.get(3) {
         None => None,
         Some(done) => {
             let body = PlanBody::decode(done.plan);
             let results = results(done);
             let signs = vec![1.0; pairs.values.len()];
+            let valid = match basis {
+                Basis::Points => valid_points(&mut HubBlobs(blobs), &centering, ensemble)?,
+                Basis::Samples => Vec::new(),
+            };
             let mut arrays = OutputArrays { body, results, basis, pairs, valid, blobs, signs };
             arrays.find_signs()?;
             Some(arrays)
@@ -91,19 +101,18 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         eofs: wanted(Output::Eofs).map(OutputArrays::eofs).transpose()?.map(File::from),
         pcs: wanted(Output::Pcs).map(OutputArrays::pcs).transpose()?.map(File::from),
         reconstruction: wanted(Output::Reconstruction).map(reconstruct).transpose()?,
-        warnings: warnings(&spec, ensemble, &centering, blobs)?,
+        warnings,
     };
     Ok(result.encode())
 }
 
 /// Reports excluded grid points and ignored attributes.
-fn warnings(spec: &Spec, ensemble: &Ensemble, centering: &Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+fn warnings(spec: &Spec, ensemble: &Ensemble, mask: MaskSummary, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
     let read = Inputs::read(spec, &ensemble.blobs_in_order(), blobs);
     let mut warnings = read.map(|inputs| inputs.warnings).unwrap_or_default();
-    let gaps = gap_points(&mut HubBlobs(blobs), centering, ensemble)?;
-    if let Some(first) = gaps.first() {
-        let place = first_gap(&mut HubBlobs(blobs), ensemble, *first)?.position(ensemble);
-        let points = counted(gaps.len() as u64, "grid point");
+    if let Some(first) = mask.first_gap {
+        let place = first_gap(&mut HubBlobs(blobs), ensemble, first)?.position(ensemble);
+        let points = counted(mask.gaps, "grid point");
         warnings.push(format!("{points} with missing values in some samples: excluded (first in {place})"));
     }
     Ok(warnings)
@@ -121,6 +130,7 @@ struct OutputArrays<'a> {
     results: Vec<ShardResult>,
     basis: Basis,
     pairs: EigenPairs,
+    /// The unmasked grid points. Only for [`Basis::Points`].
     valid: Vec<u64>,
     blobs: &'a dyn Blobs,
     /// ±1 for each mode, chosen so that the largest entry of its EOF is positive.

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// Number of tile rows computed between progress reports.
 const ROWS: usize = 32;
 /// Number of summation terms read at a time.
-const BLOCK_TERMS: u64 = 1024;
+pub(super) const BLOCK_TERMS: u64 = 1024;
 /// Number of means read at a time when scanning the mask.
 const MASK_POINTS: u64 = 1 << 16;
 
@@ -40,34 +40,52 @@ pub fn valid_points<S: BlobReader>(
     centering: &Digest,
     ensemble: &Ensemble,
 ) -> Result<Vec<u64>, S::Error> {
-    points_where(reader, centering, ensemble, f64::is_finite)
+    let mut valid = Vec::new();
+    for_each_mean(reader, centering, ensemble, |point, mean| valid.extend(mean.is_finite().then_some(point)))?;
+    Ok(valid)
 }
 
-/// Returns the grid points that are missing in some samples but not all, in ascending order.
+/// Counts of the grid points by how often they are missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MaskSummary {
+    /// Points that are present in every sample.
+    pub valid: u64,
+    /// Points that are missing in some samples but not all, and the first of them.
+    pub gaps: u64,
+    pub first_gap: Option<u64>,
+}
+
+/// Counts the grid points without listing them.
 ///
 /// # Errors
 /// See [`BlobReader::read`].
-pub fn gap_points<S: BlobReader>(
+pub fn mask_summary<S: BlobReader>(
     reader: &mut S,
     centering: &Digest,
     ensemble: &Ensemble,
-) -> Result<Vec<u64>, S::Error> {
-    points_where(reader, centering, ensemble, f64::is_infinite)
+) -> Result<MaskSummary, S::Error> {
+    let mut mask = MaskSummary::default();
+    for_each_mean(reader, centering, ensemble, |point, mean| {
+        mask.valid += u64::from(mean.is_finite());
+        mask.gaps += u64::from(mean.is_infinite());
+        mask.first_gap = mask.first_gap.or(mean.is_infinite().then_some(point));
+    })?;
+    Ok(mask)
 }
 
-/// Returns the grid points whose mean satisfies `predicate`.
-fn points_where<S: BlobReader>(
+/// Calls `on_mean` with each grid point and its mean, in ascending order.
+fn for_each_mean<S: BlobReader>(
     reader: &mut S,
     centering: &Digest,
     ensemble: &Ensemble,
-    predicate: fn(f64) -> bool,
-) -> Result<Vec<u64>, S::Error> {
-    let (all, mut found) = (ensemble.points(), Vec::new());
+    mut on_mean: impl FnMut(u64, f64),
+) -> Result<(), S::Error> {
+    let all = ensemble.points();
     for start in (0..all).step_by(MASK_POINTS as usize) {
         let means = doubles(reader, centering, all + start, MASK_POINTS.min(all - start))?;
-        found.extend((start..).zip(means).filter(|(_, mean)| predicate(*mean)).map(|(point, _)| point));
+        (start..).zip(means).for_each(|(point, mean)| on_mean(point, mean));
     }
-    Ok(found)
+    Ok(())
 }
 
 /// Computes a tile in row-major order.

@@ -1,12 +1,13 @@
 //! Reads the members' headers, checks that they are consistent, and builds an [`Ensemble`].
 
-use super::attributes::Decoding;
+use super::attributes::{Decoding, MISSING_MAX};
 use super::blob_reader::HubBlobs;
 use super::ensemble::{Ensemble, Member, ValueRules};
-use super::netcdf::{Header, Variable};
+use super::netcdf::{HEADER_MEMORY_BYTES, Header, Variable};
 use super::spec::{Center, Latitude, Mask, Spec};
 use crate::faults::{Faults, FileFault, excerpt, nearest};
 use crate::npy;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec;
@@ -19,8 +20,10 @@ pub const POINTS_MAX: u64 = 1 << 26;
 /// Maximum number of samples across all members.
 pub const SAMPLES_MAX: u64 = 1 << 32;
 const SPACE_AXES_MAX: usize = 3;
-/// Maximum number of fill and missing values across all members. Every plan lists them.
-const MISSING_MAX: usize = 2048;
+/// A list of coordinates up to this length is read without reserving memory.
+const SMALL_AXIS_MAX: u64 = 1 << 16;
+/// Memory per coordinate: the latitudes and longitudes of the first member and of the current one, and their bytes.
+const COORDINATE_BYTES: u64 = 5 * 8;
 /// Tolerance for comparing coordinates and for latitudes beyond ±90, because some files store rounded values.
 const ROUNDING_DEGREES: f64 = 1e-3;
 /// CF units for latitude, matched case-insensitively.
@@ -61,16 +64,22 @@ impl Inputs {
     /// Returns every error, each pointing at the spec field that refers to the blob.
     pub fn read(spec: &Spec, members: &[Digest], blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let mut headers: Vec<MemberHeader> = Vec::new();
+        // Only the first member's coordinates are kept, and a file that is named many times is read once.
+        let mut first: Option<MemberHeader> = None;
+        let mut files: BTreeMap<Digest, Option<Member>> = BTreeMap::new();
         let mut warnings: Vec<String> = Vec::new();
         for (i, blob) in members.iter().enumerate() {
+            if files.contains_key(blob) {
+                continue;
+            }
             let pointer = format!("/spec/members/{i}");
             let read = match &spec.var {
                 None => read_npy(blobs, blob, &pointer, &mut faults),
                 Some(var) => read_netcdf(spec, blobs, blob, var, &pointer, &mut faults),
             };
+            files.insert(*blob, read.as_ref().map(|read| read.member.clone()));
             let Some(mut read) = read else { continue };
-            if let Some(first) = headers.first() {
+            if let Some(first) = &first {
                 check_same_grid(first, &read, &pointer, &mut faults);
             }
             for warning in core::mem::take(&mut read.warnings) {
@@ -85,24 +94,24 @@ impl Inputs {
                     warnings.push(warning);
                 }
             }
-            headers.push(read);
+            first.get_or_insert(read);
+            let named = members.iter().filter_map(|blob| files.get(blob)?.as_ref());
+            if named.map(|member| member.missing.len()).sum::<usize>() > MISSING_MAX {
+                let detail = format!("the members declare more than {MISSING_MAX} fill and missing values in total");
+                faults.add("/spec/members", "too-many-fill-values", detail, "use a single `_FillValue` per file");
+                break;
+            }
         }
-        if !faults.is_empty() {
+        let Some(MemberHeader { space, mut latitudes, .. }) = first.filter(|_| faults.is_empty()) else {
             return Err(faults.into_vec());
-        }
-        let mut latitudes = headers[0].latitudes.take();
-        let space = headers[0].space.clone();
+        };
         if let Some(Latitude::Blob(blob)) = spec.lat {
             latitudes = read_latitudes(blobs, &blob, &space, latitudes.map(|l| l.axis), &mut faults);
         }
         if let Some(latitudes) = &latitudes {
             check_latitudes(latitudes, &mut faults);
         }
-        let members: Vec<Member> = headers.into_iter().map(|r| r.member).collect();
-        if members.iter().map(|member| member.missing.len()).sum::<usize>() > MISSING_MAX {
-            let detail = format!("the members declare more than {MISSING_MAX} fill and missing values in total");
-            faults.add("/spec/members", "too-many-fill-values", detail, "use a single `_FillValue` per file");
-        }
+        let members = members.iter().filter_map(|blob| files[blob].clone()).collect();
         let ensemble = Ensemble { members, space, center_member: spec.center == Center::Member };
         check_counts(spec, &ensemble, &mut faults);
         faults.finish(Some(Inputs { ensemble, latitudes, warnings }))
@@ -273,6 +282,9 @@ fn read_latitudes(
 
 /// Reads a one-dimensional variable.
 fn values(blobs: &dyn Blobs, list: &Member, count: u64) -> Result<Vec<f64>, FileFault> {
+    if count > SMALL_AXIS_MAX {
+        blobs.reserve(HEADER_MEMORY_BYTES + COORDINATE_BYTES * count, super::memory::MEMBERS)?;
+    }
     let mut values = vec![0.0; count as usize];
     list.read(&mut HubBlobs(blobs), 0, 0..count, &mut Vec::new(), &mut values)?;
     Ok(values)

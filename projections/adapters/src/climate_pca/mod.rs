@@ -16,6 +16,7 @@ pub mod grid;
 pub mod inputs;
 mod map;
 pub mod mean;
+mod memory;
 pub mod netcdf;
 pub mod plan;
 pub mod project;
@@ -33,7 +34,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use convert::ConvertedMember;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
     SpecFault,
@@ -45,6 +46,8 @@ use stage::{Payload, PlanBody, SHARD_RESULT_BYTES_MAX, ShardResult, Stage};
 
 /// Inputs up to this total size are scanned for invalid values at submission. Larger ones are checked in stage 1.
 pub const SCAN_BYTES_MAX: u64 = 256 << 20;
+/// The same limit for the number of samples, each of which is a separate read.
+const SCAN_SAMPLES_MAX: u64 = 1 << 18;
 
 /// Adapter for the `climate_pca` kind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,7 +85,8 @@ impl Adapter for ClimatePca {
         let spec: Spec = parse_checked(spec);
         let Some(ensemble) = convert::read_in_place(&spec, blobs)? else { return Ok(()) };
         let bytes = |member: &ensemble::Member| ensemble.points() * member.number.bytes() * member.samples;
-        if ensemble.members.iter().map(bytes).fold(0, u64::saturating_add) > SCAN_BYTES_MAX {
+        let bytes = ensemble.members.iter().map(bytes).fold(0, u64::saturating_add);
+        if bytes > SCAN_BYTES_MAX || ensemble.samples() > SCAN_SAMPLES_MAX {
             return Ok(());
         }
         plan::check_contents(&spec, &ensemble, blobs)
@@ -98,6 +102,10 @@ impl Adapter for ClimatePca {
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
         plan::costs(&PlanBody::decode(&plan.body))
+    }
+
+    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
+        crate::memory::shard_resources(memory::kernel_bytes(&PlanBody::decode(&plan.body)))
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {

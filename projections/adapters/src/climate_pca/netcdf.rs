@@ -9,9 +9,17 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::Blobs;
+use forge_projections::adapter::{Blobs, MemoryCause};
 
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
+/// Upper bound on the memory of a parsed header. Each empty attribute grows from 12 bytes to 56, in a list that grows by
+/// doubling.
+pub(super) const HEADER_MEMORY_BYTES: u64 = 20 * HEADER_BYTES_MAX;
+/// A header up to this size is parsed without reserving memory.
+const SMALL_HEADER_BYTES_MAX: u64 = 128 * 1024;
+const HEADER: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "remove unneeded attributes from the files" };
+/// Maximum number of dimensions of a variable: `NC_MAX_VAR_DIMS`.
+const RANK_MAX: u64 = 1024;
 /// Block size for reading the header.
 const PIECE_BYTES: u64 = 16 * 1024;
 
@@ -214,6 +222,9 @@ impl HeaderReader<'_> {
             return Err(FileFault::new("netcdf-header-too-long", detail, "remove unneeded attributes"));
         }
         while self.bytes.len() < end {
+            if end as u64 > SMALL_HEADER_BYTES_MAX {
+                self.blobs.reserve(HEADER_MEMORY_BYTES, HEADER)?;
+            }
             let known = self.bytes.len() as u64;
             let mut piece = vec![0; PIECE_BYTES.max(end as u64 - known).min(self.file_bytes - known) as usize];
             self.blobs.read(self.blob, known, &mut piece)?;
@@ -311,6 +322,9 @@ impl HeaderReader<'_> {
     fn variable(&mut self, dimensions: usize) -> Result<Variable, FileFault> {
         let name = self.name()?;
         let count = self.count()?;
+        if count > RANK_MAX {
+            return Err(malformed("a variable has too many dimensions"));
+        }
         let mut ids = Vec::new();
         for _ in 0..count {
             let index = self.count()?;

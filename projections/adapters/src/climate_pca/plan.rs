@@ -11,7 +11,7 @@ use super::grid::Grid;
 use super::inputs::{Inputs, check_modes};
 use super::spec::{Output, Spec};
 use super::stage::{PlanBody, ShardResult, Stage, tile_of};
-use super::{certificate, convert, mean};
+use super::{certificate, convert, mean, memory};
 use crate::blas::grid::lower_entries;
 use crate::canonical::parse_checked;
 use crate::faults::Faults;
@@ -28,6 +28,8 @@ pub const ORDER_MAX: u64 = 4096;
 const BLOCK_MAX: u64 = 16_384;
 /// Maximum number of shards in the first stage.
 const BLOCKS_MAX: u64 = 4096;
+/// Maximum number of shards in the last stage, unless their results would be too large.
+const PROJECTIONS_MAX: u64 = 65_536;
 /// Maximum tile side length.
 const EDGE_MAX: u64 = 256;
 /// Maximum number of tiles along one side of the matrix.
@@ -167,6 +169,9 @@ fn gram(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blo
     }
     let ensemble = before.ensemble.clone();
     let latitudes = Inputs::read(spec, &ensemble.blobs_in_order(), blobs).map_err(first_fault)?.latitudes;
+    // The weights of the grid points, and the latitudes with theirs.
+    let doubles_held = ensemble.points() + 2 * latitudes.as_ref().map_or(0, |found| found.values.len() as u64);
+    blobs.reserve(8 * doubles_held, memory::MEMBERS)?;
     let weights = centering::weights(spec.weights, latitudes.as_ref(), &ensemble.space);
     let (mut valid, mut gap) = (0, None);
     let runs = |group: u64| results.iter().enumerate().map(move |(shard, result)| (group, shard, result));
@@ -202,6 +207,7 @@ fn eigen(spec: &Spec, done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Pla
     let Stage::Gram { centering, basis, order, edge } = before.stage else {
         unreachable!("the second stage computes the matrix");
     };
+    blobs.reserve(8 * packed_len(order), memory::MEMBERS)?;
     let matrix = assemble(&results(done), order, edge, blobs)?;
     bounded_by_diagonal(&matrix, before.ensemble.axes(basis).0)?;
     let trace = matrix.diagonal().fold(0.0, |sum, x| sum + x);
@@ -255,6 +261,7 @@ pub fn pairs(done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(PlanBody, E
     let Stage::Eigen { order, modes, eigenvalue_min, .. } = body.stage else {
         unreachable!("the third stage computes the eigenpairs");
     };
+    blobs.reserve(memory::pairs_bytes(order, modes), memory::MEMBERS)?;
     let blob = results(done)[0].blob;
     let flat = doubles(&mut HubBlobs(blobs), &blob, 0, body.result_len(0))?;
     let pairs = EigenPairs::of(&flat, order as usize, modes as usize);
@@ -276,6 +283,7 @@ fn project(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn 
     let reconstruct = spec.wants(Output::Reconstruction);
     let each = modes + if reconstruct { length } else { 0 };
     let block = cells_per_shard(all, projection_ns(length, modes, reconstruct), hints)
+        .max(all.div_ceil(PROJECTIONS_MAX))
         .clamp(1, (PART_LEN_MAX / each).clamp(1, BLOCK_MAX));
     Ok(PlanBody::new(ensemble, Stage::Project { centering, basis, order, modes, pairs, block, reconstruct }))
 }

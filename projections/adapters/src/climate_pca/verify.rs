@@ -7,7 +7,7 @@ use super::ensemble::{InvalidKind, VALUE_MAX};
 use super::gram::{self, Basis};
 use super::mean::{self, Means};
 use super::stage::{PlanBody, ShardResult, Stage, tile_of};
-use super::{certificate, project};
+use super::{certificate, memory, project};
 use crate::blas::gemm::ReferenceGemm;
 use crate::check_rng::CheckRng;
 use alloc::vec::Vec;
@@ -66,6 +66,7 @@ pub fn check_blobs(body: &PlanBody, shard: ShardIndex, result: &[u8], blobs: &dy
     if blobs.bytes(&result.blob)? != length * 8 {
         return Ok(CHECK_LENGTH);
     }
+    blobs.reserve(memory::check_bytes(body), memory::MEMBERS)?;
     let part = doubles(reader, &result.blob, 0, length)?;
     if part.iter().any(|x| x.is_nan() && x.to_bits() != canonical(*x).to_bits()) {
         return Ok(CHECK_FINITE);

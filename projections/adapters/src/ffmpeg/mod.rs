@@ -15,6 +15,7 @@ pub mod codec;
 pub mod defects;
 mod dimensions;
 pub(crate) mod fields;
+mod memory;
 pub mod mp4_layout;
 pub mod mp4_reader;
 mod mp4_writer;

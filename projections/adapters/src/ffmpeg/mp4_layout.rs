@@ -6,8 +6,9 @@
 //! Source: ISO/IEC 14496-12; QuickTime File Format.
 
 use super::codec::Container;
+use super::memory;
 use super::mp4_writer::BoxWriter;
-use super::part_file::{AudioHeader, Sizes, VideoHeader, checked_header};
+use super::part_file::{AudioHeader, Sizes, VideoHeader, checked_header, header_length};
 use super::source_index::SourceIndex;
 use super::stages::BlobRef;
 use super::subtitles::{self, SubtitleHeader};
@@ -113,7 +114,12 @@ pub fn layout_of_parts(
     fn headers<T: Serialize + DeserializeOwned>(parts: &[BlobRef], blobs: &dyn Blobs) -> Result<Vec<Placed<T>>, Fault> {
         parts.iter().map(|part| checked_header(part, blobs)).collect()
     }
-    layout(container, index, &headers(video, blobs)?, &headers(audio, blobs)?, &headers(subtitles, blobs)?)
+    let lengths = video.iter().chain(audio).chain(subtitles).map(|part| Ok(header_length(part, blobs)?.unwrap_or(0)));
+    let held = memory::headers_bytes(index, lengths.sum::<Result<u64, Fault>>()?);
+    blobs.reserve(held, memory::INPUT)?;
+    let (video, audio, subtitles) = (headers(video, blobs)?, headers(audio, blobs)?, headers(subtitles, blobs)?);
+    blobs.reserve(held + memory::layout_bytes(index, &video, &audio, &subtitles), memory::INPUT)?;
+    layout(container, index, &video, &audio, &subtitles)
 }
 
 /// Computes the layout from the part headers.

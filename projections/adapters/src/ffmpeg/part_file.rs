@@ -3,6 +3,9 @@
 //! A part file consists of the header length (little-endian u32), the header, and the samples in decode order. Video
 //! samples carry a display index instead of a timestamp; the timestamps are in the source index.
 
+use super::memory::{INPUT, READ_FACTOR};
+use super::segments::SEGMENTS_MAX;
+use super::source_index::FRAMES_MAX;
 use super::stages::BlobRef;
 use crate::encoding;
 use alloc::format;
@@ -14,6 +17,8 @@ use serde::{Deserialize, Serialize};
 /// Format version of the header.
 pub const FORMAT: u8 = 1;
 const HEADER_BYTES_MAX: u32 = 64 << 20;
+/// Maximum length of an audio track's lists of sizes and durations: 200 hours of AAC at 48 kHz.
+const AUDIO_ENTRIES_MAX: usize = 1 << 25;
 /// Maximum timestamp, about three years.
 pub const SECONDS_MAX: u64 = 100_000_000;
 /// Size of the header length field.
@@ -32,8 +37,10 @@ pub struct Sample {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncodedSegment {
     /// In decode order.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub samples: Vec<Sample>,
     /// MD5 of each frame before encoding, in display order. Empty unless the codec is lossless.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub frame_md5s: Vec<[u8; 16]>,
 }
 
@@ -61,6 +68,7 @@ pub struct VideoHeader {
     /// Display size, in 16.16 fixed point.
     pub width: u32,
     pub height: u32,
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, SEGMENTS_MAX>")]
     pub segments: Vec<EncodedSegment>,
 }
 
@@ -75,7 +83,7 @@ impl VideoHeader {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Sizes {
     Equal { bytes: u32, count: u32 },
-    Each(Vec<u32>),
+    Each(#[serde(deserialize_with = "crate::encoding::at_most::<_, _, AUDIO_ENTRIES_MAX>")] Vec<u32>),
 }
 
 impl Sizes {
@@ -116,6 +124,7 @@ pub struct AudioHeader {
     /// Duration of the audible samples.
     pub duration: u64,
     /// Run-length encoded sample durations as `(count, duration)`.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, AUDIO_ENTRIES_MAX>")]
     pub durations: Vec<(u32, u32)>,
     pub sizes: Sizes,
 }
@@ -145,6 +154,20 @@ pub fn encode_header<T: Serialize>(header: &T) -> Vec<u8> {
     front
 }
 
+/// Returns the length of a part's header, or `None` if the part is malformed.
+///
+/// # Errors
+/// Fails if the blob cannot be read.
+pub fn header_length(part: &BlobRef, blobs: &dyn Blobs) -> Result<Option<u64>, Fault> {
+    if blobs.bytes(&part.digest)? != part.bytes || part.bytes < PREFIX_BYTES as u64 {
+        return Ok(None);
+    }
+    let mut prefix = [0; PREFIX_BYTES];
+    blobs.read(&part.digest, 0, &mut prefix)?;
+    let length = u64::from(u32::from_le_bytes(prefix));
+    Ok((length <= HEADER_BYTES_MAX.into() && PREFIX_BYTES as u64 + length <= part.bytes).then_some(length))
+}
+
 /// Reads a part's header and the offset of its first sample, or returns `None` if the part is malformed.
 ///
 /// # Errors
@@ -153,16 +176,9 @@ pub fn read_header<T: Serialize + DeserializeOwned>(
     part: &BlobRef,
     blobs: &dyn Blobs,
 ) -> Result<Option<(T, u64)>, Fault> {
-    if blobs.bytes(&part.digest)? != part.bytes || part.bytes < PREFIX_BYTES as u64 {
-        return Ok(None);
-    }
-    let mut prefix = [0; PREFIX_BYTES];
-    blobs.read(&part.digest, 0, &mut prefix)?;
-    let length = u32::from_le_bytes(prefix);
-    let media = PREFIX_BYTES as u64 + u64::from(length);
-    if length > HEADER_BYTES_MAX || media > part.bytes {
-        return Ok(None);
-    }
+    let Some(length) = header_length(part, blobs)? else { return Ok(None) };
+    blobs.reserve(READ_FACTOR * length, INPUT)?;
+    let media = PREFIX_BYTES as u64 + length;
     let mut header = alloc::vec![0; length as usize];
     blobs.read(&part.digest, PREFIX_BYTES as u64, &mut header)?;
     Ok(encoding::decode(&header).map(|header| (header, media)))

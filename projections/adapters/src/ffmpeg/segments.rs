@@ -32,7 +32,13 @@ pub fn segments(index: &SourceIndex, cell_frames: Option<u32>) -> Vec<u32> {
     while first < count {
         let target = u64::from(first) + u64::from(length);
         let near = |key: &u32| u64::from(*key).abs_diff(target);
-        let key = index.keyframes.iter().filter(|k| near(k) <= u64::from(length) / 10).min_by_key(|k| near(k));
+        // Only the keyframes on either side of the target can be the nearest.
+        let after = index.keyframes.partition_point(|key| u64::from(*key) < target);
+        let key = index.keyframes[after.saturating_sub(1)..]
+            .iter()
+            .take(2)
+            .filter(|k| near(k) <= u64::from(length) / 10)
+            .min_by_key(|k| near(k));
         let next = key.map_or(target, |k| u64::from(*k)).min(u64::from(count)) as u32;
         segments.push(next - first);
         first = next;

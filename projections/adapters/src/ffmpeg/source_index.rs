@@ -1,6 +1,7 @@
 //! The source index: the timestamp and checksum of every frame, recorded by the probe and reproduced by later stages.
 
 use super::defects::Warning;
+use super::memory::{INPUT, READ_FACTOR};
 use super::stages::BlobRef;
 use super::tags::Tags;
 use crate::encoding;
@@ -54,23 +55,30 @@ pub struct SourceIndex {
     /// Output timestamp of the first frame.
     pub first_pts: u64,
     /// Interval from each frame to the next; at least 1.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub pts_deltas: Vec<u64>,
     /// Display duration of the last frame.
     pub last_duration: u64,
     /// MD5 of each decoded frame, before filtering.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub frame_md5s: Vec<[u8; 16]>,
     /// Indices of the keyframes, ascending.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub keyframes: Vec<u32>,
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, 256>")]
     pub audio_tracks: Vec<AudioStream>,
     /// The source timestamp that maps to 0 in the output.
     pub origin_pts: i64,
     /// Streams to remux before decoding, to remove timestamp discontinuities. Usually empty.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, 257>")]
     pub remuxed_streams: Vec<u32>,
     /// Whether the probe corrected any timestamps. If so, encoders are fed evenly spaced frames.
     pub is_retimed: bool,
     /// The audio tracks to include, in output order.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, 256>")]
     pub output_audio: Vec<OutputAudio>,
     pub tags: Tags,
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, WARNINGS_MAX>")]
     pub warnings: Vec<Warning>,
 }
 
@@ -80,6 +88,7 @@ impl SourceIndex {
     /// # Errors
     /// Fails if the blob cannot be read, or with `index-unreadable` if it is malformed.
     pub fn read(blob: &BlobRef, blobs: &dyn Blobs) -> Result<SourceIndex, Fault> {
+        blobs.reserve(READ_FACTOR * blobs.bytes(&blob.digest)?, INPUT)?;
         let bytes = blobs.whole(&blob.digest, INDEX_BYTES_MAX)?;
         SourceIndex::decode(&bytes)
             .ok_or_else(|| Fault::new("index-unreadable", format!("{} is not a valid source index", blob.digest)))

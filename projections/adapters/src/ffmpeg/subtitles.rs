@@ -86,6 +86,7 @@ pub struct SubtitleHeader {
     pub is_default: bool,
     /// ISO sample entry, including its box header. Empty for Matroska.
     pub entry: Vec<u8>,
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, CUES_MAX>")]
     pub cues: Vec<Cue>,
 }
 

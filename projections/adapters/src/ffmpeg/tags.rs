@@ -62,7 +62,9 @@ pub struct Tags {
     /// Recording time.
     pub created: Option<Timestamp>,
     /// `(index into TEXTS, value)`, sorted by index.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, { TEXTS.len() }>")]
     texts: Vec<(u8, String)>,
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, CHAPTERS_MAX>")]
     pub chapters: Vec<Chapter>,
 }
 

@@ -1,5 +1,6 @@
 //! Input and result checks that need no codec. They are exact, so an honest result never fails.
 
+use super::memory::{INPUT, READ_FACTOR};
 use super::mp4_layout::{Layout, layout_of_parts};
 use super::mp4_reader::VideoPresence;
 use super::part_file::{AudioHeader, VideoHeader, read_header};
@@ -101,6 +102,7 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(&'static str,
     if size > MOOV_BYTES_MAX {
         return Ok(None);
     }
+    blobs.reserve(size, INPUT)?;
     let mut moov = alloc::vec![0; size as usize];
     blobs.read(input, first, &mut moov)?;
     Ok(match VideoPresence::of(&moov) {
@@ -223,6 +225,7 @@ fn check_index(spec: &Spec, probed: &ProbeResult, blobs: &dyn Blobs) -> Result<u
     if bytes != probed.index.bytes || bytes > INDEX_BYTES_MAX {
         return Ok(CHECK_INDEX);
     }
+    blobs.reserve(READ_FACTOR * bytes, INPUT)?;
     let index = SourceIndex::decode(&blobs.whole(&probed.index.digest, INDEX_BYTES_MAX)?);
     // Error concealment varies between ffmpeg builds, so an index with warnings must also pin the agent class.
     let bound = |f: &SourceIndex| spec.depends_on_encoder() || !f.warnings.is_empty();

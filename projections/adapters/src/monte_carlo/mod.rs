@@ -30,7 +30,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
 };
@@ -106,6 +106,13 @@ impl Adapter for MonteCarlo {
         let spec = parse_checked::<Spec>(spec);
         let ShardLayout { cells, values, .. } = layout(&plan.body);
         ShardCosts::even(spec.samples, cells, plan::cell_cost_ns(&spec.model(), spec.antithetic, values))
+    }
+
+    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
+        // The bootstrap column grows by doubling while it is read, and is then resampled into a second one. The limits
+        // of a spec keep the buffers of every other model, and the statistics, within a few megabytes.
+        const VALUE_BYTES: u64 = 3 * 8;
+        crate::memory::shard_resources(layout(&plan.body).values.saturating_mul(VALUE_BYTES))
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {

@@ -297,7 +297,10 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     ensure(e.code.len() <= NAME_BYTES_MAX && e.detail.len() <= 4096, || {
         Rejection::internal("the failure message is too long")
     })?;
-    running_effect(world, e.effect, e.try_number).map(drop)
+    match e.effect {
+        EffectId::Check { job } => world.jobs.open(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
+        _ => running_effect(world, e.effect, e.try_number).map(drop),
+    }
 }
 
 pub fn planned(world: &World, e: &StagePlanned) -> Admitted {

@@ -8,9 +8,9 @@ pub mod memory;
 
 use forge_agent::Fleet;
 use forge_event::*;
+use forge_hub::budget::Offload;
 use forge_hub::cluster::genesis;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
-use forge_hub::planner::Offload;
 use forge_hub::{Clock, Hub, Metrics, dispatcher, handle::committed::CommittedWorld};
 use forge_log::Log;
 use forge_network::Identity;

@@ -1,0 +1,222 @@
+//! Measures the memory of every step of a job, and compares it with what the adapter declared beforehand.
+
+use forge_adapters::Registry;
+use forge_adapters::npy::{Dtype, Header};
+use forge_conformance::{Kernel, MemoryBlobs};
+use forge_event::{Digest, ShardIndex};
+use forge_kernels::host::{Host, Stop};
+use forge_projections::adapter::*;
+use serde_json::{Value, json};
+use std::cell::Cell;
+
+const MIB: u64 = 1 << 20;
+/// What a shard may use if it reserves nothing.
+const UNRESERVED_SHARD_BYTES: u64 = 32 * MIB;
+
+/// Blobs that record what is reserved and read, and whose own memory is not counted.
+struct Recorder<'a> {
+    blobs: &'a MemoryBlobs,
+    reserved: Cell<u64>,
+    read: Cell<u64>,
+}
+
+impl Recorder<'_> {
+    fn new(blobs: &MemoryBlobs) -> Recorder<'_> {
+        Recorder { blobs, reserved: Cell::new(0), read: Cell::new(0) }
+    }
+}
+
+impl Blobs for Recorder<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.blobs.bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        self.read.set(self.read.get() + buffer.len() as u64);
+        self.blobs.read(digest, first, buffer)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        let (mut all, mut digest) = (Vec::new(), Digest::default());
+        for part in parts {
+            let part = part?;
+            allocation_counter::opt_out(|| all.extend_from_slice(&part));
+        }
+        let bytes = all.len() as u64;
+        allocation_counter::opt_out(|| digest = self.blobs.keep(&std::mem::take(&mut all)));
+        Ok((digest, bytes))
+    }
+
+    fn reserve(&self, bytes: u64, _: MemoryCause) -> Result<(), Fault> {
+        self.reserved.set(self.reserved.get().max(bytes));
+        Ok(())
+    }
+}
+
+impl Host for Recorder<'_> {
+    fn progress(&mut self, _: u64) -> Result<(), Stop> {
+        Ok(())
+    }
+
+    fn blobs(&self) -> &dyn Blobs {
+        self
+    }
+}
+
+/// Returns the outcome of `work` and its peak memory.
+fn measured<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let mut outcome = None;
+    let peak = allocation_counter::measure(|| outcome = Some(work())).bytes_max;
+    (outcome.expect("the work has run"), peak)
+}
+
+/// Runs a job, asserts that no step uses more memory than it declared, and returns the hub's largest reservation.
+fn run(kind: &str, spec: Value, shard_cells: Option<u64>, blobs: &MemoryBlobs, kernel: Kernel<'_>) -> u64 {
+    let adapter = Registry.newest(kind).expect("a built-in kind");
+    let spec = &adapter.check_spec(&spec, shard_cells).expect("the spec is valid").spec;
+    let largest = Cell::new(0);
+    let on_hub = |step: &str, work: &mut dyn FnMut(&dyn Blobs)| {
+        let recorder = Recorder::new(blobs);
+        let ((), peak) = measured(|| work(&recorder));
+        let reserved = recorder.reserved.get();
+        println!("{kind} {step}: {} MiB used, {} MiB reserved", peak / MIB, reserved / MIB);
+        assert!(peak <= reserved + UNRESERVED_BYTES_MAX, "{step} used {peak} bytes, but reserved {reserved}");
+        largest.set(largest.get().max(reserved));
+    };
+    on_hub("validation", &mut |blobs| adapter.check_inputs(spec, blobs).expect("the inputs are valid"));
+    let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
+    loop {
+        let stages = done.iter().map(|(plan, accumulator)| FinishedStage {
+            plan: &plan.body,
+            shard_count: plan.shard_count,
+            accumulator: accumulator.as_ref(),
+        });
+        let past = JobProgress { spec, stages: &stages.collect::<Vec<_>>() };
+        if done.last().is_some_and(|(plan, _)| plan.last) {
+            on_hub("reduction", &mut |blobs| drop(adapter.reduce(&past, blobs).expect("the job has a result")));
+            return largest.get();
+        }
+        let mut plan = None;
+        on_hub("planning", &mut |blobs| plan = Some(adapter.plan(&past, PlanHints { shard_cells, slots: 1 }, blobs)));
+        let plan = plan.expect("the work has run").expect("the stage can be planned");
+        let declared = adapter.shard_resources(spec, &plan).memory_bytes;
+        let mut accumulator = adapter.new_accumulator(spec, &plan.body);
+        for shard in 0..plan.shard_count as ShardIndex {
+            let payload = adapter.payload(spec, &plan.body, shard);
+            let (result, peak) = measured(|| kernel(&payload, &mut Recorder::new(blobs)).expect("the shard succeeds"));
+            println!("{kind} shard: {} MiB used, {} MiB reserved", peak / MIB, declared / MIB);
+            assert!(peak <= declared.max(UNRESERVED_SHARD_BYTES), "a shard used {peak} bytes, but declared {declared}");
+            on_hub("check", &mut |blobs| {
+                assert_eq!(adapter.check_blobs(spec, &plan.body, shard, &result, blobs), Ok(0))
+            });
+            accumulator.fold(shard, &result);
+        }
+        done.push((plan, accumulator));
+    }
+}
+
+fn npy(blobs: &MemoryBlobs, shape: &[u64], entry: impl Fn(u64) -> f64) -> String {
+    let mut file = Header::c_order(Dtype::F64, shape).encode();
+    (0..shape.iter().product()).for_each(|at| file.extend_from_slice(&entry(at).to_le_bytes()));
+    blobs.keep(&file).to_string()
+}
+
+/// Runs a product of zeros, of which the hub recomputes as many as it may.
+fn gemm([rows, inner, cols]: [u64; 3], tile: [u64; 2]) -> u64 {
+    let blobs = &MemoryBlobs::default();
+    let (a, b) = (npy(blobs, &[rows, inner], |_| 0.0), npy(blobs, &[inner, cols], |_| 0.0));
+    run(
+        "blas",
+        json!({"op": "gemm", "dtype": "f64", "A": a, "B": b, "tile": tile}),
+        None,
+        blobs,
+        &forge_kernels::blas::run,
+    )
+}
+
+#[test]
+fn narrow_tiles_and_long_sums_are_cheap_to_check() {
+    for (shape, tile) in [([1, 1, 1 << 17], [1, 1 << 17]), ([1 << 17, 1, 1], [1 << 17, 1]), ([1, 1 << 17, 1], [1, 1])] {
+        let reserved = gemm(shape, tile);
+        assert!(reserved <= 8 * MIB, "{shape:?} reserved {reserved} bytes");
+    }
+}
+
+#[test]
+fn wide_product_of_empty_matrices_is_assembled_in_pieces() {
+    let reserved = gemm([2, 0, 3 << 20], [1, 1 << 20]);
+    assert!(reserved <= 16 * MIB, "reserved {reserved} bytes");
+}
+
+#[test]
+fn large_tile_stays_within_its_reservations() {
+    assert!(gemm([1200, 1, 1200], [1200, 1200]) > 32 * MIB);
+}
+
+#[test]
+fn bootstrap_stays_within_its_reservations() {
+    let blobs = &MemoryBlobs::default();
+    let params = json!({"column": npy(blobs, &[(1 << 21) + 1], |at| at as f64), "statistic": "median"});
+    let spec = json!({"model": "bootstrap", "params": params, "samples": 1, "seed": 1});
+    run("monte_carlo", spec, None, blobs, &forge_kernels::monte_carlo::run);
+}
+
+#[test]
+fn catastrophe_model_stays_within_its_reservations() {
+    let blobs = &MemoryBlobs::default();
+    // As many tracks as there are lines, with long names.
+    let mut tracks = String::from("track,node,dt_h,lat,lon,pcen_mb\n");
+    (0..40_000).for_each(|track| tracks += &format!("{track:0>200},0,0,25,-80,950\n"));
+    let spec = json!({"tracks": blobs.keep(tracks.as_bytes()).to_string(), "tracks_format": "csv", "members": 0,
+        "exposure": blobs.keep(b"lat,lon,value\n25,-80,1\n").to_string(), "years": 1e6, "years_simulated": 1 << 20,
+        "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "return_periods": [10], "seed": 1});
+    assert!(run("cat_model", spec, Some(1 << 18), blobs, &forge_kernels::cat_model::run) > 16 * MIB);
+}
+
+fn pca(members: Vec<String>, layout: &str) -> Value {
+    let mut spec = json!({"members": members, "layout": layout, "weights": "none", "modes": 1, "mask": "nan",
+        "outputs": ["eigenvalues", "eofs", "pcs", "reconstruction"]});
+    if layout == "netcdf" {
+        spec["var"] = json!("v");
+    }
+    spec
+}
+
+#[test]
+fn sparse_climate_field_stays_within_its_reservations() {
+    const POINTS: u64 = 1 << 19;
+    let blobs = &MemoryBlobs::default();
+    let is_valid = |point| point == 0 || point == POINTS - 1;
+    let field = npy(blobs, &[3, POINTS], |at| if is_valid(at % POINTS) { (at * at % 7) as f64 } else { f64::NAN });
+    let reserved = run("climate_pca", pca(vec![field], "npy"), None, blobs, &forge_kernels::climate_pca::run);
+    assert!(reserved > 16 * MIB);
+}
+
+/// Returns a classic NetCDF file with `v(time = 2, lon)`, `lon(lon)`, and as many empty global attributes as given.
+fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
+    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<u8>>();
+    let name = |name: &str| [words(&[name.len() as u32]), format!("{name:\0<4}").into_bytes()].concat();
+    let begin = 256 + 12 * attributes;
+    let dimensions = [words(&[0, 10, 2]), name("time"), words(&[2]), name("lon"), words(&[points])].concat();
+    let attributes = [words(&[12, attributes]), words(&[0, 1, 0]).repeat(attributes as usize)].concat();
+    let (v, lon) = (words(&[2, 0, 1, 0, 0, 1, 0, begin]), words(&[1, 1, 0, 0, 1, 0, begin]));
+    let mut file =
+        [b"CDF\x01".to_vec(), dimensions, attributes, words(&[11, 2]), name("v"), v, name("lon"), lon].concat();
+    file.resize((begin + 2 * points) as usize, 1);
+    file
+}
+
+#[test]
+fn file_that_is_named_many_times_is_read_once() {
+    let adapter = Registry.newest("climate_pca").expect("a built-in kind");
+    for file in [netcdf(1 << 20, 0), netcdf(4, 300_000)] {
+        let blobs = MemoryBlobs::default();
+        let spec = pca(vec![blobs.keep(&file).to_string(); 512], "netcdf");
+        let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
+        let recorder = Recorder::new(&blobs);
+        let (plan, peak) = measured(|| adapter.plan(&JobProgress::new(&spec), PlanHints::default(), &recorder));
+        plan.expect("the file is valid");
+        assert!(recorder.read.get() <= 2 * file.len() as u64, "read {} bytes", recorder.read.get());
+        assert!((UNRESERVED_BYTES_MAX..=recorder.reserved.get()).contains(&peak), "used {peak} bytes");
+    }
+}

@@ -1,0 +1,91 @@
+//! Holds running work to its grant of memory, and stops it once it is no longer wanted.
+
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
+use std::cell::Cell;
+use tokio_util::sync::CancellationToken;
+
+/// The budget's side of one run of some work.
+#[derive(Debug)]
+pub struct Meter {
+    granted_bytes: u64,
+    /// Memory that counts on top of every reservation.
+    held_bytes: Cell<u64>,
+    /// The first total that exceeded the grant.
+    shortfall: Cell<Option<(u64, MemoryCause)>>,
+    stop: CancellationToken,
+}
+
+impl Meter {
+    pub(super) fn new(granted_bytes: u64, stop: CancellationToken) -> Meter {
+        Meter { granted_bytes, held_bytes: Cell::new(UNRESERVED_BYTES_MAX), shortfall: Cell::new(None), stop }
+    }
+
+    pub(super) fn shortfall(&self) -> Option<(u64, MemoryCause)> {
+        self.shortfall.get()
+    }
+
+    /// Returns a token that is cancelled once the work is no longer wanted.
+    pub fn stop(&self) -> &CancellationToken {
+        &self.stop
+    }
+
+    /// Reserves memory that is held for the rest of the work, on top of what an adapter reserves.
+    ///
+    /// # Errors
+    /// If the work must stop.
+    pub fn hold(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
+        self.reserve(bytes, cause)?;
+        self.held_bytes.set(self.held_bytes.get() + bytes);
+        Ok(())
+    }
+
+    /// Returns `blobs` for an adapter to use. All of their methods fail once the work must stop.
+    pub fn watch<'m>(&'m self, blobs: &'m dyn Blobs) -> impl Blobs + 'm {
+        Metered { meter: self, blobs }
+    }
+
+    fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
+        self.ensure_wanted()?;
+        let total = self.held_bytes.get().saturating_add(bytes);
+        self.shortfall.set((total > self.granted_bytes).then_some((total, cause)));
+        self.ensure_wanted()
+    }
+
+    fn ensure_wanted(&self) -> Result<(), Fault> {
+        match self.stop.is_cancelled() || self.shortfall.get().is_some() {
+            true => Err(Fault::new("stopped", "the hub stopped this work")),
+            false => Ok(()),
+        }
+    }
+}
+
+struct Metered<'m> {
+    meter: &'m Meter,
+    blobs: &'m dyn Blobs,
+}
+
+impl Blobs for Metered<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.ensure_wanted()?;
+        self.blobs.bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        self.ensure_wanted()?;
+        self.blobs.read(digest, first, buffer)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        self.ensure_wanted()?;
+        self.blobs.put(&mut parts.map(|part| self.ensure_wanted().and(part)))
+    }
+
+    fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
+        self.meter.reserve(bytes, cause)
+    }
+
+    fn ensure_wanted(&self) -> Result<(), Fault> {
+        self.meter.ensure_wanted()
+    }
+}

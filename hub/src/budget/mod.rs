@@ -1,0 +1,182 @@
+//! The node's budget for work whose size a client decides: validation, planning, result checks, reduction and replays.
+//!
+//! Work waits in a per-project fair queue (`queue.rs`) and starts with a small grant of memory. An adapter that needs
+//! more says so with [`Blobs::reserve`](forge_projections::adapter::Blobs::reserve) before it allocates. Its `Meter`
+//! then stops it, and it runs again once the larger grant is free. Work never waits while it holds memory, so the
+//! budget cannot deadlock.
+
+mod meter;
+mod queue;
+#[cfg(test)]
+mod tests;
+
+pub use meter::Meter;
+pub use queue::{Class, Lane, Permit};
+
+use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
+use queue::{EXPRESS_BYTES, Queue};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum running time of one piece of work. Time in the queue does not count.
+const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+const MIB: u64 = 1 << 20;
+
+/// Where work runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Offload {
+    /// On Tokio's blocking thread pool.
+    Threads,
+    /// On the current thread, for the single-threaded simulator.
+    Inline,
+}
+
+/// The size of a node's budget, in bytes.
+///
+/// # Examples
+/// ```
+/// use forge_hub::budget::WorkMemory;
+///
+/// assert_eq!(WorkMemory::try_from(1 << 30), Ok(WorkMemory::default()));
+/// assert!(WorkMemory::try_from(100 << 20).is_err());
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(try_from = "u64")]
+pub struct WorkMemory(u64);
+
+/// Half of a node with 2 GiB. The other half is for the state, the log and the connections.
+impl Default for WorkMemory {
+    fn default() -> WorkMemory {
+        WorkMemory(1 << 30)
+    }
+}
+
+impl TryFrom<u64> for WorkMemory {
+    type Error = &'static str;
+
+    fn try_from(bytes: u64) -> Result<WorkMemory, &'static str> {
+        let is_valid = (512 * MIB..=1 << 40).contains(&bytes);
+        is_valid.then_some(WorkMemory(bytes)).ok_or("the work memory must be between 512 MiB and 1 TiB")
+    }
+}
+
+impl WorkMemory {
+    /// Returns the part that caches past states.
+    pub fn past_bytes(self) -> u64 {
+        self.0 / 4
+    }
+
+    /// Returns the part that any work may use, which is also the most that one piece of work can have.
+    fn shared_bytes(self) -> u64 {
+        self.0 - self.past_bytes() - EXPRESS_BYTES
+    }
+}
+
+/// Why work ended without an outcome.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum WorkError {
+    #[error("too many of this project's requests are waiting on this node; try again")]
+    QueueFull,
+    #[error("needs {} MiB of memory on the hub, which exceeds the limit of {} MiB", bytes.div_ceil(MIB), bytes_max / MIB)]
+    TooLarge { bytes: u64, bytes_max: u64, cause: MemoryCause },
+    #[error("timed out after {} s", RUN_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("failed with an internal error in the hub, possibly triggered by the job's input")]
+    Panicked,
+}
+
+/// The error code for [`WorkError::TooLarge`], both of a rejected field and of a failed job.
+pub const MEMORY_EXCEEDED: &str = "hub-memory-exceeded";
+
+/// Returns the advice for work that is too large.
+pub fn memory_fix(cause: MemoryCause) -> String {
+    format!("{}, or ask the operator to raise `--work-memory`", cause.fix)
+}
+
+impl WorkError {
+    /// Returns the code and the message with which a job fails. `activity` is the subject, such as "planning".
+    pub fn failure(&self, activity: &str) -> (&'static str, String) {
+        match self {
+            WorkError::TooLarge { cause, .. } => {
+                (MEMORY_EXCEEDED, format!("{}: {activity} {self}; {}", cause.pointer, memory_fix(*cause)))
+            }
+            WorkError::TimedOut => ("effect-timeout", format!("{activity} {self}")),
+            WorkError::Panicked => ("effect-panicked", format!("{activity} {self}")),
+            WorkError::QueueFull => ("overloaded", self.to_string()),
+        }
+    }
+}
+
+/// Runs work within a node's budget. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    queue: Arc<Queue>,
+    memory: WorkMemory,
+    offload: Offload,
+}
+
+impl Budget {
+    pub fn new(memory: WorkMemory, offload: Offload) -> Budget {
+        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory, offload }
+    }
+
+    pub fn memory(&self) -> WorkMemory {
+        self.memory
+    }
+
+    /// Returns whether work runs on threads of its own, where it may block.
+    pub fn has_threads(&self) -> bool {
+        self.offload == Offload::Threads
+    }
+
+    /// Waits for a lane's turn, for work that brings its own thread.
+    ///
+    /// # Errors
+    /// [`WorkError::QueueFull`].
+    pub async fn admit(&self, lane: Lane) -> Result<Permit, WorkError> {
+        self.queue.admit(lane, UNRESERVED_BYTES_MAX).await.ok_or(WorkError::QueueFull)
+    }
+
+    /// Runs `work` in its lane's turn, and again whenever it reserves more memory than it was granted.
+    ///
+    /// Dropping the future stops the work the next time that it uses its [`Meter`]. Its memory counts until then.
+    ///
+    /// # Errors
+    /// [`WorkError`].
+    pub async fn run<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        work: impl Fn(&Meter) -> T + Send + Sync + 'static,
+    ) -> Result<T, WorkError> {
+        let stop = CancellationToken::new();
+        let _stop_on_drop = stop.clone().drop_guard();
+        let (work, mut bytes) = (Arc::new(work), UNRESERVED_BYTES_MAX);
+        loop {
+            let permit = self.queue.admit(lane, bytes).await.ok_or(WorkError::QueueFull)?;
+            let (work, meter) = (work.clone(), Meter::new(permit.bytes(), stop.clone()));
+            let attempt = move || {
+                let _permit = permit;
+                let outcome = work(&meter);
+                // Whatever the adapter made of being stopped, it is no outcome.
+                meter.shortfall().map_or(Ok(outcome), Err)
+            };
+            let outcome = match self.offload {
+                Offload::Inline => attempt(),
+                Offload::Threads => {
+                    let finished = tokio::time::timeout(RUN_TIMEOUT, tokio::task::spawn_blocking(attempt)).await;
+                    finished.map_err(|_| WorkError::TimedOut)?.map_err(|_| WorkError::Panicked)?
+                }
+            };
+            let bytes_max = self.queue.bytes_max();
+            match outcome {
+                Ok(outcome) => return Ok(outcome),
+                Err((bytes, cause)) if bytes > bytes_max => {
+                    return Err(WorkError::TooLarge { bytes, bytes_max, cause });
+                }
+                Err((needed, _)) => bytes = needed,
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The fair queue, built from FIFO semaphores.
+//!
+//! Each project has one *lane* for each class of work. Only the first waiter of a lane queues for the shared memory, so
+//! lanes take turns, and large work is never overtaken there. While it waits, or while others' work fills that memory,
+//! each lane can still run one small piece of work in the *express* memory, which no single project can fill.
+
+use forge_event::ProjectId;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Memory is granted in multiples of this, so that most work fits into its first grant.
+const UNIT_BYTES: u64 = 16 << 20;
+/// Work up to this size may use the express memory.
+const SMALL_BYTES_MAX: u64 = 32 << 20;
+pub(super) const EXPRESS_BYTES: u64 = 128 << 20;
+/// Maximum number of threads that work in the shared memory.
+const THREADS_MAX: usize = 32;
+
+/// A class of work. A project's long reductions do not hold up its own requests or result checks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Class {
+    /// Validation, dry runs and diffs, for which a client is waiting.
+    Request,
+    /// Planning and reduction.
+    Effect,
+    /// Checks of results and checkpoints.
+    Check,
+    /// Replays of the log, for past states.
+    Replay,
+}
+
+impl Class {
+    /// Returns how much of this work a project may run at once.
+    pub(super) fn running_max(self) -> usize {
+        match self {
+            Class::Request | Class::Effect | Class::Check => 4,
+            // The others usually need the first one's checkpoints.
+            Class::Replay => 1,
+        }
+    }
+
+    /// Returns how much of this work a project may have waiting.
+    pub(super) fn waiting_max(self) -> usize {
+        match self {
+            Class::Request => 256,
+            Class::Replay => 32,
+            // These must not be dropped. The planner limits the one, and the leases of this node's agents the other.
+            Class::Effect | Class::Check => Semaphore::MAX_PERMITS,
+        }
+    }
+}
+
+/// Whose work it is, and of which class.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Lane {
+    /// All cluster keys share `None`.
+    pub project: Option<ProjectId>,
+    pub class: Class,
+}
+
+#[derive(Debug)]
+struct LaneLimits {
+    waiting: Arc<Semaphore>,
+    running: Arc<Semaphore>,
+    /// Held by the one that is queueing for the shared memory.
+    first: Arc<Semaphore>,
+    /// Held by the one that is using the express memory.
+    express: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    lanes: Mutex<BTreeMap<Lane, Arc<LaneLimits>>>,
+    threads: Arc<Semaphore>,
+    /// In units, like `express`.
+    shared: Arc<Semaphore>,
+    shared_units: u64,
+    express: Arc<Semaphore>,
+}
+
+/// The right to run, with some memory. Dropping it frees both.
+#[derive(Debug)]
+pub struct Permit {
+    units: u64,
+    _held: [OwnedSemaphorePermit; 3],
+}
+
+impl Permit {
+    pub(super) fn bytes(&self) -> u64 {
+        self.units * UNIT_BYTES
+    }
+}
+
+fn semaphore(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits))
+}
+
+async fn acquire(semaphore: &Arc<Semaphore>, permits: u64) -> OwnedSemaphorePermit {
+    let permits = u32::try_from(permits).expect("a budget has fewer than 2^32 units");
+    semaphore.clone().acquire_many_owned(permits).await.expect("the semaphore is never closed")
+}
+
+impl Queue {
+    pub fn new(shared_bytes: u64) -> Queue {
+        let shared_units = shared_bytes / UNIT_BYTES;
+        Queue {
+            lanes: Mutex::default(),
+            threads: semaphore(THREADS_MAX),
+            shared: semaphore(shared_units as usize),
+            shared_units,
+            express: semaphore((EXPRESS_BYTES / UNIT_BYTES) as usize),
+        }
+    }
+
+    /// Returns the largest grant.
+    pub fn bytes_max(&self) -> u64 {
+        self.shared_units * UNIT_BYTES
+    }
+
+    fn limits(&self, lane: Lane) -> Arc<LaneLimits> {
+        let new = || LaneLimits {
+            waiting: semaphore(lane.class.waiting_max()),
+            running: semaphore(lane.class.running_max()),
+            first: semaphore(1),
+            express: semaphore(1),
+        };
+        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).entry(lane).or_insert_with(|| new().into()).clone()
+    }
+
+    /// Waits until work with at least `bytes` of memory may run. Returns `None` if too much is waiting in its lane.
+    ///
+    /// # Panics
+    /// If `bytes` exceeds [`Queue::bytes_max`].
+    pub async fn admit(&self, lane: Lane, bytes: u64) -> Option<Permit> {
+        assert!(bytes <= self.bytes_max(), "work that can never fit must not queue");
+        let (limits, units) = (self.limits(lane), bytes.div_ceil(UNIT_BYTES));
+        let _waiting = limits.waiting.try_acquire().ok()?;
+        let running = acquire(&limits.running, 1).await;
+        let shared = async {
+            let _first = acquire(&limits.first, 1).await;
+            (acquire(&self.threads, 1).await, acquire(&self.shared, units).await)
+        };
+        let express = async { (acquire(&limits.express, 1).await, acquire(&self.express, units).await) };
+        let (place, memory) = tokio::select! { biased;
+            granted = shared => granted,
+            granted = express, if bytes <= SMALL_BYTES_MAX => granted,
+        };
+        Some(Permit { units, _held: [running, place, memory] })
+    }
+}

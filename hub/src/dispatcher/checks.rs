@@ -1,0 +1,85 @@
+//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs that cannot be checked.
+
+use super::Dispatcher;
+use crate::budget::{Class, Lane, Meter, WorkError};
+use crate::handle::Hub;
+use crate::storage::blobs::View;
+use forge_event::*;
+use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::jobs::Failure;
+use forge_projections::{Command, CommandError};
+use std::sync::Arc;
+use std::time::Duration;
+
+const ACTIVITY: &str = "checking a result";
+const CRASHED: &str = "a hub node died twice while it was checking the same result; the job's input may crash the hub";
+/// Delay between attempts to fail a job after a crash.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs `check` on the result with this digest, and returns the bits of the checks that failed.
+///
+/// # Errors
+/// An error code if the checks could not run. This says nothing about whether the result is correct.
+pub async fn run(
+    dispatcher: &Arc<Dispatcher>,
+    (project, job): (ProjectId, JobId),
+    result: Digest,
+    check: impl Fn(&dyn Blobs) -> Result<u32, Fault> + Send + Sync + 'static,
+) -> Result<u32, &'static str> {
+    let Dispatcher { hub, budget, crashes, .. } = &**dispatcher;
+    let id = (job, result);
+    if crashes.is_guilty(id) {
+        fail_job(hub, job, Failure::CRASHED, CRASHED.into()).await;
+        return Err(Failure::CRASHED);
+    }
+    let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
+    let work = move |meter: &Meter| {
+        let _running = shared.crashes.mark(id);
+        let view = View { store: &shared.blobs, runtime: runtime.clone(), stop: meter.stop(), job: None };
+        check(&meter.watch(&view))
+    };
+    let checked = async {
+        let _turn = crashes.take_turn(id).await;
+        budget.run(Lane { project: Some(project), class: Class::Check }, work).await
+    };
+    let outcome = tokio::select! { biased;
+        outcome = checked => outcome,
+        () = hub.eventually(|world| world.jobs.open(job).is_none()) => return Err("job-ended"),
+    };
+    crashes.clear(id);
+    let (code, detail) = match outcome {
+        Ok(Ok(bits)) => return Ok(bits),
+        Ok(Err(fault)) => (fault.code, fault.detail),
+        Err(error) => {
+            let (code, detail) = error.failure(ACTIVITY);
+            // Another attempt would need the same memory. A timeout or a panic may be this node's or this agent's fault.
+            if matches!(error, WorkError::TooLarge { .. }) {
+                fail_job(hub, job, code, detail.clone()).await;
+            }
+            (code, detail)
+        }
+    };
+    tracing::warn!(%job, code, detail, "failed to validate result");
+    Err(code)
+}
+
+/// Fails a job, and returns whether it has certainly ended.
+async fn fail_job(hub: &Hub, job: JobId, code: &str, detail: String) -> bool {
+    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, code: code.into(), detail };
+    matches!(hub.command(Command::Fact(failed.into())).await, Ok(_) | Err(CommandError::Rejected(_)))
+}
+
+/// Fails the jobs whose checks have crashed this node too often, before their agents carry the results to other nodes.
+pub async fn report_crashes(hub: &Hub, crashes: &super::CheckCrashes) {
+    for check @ (job, _) in crashes.suspects() {
+        if crashes.is_guilty(check) {
+            tracing::error!(%job, "this node died twice while checking the same result; failing its job");
+            while !fail_job(hub, job, Failure::CRASHED, CRASHED.into()).await {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            crashes.clear(check);
+        } else if hub.read(|world| world.jobs.get(job).is_some_and(|job| job.ended.is_some())) {
+            crashes.clear(check);
+        }
+    }
+}

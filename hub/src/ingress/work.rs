@@ -1,0 +1,34 @@
+//! Runs the slow part of a request within the node's budget.
+
+use super::request::ApiRequest;
+use super::response::ApiError;
+use crate::budget::{Class, Lane, MEMORY_EXCEEDED, Meter, WorkError, memory_fix};
+use forge_api::{Code, Problem};
+use forge_event::ProjectId;
+use forge_projections::FieldFault;
+
+/// Runs `work` on a thread, in the turn of `project`. It is stopped if the client leaves or the request times out.
+///
+/// # Errors
+/// 422 if it needs too much memory, 429 if too many of the project's requests are waiting, or 503 on a timeout.
+pub async fn run<T: Send + 'static>(
+    request: &ApiRequest,
+    project: Option<ProjectId>,
+    work: impl Fn(&Meter) -> T + Send + Sync + 'static,
+) -> Result<T, ApiError> {
+    let work = request.rest.budget.run(Lane { project, class: Class::Request }, work);
+    let outcome = tokio::time::timeout_at(request.deadline, work).await.unwrap_or(Err(WorkError::TimedOut));
+    Ok(outcome.map_err(|error| match error {
+        WorkError::TooLarge { cause, .. } => Problem::fields(vec![FieldFault {
+            pointer: cause.pointer.into(),
+            code: MEMORY_EXCEEDED.into(),
+            detail: format!("reading the inputs {error}"),
+            fix: Some(memory_fix(cause)),
+        }]),
+        WorkError::QueueFull => Problem::new(Code::RateLimited, error.to_string()),
+        WorkError::TimedOut => {
+            Problem::new(Code::Overloaded, "the request timed out and was stopped; try again or use another node")
+        }
+        WorkError::Panicked => Problem::new(Code::Internal, Code::Internal.example()),
+    })?)
+}

@@ -1,0 +1,97 @@
+//! Work on the hub stays within the node's budget, and a job that exceeds it is told why.
+
+use forge_adapters::npy::{Dtype, Header};
+use forge_adapters::number::Number;
+use forge_event::Digest;
+use forge_tests::*;
+use serde_json::{Value, json};
+use std::path::Path;
+
+/// Starts a node on which one piece of work may have 256 MiB.
+async fn small_node() -> LocalCluster {
+    LocalCluster::start_with(format!("\n[limits]\nwork_memory_bytes = {}\n", 512 << 20), Vec::new()).await
+}
+
+/// Uploads an array with the bytes that `byte` returns for each offset.
+async fn upload(client: &Client, number: Number, fortran: bool, shape: &[u64], byte: impl Fn(usize) -> u8) -> String {
+    let header = Header { number, fortran, ..Header::c_order(Dtype::F64, shape) };
+    let mut file = header.encode();
+    file.extend((0..(header.count() * number.bytes()) as usize).map(byte));
+    let digest = Digest::of(&file).to_string();
+    put_blob(client, &digest, file).await;
+    digest
+}
+
+fn pca(members: Vec<String>) -> Value {
+    json!({"kind": "climate_pca", "spec": {"members": members, "layout": "npy", "weights": "none", "modes": 1,
+        "mask": "nan", "outputs": ["eigenvalues"]}})
+}
+
+#[tokio::test]
+async fn arrays_that_need_converting_can_be_planned() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let client = cluster.client();
+    let integers = upload(&client, Number::BigI16, false, &[2, 2], |at| at as u8).await;
+    let fortran = upload(&client, Number::BigI16, true, &[3, 2], |at| (at * at) as u8).await;
+    let product = json!({"kind": "blas", "spec": {"op": "gemm", "dtype": "f64", "A": integers, "B": integers}});
+    for mut job in [product, pca(vec![fortran; 2])] {
+        job["expect_plan"] = client.post("/v1/plans", job.clone()).await.is(200).text("digest").into();
+        Job::submit(&client, job).await.result(&client).await;
+    }
+}
+
+#[tokio::test]
+async fn inputs_that_can_never_fit_are_rejected_at_submission() {
+    let cluster = small_node().await;
+    let client = cluster.client();
+    let lines = b"\n".repeat(1 << 20);
+    let file = Digest::of(&lines).to_string();
+    put_blob(&client, &file, lines).await;
+    let spec = json!({"tracks": file, "tracks_format": "csv", "exposure": file, "members": 0, "years": 1,
+        "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "return_periods": [10], "seed": 1});
+    let problem = client.post("/v1/jobs", json!({"kind": "cat_model", "spec": spec})).await.json();
+    let error = &problem["errors"][0];
+    assert_eq!(
+        (&error["pointer"], &error["code"]),
+        (&json!("#/spec/tracks"), &json!("hub-memory-exceeded")),
+        "{problem}"
+    );
+    assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("--work-memory")), "{problem}");
+}
+
+#[tokio::test]
+async fn result_check_that_can_never_fit_fails_its_job() {
+    let mut cluster = small_node().await;
+    cluster.start_agents(1, 1).await;
+    let client = cluster.client();
+    let zeros = async |shape: [u64; 2]| upload(&client, Number::F32, false, &shape, |_| 0).await;
+    let spec = json!({"op": "gemm", "dtype": "f32", "alpha": 0, "beta": 1, "tile": [2048, 4096],
+        "A": zeros([2048, 256]).await, "B": zeros([256, 4096]).await, "C": zeros([2048, 4096]).await});
+    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
+    assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
+    let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
+    assert!(
+        detail.starts_with("/spec/tile: checking a result needs") && detail.contains("256 MiB; set `tile`"),
+        "{detail}"
+    );
+}
+
+#[tokio::test]
+async fn check_that_was_running_at_two_crashes_fails_only_its_own_job() {
+    let mut cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let waiting = json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true});
+    let (culprit, bystander) = (Job::submit(&client, waiting.clone()).await, Job::submit(&client, waiting).await);
+    cluster.kill_node("n1").await;
+    for (job, crashes) in [(&culprit, 2), (&bystander, 1)] {
+        let marker = format!("checks/{}.{}.{crashes}", job.id, Digest::of(b"result").hex());
+        std::fs::write(Path::new(cluster.data_dir("n1")).join(marker), "").expect("write a marker");
+    }
+    cluster.start_node("n1").await;
+    cluster.leader().await;
+    let client = cluster.client();
+    assert_eq!(culprit.finished(&client).await["error"]["code"], "effect-crashed");
+    cluster.start_agents(1, 1).await;
+    bystander.result(&client).await;
+}
