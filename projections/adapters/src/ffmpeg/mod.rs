@@ -22,6 +22,7 @@ mod mp4_writer;
 pub mod part_file;
 mod plan;
 pub mod result;
+pub mod segment_table;
 mod segments;
 pub mod source_index;
 pub mod spec;
@@ -129,19 +130,17 @@ impl Adapter for Ffmpeg {
 
     fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {
         match Stage::of(&plan.body) {
-            Stage::Encode { segments, segments_per_shard, .. } => {
-                plan::video_shard_cost_ns(&segments, segments_per_shard)
-            }
+            Stage::Encode { segments, .. } => plan::video_shard_cost_ns(&segments),
             _ => 5_000_000_000,
         }
     }
 
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         match Stage::of(&plan.body) {
-            Stage::Encode { audio_tracks, subtitle_tracks, segments, segments_per_shard, summary, .. } => {
+            Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, .. } => {
                 let pixels = u64::from(summary.width) * u64::from(summary.height);
                 let frame_ns = pixels.saturating_mul(parse_checked::<Spec>(spec).codec().pixel_cost_ns());
-                plan::encode_costs(audio_tracks.len() + subtitle_tracks.len(), &segments, segments_per_shard, frame_ns)
+                plan::encode_costs(audio_tracks.len() + subtitle_tracks.len(), &segments, frame_ns)
             }
             _ => ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan)),
         }
@@ -152,8 +151,7 @@ impl Adapter for Ffmpeg {
         let mut known =
             json::object([("codec", spec.codec().name().into()), ("container", spec.container.name().into())]);
         for stage in plans.iter().map(|plan| Stage::of(plan)) {
-            let Stage::Encode { subtitle_tracks, segments, segments_per_shard, agent_class, summary, .. } = stage
-            else {
+            let Stage::Encode { subtitle_tracks, segments, agent_class, summary, .. } = stage else {
                 continue;
             };
             if spec.copies_subtitles() {
@@ -161,14 +159,14 @@ impl Adapter for Ffmpeg {
                 known.extend(json::object([("subtitle_streams", codecs.into())]));
             }
             known.extend(json::object([
-                ("frames", segments.iter().map(|frames| u64::from(*frames)).sum::<u64>().into()),
-                ("fps", summary.fps(segments.iter().map(|frames| u64::from(*frames)).sum()).into()),
+                ("frames", segments.frame_count().into()),
+                ("fps", summary.fps(segments.frame_count().into()).into()),
                 ("seconds", summary.seconds().into()),
                 ("resolution", Value::from(alloc::vec![summary.width, summary.height])),
                 ("pix_fmt", summary.pix_fmt.into()),
                 ("audio_streams", summary.audio_codecs.into()),
-                ("segments", segments.len().into()),
-                ("shard_cells", segments_per_shard.into()),
+                ("segments", segments.count.into()),
+                ("shard_cells", segments.group_len.into()),
                 ("agent_class", agent_class.into()),
             ]));
         }

@@ -5,6 +5,7 @@ use super::defects::Warning;
 use super::dimensions::{self, SourceFormat};
 use super::part_file::{VideoHeader, checked_header};
 use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
+use super::segment_table::SegmentTable;
 use super::segments;
 use super::source_index::SourceIndex;
 use super::spec::Spec;
@@ -21,7 +22,6 @@ use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
@@ -29,18 +29,16 @@ use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan,
 const FRAME_COST_NS: u64 = 20_000_000;
 
 /// Estimates the run time of a video shard.
-pub fn video_shard_cost_ns(segments: &[u32], segments_per_shard: u32) -> u64 {
-    segments.iter().take(segments_per_shard as usize).map(|frames| u64::from(*frames) * FRAME_COST_NS).sum()
+pub fn video_shard_cost_ns(segments: &SegmentTable) -> u64 {
+    u64::from(segments.first_frame(1)) * FRAME_COST_NS
 }
 
 /// Estimated run time of an audio or subtitle shard.
 const TRACK_COST_NS: u64 = 1_000_000_000;
 
 /// Estimates the cost of each shard of the encode stage: audio tracks, subtitle tracks, then groups of segments.
-pub fn encode_costs(tracks: usize, segments: &[u32], segments_per_shard: u32, frame_ns: u64) -> ShardCosts {
-    let frames = |segments: &[u32]| segments.iter().map(|frames| u64::from(*frames)).sum::<u64>();
-    let groups =
-        segments.chunks(segments_per_shard.max(1) as usize).map(|segments| frames(segments).saturating_mul(frame_ns));
+pub fn encode_costs(tracks: usize, segments: &SegmentTable, frame_ns: u64) -> ShardCosts {
+    let groups = segments.group_frames.iter().map(|frames| u64::from(*frames).saturating_mul(frame_ns));
     core::iter::repeat_n(TRACK_COST_NS, tracks).chain(groups).collect()
 }
 
@@ -56,11 +54,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
         [_, parts] => (plan_mux(parts, blobs)?, 1, false),
         [_, _, mux, ..] => (plan_check(&spec, mux, blobs)?, 1, true),
     };
-    let body = body.encode();
-    if body.len() > INLINE_BYTES_MAX {
-        return Err(Fault::new("too-many-segments", "the job has too many segments to plan; increase `cell_frames`"));
-    }
-    Ok(Plan { shard_count, body, last })
+    Ok(Plan { shard_count, body: body.encode(), last })
 }
 
 /// Decodes the results of shards `from..to`.
@@ -120,18 +114,10 @@ fn plan_encode(
         audio_tracks.push(AudioTrack { stream: stream.stream, audio, as_mov });
     }
     let segments = segments::segments(&index, spec.cell_frames());
-    if segments.len() > segments::SEGMENTS_MAX {
-        let detail = format!(
-            "{} segments exceed the limit of {}; increase `cell_frames`",
-            segments.len(),
-            segments::SEGMENTS_MAX
-        );
-        return Err(Fault::new("too-many-segments", detail));
-    }
     let frame_cost = u64::from(index.width) * u64::from(index.height) * spec.codec().pixel_cost_ns();
     let segments_per_shard = segments::segments_per_shard(&segments, frame_cost, hints.shard_cells, hints.slots);
-    let shards = (audio_tracks.len() + subtitle_tracks.len()) as u64
-        + (segments.len() as u64).div_ceil(u64::from(segments_per_shard));
+    let segments = SegmentTable::store(&segments, segments_per_shard, blobs)?;
+    let shards = (audio_tracks.len() + subtitle_tracks.len() + segments.group_frames.len()) as u64;
     let summary = SourceSummary::of(&index);
     let stage = Stage::Encode {
         index: probed.index,
@@ -139,7 +125,6 @@ fn plan_encode(
         audio_tracks,
         subtitle_tracks,
         segments,
-        segments_per_shard,
         summary,
     };
     Ok((stage, shards))
@@ -222,7 +207,7 @@ pub fn payload(spec: &Spec, stage: Stage, shard: ShardIndex) -> Payload {
             };
             (String::new(), Task::Probe { input, options })
         }
-        Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, segments, segments_per_shard, .. } => {
+        Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, segments, .. } => {
             let task = match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
                 PartKind::Audio(track) => Task::Audio { input, index, track: audio_tracks[track] },
                 PartKind::Subtitles(position) => {
@@ -230,8 +215,7 @@ pub fn payload(spec: &Spec, stage: Stage, shard: ShardIndex) -> Payload {
                     Task::Subtitles(SubtitlesTask { input, index, track, source_track, container })
                 }
                 PartKind::Video(position) => {
-                    let (from, to) = segment_range(position, segments.len(), segments_per_shard);
-                    let (first, segments) = (segments[..from].iter().sum(), segments[from..to].to_vec());
+                    let (first, segments) = (segments.first_frame(position), segments.rows(position));
                     Task::Segments(SegmentsTask { input, index, video: spec.video(), container, first, segments })
                 }
             };
@@ -264,18 +248,11 @@ pub fn part_kind(shard: ShardIndex, audio_parts: usize, subtitles: usize) -> Par
     }
 }
 
-/// Returns the half-open range of segments in a group.
-pub fn segment_range(position: usize, segments: usize, segments_per_shard: u32) -> (usize, usize) {
-    let from = position * segments_per_shard as usize;
-    assert!(from < segments, "shard index out of range");
-    (from, segments.min(from + segments_per_shard as usize))
-}
-
 /// Returns the blobs that the shards of a stage read.
 pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
     let mut blobs = match stage {
         Stage::Probe => Vec::from([spec.input]),
-        Stage::Encode { index, .. } => Vec::from([spec.input, index.digest]),
+        Stage::Encode { index, segments, .. } => Vec::from([spec.input, index.digest, segments.blob]),
         Stage::Mux { index, video_parts, audio_parts, subtitle_parts, .. } => {
             let audio_parts = audio_parts.iter().map(|result| result.part);
             let parts = video_parts.iter().copied().chain(audio_parts).chain(with_cues(subtitle_parts));

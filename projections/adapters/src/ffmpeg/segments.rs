@@ -5,9 +5,7 @@
 use super::source_index::SourceIndex;
 use alloc::vec::Vec;
 
-/// Maximum number of segments per job. The plan lists them inline.
-pub const SEGMENTS_MAX: usize = 20_000;
-/// Maximum number of video shards per job. The mux plan lists their results inline.
+/// Maximum number of video shards per job. The encode and mux plans have an entry for each.
 pub const VIDEO_SHARDS_MAX: u64 = 1_000;
 /// Target shard duration according to the cost model.
 const SHARD_NS: u64 = 5_000_000_000;

@@ -1,6 +1,7 @@
 //! Plans, payloads and results for each stage.
 
 use super::codec::{Audio, Container, Video};
+use super::segment_table::{SegmentRows, SegmentTable};
 use super::source_index::{AudioStream, SourceIndex};
 use super::subtitles::{ExpectedSubtitles, SubtitleResult, SubtitleTrack};
 use crate::encoding;
@@ -99,14 +100,13 @@ impl SourceSummary {
 pub enum Stage {
     /// One shard decodes the source.
     Probe,
-    /// One shard per audio track, then one per copied subtitle track, then one per `segments_per_shard` segments.
+    /// One shard per audio track, then one per copied subtitle track, then one per group of segments.
     Encode {
         index: BlobRef,
         agent_class: String,
         audio_tracks: Vec<AudioTrack>,
         subtitle_tracks: Vec<SubtitleTrack>,
-        segments: Vec<u32>,
-        segments_per_shard: u32,
+        segments: SegmentTable,
         summary: SourceSummary,
     },
     /// One shard muxes the part files.
@@ -183,7 +183,7 @@ pub struct SegmentsTask {
     /// First frame of the first segment.
     pub first: u32,
     /// Number of frames of each segment.
-    pub segments: Vec<u32>,
+    pub segments: SegmentRows,
 }
 
 /// Encodes a subtitle track.

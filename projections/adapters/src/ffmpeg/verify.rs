@@ -4,7 +4,7 @@ use super::memory::{INPUT, READ_FACTOR};
 use super::mp4_layout::{Layout, layout_of_parts};
 use super::mp4_reader::VideoPresence;
 use super::part_file::{AudioHeader, VideoHeader, read_header};
-use super::plan::{PartKind, part_kind, segment_range};
+use super::plan::{PartKind, part_kind};
 use super::source_index::{INDEX_BYTES_MAX, SourceIndex};
 use super::spec::Spec;
 use super::stages::{AudioResult, BlobRef, ExpectedOutput, ProbeResult, Stage, VideoResult, with_cues};
@@ -128,7 +128,7 @@ pub fn check_result(spec: &Spec, stage: &Stage, shard: ShardIndex, result: &[u8]
             };
             bit(!encoding::decode(result).is_some_and(is_valid), CHECK_FORM)
         }
-        Stage::Encode { audio_tracks, subtitle_tracks, segments, segments_per_shard, .. } => {
+        Stage::Encode { audio_tracks, subtitle_tracks, segments, .. } => {
             match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
                 PartKind::Audio(track) => {
                     let codec = audio_tracks[track].audio.codec;
@@ -137,9 +137,8 @@ pub fn check_result(spec: &Spec, stage: &Stage, shard: ShardIndex, result: &[u8]
                 }
                 PartKind::Subtitles(_) => bit(encoding::decode::<SubtitleResult>(result).is_none(), CHECK_FORM),
                 PartKind::Video(group) => {
-                    let (from, to) = segment_range(group, segments.len(), *segments_per_shard);
                     let Some(video) = encoding::decode::<VideoResult>(result) else { return CHECK_FORM };
-                    bit(video.frame_count != segments[from..to].iter().sum::<u32>(), CHECK_FRAMES)
+                    bit(video.frame_count != segments.group_frames[group], CHECK_FRAMES)
                 }
             }
         }
@@ -185,7 +184,7 @@ pub fn check_blobs(
             let probed: ProbeResult = encoding::decode(result).expect("check_result accepted it");
             check_index(spec, &probed, blobs)
         }
-        Stage::Encode { audio_tracks, subtitle_tracks, segments, segments_per_shard, .. } => {
+        Stage::Encode { audio_tracks, subtitle_tracks, segments, .. } => {
             match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
                 PartKind::Audio(_) => {
                     let audio: AudioResult = encoding::decode(result).expect("check_result accepted it");
@@ -197,8 +196,7 @@ pub fn check_blobs(
                 }
                 PartKind::Video(group) => {
                     let video: VideoResult = encoding::decode(result).expect("check_result accepted it");
-                    let (from, to) = segment_range(group, segments.len(), *segments_per_shard);
-                    check_video(&video, &segments[from..to], spec.video().lossless(), blobs)
+                    check_video(&video, &segments.rows(group).read(blobs)?, spec.video().lossless(), blobs)
                 }
             }
         }

@@ -6,6 +6,7 @@ use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::mp4_layout::layout;
 use forge_adapters::ffmpeg::mp4_reader::VideoPresence;
 use forge_adapters::ffmpeg::part_file::{self, EncodedSegment, Sample, VideoHeader};
+use forge_adapters::ffmpeg::segment_table::SegmentTable;
 use forge_adapters::ffmpeg::source_index::{FORMAT, SourceIndex};
 use forge_adapters::ffmpeg::stages::{BlobRef, Payload, ProbeOptions, ProbeResult, SourceSummary, Stage, Task};
 use forge_adapters::ffmpeg::subtitles::{Cue, SubtitleHeader, SubtitleResult};
@@ -107,8 +108,7 @@ fn overlapping_cues_are_rejected_in_mp4_and_mov() {
         agent_class: "c".into(),
         audio_tracks: vec![],
         subtitle_tracks: vec![subtitle_track()],
-        segments: vec![2],
-        segments_per_shard: 1,
+        segments: SegmentTable::store(&[2], 1, &blobs).expect("a blob"),
         summary,
     };
     let plan = stage.encode();
@@ -158,8 +158,7 @@ fn metadata_describes_the_source_after_the_probe() {
         agent_class: String::new(),
         audio_tracks: vec![],
         subtitle_tracks: vec![],
-        segments: vec![48, 42],
-        segments_per_shard: 1,
+        segments: SegmentTable::store(&[48, 42], 1, &MemoryBlobs::default()).expect("a blob"),
         summary,
     };
     let checked = Ffmpeg.check_spec(&spec(json!({})), None).expect("valid spec").spec;
@@ -170,6 +169,32 @@ fn metadata_describes_the_source_after_the_probe() {
     assert_eq!((shown("frames"), shown("segments"), shown("resolution")), (json!(90), json!(2), json!([640, 360])));
     assert_eq!(shown("audio_streams"), json!(["aac", "pcm_s16le"]));
     assert!((known["fps"].as_f64().expect("a number") - 29.97).abs() < 0.001, "{known}");
+}
+
+#[test]
+fn plan_stays_small_however_many_segments_there_are() {
+    use forge_adapters::ffmpeg::stages::{Payload, ProbeResult, Task};
+    use forge_projections::adapter::{FinishedStage, JobProgress, PlanHints};
+    const FRAMES: u32 = 200_001;
+    let blobs = MemoryBlobs::default();
+    let source = encoding::encode(&index(0, &vec![1; FRAMES as usize - 1], (1, 25)));
+    let index = BlobRef { digest: blobs.keep(&source), bytes: source.len() as u64 };
+    let spec = spec(json!({"video": {"codec": "ffv1", "cell_frames": 2}}));
+    let (spec, probe) = (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe.encode());
+    let mut probed = Ffmpeg.new_accumulator(&spec, &probe);
+    probed.fold(0, &encoding::encode(&ProbeResult { index, frame_count: FRAMES, subtitle_tracks: vec![] }));
+    let stages = &[FinishedStage { plan: &probe, shard_count: 1, accumulator: probed.as_ref() }];
+    let hints = PlanHints { shard_cells: Some(1), slots: 8 };
+    let plan = Ffmpeg.plan(&JobProgress { spec: &spec, stages }, hints, &blobs).expect("a plan");
+    assert!(plan.body.len() < 4096, "{} bytes", plan.body.len());
+    let mut segments = Vec::new();
+    for shard in 0..plan.shard_count as u32 {
+        let payload = Payload::decode(&Ffmpeg.payload(&spec, &plan.body, shard)).expect("a payload");
+        let Task::Segments(task) = payload.task else { continue };
+        assert_eq!(task.first as usize, 2 * segments.len());
+        segments.extend(task.segments.read(&blobs).expect("the table exists"));
+    }
+    assert!(segments == [vec![2; 100_000], vec![1]].concat(), "{} segments", segments.len());
 }
 
 /// Builds an index with the given frame intervals.

@@ -26,11 +26,9 @@ const LEAD_US: i64 = 500_000;
 /// Fails if the encoder fails or the decoded frames do not match the source index.
 pub fn run_segments(job: &SegmentsTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(&job.index, host.blobs())?;
-    let frames: u64 = job.segments.iter().map(|c| u64::from(*c)).sum();
-    if job.segments.is_empty()
-        || job.segments.contains(&0)
-        || u64::from(job.first) + frames > u64::from(index.frame_count())
-    {
+    let segments = job.segments.read(host.blobs())?;
+    let frames: u64 = segments.iter().map(|c| u64::from(*c)).sum();
+    if segments.is_empty() || segments.contains(&0) || u64::from(job.first) + frames > u64::from(index.frame_count()) {
         return Err(Stop::BadPayload);
     }
     let scratch = ScratchDir::new()?;
@@ -41,7 +39,7 @@ pub fn run_segments(job: &SegmentsTask, host: &mut dyn Host) -> Result<Vec<u8>, 
     let mut header = VideoHeader { format: FORMAT, entry: Vec::new(), width: 0, height: 0, segments: Vec::new() };
     let mut media = Vec::new();
     let mut first = job.first as usize;
-    for (done, frames) in (0..).zip(&job.segments) {
+    for (done, frames) in (0..).zip(&segments) {
         let encoder = SegmentEncoder { job, index: &index, pts: &pts, first, count: *frames as usize, start_us, done };
         let (segment, track) = encoder.encode(&scratch, host)?;
         if done == 0 {
