@@ -20,6 +20,6 @@ id=$(forge submit blas op=gemm dtype=f64 "A=@$a" "B=@$b" -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save matrix_product > /dev/null
-mv matrix_product/C product.npy
+mv matrix_product/C.npy product.npy
 echo product.npy
 forge job plot "$id" matrix_product.svg

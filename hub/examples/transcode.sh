@@ -11,7 +11,7 @@ id=$(forge submit ffmpeg "input=@$video" video.codec=ffv1 video.cell_frames=48 c
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save transcode > /dev/null
-mv transcode/output transcoded.mov
+mv transcode/*.mov transcoded.mov
 echo transcoded.mov
 # A contact sheet: six input frames above the matching output frames.
 frames=$(forge job result "$id" -o json | sed -E 's/.*"frames":([0-9]+).*/\1/')

@@ -56,9 +56,25 @@ pub struct Plan {
     /// At least 1, at most 2³².
     pub shard_count: u64,
     /// Opaque to the hub. Together with the spec, it defines each shard.
+    ///
+    /// At most 64 KiB, because it is in the log. A table that grows with the input goes into a blob: the body has its
+    /// digest, [`Adapter::shard_blobs`] lists it, and each shard reads its own rows.
     pub body: Vec<u8>,
     /// Whether this is the last stage, after which the job is reduced.
     pub last: bool,
+}
+
+/// A limit on the total size and the number of uploaded blobs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UploadLimit {
+    pub bytes: u64,
+    pub blobs: u64,
+}
+
+impl UploadLimit {
+    pub fn one_blob(bytes: u64) -> UploadLimit {
+        UploadLimit { bytes, blobs: 1 }
+    }
 }
 
 /// A JSON object that describes a job.
@@ -108,7 +124,7 @@ pub trait Blobs {
     /// Stores the concatenation of `parts`, and returns its digest and its size in bytes.
     ///
     /// # Errors
-    /// The first error in `parts`, or `blob-unwritable`.
+    /// The first error in `parts`, `blob-quota-exceeded` or `blob-unwritable`.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault>;
 
     /// Declares that the caller is about to hold up to `bytes` of memory in total. Reservations do not add up: the
@@ -127,6 +143,14 @@ pub trait Blobs {
     /// If the work must stop.
     fn ensure_wanted(&self) -> Result<(), Fault> {
         Ok(())
+    }
+
+    /// Declares one of the job's blobs an output file. The project keeps it, under this name, if the job succeeds.
+    ///
+    /// # Errors
+    /// `blob-missing`, or `blob-unwritable`, which is the default: only the hub's store has outputs.
+    fn keep_as(&self, _digest: &Digest, name: &str) -> Result<(), Fault> {
+        Err(Fault::new("blob-unwritable", alloc::format!("this blob store cannot keep the output `{name}`")))
     }
 
     /// Reads a whole blob of at most `bytes_max` bytes.
@@ -288,6 +312,11 @@ pub trait Adapter: Sync + Send + Debug {
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.
     fn shard_blobs(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
         Vec::new()
+    }
+
+    /// Returns an upper bound on what one attempt of a shard uploads, including its checkpoints. The hub accepts no more.
+    fn shard_uploads(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> UploadLimit {
+        UploadLimit::default()
     }
 
     /// Validates a result without reading blobs, and returns one bit per failed check. Must not panic on any input.

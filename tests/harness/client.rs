@@ -148,6 +148,20 @@ impl Client {
         stalled.abort();
     }
 
+    /// Uploads `first` and, once `resume` resolves, `second` as one body. The task returns the response's status.
+    pub fn put_with_pause(
+        &self,
+        path: &str,
+        first: Bytes,
+        resume: oneshot::Receiver<()>,
+        second: Bytes,
+    ) -> tokio::task::JoinHandle<u16> {
+        let rest = futures::stream::once(async { resume.await.map(|()| second) });
+        let body = reqwest::Body::wrap_stream(futures::stream::iter([Ok(first)]).chain(rest));
+        let request = self.request(Method::PUT, path, &[], None).body(body);
+        tokio::spawn(async move { request.send().await.expect("a response").status().as_u16() })
+    }
+
     /// Uploads `first` and `second` as one body. The returned receiver resolves once `first` has been sent.
     pub fn put_in_two_parts(
         &self,
@@ -221,6 +235,8 @@ impl Client {
             request = request.header(name, HeaderValue::from_str(value).expect("valid header value"));
         }
         match body {
+            // The content type of a blob is stored with it.
+            Some(body) if path.contains("/v1/blobs/blake3:") || path.ends_with("/v1/blobs") => request.body(body),
             Some(body) => request.header("content-type", "application/json").body(body),
             None => request,
         }

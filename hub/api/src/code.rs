@@ -66,7 +66,7 @@ codes! {
         "A spec can only refer to blobs in its own project. Upload the file first: `forge blob put FILE` prints its digest."
         "#/spec/A: the project has no blob blake3:41c7…";
     BadSignature "bad-signature" 403 no "Invalid signed URL"
-        "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it expires. Request a new one with `POST /v1/blobs/sign`."
+        "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it expires. Request a new one with `POST /v1/blobs/sign`. An agent's URLs are valid while it holds the lease that they came with."
         "invalid signature";
     OffsetMismatch "offset-mismatch" 409 no "Upload offset mismatch"
         "A resumed upload must continue where the previous upload to this node stopped. `upload_offset` has that position, as does the response to a HEAD request for the same URL."
@@ -78,7 +78,7 @@ codes! {
         "The request is well-formed, but this node cannot serve it. `detail` names the missing capability."
         "this node has no blob storage";
     TooLargeInline "too-large-inline" 422 no "Inline size limit exceeded"
-        "Specs, plans and result documents are stored in the log and are limited to 64 KiB each. Upload large inputs as blobs, or split the job."
+        "Specs and shard results are stored in the log and are limited to 64 KiB each. Upload large inputs as blobs, or split the job."
         "#/spec: the spec is 91,204 bytes; the limit is 65,536";
     Unauthenticated "unauthenticated" 401 no "Missing or invalid API key"
         "Send `Authorization: Bearer fk_…`. The key may be mistyped, revoked or expired, or it may belong to another cluster."

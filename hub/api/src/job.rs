@@ -1,6 +1,7 @@
 //! Jobs, their progress and their results.
 
 use crate::explain::Reason;
+use crate::file::InputFile;
 use crate::{schema, submit, text};
 use forge_event::*;
 use forge_projections::jobs::Job as JobRecord;
@@ -136,6 +137,9 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"model": "european", "samples": 1000000, "shard_cells": 250000}))]
     pub metadata: Option<Map<String, Value>>,
+    /// The files that the spec refers to. Absent in lists, and if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<InputFile>,
     /// The submitted request with all defaults filled in, which can be resubmitted as is. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"kind": "null", "spec": {"shards": 3}, "priority": 5}))]
@@ -176,6 +180,7 @@ impl Job {
             priority: submitted.priority,
             labels: submitted.labels.iter().cloned().collect(),
             metadata: None,
+            inputs: Vec::new(),
             request: None,
             meta: None,
         }
@@ -201,11 +206,12 @@ impl Job {
         }
     }
 
-    /// Adds `metadata` and `request`.
+    /// Adds `metadata`, `inputs` and `request`.
     pub fn with_details(mut self, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
         let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
         let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
         self.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
+        self.inputs = InputFile::all_of(job, world);
         self.request = Some(submit::request_of(&job.submitted));
         self
     }
@@ -264,6 +270,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
     let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
     let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
+    let summary = summary.or_else(|| forge_adapters::encoding::decode(result.summary.as_deref()?));
     Some(JobResult {
         digest: result.digest.to_string(),
         summary: summary.as_ref().map(ToString::to_string),

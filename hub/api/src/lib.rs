@@ -30,6 +30,7 @@ pub mod diff;
 pub mod event;
 pub mod explain;
 pub mod fields;
+pub mod file;
 pub mod fingerprint;
 pub mod histogram;
 pub mod job;

@@ -7,6 +7,7 @@ use forge_adapters::npy::Header;
 use forge_adapters::results::format::{rounded, rounded_to};
 use forge_adapters::results::report::{Heatmaps, non_finite_warnings};
 use maud::{Markup, html};
+use std::io::Read;
 
 const POSITIVE: [u8; 3] = [214, 69, 65];
 const NEGATIVE: [u8; 3] = [42, 121, 196];
@@ -16,6 +17,8 @@ const SWATCHES: u32 = 21;
 /// Space above an image for its label, and below it for its colour bar, in pixels.
 const ABOVE: f64 = 20.0;
 const BELOW: f64 = 34.0;
+/// Number of elements read at a time.
+const BLOCK_LEN: u64 = 1 << 15;
 
 /// The panels of a [`Heatmaps`] section, and what reading the whole array revealed.
 #[derive(Clone, Debug)]
@@ -41,42 +44,88 @@ pub struct Panel {
 }
 
 impl Panels {
-    /// Reads the `.npy` file that `heatmaps` refers to.
+    /// Reads the `.npy` file that `heatmaps` refers to, in one pass and keeping only the pixels in memory.
     ///
     /// # Errors
-    /// A message, if the file is malformed or does not match the raster.
-    pub fn read(heatmaps: &Heatmaps, npy: &[u8]) -> Result<Panels, String> {
-        let Heatmaps { raster, labels, is_masked, .. } = heatmaps;
-        let header = Header::of_slice(npy).map_err(|fault| fault.detail)?;
-        let mut values = vec![0.0; header.count() as usize];
-        header.number.decode(&npy[header.data_start as usize..], &mut values);
-        let panel = |(label, slice): (&String, &[f64])| {
-            let row = |row: &usize| raster.columns.iter().map(|column| slice.get(row + column).copied()).collect();
-            let rows: Option<Vec<Vec<f64>>> = raster.rows.iter().map(row).collect();
-            Some(Panel {
-                label: label.clone(),
-                pixels: rows.map(|rows| rows.concat()).filter(|pixels| !pixels.is_empty())?,
-                columns: raster.columns.len(),
-                limit: slice.iter().filter(|value| value.is_finite()).fold(0.0, |max, value| value.abs().max(max)),
-                bounds: raster.bounds,
-                width: if labels.len() == 1 { 480.0 } else { 400.0 },
-            })
-        };
-        let panels: Vec<Panel> =
-            labels.iter().zip(values.chunks_exact(raster.slice_len.max(1))).map_while(panel).collect();
-        if header.fortran || panels.len() < labels.len() {
-            return Err(format!("array `{}` does not have the expected layout", heatmaps.array.name));
+    /// A message, if the file cannot be read, is malformed or does not match the raster.
+    pub fn read(heatmaps: &Heatmaps, mut npy: impl Read) -> Result<Panels, String> {
+        let Heatmaps { array, raster, labels, is_masked, .. } = heatmaps;
+        let unreadable = |error: std::io::Error| format!("failed to read array `{}`: {error}", array.name);
+        let mut start = Vec::new();
+        npy.by_ref().take(Header::SPAN_BYTES_MAX).read_to_end(&mut start).map_err(unreadable)?;
+        let header = Header::of_prefix(&start, array.file.bytes).map_err(|fault| fault.detail)?;
+        let mut data = start[header.data_start as usize..].chain(npy);
+
+        // The element that each pixel shows, in the order of the file.
+        let elements = raster.rows.iter().flat_map(|row| raster.columns.iter().map(move |column| row + column));
+        let mut shown: Vec<(usize, usize)> = elements.zip(0..).collect();
+        shown.sort_unstable();
+        let drawn_len = (labels.len() * raster.slice_len) as u64;
+        let fits = shown.last().is_some_and(|(element, _)| *element < raster.slice_len);
+        if header.fortran || !fits || header.count() < drawn_len {
+            return Err(format!("array `{}` does not have the expected layout", array.name));
         }
-        let count = |is: fn(f64) -> bool| values.iter().filter(|value| is(**value)).count() as u64;
+
+        let (mut panels, mut statistics) = (Vec::new(), Statistics::default());
+        for label in labels {
+            let (mut pixels, mut limit) = (vec![0.0; shown.len()], 0.0f64);
+            let mut next = shown.iter().peekable();
+            let scanned = scan(&mut data, &header, raster.slice_len as u64, |first, values| {
+                statistics.add(values);
+                limit = values.iter().filter(|value| value.is_finite()).fold(limit, |max, value| value.abs().max(max));
+                while let Some((element, pixel)) = next.next_if(|(element, _)| *element < first + values.len()) {
+                    pixels[*pixel] = values[element - first];
+                }
+            });
+            scanned.map_err(unreadable)?;
+            let (columns, width) = (raster.columns.len(), if labels.len() == 1 { 480.0 } else { 400.0 });
+            panels.push(Panel { label: label.clone(), pixels, columns, limit, bounds: raster.bounds, width });
+        }
+        scan(&mut data, &header, header.count() - drawn_len, |_, values| statistics.add(values)).map_err(unreadable)?;
+
+        let Statistics { range, nan_count, infinite_count } = statistics;
         let (mut notes, mut warnings) = (heatmaps.notes.clone(), Vec::new());
         if *is_masked {
-            notes.extend((count(f64::is_nan) > 0).then(|| "Masked points are grey".into()));
+            notes.extend((nan_count > 0).then(|| "Masked points are grey".into()));
         } else {
-            let [min, max] = [f64::min, f64::max].map(|pick| rounded(values.iter().copied().fold(f64::NAN, pick)));
+            let [min, max] = range.unwrap_or([f64::NAN; 2]).map(rounded);
             notes.push(format!("Values from {min} to {max}"));
-            warnings.extend(non_finite_warnings("elements", count(f64::is_nan), count(f64::is_infinite)));
+            warnings.extend(non_finite_warnings("elements", nan_count, infinite_count));
         }
         Ok(Panels { panels, notes, warnings })
+    }
+}
+
+/// Reads `count` elements in blocks, and calls `each` with the index of a block's first element and its values.
+fn scan(data: &mut impl Read, header: &Header, count: u64, mut each: impl FnMut(usize, &[f64])) -> std::io::Result<()> {
+    let (mut bytes, mut values) = (Vec::new(), Vec::new());
+    for first in (0..count).step_by(BLOCK_LEN as usize) {
+        let length = BLOCK_LEN.min(count - first);
+        bytes.resize((length * header.number.bytes()) as usize, 0);
+        values.resize(length as usize, 0.0);
+        data.read_exact(&mut bytes)?;
+        header.number.decode(&bytes, &mut values);
+        each(first as usize, &values);
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Statistics {
+    /// The minimum and maximum, ignoring NaN.
+    range: Option<[f64; 2]>,
+    nan_count: u64,
+    infinite_count: u64,
+}
+
+impl Statistics {
+    fn add(&mut self, values: &[f64]) {
+        for &value in values {
+            let [min, max] = self.range.unwrap_or([value; 2]);
+            self.range = Some([min.min(value), max.max(value)]);
+            self.nan_count += u64::from(value.is_nan());
+            self.infinite_count += u64::from(value.is_infinite());
+        }
     }
 }
 
@@ -198,17 +247,31 @@ mod tests {
 
     /// Reads one 2 × 2 slice with its last row on top.
     fn read(values: &[f64], bounds: Option<[f64; 4]>) -> Result<Panels, String> {
+        read_slices(values, Raster { slice_len: 4, rows: vec![2, 0], columns: vec![0, 1], bounds }, 1)
+    }
+
+    fn read_slices(values: &[f64], raster: Raster, count: usize) -> Result<Panels, String> {
         let mut npy = Header::c_order(Dtype::F64, &[values.len() as u64]).encode();
         npy.extend(values.iter().flat_map(|value| value.to_le_bytes()));
-        let file = (format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest"), 0).into();
+        let file = (format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest"), npy.len() as u64).into();
         let heatmaps = Heatmaps {
             array: Report::default().file("C", "Output", "npy", file),
-            raster: Raster { slice_len: 4, rows: vec![2, 0], columns: vec![0, 1], bounds },
-            labels: vec![String::new()],
+            raster,
+            labels: vec![String::new(); count],
             is_masked: false,
             notes: Vec::new(),
         };
-        Panels::read(&heatmaps, &npy)
+        Panels::read(&heatmaps, npy.as_slice())
+    }
+
+    #[test]
+    fn slices_that_span_several_blocks_are_sampled() {
+        let values: Vec<f64> = (0..240_000).map(f64::from).collect();
+        let raster = Raster { slice_len: 80_000, rows: vec![79_000, 0, 32_767], columns: vec![0, 1], bounds: None };
+        let read = read_slices(&values, raster, 2).expect("a valid array");
+        assert_eq!(read.panels[1].pixels, [159_000.0, 159_001.0, 80_000.0, 80_001.0, 112_767.0, 112_768.0]);
+        assert_eq!((read.panels[0].limit, read.panels[1].limit), (79_999.0, 159_999.0));
+        assert_eq!(read.notes, [format!("Values from 0 to {}", rounded(239_999.0))]);
     }
 
     #[test]

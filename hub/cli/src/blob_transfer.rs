@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::fail::{Failure, OTHER};
 use crate::failed_attempts::problem_of;
+use forge_api::file::{OCTET_STREAM, content_disposition, name_in};
 use forge_api::{Code, Problem};
 use forge_event::Digest;
 use reqwest::{Method, Response, StatusCode};
@@ -16,12 +17,25 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// Timeout between two chunks of a download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// What the hub knows about a blob.
+#[derive(serde::Serialize)]
+pub struct BlobStat {
+    pub digest: Digest,
+    pub bytes: u64,
+    pub name: Option<String>,
+    pub media_type: String,
+}
+
+fn header<'r>(response: &'r Response, name: &str) -> Option<&'r str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
 fn file_failure(file: &Path, error: &std::io::Error) -> Failure {
     Failure::new(OTHER, "file", format!("{}: {error}", file.display()))
 }
 
 impl Client {
-    /// Uploads a file, resuming a partial upload if there is one. Returns the file size in bytes.
+    /// Uploads a file under its name, resuming a partial upload if there is one. Returns the file size in bytes.
     ///
     /// # Errors
     /// Fails if the hub rejects the upload, no node responds, or the file cannot be read.
@@ -34,16 +48,17 @@ impl Client {
     async fn resume_upload(&self, digest: &str, file: &Path, length: u64) -> Result<(), Failure> {
         let path = format!("/v1/blobs/{digest}");
         let existing = self.within(RESPONSE_TIMEOUT, self.request_to_current_node(Method::HEAD, &path).send()).await?;
-        if existing.status().is_success() {
-            return Ok(());
-        }
-        let offset = existing.headers().get("upload-offset").and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
-        let from = offset.filter(|from| *from <= length).unwrap_or(0);
+        let offset = header(&existing, "upload-offset").and_then(|offset| offset.parse::<u64>().ok());
+        // If the project already has the blob, the request has no body and only sets the name.
+        let from =
+            if existing.status().is_success() { length } else { offset.filter(|from| *from <= length).unwrap_or(0) };
+        let name = file.file_name().map(|name| name.to_string_lossy());
         let mut open = tokio::fs::File::open(file).await.map_err(|e| file_failure(file, &e))?;
         open.seek(std::io::SeekFrom::Start(from)).await.map_err(|e| file_failure(file, &e))?;
         let request = self
             .request_to_current_node(Method::PUT, &path)
-            .header("content-type", "application/octet-stream")
+            .header("content-type", OCTET_STREAM)
+            .header("content-disposition", content_disposition(name.as_deref()))
             .header("content-length", length - from)
             .header("upload-offset", from)
             .body(open);
@@ -56,7 +71,7 @@ impl Client {
     /// # Errors
     /// Fails if the hub rejects the request, no node responds, the file cannot be written, or the digest differs.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64, Failure> {
-        let partial = file.with_extension("part");
+        let partial = file.with_file_name(format!(".forge-{}-{}.part", std::process::id(), &digest.hex()[..16]));
         let (mut hasher, mut at) = (blake3::Hasher::new(), 0u64);
         let mut out = tokio::fs::File::create(&partial).await.map_err(|e| file_failure(&partial, &e))?;
         let received = self.at_any_node(RESPONSE_TIMEOUT, async |failed_count| {
@@ -105,11 +120,11 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the size of a blob in bytes, or `None` if the project does not have it.
+    /// Describes a blob, or returns `None` if the project does not have it.
     ///
     /// # Errors
     /// Fails if the hub rejects the request or no node responds.
-    pub async fn stat_blob(&self, digest: &str) -> Result<Option<u64>, Failure> {
+    pub async fn stat_blob(&self, digest: Digest) -> Result<Option<BlobStat>, Failure> {
         let path = format!("/v1/blobs/{digest}");
         self.at_any_node(RESPONSE_TIMEOUT, async |_| {
             let response =
@@ -117,7 +132,10 @@ impl Client {
             match response.status() {
                 StatusCode::NOT_FOUND => Ok(None),
                 status if status.is_success() => {
-                    Ok(response.headers().get("content-length").and_then(|v| v.to_str().ok()?.parse().ok()))
+                    let bytes = header(&response, "content-length").and_then(|bytes| bytes.parse().ok());
+                    let name = header(&response, "content-disposition").and_then(name_in);
+                    let media_type = header(&response, "content-type").unwrap_or(OCTET_STREAM).into();
+                    Ok(bytes.map(|bytes| BlobStat { digest, bytes, name, media_type }))
                 }
                 // A HEAD response has no body, so there is no problem document to report.
                 StatusCode::SERVICE_UNAVAILABLE => {

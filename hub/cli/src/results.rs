@@ -4,34 +4,44 @@ use crate::client::{Client, Request};
 use crate::fail::Failure;
 use crate::output::text;
 use forge_adapters::results::report::{Content, Report, Table};
+use forge_api::file::{InputFile, output_name};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
 use serde_json::Value;
 
 /// Width of the longest bar in a table, in characters.
 const BAR_CHARS: f64 = 30.0;
+const LISTED_FILES_MAX: usize = 10;
 
 /// Labels and their values, which may span several lines.
 type Lines = Vec<(String, String)>;
 
-/// Returns the report for `document`, the result of job `id`.
-pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<Report, Failure> {
+/// Returns the report for `document`, the result of job `id`, and the job's inputs, which name some outputs.
+pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Report, Vec<InputFile>), Failure> {
     let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    forge_api::report::of(&job, document).ok_or_else(|| {
+    let report = forge_api::report::of(&job, document).ok_or_else(|| {
         Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
             .with_fix("use the same version as the hub, or print the raw result with `-o json`")
-    })
+    })?;
+    Ok((report, job.inputs))
+}
+
+/// Puts each file on its own line, and abbreviates a long list.
+pub fn file_list(files: impl ExactSizeIterator<Item = String>) -> String {
+    let more = files.len().checked_sub(LISTED_FILES_MAX).filter(|more| *more > 0);
+    let lines = files.take(LISTED_FILES_MAX).chain(more.map(|more| format!("and {more} more")));
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Lists a report's statistics, tables, files and warnings.
-pub fn describe(report: &Report) -> Lines {
+pub fn describe(report: &Report, inputs: &[InputFile]) -> Lines {
     let tables = report.sections.iter().filter_map(|section| match &section.content {
         Content::Chart(_, table) | Content::Table(table) => Some((section.title.into(), aligned(table))),
         Content::Heatmaps(_) | Content::Video(_) => None,
     });
-    let files: Vec<String> =
-        report.files.iter().map(|one| format!("{} ({})", one.name, bytes(one.file.bytes))).collect();
-    let rest = [("files".into(), files.join(", ")), ("warnings".into(), report.warnings.join("\n"))];
+    let files =
+        report.files.iter().map(|one| format!("{} ({})", output_name(report, one, inputs), bytes(one.file.bytes)));
+    let rest = [("files".into(), file_list(files)), ("warnings".into(), report.warnings.join("\n"))];
     let lines = report.statistics.iter().cloned().chain(tables).chain(rest).filter(|(_, value)| !value.is_empty());
     lines.map(|(label, value)| (lower_case(label), value)).collect()
 }
@@ -100,7 +110,7 @@ mod tests {
         let digest = format!("blake3:{}", "ab".repeat(32)).parse().expect("a digest");
         report.file("C", "Output", "npy", (digest, 1_600_128).into());
         let table = format!("bin      samples\n0 to 2         5  ██\n2 to 10    1,000  {}", "█".repeat(30));
-        let expected = [("mean", "1.5"), ("AAL", "2"), ("histogram", &table), ("files", "C (1.6 MB)")];
-        assert_eq!(describe(&report), expected.map(|(label, value)| (label.into(), value.into())));
+        let expected = [("mean", "1.5"), ("AAL", "2"), ("histogram", &table), ("files", "C.npy (1.6 MB)")];
+        assert_eq!(describe(&report, &[]), expected.map(|(label, value)| (label.into(), value.into())));
     }
 }

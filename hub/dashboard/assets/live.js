@@ -87,7 +87,8 @@ document.addEventListener("change", async ({ target }) => {
   uploads.set(target, selection);
   for (const file of target.files) {
     status.textContent = `Uploading ${file.name}…`;
-    const response = await fetch("/files", { method: "POST", body: file }).catch(() => null);
+    const headers = { "content-disposition": `attachment; filename*=UTF-8''${encodeURIComponent(file.name)}` };
+    const response = await fetch("/files", { method: "POST", headers, body: file }).catch(() => null);
     if (uploads.get(target) !== selection) return;
     if (!response?.ok) {
       const page = new DOMParser().parseFromString((await response?.text()) ?? "", "text/html");

@@ -50,7 +50,7 @@ impl Api {
         (self.node.now)()
     }
 
-    /// Acquires a permit to load a large array. To avoid deadlock, never call this while holding another permit.
+    /// Acquires a permit to scan a large array. To avoid deadlock, never call this while holding another permit.
     ///
     /// # Errors
     /// `overloaded` if no permit becomes available within [`PERMIT_TIMEOUT`].

@@ -169,7 +169,7 @@ pub struct Assign {
     pub blobs: Option<BlobAccess>,
 }
 
-/// Signed URLs for one attempt's blobs, valid on every node.
+/// Signed URLs for one attempt's blobs, valid on every node while the agent holds the lease.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct BlobAccess {
     /// Base URLs of the nodes, for example `https://10.0.0.1:7400`. Try them in order.
@@ -178,7 +178,8 @@ pub struct BlobAccess {
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
-    /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`.
+    /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
+    /// number and total size.
     pub write_query: String,
 }
 

@@ -4,7 +4,7 @@
 
 use super::Dispatcher;
 use crate::handle::Hub;
-use crate::storage::blobs::{Grant, Operation, UNREADABLE};
+use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
 use forge_event::*;
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_projections::jobs::Stage;
@@ -33,7 +33,7 @@ pub struct JobCache {
 
 impl JobCache {
     /// Returns the assignment for a lease, or `None` if the job is gone or this node has no adapter for it.
-    pub fn assign(&mut self, dispatcher: &Dispatcher, lease: LeaseId) -> Option<Assign> {
+    pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
         let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
         Some(Assign {
@@ -44,7 +44,10 @@ impl JobCache {
             deadline: hub.clock().now().after(LEASE_TIME_MAX),
             resources: job.stage_of(lease.shard)?.resources,
             payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
-            blobs: job.uses_blobs().then(|| blob_access(dispatcher, job, &plan, shard, lease.job)).flatten(),
+            blobs: job
+                .uses_blobs()
+                .then(|| blob_access(dispatcher, job, &plan, shard, Holder::Agent { agent, lease }))
+                .flatten(),
         })
     }
 
@@ -86,13 +89,15 @@ impl JobCache {
 
 /// Set when a result references a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
-/// Lifetime of signed URLs. Longer than any lease, including extensions.
-const URL_TTL: DurationMs = DurationMs(25 * 3_600_000);
-/// Maximum size of a blob uploaded by a shard.
-const SHARD_BLOB_BYTES_MAX: u64 = 4 << 30;
 
 /// Returns the signed URLs for one attempt.
-fn blob_access(dispatcher: &Dispatcher, job: &Job, plan: &[u8], shard: ShardIndex, id: JobId) -> Option<BlobAccess> {
+fn blob_access(
+    dispatcher: &Dispatcher,
+    job: &Job,
+    plan: &[u8],
+    shard: ShardIndex,
+    holder: Holder,
+) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let wanted = job.adapter.shard_blobs(&job.submitted.spec, plan, shard);
     let rest = rest.as_ref()?;
@@ -107,17 +112,8 @@ fn blob_access(dispatcher: &Dispatcher, job: &Job, plan: &[u8], shard: ShardInde
         (nodes, known)
     });
     nodes.sort_by_key(|(id, _)| *id != own);
-    let expires = hub.clock().now().after(URL_TTL);
-    let grant = |operation, bytes| Grant {
-        operation,
-        project,
-        bytes,
-        range: None,
-        key: None,
-        job: Some(id),
-        expires,
-        node: own,
-    };
+    let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: own };
+    let uploads = job.adapter.shard_uploads(&job.submitted.spec, plan, shard);
     let read = known.into_iter().map(|(digest, bytes)| {
         let query = blobs.sign(&grant(Operation::Get, bytes), &digest);
         BlobGrant { digest, bytes, query }
@@ -126,7 +122,7 @@ fn blob_access(dispatcher: &Dispatcher, job: &Job, plan: &[u8], shard: ShardInde
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
         ca: rest.ca_pem.clone(),
         read: read.collect(),
-        write_query: blobs.sign(&grant(Operation::Keep, SHARD_BLOB_BYTES_MAX), &Digest::default()),
+        write_query: blobs.sign(&grant(Operation::Keep, uploads.bytes), &Digest::default()),
     })
 }
 

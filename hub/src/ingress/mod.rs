@@ -118,8 +118,9 @@ fn router(routes: Router<RestState>, description: &Value, state: RestState) -> R
         .layer(
             CompressionLayer::new().compress_when(
                 SizeAbove::new(COMPRESS_BYTES_MIN)
-                    .and(|_: StatusCode, _: Version, _: &HeaderMap, extensions: &Extensions| {
-                        extensions.get::<middleware::Authenticated>().is_some()
+                    .and(|_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
+                        // Blobs are sent as they are, so that their length, ranges and digest apply.
+                        extensions.get::<middleware::Authenticated>().is_some() && !headers.contains_key("repr-digest")
                     })
                     .and(NotForContentType::SSE)
                     .and(NotForContentType::const_new("application/octet-stream")),

@@ -2,6 +2,7 @@
 
 mod effect;
 mod machine;
+mod outputs;
 mod plan;
 mod reduce;
 mod task;

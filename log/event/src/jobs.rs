@@ -157,8 +157,8 @@ pub struct JobReduced {
     pub bytes: u64,
     /// The result document, or `None` if it is stored as a blob.
     pub document: Option<Vec<u8>>,
-    /// The blobs that the document references, which the project now owns. Sorted and deduplicated.
-    pub outputs: Vec<Digest>,
+    /// For a document that is stored as a blob, its encoded one-line summary, which job lists show.
+    pub summary: Option<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

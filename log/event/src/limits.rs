@@ -4,7 +4,7 @@
 pub const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a batch's facts. The remainder is reserved for the decisions derived from them.
 pub const BATCH_FACT_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Maximum size of a spec, plan, result or document stored inside an event. Larger ones are stored as blobs.
+/// Maximum size of a spec, plan, result or document stored inside an event. Larger data is stored in blobs.
 pub const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// Number of events per archive segment, and between two `state.rooted` events.
 pub const SEGMENT_EVENTS: u64 = 65_536;

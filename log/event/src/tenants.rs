@@ -82,11 +82,18 @@ pub struct KeyRevoked {
     pub key: KeyId,
 }
 
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+/// The cluster stores a blob. The same blob may be recorded again, for example to name it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct BlobRecorded {
     pub project: ProjectId,
     pub digest: Digest,
     pub bytes: u64,
     /// For an intermediate blob, the job whose completion deletes it. `None` if the project owns the blob.
     pub job: Option<JobId>,
+    /// The agent that uploaded the blob, and its lease, which is one of `job`.
+    pub uploader: Option<(AgentId, LeaseId)>,
+    /// The file name. A job's named blobs are its outputs, which the project keeps if the job succeeds.
+    pub name: Option<String>,
+    /// The media type, such as `video/mp4`.
+    pub media_type: Option<String>,
 }

@@ -121,7 +121,18 @@ impl Header {
     /// # Errors
     /// If the bytes are not a supported `.npy` array.
     pub fn of_slice(bytes: &[u8]) -> Result<Header, FileFault> {
-        read(bytes.len() as u64, &mut |first, buffer| {
+        Header::of_prefix(bytes, bytes.len() as u64)
+    }
+
+    /// The number of leading bytes that always contain the header.
+    pub const SPAN_BYTES_MAX: u64 = PREFIX_BYTES_MAX + HEADER_BYTES_MAX;
+
+    /// Reads the header from the start of a file of `file_bytes` bytes.
+    ///
+    /// # Errors
+    /// If the file is not a supported `.npy` array, or `bytes` end within the header.
+    pub fn of_prefix(bytes: &[u8], file_bytes: u64) -> Result<Header, FileFault> {
+        read(file_bytes, &mut |first, buffer| {
             let part = bytes.get(first as usize..).and_then(|b| b.get(..buffer.len()));
             buffer.copy_from_slice(part.ok_or_else(truncated)?);
             Ok(())

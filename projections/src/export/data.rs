@@ -134,7 +134,10 @@ event_data! { |e, cx|
         label: String, scopes: Vec<Scope>, project: Option<String>, expires_at: Option<String>, digest: Digest,
     }
     KeyRevoked "key.revoked" { key: String }
-    BlobRecorded "blob.recorded" { digest: Digest, bytes: u64, job: Option<String> }
+    // The uploader is omitted, because it would show clients which attempts are spot checks.
+    BlobRecorded "blob.recorded" {
+        digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
+    }
 
     ProviderCreated "provider.created" { name: String }
     EnrolmentCreated "enrolment.created" { provider: String, anchor: bool, expires_at: String, token_digest: Digest }
@@ -180,7 +183,7 @@ event_data! { |e, cx|
         effect: String = EffectId::Reduce { job: e.job, version: e.version }.to_string(),
         try_number: u8, version: u32, digest: Digest, bytes: u64,
         document: Option<String> = e.document.as_deref().map(hex),
-        outputs: Vec<Digest>,
+        summary: Option<String> = e.summary.as_deref().map(hex),
     }
     JobSucceeded "job.succeeded" {
         version: u32, digest: Digest, bytes: u64,

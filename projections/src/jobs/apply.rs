@@ -77,10 +77,19 @@ impl Jobs {
         self.jobs.get_mut(&id).expect("events refer only to existing jobs")
     }
 
-    pub(crate) fn submit(&mut self, e: &JobSubmitted, by: RequestOrigin, adapter: &dyn Adapter, prices: u32, now: Now) {
+    pub(crate) fn submit(
+        &mut self,
+        e: &JobSubmitted,
+        input_names: Arc<[Option<Arc<str>>]>,
+        by: RequestOrigin,
+        adapter: &dyn Adapter,
+        prices: u32,
+        now: Now,
+    ) {
         let id = JobId::from_event(now.index);
         let job = Job {
             submitted: Arc::new(e.clone()),
+            input_names,
             by,
             is_reproducible: adapter.has_equal_results(),
             created_at: now.at,
@@ -262,15 +271,10 @@ impl Jobs {
 
     pub(crate) fn set_result(&mut self, e: &JobReduced, unchecked_agents: Arc<[AgentId]>, reduced: EventIndex) {
         self.end_effect(e.job);
-        let document = e.document.as_deref().map(Into::into);
-        self.job_mut(e.job).result = Some(JobResult {
-            version: e.version,
-            digest: e.digest,
-            bytes: e.bytes,
-            document,
-            reduced,
-            unchecked_agents,
-        });
+        let [document, summary] = [&e.document, &e.summary].map(|bytes| bytes.as_deref().map(Into::into));
+        let JobReduced { version, digest, bytes, .. } = *e;
+        self.job_mut(e.job).result =
+            Some(JobResult { version, digest, bytes, document, summary, reduced, unchecked_agents });
     }
 
     /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.

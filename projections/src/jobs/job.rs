@@ -85,7 +85,10 @@ pub struct JobResult {
     pub version: u32,
     pub digest: Digest,
     pub bytes: u64,
+    /// `None` if the document is a blob.
     pub document: Option<Arc<[u8]>>,
+    /// See [`JobReduced::summary`].
+    pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
     /// The agents with results in it that neither an anchor nor another provider confirmed, in ascending order. See
@@ -123,6 +126,8 @@ impl Failure {
 pub struct Job {
     /// The submission, with the client's later changes applied.
     pub submitted: Arc<JobSubmitted>,
+    /// The name that each of `submitted.inputs` had at submission.
+    pub input_names: Arc<[Option<Arc<str>>]>,
     pub by: RequestOrigin,
     /// Whether all honest agents return identical bytes for a shard. See [`Adapter::has_equal_results`].
     pub is_reproducible: bool,

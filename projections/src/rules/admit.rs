@@ -24,7 +24,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             world.tenants.admit(fact)
         }
         Event::BlobRecorded(e) => {
-            jobs::admit::intermediate_blob(world, e)?;
+            super::blobs::admit(world, e, adapters)?;
             world.tenants.admit(fact)
         }
 

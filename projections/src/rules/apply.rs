@@ -26,8 +26,12 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now.index);
         }
 
-        Event::ProjectCreated(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) | Event::BlobRecorded(_) => {
+        Event::ProjectCreated(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
             world.tenants.apply(event, now.index);
+        }
+        Event::BlobRecorded(e) => {
+            world.tenants.apply(event, now.index);
+            super::blobs::count_upload(world, e);
         }
         Event::QuotaSet(e) => {
             world.tenants.apply(event, now.index);

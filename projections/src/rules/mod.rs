@@ -12,6 +12,7 @@
 mod admit;
 mod agents;
 mod apply;
+mod blobs;
 mod decide;
 mod jobs;
 mod payments;

@@ -78,6 +78,8 @@ impl Tenants {
     }
 
     fn admit_blob(&self, project: &Project, e: &BlobRecorded) -> Admitted {
+        e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+        e.media_type.as_deref().map_or(Ok(()), |media_type| check_name("/media_type", media_type))?;
         if let Some(known) = self.blobs.get(e.project, &e.digest) {
             return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }

@@ -155,9 +155,14 @@ impl Tenants {
         self.project_mut(id).unspend(amount, reserved);
     }
 
+    /// Counts a blob against the upload limit of the attempt that uploaded it.
+    pub(crate) fn count_upload(&mut self, job: JobId, attempt: blobs::Attempt, e: &BlobRecorded) {
+        self.blobs.count_upload(job, attempt, e);
+    }
+
     /// Turns a job's output blobs into blobs of its project.
-    pub(crate) fn keep_blobs(&mut self, id: ProjectId, digests: &[Digest]) {
-        digests.iter().for_each(|digest| self.blobs.keep(id, *digest));
+    pub(crate) fn keep_outputs(&mut self, id: ProjectId, job: JobId) {
+        self.blobs.keep_outputs(job, id);
     }
 
     /// Removes a finished job's intermediate blobs.

@@ -1,5 +1,6 @@
 //! A project: its quota, and its usage of the limits that apply per day and per minute.
 
+use crate::adapter::UploadLimit;
 use crate::cluster::Now;
 use alloc::string::String;
 use forge_event::*;
@@ -61,6 +62,14 @@ impl Project {
 
     pub fn blob_count_max(&self) -> u64 {
         self.quota.blob_count.unwrap_or(BLOB_COUNT_MAX)
+    }
+
+    /// Returns how much more the project may store.
+    pub fn blob_quota_left(&self) -> UploadLimit {
+        UploadLimit {
+            bytes: self.blob_bytes_max().saturating_sub(self.blob_bytes),
+            blobs: self.blob_count_max().saturating_sub(self.blob_count),
+        }
     }
 
     pub fn accumulator_bytes_max(&self) -> u64 {

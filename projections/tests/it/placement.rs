@@ -121,7 +121,7 @@ fn fastest_class_for_the_kind_is_preferred() {
 fn agent_with_cached_input_is_preferred() {
     let mut fixture = Fixture::new(&[in_region("eu"), in_region("eu")]);
     let (project, digest) = (fixture.project, Digest::of(b"video"));
-    let recorded = fixture.hub.api_fact(BlobRecorded { project, digest, bytes: 5 << 30, job: None });
+    let recorded = fixture.hub.api_fact(BlobRecorded { project, digest, bytes: 5 << 30, ..BlobRecorded::default() });
     fixture.hub.batch(vec![recorded]).unwrap();
     let spec = format!("{{\"shards\":1,\"input\":\"{digest}\"}}").into_bytes();
     let with_input = || JobSubmitted { spec: spec.clone(), inputs: vec![digest], ..Hub::submission(project, 1) };

@@ -160,7 +160,7 @@ impl<F: Adapters> StateOnly<F> {
         let stages = self.world.jobs.get(job).map_or(0, |job| job.stages.len()) as u16;
         let document = self.results(job, stages - 1).finish().expect("all shards are done");
         let (digest, bytes, document) = (Digest::of(&document), document.len() as u64, Some(document));
-        JobReduced { job, version, try_number, digest, bytes, document, outputs: Vec::new() }.into()
+        JobReduced { job, version, try_number, digest, bytes, document, summary: None }.into()
     }
 
     /// Returns the merged results of a stage.

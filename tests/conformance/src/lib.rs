@@ -35,6 +35,13 @@ impl<'a> MemoryHost<'a> {
         MemoryHost { blobs, readable: None, stored: RefCell::default(), checkpoints: Vec::new() }
     }
 
+    fn assert_within(&self, limit: forge_projections::adapter::UploadLimit) {
+        let stored = self.stored.borrow();
+        let bytes: u64 = stored.iter().map(|digest| self.blobs.bytes(digest).expect("it was stored")).sum();
+        let blobs = stored.len() as u64;
+        assert!(bytes <= limit.bytes && blobs <= limit.blobs, "{bytes} bytes in {blobs} blobs exceed {limit:?}");
+    }
+
     fn assert_readable(&self, digest: &Digest) {
         let allowed = self.readable.as_ref().is_none_or(|readable| readable.contains(digest));
         assert!(allowed, "a shard may only read the blobs listed by `shard_blobs`");
@@ -216,6 +223,7 @@ impl TestJob<'_> {
                 referenced.iter().all(|d| agent.stored.borrow().contains(d)),
                 "a result may only reference blobs that its agent stored"
             );
+            agent.assert_within(self.adapter.shard_uploads(spec, &plan.body, shard));
             let bits = self.adapter.check_blobs(spec, &plan.body, shard, &result, self.blobs);
             assert_eq!(bits, Ok(0), "an honest result must pass its blob checks (shard {shard})");
             assert!(result.len() <= INLINE_BYTES_MAX, "a result must fit inline");

@@ -6,7 +6,6 @@ use forge_tests::*;
 use futures::StreamExt;
 use reqwest::Method;
 use serde_json::{Value, json};
-use std::path::Path;
 
 const PUT: Method = Method::PUT;
 const HEAD: Method = Method::HEAD;
@@ -376,31 +375,6 @@ async fn gemm_job_reads_and_writes_blobs() {
     // The ledger is balanced.
     let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
     assert_eq!(trial_balance["sum"], "0.000000");
-}
-
-#[tokio::test]
-async fn agent_cannot_probe_for_existing_blobs() {
-    let mut cluster = LocalCluster::start().await;
-    let client = cluster.client();
-    let provider = cluster.provider().await;
-    let token = cluster.agent_token(&provider).await;
-    let (_, dir) = cluster.enrol(&token).await;
-    let agent = ManualAgent::connect(Path::new(&dir), 1).await;
-    let matrix = upload(&client, &npy_matrix(4, 4, |i, j| (i + j) as f64)).await;
-    let spec = json!({"op": "gemm", "dtype": "f64", "A": matrix, "B": matrix});
-    Job::submit(&client, json!({"kind": "blas", "spec": spec})).await;
-    let access = agent.attempt().await.assign.blobs.expect("the job has inputs");
-    let output = bytes(5000, 5);
-    let url = format!("{}/v1/blobs/{}?{}", client.url, Digest::of(&output), access.write_query);
-    for upload in ["first", "second"] {
-        let status = send_signed(&client, PUT, &url, &[], Some(output.clone())).await.status;
-        assert_eq!(status, 201, "the {upload} upload of the same bytes");
-    }
-    assert_eq!(
-        send_signed(&client, HEAD, &url, &[], None).await.status,
-        403,
-        "HEAD must not reveal whether the blob exists"
-    );
 }
 
 #[tokio::test]

@@ -216,7 +216,8 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     cluster.start_agents(1, 1).await;
     let (client, file) = (cluster.client(), include_bytes!("../../oracles/data/netcdf/packed.nc"));
     let member = Digest::of(file).to_string();
-    put_blob(&client, &member, file.to_vec()).await;
+    let (path, named) = (format!("/v1/blobs/{member}"), [("content-disposition", "attachment; filename=sst.nc")]);
+    client.try_send(Method::PUT, &path, &named, Some(file.to_vec())).await.expect("a response").is(201);
     let spec = json!({"members": [member], "layout": "netcdf", "var": "t", "weights": "none", "modes": 2, "mask": "fill",
         "outputs": ["eofs"]});
     let job = Job::submit(&client, json!({"kind": "climate_pca", "spec": spec})).await;
@@ -225,6 +226,7 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
     // The file covers longitudes 0 to 6 and latitudes 80 to -80 in steps of 40.
     assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
+    assert!(page.contains("?name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);
 }

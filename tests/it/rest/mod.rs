@@ -1,12 +1,15 @@
 //! Tests of the REST API.
 
+mod agent_urls;
 mod auth;
 mod bad_inputs;
+mod blob_quota;
 mod blobs;
 mod bodies;
 mod consistency;
 mod dashboard;
 mod failures;
+mod files;
 mod idempotency;
 mod isolation;
 mod job_updates;

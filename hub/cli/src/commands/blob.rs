@@ -1,6 +1,7 @@
 //! `forge blob …`
 
 use super::{CommandResult, Session};
+use crate::blob_transfer::BlobStat;
 use crate::fail::{Failure, OTHER};
 use crate::output::{self, Column, field};
 use clap::Subcommand;
@@ -25,7 +26,7 @@ pub enum Verb {
         /// Destination path
         file: PathBuf,
     },
-    /// Show the size of a blob
+    /// Show the size, file name and media type of a blob
     Stat {
         /// Blob digest, e.g. blake3:4b1d…
         digest: String,
@@ -38,7 +39,8 @@ struct Blob {
     bytes: u64,
 }
 
-const COLUMNS: &[Column<Blob>] = &[field!("digest", digest), field!("bytes", bytes)];
+const COLUMNS: &[Column<BlobStat>] =
+    &[field!("digest", digest), field!("bytes", bytes), field!("name", name), field!("media type", media_type)];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let format = session.global.output;
@@ -59,11 +61,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Stat { digest } => {
             let digest = parse(&digest)?;
-            let bytes = session.client.stat_blob(&digest.to_string()).await?;
-            let Some(bytes) = bytes else {
+            let Some(blob) = session.client.stat_blob(digest).await? else {
                 return Err(Failure::not_found(format!("blob {digest} not found in this project")));
             };
-            output::object(format, &Blob { digest, bytes }, COLUMNS);
+            output::object(format, &blob, COLUMNS);
         }
     }
     Ok(0)

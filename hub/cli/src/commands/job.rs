@@ -14,6 +14,7 @@ use crate::output::{self, Column, Format, column, field, join, text, wide, with_
 use crate::{ids, results, wait_all, watch};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use forge_api::file::output_name;
 use forge_api::job::{Job, JobSummary};
 use forge_api::readable::credits;
 use forge_api::requests::ReasonRequest;
@@ -50,12 +51,12 @@ pub enum Verb {
     },
     /// Show a job's result; `-o json` prints the exact result document
     #[command(
-        after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and one file per output blob, e.g. out/C"
+        after_help = "Examples:\n  forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy"
     )]
     Result {
         /// Job ID, name prefix, or `last`
         id: String,
-        /// Save the result document and its blobs to this directory
+        /// Save the result document and the output files to this directory
         #[arg(long, value_name = "DIR")]
         save: Option<PathBuf>,
     },
@@ -315,10 +316,12 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
     if let Some(directory) = save {
         let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
         let file = directory.join(format!("{id}.json"));
-        let blobs = results::report(&session.client, &id, &response.bytes).await?.files;
-        for blob in &blobs {
-            let saved = directory.join(&blob.name);
-            if saved.exists() && blob::hash(&saved)? != blob.file.digest {
+        let (report, inputs) = results::report(&session.client, &id, &response.bytes).await?;
+        let files =
+            report.files.iter().map(|one| (directory.join(output_name(&report, one, &inputs)), one.file.digest));
+        let files: Vec<_> = files.collect();
+        for (saved, digest) in &files {
+            if saved.exists() && blob::hash(saved)? != *digest {
                 let detail = format!("{} already exists with different contents", saved.display());
                 return Err(Failure::usage(detail).with_fix("choose another directory"));
             }
@@ -326,9 +329,8 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
         let write = std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&file, &response.bytes));
         write.with_context(|| format!("writing {}", file.display()))?;
         output::out(&format!("{}\n", file.display()));
-        for blob in blobs {
-            let file = directory.join(blob.name);
-            session.client.get_blob(&blob.file.digest, &file).await?;
+        for (file, digest) in files {
+            session.client.get_blob(&digest, &file).await?;
             output::out(&format!("{}\n", file.display()));
         }
         return Ok(0);
@@ -353,10 +355,10 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>) -> CommandRe
 /// Prints a result, one field per line.
 async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-    let report = results::report(&session.client, id, &response.bytes).await?;
+    let (report, inputs) = results::report(&session.client, id, &response.bytes).await?;
     let mut lines = match session.global.output {
         Format::Wide => results::all_fields(&response.json()?),
-        _ => results::describe(&report),
+        _ => results::describe(&report, &inputs),
     };
     lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));
     output::lines(&lines);

@@ -45,6 +45,7 @@ const DETAILS: &[Column<View>] = &[
     column("labels", labels),
     field!("kind", job.kind),
     column("parameters", parameters),
+    column("inputs", inputs),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
     column("result", |view| join(view.result(), "", summary)),
@@ -155,6 +156,13 @@ fn labels(view: &View) -> String {
 fn parameters(view: &View) -> String {
     let spec = view.job.request.as_ref().and_then(|request| request.get("spec")).and_then(Value::as_object);
     join(spec, "", |spec| wrapped(&spec_arguments::pairs(&view.job.kind, spec)))
+}
+
+fn inputs(view: &View) -> String {
+    let size = forge_api::readable::bytes;
+    let lines =
+        view.job.inputs.iter().map(|file| format!("{}: {} ({})", file.field, file.display_name(), size(file.bytes)));
+    crate::results::file_list(lines)
 }
 
 /// Joins `words` into lines of at most [`WIDTH`] characters.

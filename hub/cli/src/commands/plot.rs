@@ -7,7 +7,6 @@ use crate::{ids, output, results};
 use anyhow::Context as _;
 use forge_adapters::results::report::{Content, Report};
 use forge_charts::heatmap::Panels;
-use forge_event::Digest;
 use std::path::Path;
 
 pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
@@ -18,7 +17,7 @@ pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
     let client = &session.client;
     let id = ids::JOB.find(client, id).await?;
     let document = client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-    let report = results::report(client, &id, &document.bytes).await?;
+    let (report, _) = results::report(client, &id, &document.bytes).await?;
     let Some(svg) = draw(client, &report).await? else {
         let nothing = Failure::usage(format!("the result of job {id} has nothing to plot"));
         return Err(report.plot_hint.into_iter().fold(nothing, Failure::with_fix));
@@ -34,19 +33,15 @@ async fn draw(client: &Client, report: &Report) -> Result<Option<String>, Failur
         match &section.content {
             Content::Chart(chart, _) => return Ok(Some(forge_charts::file::chart(section.title, chart))),
             Content::Heatmaps(heatmaps) => {
-                let npy = download(client, &heatmaps.array.file.digest).await?;
-                let panels = Panels::read(heatmaps, &npy).map_err(anyhow::Error::msg)?;
+                let directory = tempfile::tempdir().context("creating a temporary directory")?;
+                let file = directory.path().join("array");
+                client.get_blob(&heatmaps.array.file.digest, &file).await?;
+                let npy = std::fs::File::open(&file).with_context(|| format!("reading {}", file.display()))?;
+                let panels = Panels::read(heatmaps, npy).map_err(anyhow::Error::msg)?;
                 return Ok(Some(forge_charts::file::heatmaps(section.title, &panels)));
             }
             Content::Table(_) | Content::Video(_) => {}
         }
     }
     Ok(None)
-}
-
-async fn download(client: &Client, digest: &Digest) -> Result<Vec<u8>, Failure> {
-    let directory = tempfile::tempdir().context("creating a temporary directory")?;
-    let file = directory.path().join("array");
-    client.get_blob(digest, &file).await?;
-    Ok(std::fs::read(&file).with_context(|| format!("reading {}", file.display()))?)
 }

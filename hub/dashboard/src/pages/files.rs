@@ -1,16 +1,21 @@
 //! File uploads and downloads.
 
+use crate::api::with_query;
+use crate::components::Properties;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect};
+use forge_api::file::{InputFile, content_disposition};
+use forge_api::job::Job;
+use forge_api::readable::bytes;
+use maud::{Markup, html};
 use serde::Deserialize;
 
-/// File extensions that are served inline, with their content types. None of these can contain a script.
-const INLINE_TYPES: [(&str, &str); 4] =
-    [("mp4", "video/mp4"), ("mov", "video/mp4"), ("mkv", "video/x-matroska"), ("csv", "text/plain; charset=utf-8")];
+/// Further input files start collapsed.
+const OPEN_INPUTS_MAX: usize = 10;
 
 /// Downloads a job's result document unchanged.
 pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
@@ -22,7 +27,7 @@ pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
-    /// The file name to save the download as.
+    /// The file name to save the download as, instead of the blob's own.
     name: String,
 }
 
@@ -40,10 +45,8 @@ pub async fn blob(
     if let Some(location) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {
         return Ok(Redirect::temporary(location).into_response());
     }
-    let extension = params.name.rsplit('.').next().unwrap_or_default();
-    match INLINE_TYPES.iter().find(|(known, _)| *known == extension) {
-        Some((_, kind)) => drop(response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind))),
-        None => attach(response.headers_mut(), if params.name.is_empty() { "file" } else { &params.name }),
+    if !params.name.is_empty() {
+        attach(response.headers_mut(), &params.name);
     }
     Ok(response)
 }
@@ -51,13 +54,44 @@ pub async fn blob(
 /// Uploads a blob to the current project and responds with its digest.
 pub async fn upload(session: Session, headers: HeaderMap, body: Body) -> PageResult {
     let mut forwarded = HeaderMap::new();
-    forwarded.extend(headers.get(header::CONTENT_LENGTH).map(|length| (header::CONTENT_LENGTH, length.clone())));
+    for name in [header::CONTENT_LENGTH, header::CONTENT_TYPE, header::CONTENT_DISPOSITION] {
+        forwarded.extend(headers.get(&name).map(|value| (name.clone(), value.clone())));
+    }
     Ok(session.api.send(Method::POST, "/v1/blobs", forwarded, body).await?)
 }
 
+/// Returns the URL that downloads a blob as `name`.
+pub fn url(digest: impl std::fmt::Display, name: &str) -> String {
+    with_query(&format!("/files/{digest}"), [("name", name)])
+}
+
+/// Renders a file as a download link and its size.
+pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
+    html! { a href=(url) download { (name) } " " span class="muted" { (bytes(size)) } }
+}
+
+/// Renders the section that lists a job's input files, if it has any.
+pub fn inputs(job: &Job) -> Markup {
+    let add = |list: Properties, input: &InputFile| {
+        let url = url(&input.digest, input.name.as_deref().unwrap_or_default());
+        list.add(&input.field, download_link(&url, &input.display_name(), input.bytes))
+    };
+    let (first, rest) = job.inputs.split_at(job.inputs.len().min(OPEN_INPUTS_MAX));
+    html! {
+        @if !first.is_empty() {
+            section #inputs {
+                h2 { "Input files" }
+                (first.iter().fold(Properties::new(), add))
+                @if !rest.is_empty() {
+                    details { summary { (rest.len()) " more" } (rest.iter().fold(Properties::new(), add)) }
+                }
+            }
+        }
+    }
+}
+
 fn attach(headers: &mut HeaderMap, name: &str) {
-    let name: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')).collect();
-    if let Ok(value) = HeaderValue::try_from(format!("attachment; filename=\"{name}\"")) {
+    if let Ok(value) = HeaderValue::try_from(content_disposition(Some(name))) {
         headers.insert(header::CONTENT_DISPOSITION, value);
     }
 }

@@ -82,6 +82,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             }
             div {
                 (result.sidebar)
+                (super::files::inputs(&job))
                 (parameters(&job, &request))
                 (usage(&session, &job, &request))
                 (verification(&job))

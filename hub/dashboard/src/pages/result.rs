@@ -1,24 +1,29 @@
 //! Renders a job's result [`Report`] as HTML, and serves the images of its heatmaps.
 
-use crate::api::with_query;
-use crate::components::{Properties, link, name_of, sentence};
+use super::files;
+use crate::components::{Properties, link, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::{assets, charts};
-use axum::body::{Bytes, to_bytes};
+use axum::body::{BodyDataStream, Bytes, to_bytes};
 use axum::extract::Path;
 use axum::http::header;
 use axum::response::IntoResponse;
 use forge_adapters::results::report::{Content, Heatmaps, OutputFile, Report, Section, Summary};
+use forge_api::file::output_name;
 use forge_api::job::Job;
-use forge_api::readable::bytes;
 use forge_api::{Code, Problem};
 use forge_charts::heatmap::Panels;
+use futures::StreamExt;
 use maud::{Markup, html};
+use std::io;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-/// Larger arrays are not drawn, because they are read into memory.
+/// Larger arrays are not drawn, because every page view scans them.
 const ARRAY_BYTES_MAX: u64 = 32 << 20;
+/// Maximum size of a result document.
+const DOCUMENT_BYTES_MAX: usize = 32 << 20;
 /// A chart's data table starts collapsed if it is longer than this.
 const OPEN_ROWS_MAX: usize = 12;
 
@@ -48,7 +53,10 @@ impl ResultView {
             sections.push(match content {
                 Content::Chart(chart, table) => charts::chart(title, chart, table, table.rows.len() <= OPEN_ROWS_MAX),
                 Content::Table(table) => html! { section { h2 { (title) } (charts::table(table)) } },
-                Content::Video(file) => html! { figure { video controls preload="metadata" src=(url(job, file)) {} } },
+                Content::Video(file) => {
+                    let url = files::url(file.file.digest, &output_name(&report, file, &job.inputs));
+                    html! { figure { video controls preload="metadata" src=(url) {} } }
+                }
                 Content::Heatmaps(heatmaps) => match panels(session, heatmaps).await {
                     Ok(panels) => {
                         report.warnings.extend(panels.warnings.iter().cloned());
@@ -106,19 +114,16 @@ fn headline(report: &Report) -> Markup {
 
 fn sidebar(job: &Job, report: &Report) -> Markup {
     let statistics = report.statistics.iter().fold(Properties::new(), |list, (label, value)| list.add(label, value));
-    let download =
-        |list: Properties, one: &OutputFile| list.add(&one.label, link(&url(job, one), bytes(one.file.bytes)));
+    let download = |list: Properties, one: &OutputFile| {
+        let name = output_name(report, one, &job.inputs);
+        list.add(&one.label, files::download_link(&files::url(one.file.digest, &name), &name, one.file.bytes))
+    };
     html! {
         section { h2 { "Result" } (statistics) }
         @if !report.files.is_empty() {
             section { h2 { "Output files" } (report.files.iter().fold(Properties::new(), download)) }
         }
     }
-}
-
-fn url(job: &Job, output: &OutputFile) -> String {
-    let name = format!("{}-{}.{}", name_of(job), output.name, output.extension);
-    with_query(&format!("/files/{}", output.file.digest), [("name", &*name)])
 }
 
 fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &Panels) -> Markup {
@@ -136,8 +141,27 @@ fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &
 
 async fn download(session: &Session, path: &str) -> Result<Bytes, Problem> {
     let response = session.api.get_raw(path).await?;
-    let body = to_bytes(response.into_body(), ARRAY_BYTES_MAX as usize).await;
+    let body = to_bytes(response.into_body(), DOCUMENT_BYTES_MAX).await;
     body.map_err(|error| Problem::new(Code::Internal, format!("failed to read {path}: {error}")))
+}
+
+/// Reads a response body from a blocking thread.
+struct BlockingBody {
+    chunks: BodyDataStream,
+    unread: Bytes,
+    runtime: Handle,
+}
+
+impl io::Read for BlockingBody {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            let Some(chunk) = self.runtime.block_on(self.chunks.next()) else { return Ok(0) };
+            self.unread = chunk.map_err(io::Error::other)?;
+        }
+        let count = buffer.len().min(self.unread.len());
+        buffer[..count].copy_from_slice(&self.unread.split_to(count));
+        Ok(count)
+    }
 }
 
 async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Problem> {
@@ -148,8 +172,9 @@ async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Proble
         return Err(Problem::new(Code::PayloadTooLarge, detail));
     }
     let permit = session.api.array_permit().await?;
-    let (npy, heatmaps) = (download(session, &format!("/v1/blobs/{}", file.digest)).await?, heatmaps.clone());
-    let read = spawn_blocking(move || (Panels::read(&heatmaps, &npy), permit).0).await;
+    let chunks = session.api.get_raw(&format!("/v1/blobs/{}", file.digest)).await?.into_body().into_data_stream();
+    let (npy, heatmaps) = (BlockingBody { chunks, unread: Bytes::new(), runtime: Handle::current() }, heatmaps.clone());
+    let read = spawn_blocking(move || (Panels::read(&heatmaps, npy), permit).0).await;
     read.unwrap_or_else(|error| Err(error.to_string())).map_err(|detail| Problem::new(Code::Internal, detail))
 }
 

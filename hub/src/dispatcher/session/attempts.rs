@@ -21,7 +21,7 @@ pub(super) struct Stream<C: Connection> {
 
 impl<C: Connection> Session<'_, C> {
     pub(super) fn open(&mut self, lease: LeaseId) {
-        let Some(assign) = self.jobs.assign(self.dispatcher, lease) else {
+        let Some(assign) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
             tracing::error!(%lease, "failed to build assignment");
             self.fail(lease, "not-dispatchable");
             return;

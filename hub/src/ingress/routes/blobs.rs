@@ -2,7 +2,7 @@
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
-use crate::storage::blobs::{Grant, Operation};
+use crate::storage::blobs::{Grant, Holder, Operation};
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use forge_api::blob::{self, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
@@ -53,8 +53,8 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
         .into());
     }
     let expires = hub.clock().now().after(ttl);
-    let (key, node) = (Some(request.key), hub.node());
-    let grant = Grant { operation, project, bytes, range, key, job: None, expires, node };
+    let holder = Holder::Client { key: request.key, expires };
+    let grant = Grant { operation, project, bytes, range, holder, node: hub.node() };
     let query = request.rest.blobs.sign(&grant, &digest);
     let signed = SignedUrl {
         url: format!("{}/v1/blobs/{digest}?{query}", base(&request)),

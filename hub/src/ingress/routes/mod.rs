@@ -3,7 +3,9 @@
 mod activity;
 mod agents;
 mod attempts;
-mod blob_bytes;
+mod blob_download;
+mod blob_request;
+mod blob_upload;
 mod blobs;
 mod cluster;
 mod convergence;
@@ -99,8 +101,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(verification::show, verification::change))
         .routes(routes!(blobs::exists))
         .routes(routes!(blobs::sign))
-        .routes(routes!(blob_bytes::create))
-        .routes(routes!(blob_bytes::put, blob_bytes::get))
+        .routes(routes!(blob_upload::create))
+        .routes(routes!(blob_upload::put, blob_download::get))
         .routes(routes!(ledger::accounts))
         .routes(routes!(ledger::trial_balance))
         .routes(routes!(statements::entries))

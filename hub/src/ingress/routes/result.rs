@@ -1,17 +1,15 @@
 //! Serves a job's result document byte for byte.
 
+use super::blob_request::blob_error;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
 use axum::extract::Path;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use forge_api::{Code, Problem};
-use forge_event::{Digest, EventIndex};
+use forge_event::EventIndex;
 use forge_projections::World;
-use forge_projections::jobs::JobState;
-use std::sync::Arc;
-
-/// The log index of the read, the document's digest, and the document.
-type Document = (u64, Digest, Arc<[u8]>);
+use forge_projections::jobs::{JobResult, JobState};
 
 /// Returns the result document of a successful job.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
@@ -21,14 +19,22 @@ type Document = (u64, Digest, Arc<[u8]>);
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let version = request.parse_parameter("version", str::parse::<u32>)?;
     let view = request.view().await?;
-    let (index, digest, document) = view.find(|w| document(w, &request, &id, version))?;
-    let body = || response::with_type(StatusCode::OK, "application/json", document.to_vec());
-    let mut response = response::conditional(&request.headers, &format!("\"{digest}\""), body);
+    let (index, JobResult { digest, bytes, document, .. }) = view.find(|w| result(w, &request, &id, version))?;
+    let body = match document {
+        Some(inline) => Body::from(inline.to_vec()),
+        None => Body::from_stream(request.rest.blobs.read(digest, None, bytes).await.map_err(blob_error)?),
+    };
+    let mut response = response::conditional(&request.headers, &format!("\"{digest}\""), || {
+        let mut response = response::with_type(StatusCode::OK, "application/json", body);
+        response.headers_mut().insert(header::CONTENT_LENGTH, bytes.into());
+        response
+    });
     response::set_header(response.headers_mut(), response::RESULT_DIGEST, &digest.to_string());
     Ok(view.mark(response::with_log_index(response, EventIndex(index))))
 }
 
-fn document(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<Document, Problem> {
+/// Returns the log index of the read, and the result.
+fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
     let ended = job.ended.map_or_else(String::new, |i| format!(" at index {i}"));
     match job.state {
@@ -42,7 +48,5 @@ fn document(world: &World, request: &ApiRequest, id: &str, version: Option<u32>)
     if version.is_some_and(|v| v != result.version) {
         return Err(Problem::not_found(format!("version {} of the result of {number}", version.unwrap_or_default())));
     }
-    let missing = || Problem::new(Code::NotSupported, "the log stores only the digest of this result");
-    let bytes = result.document.clone().ok_or_else(missing)?;
-    Ok((world.head.events, result.digest, bytes))
+    Ok((world.head.events, result.clone()))
 }

@@ -112,6 +112,16 @@ impl BlobDir {
         fs::metadata(self.upload_path(owner, digest)).map_or(0, |meta| meta.len())
     }
 
+    /// Returns the owner, digest and size of every partial upload that can be listed.
+    pub fn partial_uploads(&self) -> Vec<(String, Digest, u64)> {
+        let describe = |file: fs::DirEntry| {
+            let name = file.file_name().into_string().ok()?;
+            let (owner, hex) = name.strip_suffix(".part")?.rsplit_once('-')?;
+            Some((owner.into(), Digest(forge_event::digest::unhex(hex)?), file.metadata().ok()?.len()))
+        };
+        self.upload_dir().and_then(fs::read_dir).into_iter().flatten().flatten().filter_map(describe).collect()
+    }
+
     /// Deletes a partial upload unless it is in progress.
     ///
     /// # Errors

@@ -2,16 +2,18 @@
 //!
 //! A blob is hashed on arrival (`dir.rs`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
 //! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files and deletes
-//! unrecorded ones.
+//! unrecorded ones. Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!
 //! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
 mod bucket;
 mod bucket_upkeep;
+mod claims;
 mod dir;
 mod download;
 mod garbage;
 mod peers;
+mod reservation;
 mod scrub;
 mod transfer;
 mod url;
@@ -21,9 +23,10 @@ mod view;
 pub use bucket::{Bucket, BucketConfig, StoreError};
 pub use dir::{BlobDir, UploadError};
 pub use peers::serve;
+pub use reservation::{LimitError, Reservation, Writer};
 pub use scrub::run as scrub;
 pub use transfer::{receive, receive_unnamed};
-pub use url::{Grant, Operation};
+pub use url::{Grant, Holder, Operation};
 pub use view::{UNREADABLE, View};
 
 use crate::handle::Hub;
@@ -31,12 +34,14 @@ use forge_event::*;
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Name of the blob directory within the data directory.
 pub const DIR: &str = "blobs";
 pub const BLOB_BYTES_MAX: u64 = 64 << 30;
+/// Why an agent's URL is rejected.
+pub const LEASE_ENDED: &str = "the URL's lease has ended";
 
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
@@ -76,6 +81,7 @@ pub struct BlobStore {
     transport: Arc<dyn Transport>,
     dir: Option<Arc<BlobDir>>,
     bucket: Option<Bucket>,
+    claims: Arc<Mutex<claims::Claims>>,
 }
 
 impl BlobStore {
@@ -87,7 +93,8 @@ impl BlobStore {
         dir: Option<BlobDir>,
         bucket: Option<Bucket>,
     ) -> BlobStore {
-        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket }
+        let claims = Arc::new(Mutex::new(dir.as_ref().map(reservation::left_on_disk).unwrap_or_default()));
+        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, claims }
     }
 
     /// Returns the local blob directory.
@@ -148,6 +155,14 @@ impl BlobStore {
             }
             None => peers::replicate(self, blob.digest, blob.bytes).await?,
         }
+        self.commit(by, blob).await
+    }
+
+    /// Records a blob without replicating it, in order to name one that the project already has.
+    ///
+    /// # Errors
+    /// [`BlobError::Record`].
+    pub async fn commit(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
         let fact = Fact { origin: by, event: blob.into() };
         let committed = self.hub.command(Command::Fact(fact)).await.map_err(BlobError::Record)?;
         self.hub.wait_applied(committed.index, Duration::from_secs(5)).await;
@@ -160,6 +175,8 @@ impl BlobStore {
     }
 
     /// Verifies a signed query string and returns the access it grants to this blob.
+    ///
+    /// For an agent's URL, the caller must also confirm the lease, which needs an up-to-date state.
     ///
     /// # Errors
     /// The reason for denying access.
@@ -176,19 +193,19 @@ impl BlobStore {
         if grant.method() != method && !allows_head {
             return Err("the URL was signed for a different HTTP method");
         }
+        // A key, agent or job that this node has not seen yet must be new, and therefore still live.
         let now = self.hub.clock().now();
-        if now > grant.expires {
-            return Err("the URL has expired");
-        }
-        // A key or job that this node has not seen yet must be new, and therefore still live.
-        let is_live = self.hub.read(|w| {
-            let key = grant.key.and_then(|key| w.tenants.key(key)).is_none_or(|key| key.is_live(now.max(w.at)));
-            let job = grant.job.and_then(|job| w.jobs.get(job)).is_none_or(|job| job.ended.is_none());
-            key && job
+        let denial = self.hub.read(|w| match grant.holder {
+            Holder::Client { expires, .. } if now > expires => Some("the URL has expired"),
+            Holder::Client { key, .. } => {
+                let is_live = w.tenants.key(key).is_none_or(|key| key.is_live(now.max(w.at)));
+                (!is_live).then_some("the URL's API key is no longer valid")
+            }
+            Holder::Agent { agent, lease } => {
+                let has_finished = w.jobs.get(lease.job).is_some_and(|job| job.ended.is_some());
+                (has_finished || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
+            }
         });
-        if !is_live {
-            return Err("the URL's API key is no longer valid, or its job has finished");
-        }
-        Ok(grant)
+        denial.map_or(Ok(grant), Err)
     }
 }

@@ -1,6 +1,6 @@
 //! Signed URLs. Any node can grant access to a blob, and every node can verify the grant.
 
-use forge_event::{Digest, JobId, KeyId, NodeId, ProjectId, Timestamp};
+use forge_event::{AgentId, Digest, KeyId, LeaseId, NodeId, ProjectId, Timestamp};
 use forge_network::Signature;
 use std::fmt;
 
@@ -10,7 +10,7 @@ pub enum Operation {
     Get,
     /// Upload one blob.
     Put,
-    /// Upload any output blobs of a job's shards, each up to `bytes` in size.
+    /// Upload any output blobs of an attempt, up to `bytes` in total.
     Keep,
 }
 
@@ -22,6 +22,15 @@ impl Operation {
     }
 }
 
+/// Whom a URL was issued to, which determines when it stops working.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Holder {
+    /// Valid until `expires`, in log time, while the API key is.
+    Client { key: KeyId, expires: Timestamp },
+    /// Valid while the agent holds the lease.
+    Agent { agent: AgentId, lease: LeaseId },
+}
+
 /// The access that a URL grants. Together with the digest in the path, this is what gets signed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
@@ -31,12 +40,7 @@ pub struct Grant {
     pub bytes: u64,
     /// The inclusive byte range that may be read.
     pub range: Option<(u64, u64)>,
-    /// The API key that requested the URL.
-    pub key: Option<KeyId>,
-    /// The job on whose behalf an agent uses the URL.
-    pub job: Option<JobId>,
-    /// Expiry, in log time.
-    pub expires: Timestamp,
+    pub holder: Holder,
     pub node: NodeId,
 }
 
@@ -73,14 +77,18 @@ impl Grant {
             None => None,
         };
         let operation = Operation::ALL.iter().find(|(_, name)| Some(*name) == field("op")).map(|(op, _)| *op)?;
+        let holder = match field("lease") {
+            Some(lease) => Holder::Agent { agent: field("agent")?.parse().ok()?, lease: lease.parse().ok()? },
+            None => {
+                Holder::Client { key: field("key")?.parse().ok()?, expires: Timestamp(field("expires")?.parse().ok()?) }
+            }
+        };
         let grant = Grant {
             operation,
             project: field("project")?.parse().ok()?,
             bytes: field("bytes")?.parse().ok()?,
             range,
-            key: field("key").map(str::parse).transpose().ok()?,
-            job: field("job").map(str::parse).transpose().ok()?,
-            expires: Timestamp(field("expires")?.parse().ok()?),
+            holder,
             node: field("node")?.parse().ok()?,
         };
         // Each grant has exactly one canonical encoding, so any other must have been tampered with.
@@ -96,13 +104,11 @@ impl fmt::Display for Grant {
         if let Some((first, last)) = self.range {
             write!(f, "&range={first}-{last}")?;
         }
-        if let Some(key) = self.key {
-            write!(f, "&key={key}")?;
+        match self.holder {
+            Holder::Client { key, expires } => write!(f, "&key={key}&expires={}", expires.0)?,
+            Holder::Agent { agent, lease } => write!(f, "&agent={agent}&lease={lease}")?,
         }
-        if let Some(job) = self.job {
-            write!(f, "&job={job}")?;
-        }
-        write!(f, "&expires={}&node={}", self.expires.0, self.node)
+        write!(f, "&node={}", self.node)
     }
 }
 
@@ -116,18 +122,21 @@ mod tests {
             project: ProjectId(4),
             bytes: 1024,
             range: Some((0, 99)),
-            key: Some(KeyId(5)),
-            job: None,
-            expires: Timestamp(1_795_428_843_221),
+            holder: Holder::Client { key: KeyId(5), expires: Timestamp(1_795_428_843_221) },
             node: NodeId(2),
         }
     }
 
+    fn of_agent(agent: u64, attempt: u16) -> Grant {
+        let lease = LeaseId { job: forge_event::JobId(7), shard: 3, attempt };
+        Grant { holder: Holder::Agent { agent: AgentId(agent), lease }, ..grant() }
+    }
+
     #[test]
     fn query_round_trips() {
-        for job in [None, Some(JobId(7))] {
+        for holder in [grant().holder, of_agent(9, 1).holder] {
             for range in [None, Some((0, 99))] {
-                let grant = Grant { job, range, ..grant() };
+                let grant = Grant { holder, range, ..grant() };
                 assert_eq!(Grant::read(&grant.query(&[[7; 32]; 2])), Some((grant, [[7; 32]; 2])));
             }
         }
@@ -156,14 +165,16 @@ mod tests {
             Grant { project: ProjectId(5), ..grant() },
             Grant { bytes: 1025, ..grant() },
             Grant { range: None, ..grant() },
-            Grant { key: None, ..grant() },
-            Grant { job: Some(JobId(1)), ..grant() },
-            Grant { expires: Timestamp(1), ..grant() },
+            Grant { holder: Holder::Client { key: KeyId(6), expires: Timestamp(1_795_428_843_221) }, ..grant() },
+            Grant { holder: Holder::Client { key: KeyId(5), expires: Timestamp(1) }, ..grant() },
             Grant { node: NodeId(1), ..grant() },
         ];
         for other in others {
             assert_ne!(other.message(&Digest([1; 32])), message);
         }
         assert_ne!(grant().message(&Digest([2; 32])), message);
+        for other in [of_agent(8, 1), of_agent(9, 2)] {
+            assert_ne!(other.message(&Digest([1; 32])), of_agent(9, 1).message(&Digest([1; 32])));
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 
-use super::{BlobError, BlobStore, StoreError};
+use super::{BlobError, BlobStore, Reservation, StoreError, Writer};
 use bytes::Bytes;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::{CommandError, Rejection};
 use futures::TryStreamExt;
 use std::io;
 use std::time::Duration;
@@ -33,8 +34,15 @@ pub struct View<'h> {
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
+const OVER_QUOTA: &str = "blob-quota-exceeded";
+
 fn unwritable(error: &BlobError) -> Fault {
-    Fault::new("blob-unwritable", error.to_string())
+    match error {
+        BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { detail })) => {
+            Fault::new(OVER_QUOTA, detail)
+        }
+        _ => Fault::new("blob-unwritable", error.to_string()),
+    }
 }
 
 /// For blobs of at least this size, header reads go straight to the object store instead of fetching the whole blob.
@@ -83,6 +91,43 @@ impl View<'_> {
         }
         buffer.copy_from_slice(&read);
         Ok(true)
+    }
+
+    /// Writes a blob to the local disk, reserving quota for each part before it is written.
+    fn write(
+        &self,
+        project: ProjectId,
+        reservation: &mut Reservation,
+        parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
+    ) -> Result<(Digest, u64), Fault> {
+        let dir = self.store.dir().map_err(|e| unwritable(&e))?;
+        let (mut hasher, mut fault) = (blake3::Hasher::new(), None);
+        let stored = dir.store(&mut (&mut *parts).map(|part| {
+            let reserved = part.and_then(|part| match reservation.grow_to(hasher.update(&part).count()) {
+                Ok(()) => Ok(part),
+                Err(error) => Err(Fault::new(OVER_QUOTA, error.to_string())),
+            });
+            reserved.map_err(|error| {
+                fault = Some(error);
+                io::Error::other("the adapter failed")
+            })
+        }));
+        let Some(fault) = fault else { return stored.map_err(|error| unwritable(&error.into())) };
+        if fault.code != OVER_QUOTA {
+            return Err(fault);
+        }
+        // A repeated effect writes blobs that the project already has, which need no quota. Hash the rest to find out,
+        // until the blob is larger than all of them together.
+        let used_bytes = self.store.hub.read(|w| w.tenants[project].blob_bytes);
+        while hasher.count() <= used_bytes {
+            let Some(part) = parts.next() else {
+                let digest = Digest(*hasher.finalize().as_bytes());
+                let is_known = self.store.hub.read(|w| w.tenants.blobs().get(project, &digest).is_some());
+                return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(fault) };
+            };
+            hasher.update(&part?);
+        }
+        Err(fault)
     }
 
     /// Returns the blob's size as recorded in the state.
@@ -139,19 +184,31 @@ impl Blobs for View<'_> {
             }
             return Ok((Digest(*hasher.finalize().as_bytes()), bytes));
         };
-        let dir = self.store.dir().map_err(|e| unwritable(&e))?;
-        let mut fault = None;
-        let kept = dir.store(&mut parts.map(|part| {
-            part.map_err(|error| {
-                fault = Some(error);
-                io::Error::other("the adapter failed")
-            })
-        }));
-        let (digest, bytes) = kept.map_err(|error| fault.unwrap_or_else(|| unwritable(&error.into())))?;
+        let mut reservation = self.store.reserve(project, Writer::Hub);
+        let (digest, bytes) = self.write(project, &mut reservation, parts)?;
         if !self.store.hub.read(|w| w.tenants.blobs().is_kept(project, &digest, job)) {
-            let blob = BlobRecorded { project, digest, bytes, job: Some(job) };
+            let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };
             self.retry(async || self.store.record(None, blob.clone()).await).map_err(|e| unwritable(&e))?;
         }
         Ok((digest, bytes))
+    }
+
+    fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
+        let missing = || Fault::new("blob-missing", format!("output `{name}` is not a blob of the job"));
+        let (project, job) = self.job.ok_or_else(missing)?;
+        let is_kept = self.store.hub.read(|w| w.tenants.blobs().is_kept(project, digest, job));
+        let bytes = self.recorded_bytes(digest).filter(|_| is_kept).ok_or_else(missing)?;
+        let name = forge_api::file::sanitize(name).ok_or_else(missing)?;
+        let media_type = forge_api::file::media_type(None, Some(&name));
+        let blob = BlobRecorded {
+            project,
+            digest: *digest,
+            bytes,
+            job: Some(job),
+            uploader: None,
+            name: Some(name),
+            media_type,
+        };
+        self.retry(async || self.store.commit(None, blob.clone()).await).map(drop).map_err(|e| unwritable(&e))
     }
 }

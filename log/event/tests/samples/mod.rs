@@ -146,7 +146,7 @@ pub fn events() -> Vec<Event> {
             digest: digest(7),
             bytes: 2,
             document: Some(b"{}".to_vec()),
-            outputs: vec![digest(8)],
+            summary: None,
         }
         .into(),
         CreditsIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
@@ -183,7 +183,16 @@ pub fn events() -> Vec<Event> {
         CreditVoided { job, of: TransferId(900), results: paid() }.into(),
         CreditReleased { job, of: TransferId(890), amount: Credits(0) }.into(),
         StateRooted { upto: EventIndex(65_536), roots: (1..=7).map(digest).collect() }.into(),
-        BlobRecorded { project: ProjectId(3), digest: digest(5), bytes: 1 << 30, job: Some(job) }.into(),
+        BlobRecorded {
+            project: ProjectId(3),
+            digest: digest(5),
+            bytes: 1 << 30,
+            job: Some(job),
+            uploader: Some((agent, LeaseId { job, shard: 7, attempt: 2 })),
+            name: Some("eofs.npy".into()),
+            media_type: None,
+        }
+        .into(),
         CheckpointReceived {
             job,
             agent,

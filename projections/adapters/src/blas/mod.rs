@@ -35,7 +35,7 @@ use cholesky::CholeskyStage;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
-    SpecFault,
+    SpecFault, UploadLimit,
 };
 use grid::Grid;
 use payload::{Payload, TileResult};
@@ -215,6 +215,14 @@ impl Adapter for Blas {
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<Digest> {
         Stage::decode(plan).work(shard).blobs()
+    }
+
+    fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
+        let (lengths, dtype) = match Stage::decode(plan).work(shard) {
+            Payload::Product(work) => ([work.products, work.rows, work.cols], work.dtype),
+            Payload::Factor(work) => ([0..1, work.range(work.row), work.range(work.col)], work.dtype),
+        };
+        UploadLimit::one_blob(lengths.iter().map(grid::length).fold(dtype.bytes(), u64::saturating_mul))
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {

@@ -37,6 +37,7 @@ use core::ops::Range;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
+    UploadLimit,
 };
 use formats::{RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
@@ -146,6 +147,15 @@ impl Adapter for CatModel {
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
         plan::stage(plan).blobs()
+    }
+
+    fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
+        let stage = plan::stage(plan);
+        let cell_bytes = if matches!(stage.whole(), Stage::Years(_)) { formats::YEAR_BYTES } else { elt::ROW_BYTES };
+        let cells = stage.range(shard).map_or(0, |(_, count)| count);
+        // Each checkpoint repeats all cells so far.
+        let blobs = forge_event::limits::CHECKPOINT_STEPS_MAX + 1;
+        UploadLimit { bytes: blobs * cells * cell_bytes as u64, blobs }
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {

@@ -15,11 +15,13 @@ use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of blobs per converted member.
 pub const PIECES_MAX: usize = 128;
+/// The largest converted member. The size of its source is no bound, because HDF5 does not store unwritten chunks.
+pub const UPLOAD_LIMIT: UploadLimit = UploadLimit { bytes: 32 << 30, blobs: PIECES_MAX as u64 };
 /// Maximum size of a conversion result.
 pub const RESULT_BYTES_MAX: u64 = 8 + PIECES_MAX as u64 * (32 + 10);
 /// Leading byte that distinguishes a conversion result from a [`ShardResult`](super::stage::ShardResult).

@@ -11,7 +11,7 @@ use super::memory;
 use super::plan::{pairs, results};
 use super::project::series;
 use super::result::ClimatePcaResult;
-use super::spec::{MODES_MAX, Output, Spec};
+use super::spec::{Output, Spec};
 use super::stage::{PlanBody, ShardResult, Stage};
 use crate::canonical::parse_checked;
 use crate::npy::{Dtype, Header};
@@ -28,18 +28,6 @@ use forge_projections::adapter::{Blobs, Fault, JobProgress};
 const SIGN_BITS: u32 = 40;
 /// Rows of the principal components written at a time.
 const ROWS: u64 = 4096;
-
-/// Upper bound on the size of the result document.
-pub fn bytes_max(spec: &Spec) -> u64 {
-    const REFERENCE_BYTES_MAX: u64 = 120;
-    const PAIR_BYTES_MAX: u64 = 10;
-    assert!(spec.modes <= MODES_MAX, "a valid spec has at most MODES_MAX modes");
-    let members = if spec.wants(Output::Reconstruction) { spec.members.len() as u64 } else { 0 };
-    const WARNINGS_BYTES_MAX: u64 = 1536;
-    512 + WARNINGS_BYTES_MAX
-        + spec.modes * (3 * (Float::BYTES_MAX + 1) + PAIR_BYTES_MAX)
-        + (2 + members) * REFERENCE_BYTES_MAX
-}
 
 /// Returns the serialized result document, which depends only on the spec and the inputs.
 ///

@@ -30,14 +30,12 @@ use crate::faults::Faults;
 use crate::json;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
-use alloc::format;
 use alloc::vec::Vec;
 use convert::ConvertedMember;
-use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
-    SpecFault,
+    SpecFault, UploadLimit,
 };
 use grid::Grid;
 use serde_json::Value;
@@ -66,17 +64,6 @@ impl Adapter for ClimatePca {
         let mut faults = Faults::default();
         let read = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        if let Some(read) = &read
-            && document::bytes_max(read) > INLINE_BYTES_MAX as u64
-        {
-            let detail = format!("the result document could exceed {INLINE_BYTES_MAX} bytes");
-            faults.add(
-                "/spec/modes",
-                "too-large-inline",
-                detail,
-                "request fewer modes, or remove `reconstruction` from `outputs`",
-            );
-        }
         let read = faults.finish(read)?;
         Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
     }
@@ -158,6 +145,14 @@ impl Adapter for ClimatePca {
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<Digest> {
         PlanBody::decode(plan).blobs(shard)
+    }
+
+    fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
+        let body = PlanBody::decode(plan);
+        match body.stage {
+            Stage::Convert { .. } => convert::UPLOAD_LIMIT,
+            _ => UploadLimit::one_blob(body.result_len(shard).saturating_mul(size_of::<f64>() as u64)),
+        }
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {

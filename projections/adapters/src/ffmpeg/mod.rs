@@ -29,6 +29,7 @@ pub mod spec;
 pub mod stages;
 pub mod subtitles;
 pub mod tags;
+mod uploads;
 mod verify;
 
 use crate::canonical::{canonical, parse_checked};
@@ -41,7 +42,7 @@ use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
-    SpecFault,
+    SpecFault, UploadLimit,
 };
 use serde_json::Value;
 use spec::Spec;
@@ -200,6 +201,10 @@ impl Adapter for Ffmpeg {
 
     fn shard_blobs(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Vec<Digest> {
         plan::shard_blobs(&parse_checked::<Spec>(spec), &Stage::of(plan))
+    }
+
+    fn shard_uploads(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
+        uploads::limit(&parse_checked::<Spec>(spec), &Stage::of(plan), shard)
     }
 
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {

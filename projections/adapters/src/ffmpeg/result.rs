@@ -111,6 +111,7 @@ impl Document for FfmpegResult {
         }
 
         let output = report.file("output", "Video", &self.container, self.output);
+        report.named_after = Spec::deserialize(spec).ok().map(|spec| spec.input);
         let is_playable = self.container != "mkv" && codec != "ffv1";
         if is_playable {
             report.section("Preview", Content::Video(output));

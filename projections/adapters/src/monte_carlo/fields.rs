@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 
 const MODELS: [&str; 9] =
     ["pi", "european", "asian", "barrier", "integral", "expr", "heston", "portfolio_var", "bootstrap"];
+/// Limits on the lists that determine the size of the result document, which stays near 1 MB.
+const EDGES_MAX: usize = 10_001;
+const QUANTILES_MAX: usize = 1_000;
 const OUTPUTS: [&str; 5] = ["mean", "variance", "stderr", "hist", "quantiles"];
 
 pub fn describe() -> Kind {
@@ -158,14 +161,14 @@ pub fn describe() -> Kind {
                 "hist",
                 Type::Object(vec![required(
                     "edges",
-                    list(number(), 2..=usize::MAX),
+                    list(number(), 2..=EDGES_MAX),
                     "Strictly increasing bin edges; n edges define n − 1 bins.",
                 )]),
                 "Histogram bins.",
             ),
             optional(
                 "quantiles",
-                list(between(0.0, 1.0), 0..=usize::MAX),
+                list(between(0.0, 1.0), 0..=QUANTILES_MAX),
                 "Quantiles to compute, such as 0.99 for p99.",
             ),
             with_default(

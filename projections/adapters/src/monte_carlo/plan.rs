@@ -9,7 +9,6 @@ use super::spec::{Output, Spec};
 use super::tail::TAIL_LENGTH_MAX;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS};
 use crate::faults::Faults;
-use crate::results::Float;
 use crate::shard_size::{EqualShards, cells_per_shard, largest_fit};
 use alloc::format;
 use alloc::vec::Vec;
@@ -137,16 +136,9 @@ pub fn cells_max(spec: &Spec) -> Option<u64> {
     Some(largest_fit(spec.samples, fits)).filter(|cells| *cells > 0)
 }
 
-/// Adds a fault if the result document or a shard result might not fit inline, or if there would be too many shards.
+/// Adds a fault if a shard result might not fit inline, or if there would be too many shards.
 pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
     let inline = INLINE_BYTES_MAX;
-    if document_bytes_max(spec) > inline as u64 {
-        let edges = spec.edges().map_or(0, Vec::len);
-        let pointer = if edges >= spec.quantiles().len() { "/spec/hist/edges" } else { "/spec/quantiles" };
-        let detail = format!("the result document could exceed {inline} bytes");
-        faults.add(pointer, "too-large-inline", detail, "request at most about 600 edges or 200 quantiles");
-        return;
-    }
     let most = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
     let Some(most) = most else {
         let (pointer, fix) = match (keep(spec), spec.edges()) {
@@ -228,18 +220,6 @@ fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
     let high = clamp(highest + discount + 3.0);
     let low = clamp(lowest + discount - 3.0);
     if (lowest + discount).is_nan() { (-1075.0, 1024.0) } else { (low, high.max(low)) }
-}
-
-/// Returns an upper bound on the size of the result document.
-fn document_bytes_max(spec: &Spec) -> u64 {
-    const COUNT_DIGITS_MAX: u64 = 13;
-    let edges = spec.edges().map_or(0, |e| e.len() as u64);
-    let quantile = 3 * Float::BYTES_MAX + 80;
-    let warnings = spec.warnings().texts().iter().map(|text| text.len() as u64 + 16).sum::<u64>();
-    512 + warnings
-        + 5 * Float::BYTES_MAX
-        + edges * (Float::BYTES_MAX + COUNT_DIGITS_MAX + 2)
-        + spec.quantiles().len() as u64 * quantile
 }
 
 /// Returns the size of a postcard varint that can hold values up to `most`.

@@ -100,9 +100,6 @@ struct FloatObject {
 }
 
 impl Float {
-    /// Upper bound on the serialized length.
-    pub const BYTES_MAX: u64 = 65;
-
     /// Returns the value unless it is NaN or infinite.
     pub fn finite(self) -> Option<f64> {
         self.0.is_finite().then_some(self.0)
@@ -185,12 +182,5 @@ mod tests {
     #[test]
     fn every_nan_has_the_same_bits() {
         assert_eq!(canonical(&Float(-f64::NAN)), br#"{"value":null,"bits":"0x7ff8000000000000"}"#);
-    }
-
-    #[test]
-    fn the_longest_floats_fit_the_bound() {
-        for value in [-2.2250738585072014e-308, -1234567890123456.7, -0.000012345678901234567] {
-            assert!(canonical(&Float(value)).len() as u64 <= Float::BYTES_MAX, "{value}");
-        }
     }
 }

@@ -6,13 +6,15 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
+use forge_event::Digest;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Half-width of a two-sided 95% confidence interval, in standard errors.
 pub const Z_95: f64 = 1.96;
 
 /// A result in one line, such as `543.8 ± 2.1 million per year` or `615 frames`.
-#[derive(Clone, PartialEq, Default, Debug)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub number: String,
     /// The standard error of `number`, if it is an estimate.
@@ -68,6 +70,8 @@ pub struct Report {
     pub sections: Vec<Section>,
     pub warnings: Vec<String>,
     pub files: Vec<OutputFile>,
+    /// The input that the only output file is named after, as `holiday.mp4` is after `holiday.mov`.
+    pub named_after: Option<Digest>,
     pub follow_up: Option<FollowUp>,
     /// What to change in the spec to get a plot, for results that have none.
     pub plot_hint: Option<&'static str>,

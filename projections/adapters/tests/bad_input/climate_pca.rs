@@ -63,9 +63,6 @@ fn specs(cases: &mut Cases, good: &Value) {
     let netcdf = with(&with(good, "/layout", json!("netcdf")), "/lat", json!("from_file"));
     of.spec("a NetCDF file without a variable", netcdf.clone(), "/var", "missing-field");
     of.spec("empty variable name", with(&netcdf, "/var", json!("")), "/var", "out-of-range");
-    let mut large = with(good, "/members", json!(vec![good["members"][0].clone(); 512]));
-    (large["modes"], large["outputs"]) = (json!(256), json!(["reconstruction"]));
-    of.spec("result document too large", large, "/modes", "too-large-inline");
 }
 
 fn arrays(cases: &mut Cases, good: &Value) {

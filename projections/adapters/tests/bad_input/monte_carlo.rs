@@ -168,8 +168,6 @@ fn outputs(cases: &mut Cases) {
             ("/outputs", json!("mean"), "", "wrong-type"),
         ],
     );
-    let edges: Vec<u32> = (0..5000).collect();
-    of.fields("oversized result document", [("/hist/edges", json!(edges), "", "too-large-inline")]);
     of.accepted("a single sample", "/samples", json!(1));
     let tail = json!({"model": "pi", "samples": 1_000_000, "seed": 1, "outputs": ["quantiles"], "quantiles": [0.51],
         "exact_tail": true});

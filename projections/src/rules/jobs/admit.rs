@@ -273,13 +273,6 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
     check_label_count(label_count)
 }
 
-pub fn intermediate_blob(world: &World, e: &BlobRecorded) -> Admitted {
-    let Some(id) = e.job else { return Ok(()) };
-    ensure(world.jobs.open(id).is_some_and(|job| job.project() == e.project), || {
-        Rejection::invalid_transition("record the blob", format!("{id} is not an open job of this project"))
-    })
-}
-
 pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
     let is_due = world.jobs.effect_due(e.effect.job(), &world.cluster) == Some((e.effect, e.try_number));
     ensure(is_due, || Rejection::EffectNotCurrent(e.effect))?;
@@ -319,9 +312,17 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
 
 pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
     let job = running_effect(world, EffectId::Reduce { job: e.job, version: e.version }, e.try_number)?;
-    check_inline(e.document.as_deref(), &e.digest, e.bytes)?;
-    let are_kept = e.outputs.iter().all(|digest| world.tenants.blobs().is_kept(job.project(), digest, e.job));
-    ensure(are_kept && e.outputs.is_sorted_by(|a, b| a < b), || {
-        Rejection::internal("outputs must be recorded blobs, sorted and unique")
+    if e.document.is_some() {
+        ensure(e.summary.is_none(), || Rejection::internal("an inline document has no separate summary"))?;
+        return check_inline(e.document.as_deref(), &e.digest, e.bytes);
+    }
+    let blobs = world.tenants.blobs();
+    let is_output =
+        blobs.get(job.project(), &e.digest).is_some_and(|blob| blob.bytes == e.bytes && blob.name.is_some());
+    ensure(is_output && blobs.is_kept(job.project(), &e.digest, e.job), || {
+        Rejection::internal("a document that is not inline must be one of the job's outputs")
+    })?;
+    ensure(e.summary.as_ref().is_none_or(|summary| summary.len() <= INLINE_BYTES_MAX), || {
+        Rejection::internal("the summary is too long")
     })
 }

@@ -10,7 +10,8 @@ use forge_event::*;
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
     let prices = world.ledger.prices().map_or(0, |table| table.version);
-    world.jobs.submit(e, by.copied().unwrap_or_default(), adapter, prices, world.now());
+    let names = e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
+    world.jobs.submit(e, names, by.copied().unwrap_or_default(), adapter, prices, world.now());
     world.tenants.count_submission(e.project, world.at);
 }
 
@@ -101,7 +102,7 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     let unchecked: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
     world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
-    world.tenants.keep_blobs(world.jobs[e.job].project(), &e.outputs);
+    world.tenants.keep_outputs(world.jobs[e.job].project(), e.job);
     world.batch.reduced.push(e.job);
 }
 

@@ -5,6 +5,7 @@ use forge_event::{Digest, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, ShardCosts, SpecFault,
+    UploadLimit,
 };
 
 #[derive(Debug)]
@@ -137,6 +138,10 @@ impl Adapter for Fake {
 
     fn plan_of_cells(&self, _: &[u8], plan: &[u8], _: ShardIndex, cells: Range<u64>) -> Vec<u8> {
         vec![plan[0], (cells.end - cells.start) as u8]
+    }
+
+    fn shard_uploads(&self, _: &[u8], _: &[u8], _: ShardIndex) -> UploadLimit {
+        UploadLimit { bytes: 100, blobs: 2 }
     }
 
     fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {

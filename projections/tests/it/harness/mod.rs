@@ -290,16 +290,8 @@ impl Hub {
                 let document =
                     self.accumulator(id, last).finish().expect("the fake accumulator always produces a document");
                 let (digest, bytes) = (Digest::of(&document), document.len() as u64);
-                JobReduced {
-                    job: id,
-                    version,
-                    try_number,
-                    digest,
-                    bytes,
-                    document: Some(document),
-                    outputs: Vec::new(),
-                }
-                .into()
+                JobReduced { job: id, version, try_number, digest, bytes, document: Some(document), summary: None }
+                    .into()
             }
         }
     }

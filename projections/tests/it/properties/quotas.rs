@@ -16,6 +16,15 @@ fn with_job(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
     (hub, project, job, agent)
 }
 
+/// Like [`with_job`], but the agent holds leases on the shards.
+fn with_running_job(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
+    let (mut hub, project, job, agent) = with_job(shards);
+    hub.run_effect(job).unwrap();
+    let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
+    hub.batch(vec![joined]).unwrap();
+    (hub, project, job, agent)
+}
+
 fn set_quota(hub: &mut Hub, project: ProjectId, quota: Quota) -> EventIndex {
     let fact = hub.api_fact(QuotaSet { project, quota, replaces: None });
     hub.batch(vec![fact]).unwrap()
@@ -98,12 +107,54 @@ fn quota_update_with_stale_etag_is_rejected() {
 }
 
 #[test]
+fn uploads_are_limited_by_the_shard_and_end_with_the_lease() {
+    let (mut hub, project, job, agent) = with_running_job(2);
+    let upload = |hub: &mut Hub, shard, name: &[u8], bytes| {
+        let uploader = Some((agent, LeaseId { job, shard, attempt: 1 }));
+        let blob =
+            BlobRecorded { project, digest: Digest::of(name), bytes, job: Some(job), uploader, ..Default::default() };
+        hub.batch(vec![blob.into()]).map(drop)
+    };
+    let is_over_limit = |outcome| matches!(outcome, Err(Rejection::QuotaExceeded { .. }));
+    assert_eq!(upload(&mut hub, 0, b"a", 60), Ok(()));
+    assert!(is_over_limit(upload(&mut hub, 0, b"b", 41)), "too many bytes");
+    assert_eq!(upload(&mut hub, 0, b"a", 60), Ok(()), "a retry counts once");
+    assert_eq!(upload(&mut hub, 0, b"c", 1), Ok(()));
+    assert!(is_over_limit(upload(&mut hub, 0, b"d", 1)), "too many blobs");
+    assert_eq!(upload(&mut hub, 1, b"b", 41), Ok(()), "each attempt has its own limit");
+    deliver(&mut hub, agent, job, Runs::span(1, 1));
+    assert!(matches!(upload(&mut hub, 1, b"d", 1), Err(Rejection::InvalidTransition { .. })));
+}
+
+#[test]
+fn named_blobs_outlive_only_a_successful_job() {
+    for succeeds in [true, false] {
+        let (mut hub, project, job, agent) = with_running_job(1);
+        for (digest, name) in [(Digest([1; 32]), Some("C.npy".into())), (Digest([2; 32]), None)] {
+            let blob = BlobRecorded { project, digest, bytes: 5, job: Some(job), name, ..Default::default() };
+            hub.batch(vec![blob.into()]).unwrap();
+        }
+        if succeeds {
+            deliver(&mut hub, agent, job, Runs::span(0, 0));
+            let fact = hub.signed(agent, 1);
+            hub.batch(vec![fact]).unwrap();
+            hub.run_effect(job).unwrap();
+        } else {
+            let fact = hub.api_fact(JobCancelRequested { job, reason: None });
+            hub.batch(vec![fact]).unwrap();
+        }
+        let is_kept = |byte| hub.leader.tenants.blobs().get(project, &Digest([byte; 32])).is_some();
+        assert_eq!((is_kept(1), is_kept(2)), (succeeds, false));
+    }
+}
+
+#[test]
 fn blobs_and_accumulators_are_limited() {
     let (mut hub, project, job, _) = with_job(1);
     let quota = Quota { blob_bytes: Some(10), blob_count: Some(2), vmem_bytes: Some(1), ..Quota::default() };
     set_quota(&mut hub, project, quota);
     let blob = |hub: &Hub, name: &[u8], bytes| {
-        hub.api_fact(BlobRecorded { project, digest: Digest::of(name), bytes, job: None })
+        hub.api_fact(BlobRecorded { project, digest: Digest::of(name), bytes, ..BlobRecorded::default() })
     };
     let fact = blob(&hub, b"a", 11);
     assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));

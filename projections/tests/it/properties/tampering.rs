@@ -175,7 +175,7 @@ fn replay_trusts_only_checks_that_read_blobs() {
         let joined = hub.joined(agent, NodeId(1), 4, Hub::capabilities());
         hub.batch(vec![joined]).unwrap();
         let digest = Digest::of(b"an input");
-        let blob = hub.api_fact(BlobRecorded { project, digest, bytes: 8, job: None });
+        let blob = hub.api_fact(BlobRecorded { project, digest, bytes: 8, ..BlobRecorded::default() });
         hub.batch(vec![blob]).unwrap();
         let mut submission = Hub::submission(project, 1);
         submission.spec = format!("{{\"shards\":1,\"input\":\"{digest}\"}}").into_bytes();

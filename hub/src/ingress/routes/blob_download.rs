@@ -1,0 +1,146 @@
+//! Blob downloads, in full or by range.
+
+use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
+use super::blobs::digest_in;
+use crate::ingress::response::{self, ApiResult};
+use crate::storage::blobs::{LEASE_ENDED, Operation};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::response::Response;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use forge_api::{Code, Problem, file};
+use forge_event::Digest;
+use forge_projections::tenants::Blob;
+use futures::StreamExt;
+use std::io;
+use std::time::Duration;
+
+/// RFC 9530 digests of the response body and of the whole blob.
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
+const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
+/// Set to `1` by clients that accept a redirect to the object store.
+const DIRECT: HeaderName = HeaderName::from_static("forge-direct");
+/// Lifetime of a redirect URL. Kept short because it outlives a revoked API key or an ended lease.
+const DIRECT_TTL: Duration = Duration::from_secs(60);
+
+/// Downloads a blob or a byte range of it.
+///
+/// `Content-Disposition` and `Content-Type` have the file's name and media type, if it has them.
+#[utoipa::path(get, path = "/v1/blobs/{digest}", operation_id = "getBlob", tag = "blobs",
+    params(("digest" = String, Path), ("Range" = Option<String>, Header), ("Forge-Direct" = Option<String>, Header)),
+    responses((status = 200, description = "The blob's contents", content_type = "application/octet-stream"),
+        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
+        (status = 304, description = "Not modified"),
+        (status = 416, description = "The range is outside the blob"),
+        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`")),
+    security(("key" = ["blobs"])))]
+pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
+    let digest = digest_in(&digest)?;
+    let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest).await? else {
+        if request.method != Method::HEAD {
+            return Err(Problem::not_found(format!("blob {digest}")).into());
+        }
+        let uploaded = request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.owner(), &digest));
+        let mut missing = response::with_type(StatusCode::NOT_FOUND, "application/octet-stream", Body::empty());
+        missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
+        return Ok(missing);
+    };
+    if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| g.operation != Operation::Get) {
+        return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
+    }
+    let bound = request.grant.as_ref().and_then(|grant| grant.range);
+    let asked = response::requested_range(&request.headers);
+    let range = match asked.map(|text| response::parse_range(text, bytes)) {
+        None => bound,
+        Some(Some(range)) => Some(range),
+        Some(None) => return Ok(response::range_not_satisfiable(bytes)),
+    };
+    let within = |(first, last): (u64, u64)| bound.is_none_or(|(from, to)| from <= first && last <= to);
+    if range.is_some_and(|range| !within(range)) {
+        return Err(Problem::new(Code::BadSignature, "the URL was signed for a different range").into());
+    }
+    let etag = format!("\"{digest}\"");
+    if response::etag_matches(&request.headers, &etag) {
+        return Ok(with_cache_headers(response::not_modified(), &etag));
+    }
+    // The store's URL is valid for the whole blob. The client sends its `Range` header again.
+    if bound.is_none()
+        && request.method == Method::GET
+        && request.headers.get(&DIRECT).is_some_and(|value| value == "1")
+        && let Some(redirect) = redirect_to_store(&request, &digest).await
+    {
+        return Ok(redirect);
+    }
+    let is_head = request.method == Method::HEAD;
+    let body = if is_head {
+        request.blobs.check_readable(digest).await.map_err(blob_error)?;
+        Body::empty()
+    } else {
+        let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
+        let ended = || io::Error::new(io::ErrorKind::PermissionDenied, LEASE_ENDED);
+        Body::from_stream(chunks.map(move |chunk| if request.lease_has_ended() { Err(ended()) } else { chunk }))
+    };
+    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = response::with_type(status, "application/octet-stream", body);
+    let length = range.map_or(bytes, |(first, last)| last - first + 1);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_LENGTH, length.into());
+    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(name.as_deref()));
+    if let Some(media_type) = media_type {
+        response::set_header(headers, header::CONTENT_TYPE, &media_type);
+    }
+    let whole = digest_field(&digest);
+    if range.is_none() && !is_head {
+        response::set_header(headers, CONTENT_DIGEST, &whole);
+    }
+    response::set_header(headers, REPR_DIGEST, &whole);
+    if let Some((first, last)) = range {
+        response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
+    }
+    Ok(with_cache_headers(response, &etag))
+}
+
+/// Blobs are content-addressed, so clients can cache them indefinitely.
+fn with_cache_headers(mut response: Response, etag: &str) -> Response {
+    response::set_header(response.headers_mut(), header::ETAG, etag);
+    let forever = HeaderValue::from_static("private, max-age=31536000, immutable");
+    response.headers_mut().insert(header::CACHE_CONTROL, forever);
+    response
+}
+
+/// Formats a digest as an RFC 9530 field value.
+fn digest_field(digest: &Digest) -> String {
+    format!("blake3=:{}:", BASE64_STANDARD.encode(digest.0))
+}
+
+/// Returns a redirect to the blob in the object store, or `None` if the node has to serve the blob itself.
+async fn redirect_to_store(request: &BlobRequest, digest: &Digest) -> Option<Response> {
+    let bucket = request.blobs.bucket()?;
+    let url = match bucket.signed_url(digest, DIRECT_TTL).await {
+        Ok(url) => url,
+        Err(error) => {
+            tracing::warn!(%error, "failed to sign an object store URL; proxying the download");
+            return None;
+        }
+    };
+    let mut response = response::with_type(StatusCode::TEMPORARY_REDIRECT, "application/octet-stream", Body::empty());
+    response::set_header(response.headers_mut(), header::LOCATION, &url);
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digest_header_is_a_structured_field_byte_sequence() {
+        let zeros = format!("blake3=:{}=:", "A".repeat(43));
+        assert_eq!(digest_field(&Digest([0; 32])), zeros);
+        let counted: [u8; 32] = std::array::from_fn(|at| at as u8);
+        assert_eq!(digest_field(&Digest(counted)), "blake3=:AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=:");
+    }
+}

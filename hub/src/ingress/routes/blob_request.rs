@@ -1,0 +1,146 @@
+//! Authorises blob transfers by API key or signed URL.
+
+use super::blobs::digest_in;
+use crate::handle::Hub;
+use crate::ingress::middleware::Caller;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiError;
+use crate::ingress::state::RestState;
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, StoreError};
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, Method};
+use forge_api::{Code, Problem};
+use forge_event::*;
+use forge_log::is_shortage;
+use forge_projections::tenants::Blob;
+use std::io::ErrorKind;
+
+pub const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
+
+/// A blob request, authorised by an API key or a signed URL.
+pub struct BlobRequest {
+    pub hub: Hub,
+    pub blobs: BlobStore,
+    pub method: Method,
+    pub headers: HeaderMap,
+    pub project: ProjectId,
+    pub origin: Option<RequestOrigin>,
+    /// What the signed URL allows.
+    pub grant: Option<Grant>,
+}
+
+impl FromRequestParts<RestState> for BlobRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<BlobRequest, ApiError> {
+        let (hub, blobs) = (rest.hub.clone(), rest.blobs.clone());
+        let query = parts.uri.query().unwrap_or_default().to_string();
+        let (method, headers) = (parts.method.clone(), parts.headers.clone());
+        let by_key = |key| Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
+        if !query.contains("sig=") {
+            let request = ApiRequest::from_request_parts(parts, rest).await?;
+            let (project, origin) = (request.project()?, by_key(request.key));
+            return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
+        }
+        let digest = digest_in(parts.uri.path().rsplit('/').next().unwrap_or_default())?;
+        let granted = blobs.verify_signed_query(&query, method.as_str(), &digest);
+        let grant = granted.map_err(|bad| Problem::new(Code::BadSignature, bad))?;
+        let origin = match grant.holder {
+            Holder::Client { key, .. } => by_key(key),
+            Holder::Agent { .. } => {
+                // A lagging node may have seen neither the start of the lease nor its end.
+                hub.barrier().await?;
+                None
+            }
+        };
+        let request = BlobRequest { hub, blobs, method, headers, project: grant.project, origin, grant: Some(grant) };
+        if request.lease_has_ended() {
+            return Err(Problem::new(Code::BadSignature, LEASE_ENDED).into());
+        }
+        if let Some(caller) = parts.extensions.get::<Caller>() {
+            caller.set_signed_url();
+        }
+        Ok(request)
+    }
+}
+
+impl BlobRequest {
+    /// Returns the agent and its lease, if the request uses an agent's URL.
+    pub fn lease(&self) -> Option<(AgentId, LeaseId)> {
+        match self.grant.as_ref()?.holder {
+            Holder::Agent { agent, lease } => Some((agent, lease)),
+            Holder::Client { .. } => None,
+        }
+    }
+
+    /// Returns whether the request is from an agent that has lost access. Transfers check this for every chunk.
+    pub fn lease_has_ended(&self) -> bool {
+        self.lease().is_some_and(|(agent, lease)| !self.hub.read(|w| w.has_blob_access(agent, lease)))
+    }
+
+    /// Returns the blob if, according to this node's state, the caller's project has it.
+    fn known_blob(&self, digest: &Digest) -> Option<Blob> {
+        let job = self.lease().map(|(_, lease)| lease.job);
+        let known = self.hub.read(|w| w.tenants.blobs().get(self.project, digest).cloned());
+        // A job's intermediate blobs are visible only to its agents.
+        known.filter(|blob| blob.job.is_none() || blob.job == job)
+    }
+
+    /// Returns the blob, or `None` if the caller's project does not have it.
+    pub async fn blob(&self, digest: &Digest) -> Result<Option<Blob>, ApiError> {
+        let known = self.known_blob(digest);
+        // For an agent, this node has just caught up.
+        if known.is_some() || self.lease().is_some() {
+            return Ok(known);
+        }
+        self.hub.barrier().await?;
+        Ok(self.known_blob(digest))
+    }
+
+    /// The namespace of the caller's partial uploads. Each attempt has its own, so that agents cannot detect each other.
+    pub fn owner(&self) -> String {
+        match self.lease() {
+            Some((_, lease)) => format!("{}-{lease}", self.project),
+            None => self.project.to_string(),
+        }
+    }
+}
+
+pub fn blob_error(error: BlobError) -> ApiError {
+    match error {
+        BlobError::Missing { digest, unreachable: 0 } => {
+            Problem::new(Code::NotFound, format!("no node has a copy of blob {digest}")).into()
+        }
+        BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
+        BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
+        BlobError::Record(error) => ApiError::from(error),
+        BlobError::NoStorage => Problem::new(Code::NotSupported, "this node has no blob storage").into(),
+        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if is_shortage(&error) => {
+            tracing::warn!(%error, "out of file descriptors or memory during blob I/O");
+            Problem::new(Code::Overloaded, "the node is out of file descriptors or memory; try again").into()
+        }
+        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) => {
+            tracing::error!(%error, "blob disk I/O failed");
+            let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+            let code = if is_full { Code::StorageDegraded } else { Code::Internal };
+            Problem::new(code, format!("blob disk I/O failed: {error}")).into()
+        }
+        BlobError::Store(error) => {
+            let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            tracing::error!(%error, cause, "object store request failed");
+            Problem::new(Code::BlobStoreUnavailable, error.to_string()).into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blob_is_not_reported_missing_while_a_node_is_unreachable() {
+        let code = |unreachable| blob_error(BlobError::Missing { digest: Digest([1; 32]), unreachable }).0.code;
+        assert_eq!((code(0), code(1)), (Code::NotFound, Code::BlobStoreUnavailable));
+    }
+}

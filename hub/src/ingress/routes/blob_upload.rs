@@ -1,0 +1,253 @@
+//! Blob uploads: hashed as they arrive, resumable, and written only within the quota.
+
+use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
+use super::blobs::digest_in;
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::storage::blobs::{
+    self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Reservation, UploadError, Writer,
+};
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{HeaderName, StatusCode, header};
+use axum::response::Response;
+use bytes::Bytes;
+use forge_api::blob::StoredBlob;
+use forge_api::{Code, Problem, file};
+use forge_event::*;
+use forge_projections::tenants::{Blob, Project};
+use futures::{Stream, StreamExt};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+/// Idle timeout of an upload, which can then be resumed.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Uploads a blob with a known digest.
+///
+/// Use `Upload-Offset` to resume an interrupted upload. `Content-Disposition` and `Content-Type` set the file's name and
+/// media type. The body is not read if the project already has the blob.
+#[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
+    params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header)),
+    request_body(content = String, content_type = "application/octet-stream"),
+    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
+    security(("key" = ["blobs"])))]
+pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
+    let digest = digest_in(&digest)?;
+    let from = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
+    let dir = request.blobs.dir().map_err(blob_error)?.clone();
+    // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
+    if request.lease().is_none()
+        && let Some(known) = request.blob(&digest).await?
+        && !dir.is_lost(&digest)
+    {
+        match request.blobs.check_readable(digest).await {
+            Ok(()) => return rename(&request, digest, &known).await,
+            // The blob is recorded but its data is lost, so accept the upload again.
+            Err(BlobError::Missing { .. }) => {}
+            Err(error) => return Err(blob_error(error)),
+        }
+    }
+    // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
+    let at = dir.uploaded(&request.owner(), &digest);
+    if from != 0 && from != at && !dir.is_busy(&request.owner(), &digest) {
+        return Err(offset_mismatch(at));
+    }
+    Upload::admit(request, Some(digest), from)?.run(body).await
+}
+
+/// Uploads a blob and returns its digest.
+///
+/// This kind of upload cannot be resumed. `Content-Disposition` and `Content-Type` set the file's name and media type.
+#[utoipa::path(post, path = "/v1/blobs", operation_id = "createBlob", tag = "blobs",
+    params(("Content-Disposition" = Option<String>, Header)),
+    request_body(content = String, content_type = "application/octet-stream"),
+    responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
+    security(("key" = ["blobs"])))]
+pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
+    Upload::admit(request, None, 0)?.run(body).await
+}
+
+/// Gives a blob that the project already has the name and media type in the request, if they are new.
+async fn rename(request: &BlobRequest, digest: Digest, known: &Blob) -> ApiResult {
+    let blob = record_of(request, digest, known.bytes);
+    let is_new = |new: &Option<String>, old: &Option<Arc<str>>| new.is_some() && new.as_deref() != old.as_deref();
+    if is_new(&blob.name, &known.name) || is_new(&blob.media_type, &known.media_type) {
+        request.blobs.commit(request.origin, blob).await.map_err(blob_error)?;
+    }
+    Ok(stored(request, StatusCode::OK, digest, known.bytes))
+}
+
+/// Returns the fact that records an upload. Only clients name files.
+fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded {
+    let uploader = request.lease();
+    let value = |name: HeaderName| {
+        let value = request.headers.get(name).filter(|_| uploader.is_none())?;
+        Some(String::from_utf8_lossy(value.as_bytes()))
+    };
+    let name = value(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));
+    let media_type = file::media_type(value(header::CONTENT_TYPE).as_deref(), name.as_deref());
+    let job = uploader.map(|(_, lease)| lease.job);
+    BlobRecorded { project: request.project, digest, bytes, job, uploader, name, media_type }
+}
+
+/// An upload that has passed the checks that need no body.
+struct Upload {
+    request: BlobRequest,
+    dir: Arc<BlobDir>,
+    /// The digest that the uploader announced.
+    expected: Option<Digest>,
+    /// Names the partial file: `expected`, or a random digest.
+    part: Digest,
+    from: u64,
+    reservation: Reservation,
+}
+
+impl Upload {
+    /// Checks the declared size against the limits and reserves quota for it.
+    fn admit(request: BlobRequest, expected: Option<Digest>, from: u64) -> Result<Upload, ApiError> {
+        let dir = request.blobs.dir().map_err(blob_error)?.clone();
+        let declared = byte_count(&request, header::CONTENT_LENGTH)?.map(|length| length.saturating_add(from));
+        if let Some(signed) = signed_length(&request).filter(|signed| declared.is_some_and(|bytes| bytes != *signed)) {
+            return Err(length_mismatch(signed));
+        }
+        check_upload_count(&request, &dir)?;
+        let part = expected.unwrap_or_else(|| Digest(request.hub.clock().random()));
+        let writer = match request.lease() {
+            Some((agent, lease)) => Writer::Agent { agent, lease, digest: part },
+            None => Writer::Client { digest: part },
+        };
+        let mut reservation = request.blobs.reserve(request.project, writer);
+        allow(&request, &mut reservation, declared.unwrap_or(from))?;
+        Ok(Upload { request, dir, expected, part, from, reservation })
+    }
+
+    /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
+    /// upload, it could leave complete files behind that are neither reserved nor recorded.
+    async fn run(self, body: Body) -> ApiResult {
+        let abandoned = CancellationToken::new();
+        let _on_drop = abandoned.clone().drop_guard();
+        let task = tokio::spawn(self.store(body, abandoned).in_current_span());
+        task.await.map_err(|error| blob_error(std::io::Error::other(error).into()))?
+    }
+
+    async fn store(mut self, body: Body, abandoned: CancellationToken) -> ApiResult {
+        let (digest, bytes) = self.receive(body, abandoned).await?;
+        let Upload { request, expected, .. } = &self;
+        let is_known = |blob: &Blob| expected.is_none() && blob.job.is_none();
+        let is_known = request.hub.read(|w| w.tenants.blobs().get(request.project, &digest).is_some_and(is_known));
+        request.blobs.record(request.origin, record_of(request, digest, bytes)).await.map_err(blob_error)?;
+        Ok(stored(request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
+    }
+
+    /// Writes the body to the blob directory, and returns the blob's digest and size.
+    async fn receive(&mut self, body: Body, abandoned: CancellationToken) -> Result<(Digest, u64), ApiError> {
+        let Upload { request, dir, expected, part, from, reservation } = self;
+        let (owner, mut length, mut denied) = (request.owner(), *from, None);
+        let parts = chunks(body, abandoned).map(|chunk| {
+            let chunk = chunk?;
+            length += chunk.len() as u64;
+            denied = allow(request, reservation, length).err();
+            if denied.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
+        });
+        let received = match *expected {
+            Some(digest) => blobs::receive(dir, &owner, digest, *from, parts).await.map(|bytes| (digest, bytes)),
+            None => blobs::receive_unnamed(dir, &owner, *part, parts).await,
+        };
+        let error = match received {
+            Ok(blob) => return Ok(blob),
+            Err(error) => error,
+        };
+        let is_resumable = expected.is_some() && request.lease().is_none() && denied.is_none();
+        if !is_resumable {
+            dir.discard_upload(&owner, part).map_err(|error| blob_error(error.into()))?;
+        }
+        let (code, detail) = match error {
+            _ if let Some(denied) = denied => return Err(denied),
+            UploadError::Cut if is_resumable => {
+                let at = dir.uploaded(&owner, part);
+                (Code::InvalidRequest, format!("the upload was interrupted; resume with Upload-Offset: {at}"))
+            }
+            UploadError::Cut => (Code::InvalidRequest, "the upload was interrupted; nothing was stored".into()),
+            UploadError::Mismatch { found } => {
+                (Code::DigestMismatch, format!("checksum mismatch: expected {part}, got {found}; nothing was stored"))
+            }
+            UploadError::Busy => (Code::RateLimited, "another upload of this blob is in progress; try again".into()),
+            UploadError::Offset { at } => return Err(offset_mismatch(at)),
+            UploadError::Io(error) => return Err(blob_error(error.into())),
+        };
+        Err(Problem::new(code, detail).into())
+    }
+}
+
+/// Checks that the blob may grow to `bytes`, and reserves them.
+fn allow(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Result<(), ApiError> {
+    if let Some(signed) = signed_length(request).filter(|signed| bytes > *signed) {
+        return Err(length_mismatch(signed));
+    }
+    if bytes > BLOB_BYTES_MAX {
+        let detail = format!("the upload exceeds the limit of {BLOB_BYTES_MAX} bytes for one blob");
+        return Err(Problem::new(Code::PayloadTooLarge, detail).into());
+    }
+    let reserved = if request.lease_has_ended() { Err(LimitError::LeaseEnded) } else { reservation.grow_to(bytes) };
+    reserved.map_err(|error| {
+        let code = match error {
+            LimitError::Quota { .. } => Code::QuotaExceeded,
+            LimitError::Attempt { .. } => Code::PayloadTooLarge,
+            LimitError::Contended => Code::RateLimited,
+            LimitError::LeaseEnded => Code::BadSignature,
+        };
+        Problem::new(code, error.to_string()).into()
+    })
+}
+
+/// Returns the size of the blob, if the request uses a URL that was signed for one blob.
+fn signed_length(request: &BlobRequest) -> Option<u64> {
+    request.grant.as_ref().filter(|grant| grant.operation == Operation::Put).map(|grant| grant.bytes)
+}
+
+/// Streams a body, failing on an idle timeout or once the request is `abandoned`.
+fn chunks(body: Body, abandoned: CancellationToken) -> impl Stream<Item = Result<Bytes, UploadError>> {
+    futures::stream::try_unfold((body.into_data_stream(), abandoned), |(mut body, abandoned)| async move {
+        let next = abandoned.run_until_cancelled(tokio::time::timeout(CHUNK_TIMEOUT, body.next())).await;
+        match next {
+            Some(Ok(Some(Ok(chunk)))) => Ok(Some((chunk, (body, abandoned)))),
+            Some(Ok(None)) => Ok(None),
+            _ => Err(UploadError::Cut),
+        }
+    })
+}
+
+fn byte_count(request: &BlobRequest, name: HeaderName) -> Result<Option<u64>, ApiError> {
+    let Some(value) = request.headers.get(&name) else { return Ok(None) };
+    let number = value.to_str().ok().and_then(|text| text.parse().ok());
+    Ok(Some(number.ok_or_else(|| Problem::bad_parameter(name.as_str(), "expected a number of bytes"))?))
+}
+
+/// # Errors
+/// 429 if the project has reached its limit of concurrent uploads on this node.
+fn check_upload_count(request: &BlobRequest, dir: &BlobDir) -> Result<(), ApiError> {
+    let count_max = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
+    if dir.uploads(&request.project.to_string()) < count_max as usize {
+        return Ok(());
+    }
+    let detail = format!("the project has reached its limit of {count_max} concurrent uploads per node; try again");
+    Err(Problem::new(Code::RateLimited, detail).into())
+}
+
+fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {
+    let applied = *request.hub.applied().borrow();
+    response::with_log_index(response::json(status, &StoredBlob { digest: digest.to_string(), bytes }), applied)
+}
+
+fn offset_mismatch(at: u64) -> ApiError {
+    let detail = format!("the upload is at byte {at}; resume with Upload-Offset: {at}, or restart from 0");
+    Problem::new(Code::OffsetMismatch, detail).with("upload_offset", at).into()
+}
+
+/// The error for a body whose size differs from the size in the signed URL.
+fn length_mismatch(signed: u64) -> ApiError {
+    let detail = format!("the body is not the {signed} bytes that the URL was signed for; nothing was stored");
+    Problem::new(Code::DigestMismatch, detail).into()
+}

@@ -1,0 +1,82 @@
+//! Declares the files of a job's result as its outputs, and stores a document that is too large for the log.
+
+use crate::handle::Hub;
+use forge_adapters::{encoding, result_format};
+use forge_api::file::{InputFile, output_name};
+use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::*;
+use forge_projections::adapter::{Blobs, Fault, Metadata};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A result document, as `job.reduced` records it.
+pub struct Published {
+    pub digest: Digest,
+    pub bytes: u64,
+    pub document: Option<Vec<u8>>,
+    pub summary: Option<Vec<u8>>,
+}
+
+/// Names the files that a document refers to, so that they outlive the job, and stores the document if it is large.
+///
+/// # Errors
+/// A fault that becomes the job's `error`.
+pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn Blobs) -> Result<Published, Fault> {
+    let files = named_blobs(&document);
+    if !files.is_empty() {
+        let names = file_names(hub, id, &document).unwrap_or_default();
+        files.iter().try_for_each(|file| blobs.keep_as(file, names.get(file).map_or("output", String::as_str)))?;
+    }
+    if document.len() <= INLINE_BYTES_MAX {
+        let (digest, bytes) = (Digest::of(&document), document.len() as u64);
+        return Ok(Published { digest, bytes, document: Some(document), summary: None });
+    }
+    let summary = result_format(kind).and_then(|format| (format.summary)(&document).ok());
+    let (digest, bytes) = blobs.put(&mut std::iter::once(Ok(document)))?;
+    blobs.keep_as(&digest, "result.json")?;
+    Ok(Published { digest, bytes, document: None, summary: summary.as_ref().map(encoding::encode) })
+}
+
+/// Returns the names that clients give to the document's files.
+fn file_names(hub: &Hub, id: JobId, document: &[u8]) -> Option<BTreeMap<Digest, String>> {
+    let (submitted, inputs) =
+        hub.read(|w| w.jobs.get(id).map(|job| (job.submitted.clone(), InputFile::all_of(job, w))))?;
+    let spec: Value = serde_json::from_slice(&submitted.spec).ok()?;
+    let report = (result_format(&submitted.kind)?.report)(document, &spec, &Metadata::new()).ok()?;
+    Some(report.files.iter().map(|output| (output.file.digest, output_name(&report, output, &inputs))).collect())
+}
+
+/// Returns the sorted digests of the blobs a document references, that is, of objects with `digest` and `bytes` fields.
+fn named_blobs(document: &[u8]) -> Vec<Digest> {
+    fn collect(value: &Value, found: &mut BTreeSet<Digest>) {
+        match value {
+            Value::Array(items) => items.iter().for_each(|item| collect(item, found)),
+            Value::Object(fields) => {
+                let digest = fields.get("digest").and_then(Value::as_str).and_then(|text| text.parse().ok());
+                if let Some(digest) = digest.filter(|_| fields.contains_key("bytes")) {
+                    found.insert(digest);
+                }
+                fields.values().for_each(|item| collect(item, found));
+            }
+            _ => {}
+        }
+    }
+    let mut found = BTreeSet::new();
+    // A document that is not JSON references no blobs.
+    collect(&serde_json::from_slice(document).unwrap_or_default(), &mut found);
+    found.into_iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blobs_are_found_anywhere_in_a_document() {
+        let (a, b) = (Digest([1; 32]), Digest([2; 32]));
+        let document =
+            format!(r#"{{"C":{{"digest":"{b}","bytes":1}},"parts":[{{"digest":"{a}","bytes":2}}],"x":"{a}"}}"#);
+        assert_eq!(named_blobs(document.as_bytes()), [a, b]);
+        assert!(named_blobs(b"{}").is_empty() && named_blobs(b"no").is_empty());
+    }
+}

@@ -1,0 +1,66 @@
+//! Blobs that belong to a job, and the limit on what each of its attempts may upload.
+
+use crate::adapter::{Adapters, UploadLimit};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use alloc::format;
+use forge_event::*;
+
+impl World {
+    /// Returns whether an agent may access the blobs of a lease: it holds the lease, and the job is open.
+    pub fn has_blob_access(&self, agent: AgentId, lease: LeaseId) -> bool {
+        self.scheduler.leases().holds(agent, lease)
+            && self.jobs.open(lease.job).is_some()
+            && !self.verification.trust().is_removed(agent)
+    }
+
+    /// Returns what an agent may still upload under a lease, or `None` if it has no access.
+    ///
+    /// An earlier upload of `digest` is not counted, so that it can be retried. All others count even if the project
+    /// already had the blob, because a difference would reveal a spot check.
+    pub fn upload_allowance(
+        &self,
+        agent: AgentId,
+        lease: LeaseId,
+        digest: &Digest,
+        adapters: &dyn Adapters,
+    ) -> Option<UploadLimit> {
+        let grant = self.scheduler.leases().find(agent, lease).filter(|_| self.has_blob_access(agent, lease))?;
+        let job = &self.jobs[lease.job];
+        let stage = job.stage_of(lease.shard)?;
+        let limit =
+            job.adapter(adapters).shard_uploads(&job.submitted.spec, &stage.plan_body, stage.local(lease.shard));
+        let uploads = self.tenants.blobs().uploads(lease.job, (grant.assigned, lease.shard));
+        Some(uploads.filter(|(uploaded, _)| uploaded != digest).fold(limit, |left, (_, bytes)| UploadLimit {
+            bytes: left.bytes.saturating_sub(bytes),
+            blobs: left.blobs.saturating_sub(1),
+        }))
+    }
+}
+
+pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitted {
+    let reject = |reason| Rejection::invalid_transition("record the blob", reason);
+    if let Some(id) = e.job {
+        ensure(world.jobs.open(id).is_some_and(|job| job.project() == e.project), || {
+            reject(format!("{id} is not an open job of this project"))
+        })?;
+    }
+    let Some((agent, lease)) = e.uploader else { return Ok(()) };
+    ensure(e.job == Some(lease.job) && e.name.is_none(), || {
+        Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
+    })?;
+    let left = world.upload_allowance(agent, lease, &e.digest, adapters);
+    let UploadLimit { bytes, blobs } = left.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
+    ensure(e.bytes <= bytes && blobs > 0, || Rejection::QuotaExceeded {
+        detail: format!(
+            "a blob of {} bytes would exceed the upload limit of attempt {lease}: {bytes} bytes and {blobs} blobs remain",
+            e.bytes
+        ),
+    })
+}
+
+pub(super) fn count_upload(world: &mut World, e: &BlobRecorded) {
+    let Some((agent, lease)) = e.uploader else { return };
+    let assigned = world.scheduler.leases().find(agent, lease).expect("admitted with this lease").assigned;
+    world.tenants.count_upload(lease.job, (assigned, lease.shard), e);
+}

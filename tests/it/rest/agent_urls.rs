@@ -1,0 +1,107 @@
+//! The signed URLs of an assignment: what they allow, and when they stop working.
+
+use forge_event::Digest;
+use forge_protocol::BlobAccess;
+use forge_tests::*;
+use reqwest::Method;
+use serde_json::json;
+
+/// Size of the only tile of the job.
+const TILE_BYTES: usize = 4 * 4 * 8;
+
+/// An agent with a lease on the only shard of a matrix product.
+struct Leased {
+    /// Keeps the session open.
+    agent: ManualAgent,
+    id: String,
+    attempt: Attempt,
+    access: BlobAccess,
+    input: Vec<u8>,
+}
+
+async fn lease(cluster: &mut LocalCluster) -> Leased {
+    let client = cluster.client();
+    let token = cluster.agent_token(&cluster.provider().await).await;
+    let (_, dir) = cluster.enrol(&token).await;
+    let id = forge_agent::Stored::load(&dir).expect("the agent is enrolled").agent.to_string();
+    let agent = ManualAgent::connect(&dir, 1).await;
+    let input = npy_matrix(4, 4, |i, j| (i + j) as f64);
+    let matrix = Digest::of(&input).to_string();
+    put_blob(&client, &matrix, input.clone()).await;
+    Job::submit(&client, json!({"kind": "blas", "spec": {"op": "gemm", "dtype": "f64", "A": matrix, "B": matrix}}))
+        .await;
+    let attempt = agent.attempt().await;
+    let access = attempt.assign.blobs.clone().expect("the job has inputs");
+    Leased { agent, id, attempt, access, input }
+}
+
+async fn download(node: &Client, access: &BlobAccess, headers: &[(&str, &str)]) -> Response {
+    let path = format!("/v1/blobs/{}?{}", access.read[0].digest, access.read[0].query);
+    node.with_key("").send(Method::GET, &path, headers, None).await
+}
+
+fn upload_path(access: &BlobAccess, output: &[u8]) -> String {
+    format!("/v1/blobs/{}?{}", Digest::of(output), access.write_query)
+}
+
+async fn upload(node: &Client, access: &BlobAccess, output: &[u8]) -> Response {
+    let path = upload_path(access, output);
+    node.with_key("").try_send(Method::PUT, &path, &[], Some(output.to_vec())).await.expect("a response")
+}
+
+async fn assert_denied(node: &Client, access: &BlobAccess) {
+    assert_eq!(download(node, access, &[]).await.is(403).problem(), "bad-signature");
+    assert_eq!(upload(node, access, b"late").await.is(403).problem(), "bad-signature");
+}
+
+#[tokio::test]
+async fn urls_work_by_range_and_end_with_the_lease() {
+    let mut cluster = LocalCluster::start().await;
+    let Leased { agent, attempt, access, input, .. } = lease(&mut cluster).await;
+    let node = cluster.client();
+    assert_eq!(download(&node, &access, &[]).await.is(200).bytes, input);
+    assert_eq!(download(&node, &access, &[("range", "bytes=130-137")]).await.is(206).bytes, input[130..138]);
+    attempt.failed("out-of-luck", "").await;
+    assert_denied(&node, &access).await;
+    // The job is still open, and the same agent gets the shard again.
+    let retry = agent.attempt().await;
+    download(&node, retry.assign.blobs.as_ref().expect("the job has inputs"), &[]).await.is(200);
+    assert_denied(&node, &access).await;
+}
+
+#[tokio::test]
+async fn urls_end_with_the_removal_of_the_agent() {
+    let mut cluster = LocalCluster::start().await;
+    let leased = lease(&mut cluster).await;
+    let node = cluster.client();
+    download(&node, &leased.access, &[]).await.is(200);
+    node.post(&format!("/v1/agents/{}/remove", leased.id), json!({"reason": "stolen"})).await.is(200);
+    assert_denied(&node, &leased.access).await;
+}
+
+#[tokio::test]
+async fn shard_limits_uploads_in_total_on_all_nodes() {
+    let mut cluster = LocalCluster::start_three().await;
+    let leased = lease(&mut cluster).await;
+    let nodes: Vec<Client> = cluster.running_nodes().iter().map(|node| cluster.client_of(node)).collect();
+    let too_large = upload(&nodes[0], &leased.access, &[1; TILE_BYTES + 1]).await;
+    assert_eq!(too_large.is(413).problem(), "payload-too-large");
+    upload(&nodes[0], &leased.access, &[1; TILE_BYTES]).await.is(201);
+    for node in &nodes {
+        assert_eq!(upload(node, &leased.access, &[2]).await.is(413).problem(), "payload-too-large");
+        // An upload whose response was lost can be repeated anywhere.
+        upload(node, &leased.access, &[1; TILE_BYTES]).await.is(201);
+    }
+}
+
+#[tokio::test]
+async fn agent_cannot_probe_for_existing_blobs() {
+    let mut cluster = LocalCluster::start().await;
+    let leased = lease(&mut cluster).await;
+    let (node, existing) = (cluster.client(), [7; TILE_BYTES]);
+    put_blob(&node, &Digest::of(&existing).to_string(), existing.to_vec()).await;
+    node.with_key("").send(Method::HEAD, &upload_path(&leased.access, &existing), &[], None).await.is(403);
+    upload(&node, &leased.access, &existing).await.is(201);
+    // The blob has used up the limit just like a new one.
+    upload(&node, &leased.access, &[8; TILE_BYTES]).await.is(413);
+}

@@ -1,0 +1,107 @@
+//! The blob quota limits what is written to a node's disk, not only what is recorded.
+
+use bytes::Bytes;
+use forge_event::Digest;
+use forge_tests::*;
+use reqwest::Method;
+use serde_json::json;
+use std::path::Path;
+
+async fn set_quota(client: &Client, bytes: usize) {
+    client
+        .send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], Some(json!({"blob_bytes": bytes})))
+        .await
+        .is(200);
+}
+
+fn path_of(blob: &[u8]) -> String {
+    format!("/v1/blobs/{}", Digest::of(blob))
+}
+
+/// Returns the total size of the files in the first node's blob directory.
+fn bytes_on_disk(cluster: &LocalCluster) -> u64 {
+    let list = |dir: &Path| std::fs::read_dir(dir).expect("a directory").flatten();
+    let folders = list(&Path::new(cluster.data_dir(&cluster.running_nodes()[0])).join("blobs"));
+    folders.flat_map(|folder| list(&folder.path())).filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
+#[tokio::test]
+async fn interrupted_uploads_never_add_up_to_more_than_the_quota() {
+    let mut cluster = LocalCluster::start().await;
+    let (client, node) = (cluster.client(), cluster.running_nodes().remove(0));
+    set_quota(&client, 250_000).await;
+    for byte in 0..4 {
+        client.put_partially(&path_of(&[byte]), vec![byte; 100_000]).await;
+        assert!(bytes_on_disk(&cluster) <= 250_000, "{} bytes", bytes_on_disk(&cluster));
+        // The node also accounts for what it finds after a restart.
+        if byte % 2 == 1 {
+            cluster.kill_node(&node).await;
+            cluster.start_node(&node).await;
+            cluster.leader().await;
+        }
+    }
+    let newest = client.send(Method::HEAD, &path_of(&[3]), &[], None).await;
+    assert_eq!(newest.header("upload-offset"), Some("100000"), "the newest upload can be resumed");
+    // They do not keep the project from using its quota.
+    let whole = vec![9; 250_000];
+    put_blob(&client, &Digest::of(&whole).to_string(), whole).await;
+    assert_eq!(bytes_on_disk(&cluster), 250_000);
+}
+
+#[tokio::test]
+async fn concurrent_uploads_share_the_quota() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    set_quota(&client, 250_000).await;
+    let (first, second) = (Bytes::from(vec![1; 200_000]), vec![2; 200_000]);
+    let (finish, finished) = tokio::sync::oneshot::channel::<()>();
+    let sending = client.put_with_pause(&path_of(&first), first.slice(..100_000), finished, first.slice(100_000..));
+    until("the first half arrives", async || (bytes_on_disk(&cluster) == 100_000).then_some(())).await;
+    let put =
+        async || client.try_send(Method::PUT, &path_of(&second), &[], Some(second.clone())).await.expect("a response");
+    assert_eq!(put().await.is(429).problem(), "rate-limited");
+    finish.send(()).expect("the upload is waiting");
+    assert_eq!(sending.await.expect("the sender does not panic"), 201);
+    assert_eq!(put().await.is(409).problem(), "quota-exceeded");
+    assert_eq!(bytes_on_disk(&cluster), 200_000);
+}
+
+/// Returns a matrix of bytes, which planning converts to doubles, eight times its size.
+fn npy_of_bytes(side: usize) -> Vec<u8> {
+    let mut npy = npy_matrix(side, side, |_, _| 0.0);
+    npy.truncate(npy.len() - 7 * side * side);
+    let dtype = npy.windows(3).position(|text| text == b"<f8").expect("the header has the dtype");
+    npy[dtype..dtype + 3].copy_from_slice(b"|u1");
+    npy
+}
+
+#[tokio::test]
+async fn planning_writes_nothing_beyond_the_quota() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    set_quota(&client, 4_000_000).await;
+    let input = npy_of_bytes(1000);
+    let (matrix, input_bytes) = (Digest::of(&input).to_string(), input.len() as u64);
+    put_blob(&client, &matrix, input).await;
+    let spec = json!({"op": "syrk", "dtype": "f64", "A": matrix});
+    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
+    assert_eq!(job["error"]["code"], "blob-quota-exceeded", "{job}");
+    assert_eq!(bytes_on_disk(&cluster), input_bytes);
+}
+
+#[tokio::test]
+async fn planning_needs_no_quota_for_a_blob_that_the_project_has() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let (input, converted) = (npy_of_bytes(100), npy_matrix(100, 100, |_, _| 0.0));
+    set_quota(&client, input.len() + converted.len()).await;
+    let matrix = Digest::of(&input).to_string();
+    put_blob(&client, &matrix, input).await;
+    put_blob(&client, &Digest::of(&converted).to_string(), converted).await;
+    let job = Job::submit(&client, json!({"kind": "blas", "spec": {"op": "syrk", "dtype": "f64", "A": matrix}})).await;
+    let planned = until("planning ends", async || {
+        Some(client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()).filter(|job| job["state"] != "planning")
+    });
+    let job = planned.await;
+    assert_eq!(job["state"], "queued", "{job}");
+}
