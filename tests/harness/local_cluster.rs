@@ -35,7 +35,10 @@ fn expect_ok<T>(result: Result<T>) -> T {
 fn program(environment: Vec<(String, String)>) -> Program {
     let test = std::env::current_exe().expect("path of the test binary");
     let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
-    Program { path: dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX)), environment }
+    let path = dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX));
+    // For agents that run inside the test's own process.
+    forge_agent::runner::use_program(&path);
+    Program { path, environment }
 }
 
 impl LocalCluster {

@@ -26,8 +26,13 @@ use tracing_subscriber::{EnvFilter, Layer};
 /// Short, because test shards finish quickly.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
 
+fn main() -> anyhow::Result<ExitCode> {
+    forge_agent::runner::init();
+    run()
+}
+
 #[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
+async fn run() -> anyhow::Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let dir = Path::new(arguments.last().map_or("", String::as_str));
     let filter = EnvFilter::new(std::env::var("FORGE_TEST_LOG").unwrap_or_else(|_| "off".into()));

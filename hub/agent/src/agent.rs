@@ -171,7 +171,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
     let agent = stored.agent;
     let slots = config.slots.max(1);
-    let blobs = Blobs::new(config.data.join(crate::blobs::FOLDER), tokio::runtime::Handle::current());
+    crate::executors::prepare(&config.data);
+    let blobs = Blobs::new(&config.data, crate::blobs::CACHE_BYTES_DEFAULT, tokio::runtime::Handle::current());
     let machine = AgentSession::new(agent, stored.position, stored.chain);
     let work = Work::new(&config, fleet.pool(), Arc::new(blobs));
     let capabilities = capabilities::detect(&config.region, config.gpu, &config.software);

@@ -1,10 +1,10 @@
 //! Detects this machine's capabilities, which the hub matches against job requirements.
 
 use crate::executors::ffmpeg;
+use crate::runner;
 use forge_event::{Capabilities, Gpus};
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// Timeout for `nvidia-smi`.
@@ -14,6 +14,7 @@ const GPU_DEADLINE: Duration = Duration::from_secs(5);
 pub fn detect(region: &str, gpu: Option<String>, software: &[String]) -> Capabilities {
     let mut software = software.to_vec();
     software.extend(installed());
+    software.extend(runner::sandbox(&std::env::temp_dir()).map(|sandbox| sandbox.isolation().name().into()));
     software.sort_unstable();
     software.dedup();
     Capabilities { cpu_class: cpu_class().into(), gpu, mem_bytes: mem_bytes(), region: region.into(), software }
@@ -74,21 +75,11 @@ fn gpus_in(text: &str) -> Option<String> {
 /// Lists the installed tools that built-in executors use: `ffmpeg`, its version (`ffmpeg-5.1`) and its build
 /// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
 fn installed() -> Vec<String> {
-    let Some(text) = ffmpeg_version_text() else { return Vec::new() };
-    let version = version_in(&String::from_utf8_lossy(text)).map(|version| format!("ffmpeg-{version}"));
+    let Some(text) = ffmpeg::version_text(&std::env::temp_dir()) else { return Vec::new() };
+    let version = version_in(text).map(|version| format!("ffmpeg-{version}"));
     // Only agents with the same build spot-check each other's videos.
     let build = ffmpeg::agent_class().and_then(|class| Some(format!("ffmpeg/{}", class.strip_prefix("ffmpeg-")?)));
     std::iter::once("ffmpeg".to_string()).chain(version).chain(build).collect()
-}
-
-/// Returns the output of `ffmpeg -version`, or `None` unless both `ffmpeg` and `ffprobe` are installed.
-pub(crate) fn ffmpeg_version_text() -> Option<&'static [u8]> {
-    static TEXT: OnceLock<Option<Vec<u8>>> = OnceLock::new();
-    let version_text = |tool: &str| {
-        let output = Command::new(tool).arg("-version").stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-        output.status.success().then_some(output.stdout)
-    };
-    TEXT.get_or_init(|| version_text("ffprobe").and_then(|_| version_text("ffmpeg"))).as_deref()
 }
 
 /// Extracts `5.1` from `ffmpeg version 5.1.9-0+deb12u1 Copyright …`.

@@ -7,9 +7,10 @@ use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, NoBlobs};
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -35,7 +36,7 @@ use tokio::sync::mpsc;
 ///     }
 ///
 ///     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-///         host.progress(0)?;
+///         host.progress(1, 1)?;
 ///         Ok(payload.to_vec())
 ///     }
 /// }
@@ -62,10 +63,11 @@ pub trait Executor: Send + Sync + 'static {
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop>;
 }
 
-/// The [`Host`] of a running shard. Clones share the cancellation flag.
+/// The [`Host`] of a running shard. Clones share the cancellation flag and the progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardHost {
     cancelled: Arc<AtomicBool>,
+    progress_permille: Arc<AtomicU16>,
     resources: Resources,
     blobs: Option<ShardBlobs>,
     checkpoints: Option<Checkpoints>,
@@ -90,7 +92,9 @@ impl Checkpoints {
 
 impl ShardHost {
     pub(crate) fn new(resources: Resources, blobs: Option<ShardBlobs>, checkpoints: Checkpoints) -> ShardHost {
-        ShardHost { cancelled: Arc::default(), resources, blobs, checkpoints: Some(checkpoints) }
+        let cancelled = Arc::<AtomicBool>::default();
+        let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
+        ShardHost { cancelled, progress_permille: Arc::default(), resources, blobs, checkpoints: Some(checkpoints) }
     }
 
     pub(crate) fn cancel(&self) {
@@ -100,15 +104,28 @@ impl ShardHost {
     pub(crate) fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Relaxed)
     }
+
+    /// Returns how far the shard is, from 0 to 1000. It never decreases.
+    pub(crate) fn progress_permille(&self) -> u16 {
+        self.progress_permille.load(Ordering::Relaxed)
+    }
 }
 
 impl Host for ShardHost {
-    fn progress(&mut self, _cells_done: u64) -> Result<(), Stop> {
+    fn progress(&mut self, done: u64, total: u64) -> Result<(), Stop> {
+        let permille = (done.min(total) as f64 * 1000.0 / total.max(1) as f64) as u16;
+        if permille > self.progress_permille() {
+            self.progress_permille.fetch_max(permille, Ordering::Relaxed);
+        }
         if self.is_cancelled() { Err(Stop::Cancelled) } else { Ok(()) }
     }
 
     fn blobs(&self) -> &dyn Blobs {
         self.blobs.as_ref().map_or(&NoBlobs, |blobs| blobs)
+    }
+
+    fn extension(&self) -> Option<&dyn Any> {
+        self.blobs.as_ref().map(|blobs| blobs as &dyn Any)
     }
 
     fn resources(&self) -> Resources {
@@ -199,6 +216,16 @@ mod tests {
         fn run(&self, payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
             Ok(payload.to_vec())
         }
+    }
+
+    #[test]
+    fn clones_share_the_largest_progress() {
+        let host = ShardHost::default();
+        let after = |(done, total)| {
+            host.clone().progress(done, total).expect("the shard is not cancelled");
+            host.progress_permille()
+        };
+        assert_eq!([(0, 0), (1, 4), (0, 1), (u64::MAX / 2, u64::MAX), (9, 8)].map(after), [0, 250, 250, 500, 1000]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub mod executors;
 mod fleet;
 mod pool;
 mod replace_key;
+pub mod runner;
 pub mod session;
 mod status;
 mod store;

@@ -1,5 +1,6 @@
 //! Transcodes with the installed ffmpeg and compares the output with a single ffmpeg run.
 
+mod footprint;
 mod media_dir;
 mod recordings;
 

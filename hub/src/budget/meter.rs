@@ -81,6 +81,11 @@ impl Blobs for Metered<'_> {
         self.blobs.put(&mut parts.map(|part| self.ensure_wanted().and(part)))
     }
 
+    fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
+        self.ensure_wanted()?;
+        self.blobs.keep_as(digest, name)
+    }
+
     fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
         self.meter.reserve(bytes, cause)
     }

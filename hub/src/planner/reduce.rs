@@ -9,7 +9,7 @@ use forge_projections::adapter::Fault;
 /// A fault that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Result<Fact, Fault> {
     let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
-        publish(&context.planner.hub, job, adapter.kind(), adapter.reduce(past, blobs)?, blobs)
+        publish(context.hub, job, adapter.kind(), adapter.reduce(past, blobs)?, blobs)
     })?;
     tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "reduction finished");
     Ok(JobReduced { job, version, try_number, digest, bytes, document, summary }.into())

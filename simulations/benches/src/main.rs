@@ -77,6 +77,7 @@ enum Bench {
 }
 
 fn main() -> Result<ExitCode> {
+    forge_agent::runner::init();
     // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -6,7 +6,7 @@ mod memory_blobs;
 pub use memory_blobs::MemoryBlobs;
 
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Accumulator, Adapter, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use serde_json::Value;
@@ -25,6 +25,7 @@ pub struct MemoryHost<'a> {
     blobs: &'a MemoryBlobs,
     /// The blobs that the shard may read; `None` allows all.
     readable: Option<Vec<Digest>>,
+    resources: Resources,
     stored: RefCell<Vec<Digest>>,
     /// The shard's checkpoints, as pairs of completed cells and partial result.
     checkpoints: Vec<(u64, Vec<u8>)>,
@@ -32,7 +33,13 @@ pub struct MemoryHost<'a> {
 
 impl<'a> MemoryHost<'a> {
     pub fn new(blobs: &'a MemoryBlobs) -> MemoryHost<'a> {
-        MemoryHost { blobs, readable: None, stored: RefCell::default(), checkpoints: Vec::new() }
+        let resources = Resources::one_core(0);
+        MemoryHost { blobs, readable: None, resources, stored: RefCell::default(), checkpoints: Vec::new() }
+    }
+
+    /// Gives the shard a reservation, which sandboxed tasks are held to.
+    pub fn with_resources(self, resources: Resources) -> MemoryHost<'a> {
+        MemoryHost { resources, ..self }
     }
 
     fn assert_within(&self, limit: forge_projections::adapter::UploadLimit) {
@@ -67,12 +74,16 @@ impl Blobs for MemoryHost<'_> {
 }
 
 impl Host for MemoryHost<'_> {
-    fn progress(&mut self, _: u64) -> Result<(), Stop> {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
         Ok(())
     }
 
     fn blobs(&self) -> &dyn Blobs {
         self
+    }
+
+    fn resources(&self) -> Resources {
+        self.resources
     }
 
     /// Checkpoints at exponentially growing intervals, so that a long shard produces only a few.
@@ -204,10 +215,11 @@ impl TestJob<'_> {
 
     fn stage(&self, spec: &[u8], plan: Plan, mode: RunMode) -> Result<StageRun, (&'static str, String)> {
         let checked = mode == RunMode::WithChecks;
+        let resources = self.adapter.shard_resources(spec, &plan);
         let mut results = Vec::new();
         for shard in 0..plan.shard_count as ShardIndex {
             let readable = self.adapter.shard_blobs(spec, &plan.body, shard);
-            let mut agent = MemoryHost { readable: Some(readable), ..MemoryHost::new(self.blobs) };
+            let mut agent = MemoryHost { readable: Some(readable), resources, ..MemoryHost::new(self.blobs) };
             let result = (self.run)(&self.adapter.payload(spec, &plan.body, shard), &mut agent);
             let result = result.map_err(|stop| match stop {
                 Stop::Failed { code, detail } => (code, detail),

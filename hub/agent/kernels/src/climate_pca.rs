@@ -54,7 +54,7 @@ fn part(
         Stage::Eigen { order, modes, matrix, .. } => {
             let packed = doubles(reader, matrix, 0, packed_len(*order))?;
             let matrix = Symmetric { order: *order as usize, packed };
-            let pairs = matrix.largest(*modes as usize, &mut || reader.progress(0))?;
+            let pairs = matrix.largest(*modes as usize, &mut |steps| reader.progress(steps as u64, 3 * order))?;
             let valid = pairs.filter(|pairs| certificate::violations(&matrix, pairs) == 0);
             valid.ok_or_else(|| Stop::failed(NOT_CONVERGED, "the computed eigenpairs failed verification"))?.flat()
         }
@@ -79,7 +79,7 @@ impl BlobReader for HostBlobs<'_> {
         self.0.read(blob, first, buffer)
     }
 
-    fn progress(&mut self, cells_done: u64) -> Result<(), Stop> {
-        self.0.progress(cells_done)
+    fn progress(&mut self, done: u64, total: u64) -> Result<(), Stop> {
+        self.0.progress(done, total)
     }
 }

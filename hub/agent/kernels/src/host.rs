@@ -2,6 +2,7 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::any::Any;
 use forge_event::{Digest, Resources};
 use forge_projections::adapter::{Blobs, Fault, NoBlobs};
 
@@ -17,6 +18,9 @@ pub enum Stop {
 }
 
 impl Stop {
+    /// The code of a [`Fault`] that stands for [`Stop::Cancelled`].
+    pub const CANCELLED: &str = "cancelled";
+
     pub fn failed(code: &'static str, detail: impl Into<String>) -> Stop {
         Stop::Failed { code, detail: detail.into() }
     }
@@ -25,17 +29,19 @@ impl Stop {
 impl<F: Into<Fault>> From<F> for Stop {
     fn from(fault: F) -> Stop {
         let Fault { code, detail } = fault.into();
-        Stop::Failed { code, detail }
+        if code == Stop::CANCELLED { Stop::Cancelled } else { Stop::Failed { code, detail } }
     }
 }
 
 /// A kernel's interface to its agent.
 pub trait Host {
-    /// Reports progress. A kernel must call this every few milliseconds.
+    /// Reports that `done` of `total` steps are complete, in any unit. A kernel must call this every few milliseconds.
+    ///
+    /// The host keeps the largest fraction reported, so `progress(0, 1)` only checks for cancellation.
     ///
     /// # Errors
     /// [`Stop::Cancelled`], which the kernel must propagate.
-    fn progress(&mut self, cells_done: u64) -> Result<(), Stop>;
+    fn progress(&mut self, done: u64, total: u64) -> Result<(), Stop>;
 
     /// Returns the blob store. A stored blob is durable once [`Blobs::put`] returns.
     fn blobs(&self) -> &dyn Blobs;
@@ -43,6 +49,11 @@ pub trait Host {
     /// Returns what is reserved for the shard.
     fn resources(&self) -> Resources {
         Resources::one_core(0)
+    }
+
+    /// Returns services that this `no_std` interface cannot name, such as an agent's files.
+    fn extension(&self) -> Option<&dyn Any> {
+        None
     }
 
     /// Fills `buffer` from a blob, starting at offset `first`.
@@ -77,7 +88,7 @@ pub trait Host {
 pub struct Bare;
 
 impl Host for Bare {
-    fn progress(&mut self, _: u64) -> Result<(), Stop> {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
         Ok(())
     }
 

@@ -26,12 +26,10 @@ pub struct Mp4Track {
     /// One-based sync sample numbers, or `None` if every sample is a sync sample.
     pub sync: Option<Vec<u32>>,
     pub sizes: Sizes,
-    /// The samples in decode order. They are contiguous in a single-track file.
-    pub media: Vec<u8>,
 }
 
 impl Mp4Track {
-    /// Parses a file, or returns `None` unless it has exactly one valid track.
+    /// Parses the `moov` box of a file, or that box alone. Returns `None` unless it has exactly one valid track.
     pub fn read(file: &[u8]) -> Option<Mp4Track> {
         let moov = child(file, b"moov")?;
         let mut traks = children(moov).filter(|(name, _)| name == b"trak");
@@ -57,7 +55,6 @@ impl Mp4Track {
                 Some(body) => Some(read_list(body)?),
                 None => None,
             },
-            media: read_media(file, &sizes)?,
             sizes,
         };
         let samples = track.sizes.count();
@@ -157,12 +154,4 @@ fn read_entry(stsd: &[u8]) -> Option<Vec<u8>> {
         kept[..4].copy_from_slice(&size);
     }
     Some(kept)
-}
-
-/// Returns the `mdat` body if its size matches the sample table. A fragmented file has an empty sample table.
-fn read_media(file: &[u8], sizes: &Sizes) -> Option<Vec<u8>> {
-    if sizes.sum() == 0 {
-        return Some(Vec::new());
-    }
-    child(file, b"mdat").filter(|media| media.len() as u64 == sizes.sum()).map(<[u8]>::to_vec)
 }

@@ -6,7 +6,9 @@ pub mod climate_pca;
 pub mod ffmpeg;
 pub mod null;
 
+use crate::runner;
 use forge_kernels::host::{Host, Stop};
+use std::path::Path;
 
 /// Computes one shard: payload in, result out.
 pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
@@ -21,6 +23,13 @@ pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("cat_model", forge_kernels::cat_model::run),
 ];
 
+/// Readies the data directory of an agent that is starting: removes leftover scratch files and, once per process, finds
+/// out which sandbox works and whether ffmpeg runs in it.
+pub(crate) fn prepare(data: &Path) {
+    runner::sweep(data);
+    ffmpeg::version_text(&data.join(runner::FOLDER));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -30,13 +39,13 @@ mod tests {
 
     /// Records progress reports and cancels after `stop_at` of them.
     struct Recorder {
-        seen: Vec<u64>,
+        seen: Vec<(u64, u64)>,
         stop_at: usize,
     }
 
     impl Host for Recorder {
-        fn progress(&mut self, cells: u64) -> Result<(), Stop> {
-            self.seen.push(cells);
+        fn progress(&mut self, done: u64, total: u64) -> Result<(), Stop> {
+            self.seen.push((done, total));
             if self.seen.len() > self.stop_at { Err(Stop::Cancelled) } else { Ok(()) }
         }
 
@@ -59,7 +68,7 @@ mod tests {
         let mut host = Recorder { seen: vec![], stop_at: usize::MAX };
         assert!(forge_kernels::monte_carlo::run(&samples(400_000), &mut host).is_ok());
         assert!(host.seen.is_sorted() && host.seen.len() > 1);
-        assert_eq!(host.seen.last(), Some(&400_000));
+        assert_eq!(host.seen.last(), Some(&(400_000, 400_000)));
     }
 
     #[test]

@@ -23,7 +23,7 @@ fn sleep(whole: Duration, host: &mut dyn Host) -> Result<(), Stop> {
     let start = Instant::now();
     while let Some(left) = whole.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
         std::thread::sleep(left.min(SLICE));
-        host.progress(0)?;
+        host.progress(start.elapsed().as_micros() as u64, whole.as_micros() as u64)?;
     }
     Ok(())
 }

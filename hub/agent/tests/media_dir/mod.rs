@@ -13,7 +13,9 @@ pub struct MediaDir(tempfile::TempDir);
 impl MediaDir {
     /// Returns `None` and prints a notice if ffmpeg is not installed.
     pub fn open() -> Option<MediaDir> {
+        forge_agent::runner::use_program(env!("CARGO_BIN_EXE_forge-runner"));
         if !ffmpeg::is_available() {
+            assert!(forge_agent::runner::Program::find("ffmpeg").is_none(), "ffmpeg does not run in the sandbox");
             eprintln!("SKIPPED {}: no ffmpeg on PATH", std::thread::current().name().unwrap_or_default());
             return None;
         }

@@ -30,6 +30,22 @@ async fn agent_enrols_runs_a_job_and_drains() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn starting_agent_sweeps_its_scratch_space_and_reports_its_sandbox() {
+    forge_agent::runner::use_program(env!("CARGO_BIN_EXE_forge-runner"));
+    let mut hub = TestHub::start().await;
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let id = hub.enrol(folder.path()).await;
+    let left_over = folder.path().join("scratch/task-1");
+    std::fs::create_dir_all(left_over.join("work")).expect("create a directory");
+    let agent = hub.fleet.start(config(&folder)).await.expect("start");
+    assert!(!left_over.exists());
+    let level = forge_agent::runner::sandbox(folder.path()).expect("a sandbox works").isolation().name().to_owned();
+    hub.until("the level to be reported", |w| w.agents[id].capabilities.software.contains(&level)).await;
+    agent.stop();
+    hub.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_jobs_share_the_slots() {
     let mut hub = TestHub::start().await;
     let folder = tempfile::tempdir().expect("create a temporary directory");

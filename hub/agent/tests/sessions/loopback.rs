@@ -256,7 +256,7 @@ impl Executor for Gate {
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         self.starts.fetch_add(1, Ordering::SeqCst);
         loop {
-            host.progress(0)?;
+            host.progress(0, 1)?;
             if self.opened.load(Ordering::SeqCst) & (1 << payload[0]) != 0 {
                 return Ok(payload.to_vec());
             }

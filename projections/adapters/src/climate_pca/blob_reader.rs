@@ -15,11 +15,11 @@ pub trait BlobReader {
     /// Fails if the blob is unavailable or too short.
     fn read(&mut self, blob: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Self::Error>;
 
-    /// Reports progress. Must be called every few milliseconds.
+    /// Reports that `done` of `total` steps are complete. Must be called every few milliseconds.
     ///
     /// # Errors
     /// Fails if the shard has been cancelled.
-    fn progress(&mut self, cells_done: u64) -> Result<(), Self::Error>;
+    fn progress(&mut self, done: u64, total: u64) -> Result<(), Self::Error>;
 }
 
 #[derive(Clone, Copy)]
@@ -32,7 +32,7 @@ impl BlobReader for HubBlobs<'_> {
         self.0.read(blob, first, buffer)
     }
 
-    fn progress(&mut self, _: u64) -> Result<(), Fault> {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Fault> {
         self.0.ensure_wanted()
     }
 }

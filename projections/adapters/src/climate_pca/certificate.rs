@@ -96,7 +96,7 @@ fn misses_larger(matrix: &Symmetric, pairs: &EigenPairs, tolerance: f64) -> bool
         packed.extend(basis.iter().map(|v| dot(v, &image)));
         next = image;
         let projected = Symmetric { order: step + 1, packed: packed.clone() };
-        let found = projected.largest(1, &mut || Ok::<(), Infallible>(()));
+        let found = projected.largest(1, &mut |_| Ok::<(), Infallible>(()));
         let Ok(Some(found)) = found else { return false };
         if found.values[0] > last + 4.0 * tolerance {
             return true;

@@ -14,7 +14,7 @@ use crate::shard_results::ShardResults;
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, Resources};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +22,9 @@ use serde::{Deserialize, Serialize};
 pub const PIECES_MAX: usize = 128;
 /// The largest converted member. The size of its source is no bound, because HDF5 does not store unwritten chunks.
 pub const UPLOAD_LIMIT: UploadLimit = UploadLimit { bytes: 32 << 30, blobs: PIECES_MAX as u64 };
+/// Target and maximum size of a piece. An agent converts one piece at a time.
+pub const PIECE_BYTES: u64 = 32 << 20;
+pub const PIECE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of a conversion result.
 pub const RESULT_BYTES_MAX: u64 = 8 + PIECES_MAX as u64 * (32 + 10);
 /// Leading byte that distinguishes a conversion result from a [`ShardResult`](super::stage::ShardResult).
@@ -32,12 +35,22 @@ const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
 const COPIED_BYTES: u64 = 4 << 20;
 
 /// Failures caused by the file or the spec, which another agent would hit too, each with advice for the user.
-pub const PERMANENT: [(&str, &str); 4] = [
+pub const PERMANENT: [(&str, &str); 8] = [
+    ("crashed", "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again"),
     (
         "netcdf-unreadable",
         "rewrite the file with deflate or no compression (`ncks -4 -L 1 in.nc out.nc`) and upload it again",
     ),
     ("not-numeric", "choose a numeric variable"),
+    (
+        "out-of-memory",
+        "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
+    ),
+    (
+        "scratch-limit",
+        "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
+    ),
+    ("time-limit", "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
     ("unknown-variable", "use a variable name listed by `ncdump -h`"),
     ("variable-too-large", "split the file along the time axis into several members"),
 ];
@@ -110,6 +123,20 @@ pub fn stage(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<PlanBody>, Fault> 
     }
     let ensemble = Ensemble { members: Vec::new(), space: Vec::new(), center_member: false };
     Ok((!files.is_empty()).then(|| PlanBody::new(ensemble, Stage::Convert { var: var.clone(), files })))
+}
+
+/// Returns an upper bound on what an agent needs to convert any one of these `(file, size)` entries.
+///
+/// The hub does not parse the files, so it assumes that no chunk or time step is larger than 48 MiB or 16 times its
+/// whole file.
+pub fn resources(files: &[(Digest, u64)]) -> Resources {
+    /// The file's metadata, the coordinates and the reader's caches.
+    const BASE_BYTES: u64 = 96 << 20;
+    let file_bytes = files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+    let unit = file_bytes.saturating_mul(16).clamp(3 * PIECE_BYTES / 2, PIECE_BYTES_MAX);
+    // A piece is in memory raw and decoded, and a chunk compressed, decompressed and unshuffled. A piece is on disk
+    // twice while it is uploaded.
+    Resources { scratch_bytes: BASE_BYTES + 2 * unit, ..Resources::one_core(BASE_BYTES + 5 * unit) }
 }
 
 /// Splits the finished stages into the conversion stage, if any, and the rest.

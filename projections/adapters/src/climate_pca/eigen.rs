@@ -13,6 +13,9 @@ const SWEEPS_MAX: u32 = 60;
 /// Approximate number of operations between calls to `tick`.
 const TICK: usize = 1 << 20;
 
+/// Receives the number of steps done, of three per row: reduction, diagonalization and back-transformation.
+type Tick<'a, E> = &'a mut dyn FnMut(usize) -> Result<(), E>;
+
 /// Eigenvalues in descending order, and unit eigenvectors.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EigenPairs {
@@ -100,7 +103,7 @@ impl Symmetric {
     ///
     /// # Errors
     /// Propagates errors from `tick`, which is called every few milliseconds.
-    pub fn largest<E>(&self, modes: usize, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<EigenPairs>, E> {
+    pub fn largest<E>(&self, modes: usize, tick: Tick<'_, E>) -> Result<Option<EigenPairs>, E> {
         let mut reduced = Tridiagonal::of(self, tick)?;
         let Some(rotated) = reduced.diagonalize(tick)? else { return Ok(None) };
         let n = self.order;
@@ -110,7 +113,7 @@ impl Symmetric {
         let values = order.iter().map(|i| reduced.diagonal[*i]).collect();
         let mut vectors = Vec::with_capacity(modes);
         for i in order {
-            tick()?;
+            tick(2 * n + n * vectors.len() / modes)?;
             let mut vector = rotated[i * n..(i + 1) * n].to_vec();
             reduced.back_transform(&mut vector);
             let length = libm::sqrt(dot(&vector, &vector));
@@ -143,7 +146,7 @@ struct Tridiagonal {
 }
 
 impl Tridiagonal {
-    fn of<E>(matrix: &Symmetric, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Tridiagonal, E> {
+    fn of<E>(matrix: &Symmetric, tick: Tick<'_, E>) -> Result<Tridiagonal, E> {
         let n = matrix.order;
         let mut full = matrix.full();
         let (mut diagonal, mut subdiagonal) = (vec![0.0; n], vec![0.0; n]);
@@ -187,14 +190,14 @@ impl Tridiagonal {
             since_tick += 2 * m * m;
             if since_tick > TICK {
                 since_tick = 0;
-                tick()?;
+                tick(k)?;
             }
         }
         Ok(Tridiagonal { diagonal, subdiagonal, reflections })
     }
 
     /// Diagonalizes T in place. Returns its eigenvectors as rows, or `None` if the iteration does not converge.
-    fn diagonalize<E>(&mut self, tick: &mut dyn FnMut() -> Result<(), E>) -> Result<Option<Vec<f64>>, E> {
+    fn diagonalize<E>(&mut self, tick: Tick<'_, E>) -> Result<Option<Vec<f64>>, E> {
         let n = self.diagonal.len();
         let (d, e) = (&mut self.diagonal, &mut self.subdiagonal);
         // Deflate relative to the matrix norm rather than the neighboring entries. Next to eigenvalues that are pure
@@ -246,7 +249,7 @@ impl Tridiagonal {
                     since_tick += 4 * n;
                     if since_tick > TICK {
                         since_tick = 0;
-                        tick()?;
+                        tick(n + l)?;
                     }
                 }
                 if split {
@@ -279,7 +282,7 @@ mod tests {
     use core::convert::Infallible;
 
     fn largest(matrix: &Symmetric, modes: usize) -> EigenPairs {
-        let pairs = matrix.largest(modes, &mut || Ok::<(), Infallible>(()));
+        let pairs = matrix.largest(modes, &mut |_| Ok::<(), Infallible>(()));
         pairs.expect("infallible").expect("QL converges")
     }
 
@@ -368,7 +371,7 @@ mod tests {
     #[test]
     fn non_finite_matrices_fail() {
         let matrix = of(5, |i, j| if (i, j) == (3, 1) { f64::NAN } else { 1.0 });
-        let pairs = matrix.largest(2, &mut || Ok::<(), Infallible>(())).expect("infallible");
+        let pairs = matrix.largest(2, &mut |_| Ok::<(), Infallible>(())).expect("infallible");
         assert!(pairs.is_none_or(|pairs| certificate::violations(&matrix, &pairs) != 0));
     }
 }

@@ -103,12 +103,12 @@ pub fn tile<S: BlobReader>(
 ) -> Result<Vec<f64>, S::Error> {
     let (height, width) = ((rows.end - rows.start) as usize, (columns.end - columns.start) as usize);
     let mut sums = vec![0.0; height * width];
-    let cells = (height * width) as u64;
-    for_each_block(reader, ensemble, centering, basis, rows, columns, cells, &mut |reader, lines, terms, done| {
+    let (all, _) = ensemble.axes(basis);
+    for_each_block(reader, ensemble, centering, basis, rows, columns, &mut |reader, lines, terms, done| {
         let (left, right) = lines.split_at(height * terms);
         let right = transposed(right, terms);
         for (left, sums) in left.chunks(ROWS * terms).zip(sums.chunks_mut(ROWS * width)) {
-            reader.progress(done)?;
+            reader.progress(done, all)?;
             gemm.f64([left.len() / terms, terms, width], left, &right, sums);
         }
         Ok(())
@@ -135,7 +135,7 @@ pub fn is_product<S: BlobReader>(
 ) -> Result<bool, S::Error> {
     let height = (rows.end - rows.start) as usize;
     let (mut products, mut sizes, mut count) = (vec![0.0; height], vec![0.0; height], 0);
-    for_each_block(reader, ensemble, centering, basis, rows, columns, 0, &mut |_, lines, terms, _| {
+    for_each_block(reader, ensemble, centering, basis, rows, columns, &mut |_, lines, terms, _| {
         let (left, right) = lines.split_at(height * terms);
         let (mut signed, mut sized) = (vec![0.0; terms], vec![0.0; terms]);
         for (column, sign) in right.chunks_exact(terms).zip(signs) {
@@ -160,7 +160,7 @@ pub fn is_product<S: BlobReader>(
     Ok(!off.into_iter().any(|off| off))
 }
 
-/// Receives a block's anomalies (one line per tile row, then per column), its term count and the cells done so far.
+/// Receives a block's anomalies (one line per tile row, then per column), its term count and the terms done so far.
 type BlockHandler<'a, S> = &'a mut dyn FnMut(&mut S, &[f64], usize, u64) -> Result<(), <S as BlobReader>::Error>;
 
 /// Calls `on_block` with the anomalies for a tile's rows and columns, in ascending blocks of [`BLOCK_TERMS`] terms.
@@ -171,13 +171,11 @@ fn for_each_block<S: BlobReader>(
     basis: Basis,
     rows: Range<u64>,
     columns: Range<u64>,
-    cells: u64,
     on_block: BlockHandler<'_, S>,
 ) -> Result<(), S::Error> {
     let (mut lines, mut bytes) = (Vec::new(), Vec::new());
     let (all, _) = ensemble.axes(basis);
-    let starts =
-        (0..all).step_by(BLOCK_TERMS as usize).map(|start| (start..all.min(start + BLOCK_TERMS), cells * start / all));
+    let starts = (0..all).step_by(BLOCK_TERMS as usize).map(|start| (start..all.min(start + BLOCK_TERMS), start));
     match basis {
         Basis::Samples => {
             let chosen: Vec<u64> = rows.chain(columns).collect();
@@ -186,7 +184,7 @@ fn for_each_block<S: BlobReader>(
                 let terms = block.len();
                 lines.resize(chosen.len() * terms, 0.0);
                 for (sample, line) in chosen.iter().zip(lines.chunks_exact_mut(terms)) {
-                    reader.progress(done)?;
+                    reader.progress(done, all)?;
                     block.anomalies(reader, ensemble, *sample, &mut bytes, line)?;
                 }
                 on_block(reader, &lines, terms, done)?;
@@ -203,7 +201,7 @@ fn for_each_block<S: BlobReader>(
                 let terms = (samples.end - samples.start) as usize;
                 lines.resize(chosen.len() * terms, 0.0);
                 for (term, sample) in samples.enumerate() {
-                    reader.progress(done)?;
+                    reader.progress(done, all)?;
                     block.anomalies(reader, ensemble, sample, &mut bytes, &mut row)?;
                     for (line, point) in chosen.iter().enumerate() {
                         lines[line * terms + term] = row[(point - low) as usize];

@@ -41,7 +41,7 @@ pub fn means<S: BlobReader>(reader: &mut S, ensemble: &Ensemble, points: Range<u
             let end = member.samples.min(start + SUMMED_ROWS as u64);
             rows.resize((end - start) as usize * count, 0.0);
             for (local, row) in (start..end).zip(rows.chunks_exact_mut(count)) {
-                reader.progress(count as u64 * sample / all)?;
+                reader.progress(sample, all)?;
                 member.read(reader, local, points.clone(), &mut bytes, row)?;
                 for (index, (value, gaps)) in row.iter().zip(&mut gaps).enumerate() {
                     *gaps += u64::from(value.is_nan());

@@ -92,7 +92,11 @@ impl Adapter for ClimatePca {
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        crate::memory::shard_resources(memory::kernel_bytes(&PlanBody::decode(&plan.body)))
+        let body = PlanBody::decode(&plan.body);
+        match &body.stage {
+            Stage::Convert { files, .. } => convert::resources(files),
+            _ => crate::memory::shard_resources(memory::kernel_bytes(&body)),
+        }
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {

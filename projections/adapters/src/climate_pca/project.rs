@@ -34,8 +34,9 @@ pub fn points<S: BlobReader>(
     let mut eofs = vec![0.0; modes * width];
     let (mut row, mut bytes) = (vec![0.0; width], Vec::new());
     let all = ensemble.samples();
+    let steps = if reconstruct { 2 * all } else { all };
     for sample in 0..all {
-        reader.progress(width as u64 * sample / all)?;
+        reader.progress(sample, steps)?;
         block.anomalies(reader, ensemble, sample, &mut bytes, &mut row)?;
         for (sums, u) in eofs.chunks_exact_mut(width).zip(&pairs.vectors) {
             let factor = u[sample as usize];
@@ -54,7 +55,7 @@ pub fn points<S: BlobReader>(
     let mut out = Vec::with_capacity((modes + all as usize) * width);
     out.extend_from_slice(&eofs);
     for sample in 0..all {
-        reader.progress(width as u64)?;
+        reader.progress(all + sample, steps)?;
         let (member, _) = ensemble.locate(sample);
         row.fill(0.0);
         for (k, eof) in eofs.chunks_exact(width).enumerate() {
@@ -92,8 +93,8 @@ pub fn samples<S: BlobReader>(
     let (mut out, mut fields) = (Vec::new(), Vec::new());
     // Transposed to `[point][mode]`.
     let eofs: Vec<f64> = (0..valid.len()).flat_map(|i| pairs.vectors.iter().map(move |v| v[i])).collect();
-    for (done, sample) in (0..).zip(samples) {
-        reader.progress(done)?;
+    for (done, sample) in (0..).zip(samples.clone()) {
+        reader.progress(done, samples.end - samples.start)?;
         block.anomalies(reader, ensemble, sample, &mut bytes, &mut row)?;
         let mut series = vec![0.0; modes];
         for (point, eof) in valid.iter().zip(eofs.chunks_exact(modes)) {

@@ -14,6 +14,7 @@
 pub mod codec;
 pub mod defects;
 mod dimensions;
+mod estimates;
 pub(crate) mod fields;
 mod memory;
 pub mod mp4_layout;
@@ -25,6 +26,7 @@ pub mod result;
 pub mod segment_table;
 mod segments;
 pub mod source_index;
+pub mod source_size;
 pub mod spec;
 pub mod stages;
 pub mod subtitles;
@@ -39,7 +41,7 @@ use crate::shard_results::ShardResults;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
+use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
     SpecFault, UploadLimit,
@@ -49,11 +51,12 @@ use spec::Spec;
 use stages::Stage;
 
 /// Failures caused by the input or the spec, which another agent would hit too, each with advice for the user.
-const PERMANENT: [(&str, &str); 24] = [
+const PERMANENT: [(&str, &str); 28] = [
     (
         "audio-unreadable",
         "ffmpeg failed to decode or encode an audio track; try another codec, or set the track's codec to `drop`",
     ),
+    ("crashed", "the input crashes ffmpeg; re-encode it with a current version of ffmpeg and upload it again"),
     ("cues-overlap", "MP4 and MOV do not support overlapping subtitle cues; use `mkv`, or set `subtitle` to `drop`"),
     (
         "encode-failed",
@@ -76,15 +79,24 @@ const PERMANENT: [(&str, &str); 24] = [
         "nondeterministic-decode",
         "the input decodes differently on each run; re-encode it with ffmpeg and upload it again",
     ),
+    (
+        "out-of-memory",
+        "the video needs more memory than was reserved for its frame size and length; remux it to MP4 or Matroska, split it, or choose a faster preset",
+    ),
     ("output-mismatch", "the decoded output does not match what was encoded; try another codec or pixel format"),
     ("output-too-large", "the output exceeds 2 GiB; lower the resolution or quality, or split the input"),
     ("part-unreadable", "the encoded segments could not be joined; try another codec or container"),
     ("resolution-changes", "the resolution changes mid-stream; split the input at that point"),
     (
+        "scratch-limit",
+        "the intermediate files exceed the disk space that was reserved for them; lower the quality, or split the input",
+    ),
+    (
         "segment-mismatch",
         "the encoder produced different codec parameters for different segments; raise `cell_frames` to cover the whole video, or try another codec",
     ),
     ("subtitle-unreadable", "a subtitle track cannot be read; repair it, or set `subtitle` to `drop`"),
+    ("time-limit", "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),
     ("time-out-of-range", "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
     ("too-many-frames", "the input exceeds 4,194,304 frames; split it into several files"),
     (
@@ -129,19 +141,22 @@ impl Adapter for Ffmpeg {
         plan::plan(past, hints, blobs)
     }
 
-    fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        match Stage::of(&plan.body) {
-            Stage::Encode { segments, .. } => plan::video_shard_cost_ns(&segments),
-            _ => 5_000_000_000,
-        }
+    fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
+        estimates::cost_ns(&parse_checked::<Spec>(spec), &Stage::of(&plan.body))
+    }
+
+    fn shard_resources(&self, spec: &[u8], plan: &Plan) -> Resources {
+        estimates::resources(&parse_checked::<Spec>(spec), &Stage::of(&plan.body))
     }
 
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         match Stage::of(&plan.body) {
-            Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, .. } => {
+            Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, source_bytes, .. } => {
                 let pixels = u64::from(summary.width) * u64::from(summary.height);
                 let frame_ns = pixels.saturating_mul(parse_checked::<Spec>(spec).codec().pixel_cost_ns());
-                plan::encode_costs(audio_tracks.len() + subtitle_tracks.len(), &segments, frame_ns)
+                let (tracks, track_ns) =
+                    (audio_tracks.len() + subtitle_tracks.len(), estimates::track_cost_ns(&summary, source_bytes));
+                plan::encode_costs(tracks, track_ns, &segments, frame_ns)
             }
             _ => ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan)),
         }

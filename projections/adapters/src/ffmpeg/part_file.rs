@@ -21,6 +21,8 @@ const HEADER_BYTES_MAX: u32 = 64 << 20;
 const AUDIO_ENTRIES_MAX: usize = 1 << 25;
 /// Maximum timestamp, about three years.
 pub const SECONDS_MAX: u64 = 100_000_000;
+/// Maximum duration of the samples of an audio track, which determines the number of its chunks in the output.
+const AUDIO_SECONDS_MAX: u64 = 72 * 3600;
 /// Size of the header length field.
 const PREFIX_BYTES: usize = 4;
 
@@ -141,6 +143,8 @@ impl AudioHeader {
         let run = |(count, each): &(u32, u32)| u64::from(*count) * u64::from(*each);
         let media = self.durations.iter().map(run).try_fold(0u64, u64::checked_add).unwrap_or(u64::MAX);
         let times = [self.start, self.priming, self.duration, media].iter().all(|t| *t <= longest);
+        // A chunk holds at least one sample and lasts at least half a second.
+        let times = times && (samples / 2).min(media / u64::from(self.timescale.max(1))) <= AUDIO_SECONDS_MAX;
         let scale = (1..=i32::MAX as u32).contains(&self.timescale);
         self.format == FORMAT && samples == self.sizes.count() && samples > 0 && sizes && times && scale
     }

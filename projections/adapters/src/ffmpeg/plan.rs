@@ -3,11 +3,13 @@
 use super::codec::{AudioCodec, Container, copy_fits};
 use super::defects::Warning;
 use super::dimensions::{self, SourceFormat};
+use super::estimates::Filtered;
 use super::part_file::{VideoHeader, checked_header};
 use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::segment_table::SegmentTable;
 use super::segments;
 use super::source_index::SourceIndex;
+use super::source_size::SourceSize;
 use super::spec::Spec;
 use super::stages::{
     AudioResult, AudioTrack, BlobRef, ExpectedOutput, FORMAT, Payload, ProbeOptions, ProbeResult, SegmentsTask,
@@ -25,33 +27,22 @@ use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
-/// Estimated encoding time per frame when the resolution is unknown.
-const FRAME_COST_NS: u64 = 20_000_000;
-
-/// Estimates the run time of a video shard.
-pub fn video_shard_cost_ns(segments: &SegmentTable) -> u64 {
-    u64::from(segments.first_frame(1)) * FRAME_COST_NS
-}
-
-/// Estimated run time of an audio or subtitle shard.
-const TRACK_COST_NS: u64 = 1_000_000_000;
-
 /// Estimates the cost of each shard of the encode stage: audio tracks, subtitle tracks, then groups of segments.
-pub fn encode_costs(tracks: usize, segments: &SegmentTable, frame_ns: u64) -> ShardCosts {
+pub fn encode_costs(tracks: usize, track_ns: u64, segments: &SegmentTable, frame_ns: u64) -> ShardCosts {
     let groups = segments.group_frames.iter().map(|frames| u64::from(*frames).saturating_mul(frame_ns));
-    core::iter::repeat_n(TRACK_COST_NS, tracks).chain(groups).collect()
+    core::iter::repeat_n(track_ns, tracks).chain(groups).collect()
 }
 
 /// Plans the next stage.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
     let (body, shard_count, last) = match past.stages {
-        [] => (Stage::Probe, 1, false),
+        [] => (Stage::Probe(SourceSize::read(&spec.input, blobs)?), 1, false),
         [probe] => {
             let (body, count) = plan_encode(&spec, probe, hints, blobs)?;
             (body, count, false)
         }
-        [_, parts] => (plan_mux(parts, blobs)?, 1, false),
+        [_, parts] => (plan_mux(&spec, parts, blobs)?, 1, false),
         [_, _, mux, ..] => (plan_check(&spec, mux, blobs)?, 1, true),
     };
     Ok(Plan { shard_count, body: body.encode(), last })
@@ -126,12 +117,13 @@ fn plan_encode(
         subtitle_tracks,
         segments,
         summary,
+        source_bytes: blobs.bytes(&spec.input)?,
     };
     Ok((stage, shards))
 }
 
-fn plan_mux(parts: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault> {
-    let Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, .. } = Stage::of(parts.plan) else {
+fn plan_mux(spec: &Spec, parts: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault> {
+    let Stage::Encode { index, agent_class, audio_tracks, subtitle_tracks, summary, .. } = Stage::of(parts.plan) else {
         panic!("the second stage is the encode stage")
     };
     let finished = ShardResults::of(parts);
@@ -149,11 +141,14 @@ fn plan_mux(parts: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault
         first.get_or_insert(header);
     }
     let video_parts = video.iter().map(|result| result.part).collect();
-    Ok(Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts })
+    let frame_bytes = Filtered::of(&spec.video(), &summary).frame_bytes;
+    Ok(Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts, frame_bytes })
 }
 
 fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Stage, Fault> {
-    let Stage::Mux { index: index_blob, video_parts, audio_parts, subtitle_parts, .. } = Stage::of(mux.plan) else {
+    let Stage::Mux { index: index_blob, video_parts, audio_parts, subtitle_parts, frame_bytes, .. } =
+        Stage::of(mux.plan)
+    else {
         panic!("the third stage is the mux stage")
     };
     let index = SourceIndex::read(&index_blob, blobs)?;
@@ -161,7 +156,8 @@ fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result
     let (num, den) = (u64::from(index.time_base.0), u64::from(index.time_base.1));
     let mkv = spec.container == Container::Mkv;
     let timescale = if mkv { 1000 } else { index.time_base.1 };
-    let scaled = |ticks: &u64| if mkv { (ticks * num * 1000 + den / 2) / den } else { ticks * num };
+    let milliseconds = |ticks: u64| ((u128::from(ticks * num) * 1000 + u128::from(den / 2)) / u128::from(den)) as u64;
+    let scaled = |ticks: &u64| if mkv { milliseconds(*ticks) } else { ticks * num };
     let pts: Vec<u8> = index.pts().iter().map(scaled).flat_map(u64::to_le_bytes).collect();
     let frames_digest = if spec.video().lossless() { Some(frames_digest(&video_parts, blobs)?) } else { None };
     // Matroska has no edit lists, so priming samples may be decoded too. Skip the sample count where that can happen.
@@ -181,7 +177,7 @@ fn plan_check(spec: &Spec, mux: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result
         audio,
         subtitles: with_cues(&subtitle_parts).map(expected_cues).collect::<Result<_, Fault>>()?,
     };
-    Ok(Stage::Check { output, expected })
+    Ok(Stage::Check { output, expected, frame_bytes })
 }
 
 fn frames_digest(video_parts: &[BlobRef], blobs: &dyn Blobs) -> Result<Digest, Fault> {
@@ -197,7 +193,7 @@ fn frames_digest(video_parts: &[BlobRef], blobs: &dyn Blobs) -> Result<Digest, F
 pub fn payload(spec: &Spec, stage: Stage, shard: ShardIndex) -> Payload {
     let (input, container) = (spec.input, spec.container);
     let (agent_class, task) = match stage {
-        Stage::Probe => {
+        Stage::Probe(_) => {
             let options = ProbeOptions {
                 pins_class: spec.depends_on_encoder(),
                 lists_subtitles: spec.copies_subtitles(),
@@ -221,14 +217,14 @@ pub fn payload(spec: &Spec, stage: Stage, shard: ShardIndex) -> Payload {
             };
             (agent_class, task)
         }
-        Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts } => {
+        Stage::Mux { index, agent_class, video_parts, audio_parts, subtitle_parts, .. } => {
             let audio_parts = audio_parts.iter().map(|s| s.part).collect();
             // Only Matroska is muxed by ffmpeg. We write MP4 and MOV ourselves, so any agent can mux them.
             let agent_class = if container == Container::Mkv { agent_class } else { String::new() };
             let subtitle_parts = with_cues(&subtitle_parts).collect();
             (agent_class, Task::Mux { index, parts: [video_parts, audio_parts, subtitle_parts], container })
         }
-        Stage::Check { output, expected } => (String::new(), Task::Check { output, expected }),
+        Stage::Check { output, expected, .. } => (String::new(), Task::Check { output, expected }),
     };
     Payload { format: FORMAT, agent_class, task }
 }
@@ -251,7 +247,7 @@ pub fn part_kind(shard: ShardIndex, audio_parts: usize, subtitles: usize) -> Par
 /// Returns the blobs that the shards of a stage read.
 pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
     let mut blobs = match stage {
-        Stage::Probe => Vec::from([spec.input]),
+        Stage::Probe(_) => Vec::from([spec.input]),
         Stage::Encode { index, segments, .. } => Vec::from([spec.input, index.digest, segments.blob]),
         Stage::Mux { index, video_parts, audio_parts, subtitle_parts, .. } => {
             let audio_parts = audio_parts.iter().map(|result| result.part);

@@ -59,7 +59,11 @@ fn default_length(index: &SourceIndex) -> u32 {
 pub fn segments_per_shard(segments: &[u32], frame_cost_ns: u64, shard_cells: Option<u64>, slots: u32) -> u32 {
     let count = segments.len() as u64;
     let frames: u64 = segments.iter().map(|c| u64::from(*c)).sum();
-    let shards = (frames * frame_cost_ns).div_ceil(SHARD_NS).max(u64::from(slots.max(1)) * SHARDS_PER_SLOT).min(count);
+    let shards = frames
+        .saturating_mul(frame_cost_ns)
+        .div_ceil(SHARD_NS)
+        .max(u64::from(slots.max(1)) * SHARDS_PER_SLOT)
+        .min(count);
     let requested = shard_cells.unwrap_or(count.div_ceil(shards.max(1)));
     requested.clamp(count.div_ceil(VIDEO_SHARDS_MAX), count) as u32
 }

@@ -8,6 +8,7 @@ use crate::encoding;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::ops::Range;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +18,12 @@ pub const FORMAT: u8 = 1;
 pub const FRAMES_MAX: usize = 1 << 22;
 pub const INDEX_BYTES_MAX: u64 = 32 * FRAMES_MAX as u64;
 const WARNINGS_MAX: usize = 1000;
+/// Maximum width or height. ffmpeg's own limit on the area is lower.
+const SIDE_MAX: u32 = 1 << 20;
+/// How many frames before and after a segment a decoder may read, to seek and to reorder frames.
+const MARGIN_FRAMES: u32 = 32;
+/// How many bytes around its packets a demuxer may read, to analyze the streams and to find the start of a cluster.
+const MARGIN_BYTES: u64 = 6 << 20;
 
 /// An audio stream of the source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,6 +72,11 @@ pub struct SourceIndex {
     /// Indices of the keyframes, ascending.
     #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub keyframes: Vec<u32>,
+    /// File offset of each keyframe, ascending. Empty unless the container has an index with which to seek.
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
+    pub keyframe_offsets: Vec<u64>,
+    /// Start time of the earliest stream, to which seek positions are relative.
+    pub start_us: i64,
     #[serde(deserialize_with = "crate::encoding::at_most::<_, _, 256>")]
     pub audio_tracks: Vec<AudioStream>,
     /// The source timestamp that maps to 0 in the output.
@@ -111,12 +123,15 @@ impl SourceIndex {
             && ends <= u64::from(den) * super::part_file::SECONDS_MAX;
         let counts = (1..=FRAMES_MAX).contains(&count) && index.pts_deltas.len() + 1 == count;
         let keys = index.keyframes.is_sorted_by(|a, b| a < b) && index.keyframes.iter().all(|k| (*k as usize) < count);
+        let offsets = &index.keyframe_offsets;
+        let keys = keys && (offsets.is_empty() || offsets.len() == index.keyframes.len() && offsets.is_sorted());
         let texts = index.agent_class.len() <= 200 && index.demuxer.len() <= 200 && index.audio_tracks.len() <= 256;
         let word = |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()) && text.len() <= 32;
         let texts = texts && word(&index.pix_fmt) && !index.pix_fmt.is_empty();
         let audio = index.remuxed_streams.len() <= 257
             && index.output_audio.len() <= 256
             && index.output_audio.iter().all(|audio| audio.language.iter().all(u8::is_ascii_lowercase));
+        let scale = scale && index.width.max(index.height) <= SIDE_MAX;
         let rest =
             index.origin_pts.unsigned_abs() < 1 << 60 && index.tags.is_valid() && index.warnings.len() <= WARNINGS_MAX;
         (index.format == FORMAT && scale && times && counts && keys && texts && audio && rest).then_some(index)
@@ -141,6 +156,21 @@ impl SourceIndex {
             pts.push(at);
         }
         pts
+    }
+
+    /// Returns the parts of the source that should suffice to decode these frames, or `None` if that is all of it.
+    ///
+    /// They are the start and the end of the file, where its header and index are, and the frames' own packets.
+    pub fn byte_ranges(&self, frames: Range<u32>, source_bytes: u64) -> Option<[Range<u64>; 3]> {
+        let keyframes_until = |frame: u32| self.keyframes.partition_point(|key| *key <= frame);
+        let offset = |key: usize| self.keyframe_offsets.get(key).map_or(source_bytes, |at| source_bytes.min(*at));
+        let from = |key: usize| offset(key).saturating_sub(MARGIN_BYTES);
+        let until = |key: usize| source_bytes.min(offset(key).saturating_add(MARGIN_BYTES));
+        let first = keyframes_until(frames.start.saturating_sub(MARGIN_FRAMES)).saturating_sub(2);
+        let end = keyframes_until(frames.end.saturating_add(MARGIN_FRAMES));
+        let last = self.keyframe_offsets.len().checked_sub(1)?;
+        let ranges = [0..until(1), from(first)..until(end), offset(last)..source_bytes];
+        ranges.windows(2).any(|pair| pair[0].end < pair[1].start).then_some(ranges)
     }
 
     /// Converts an output timestamp to a source timestamp.

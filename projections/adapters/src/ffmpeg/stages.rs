@@ -3,6 +3,7 @@
 use super::codec::{Audio, Container, Video};
 use super::segment_table::{SegmentRows, SegmentTable};
 use super::source_index::{AudioStream, SourceIndex};
+use super::source_size::SourceSize;
 use super::subtitles::{ExpectedSubtitles, SubtitleResult, SubtitleTrack};
 use crate::encoding;
 use alloc::string::String;
@@ -12,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 /// Format version of plans and payloads.
 pub const FORMAT: u8 = 1;
+/// Maximum size of the output, and of a part of it.
+pub const OUTPUT_BYTES_MAX: u64 = 2 << 30;
 
 /// Digest and length of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -70,6 +73,8 @@ pub struct SourceSummary {
     pub duration: u64,
     /// Codecs of the first [`SUMMARY_AUDIO_MAX`] audio tracks, truncated to [`CODEC_CHARS_MAX`] characters.
     pub audio_codecs: Vec<String>,
+    /// Whether shards first copy the source to remove its timestamp discontinuities.
+    pub is_remuxed: bool,
 }
 
 impl SourceSummary {
@@ -82,6 +87,7 @@ impl SourceSummary {
             time_base: index.time_base,
             duration: index.duration(),
             audio_codecs: index.audio_tracks.iter().take(SUMMARY_AUDIO_MAX).map(named).collect(),
+            is_remuxed: !index.remuxed_streams.is_empty(),
         }
     }
 
@@ -99,7 +105,7 @@ impl SourceSummary {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
     /// One shard decodes the source.
-    Probe,
+    Probe(SourceSize),
     /// One shard per audio track, then one per copied subtitle track, then one per group of segments.
     Encode {
         index: BlobRef,
@@ -108,6 +114,7 @@ pub enum Stage {
         subtitle_tracks: Vec<SubtitleTrack>,
         segments: SegmentTable,
         summary: SourceSummary,
+        source_bytes: u64,
     },
     /// One shard muxes the part files.
     Mux {
@@ -116,9 +123,11 @@ pub enum Stage {
         video_parts: Vec<BlobRef>,
         audio_parts: Vec<AudioResult>,
         subtitle_parts: Vec<SubtitleResult>,
+        /// The size of a decoded frame of the output.
+        frame_bytes: u64,
     },
     /// One shard decodes the output.
-    Check { output: BlobRef, expected: ExpectedOutput },
+    Check { output: BlobRef, expected: ExpectedOutput, frame_bytes: u64 },
 }
 
 impl Stage {

@@ -26,7 +26,7 @@ const TABLE_FACTOR: u64 = 4;
 
 pub fn limit(spec: &Spec, stage: &Stage, shard: ShardIndex) -> UploadLimit {
     UploadLimit::one_blob(match stage {
-        Stage::Probe => INDEX_BYTES_MAX,
+        Stage::Probe(_) => INDEX_BYTES_MAX,
         Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, .. } => {
             match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
                 PartKind::Audio(_) => {

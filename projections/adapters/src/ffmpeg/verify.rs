@@ -119,7 +119,7 @@ fn bit(broken: bool, bit: u32) -> u32 {
 /// Runs the checks that need no blobs.
 pub fn check_result(spec: &Spec, stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     match stage {
-        Stage::Probe => {
+        Stage::Probe(_) => {
             let tracks_max = if spec.copies_subtitles() { SUBTITLE_TRACKS_MAX } else { 0 };
             let is_valid = |ProbeResult { frame_count, subtitle_tracks, .. }| {
                 frame_count > 0
@@ -159,7 +159,7 @@ fn keeps_samples(codec: super::codec::AudioCodec) -> bool {
 /// Returns the blobs that a result refers to.
 pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
     let named = match stage {
-        Stage::Probe => encoding::decode::<ProbeResult>(result).map(|probed| probed.index.digest),
+        Stage::Probe(_) => encoding::decode::<ProbeResult>(result).map(|probed| probed.index.digest),
         Stage::Encode { .. } => {
             // A subtitle result has the same encoding as a video result: a blob and a count.
             let video = encoding::decode::<VideoResult>(result).map(|p| p.part.digest);
@@ -180,7 +180,7 @@ pub fn check_blobs(
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     match stage {
-        Stage::Probe => {
+        Stage::Probe(_) => {
             let probed: ProbeResult = encoding::decode(result).expect("check_result accepted it");
             check_index(spec, &probed, blobs)
         }

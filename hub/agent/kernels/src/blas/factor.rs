@@ -19,26 +19,27 @@ pub fn run<T: Real>(work: &FactorTile, host: &mut dyn Host, gemm: &dyn Gemm) -> 
     let (rows, cols) = (work.range(work.row), work.range(work.col));
     let (height, width) = ((rows.end - rows.start) as usize, (cols.end - cols.start) as usize);
     let mut tile: Vec<T> = work.entries(&mut |blob, first, buffer| host.read(blob, first, buffer))?;
-    let cells = (height * width) as u64;
+    // The steps are the columns to the left of the tile, then its rows.
+    let (left_steps, steps) = (work.inner(), work.inner() + height as u64);
     for inner in inner_blocks(height as u64, width as u64, work.inner()) {
         let read: Read<'_, Stop> = &mut |blob, first, buffer| host.read(blob, first, buffer);
         // Adding the negated product is bit-identical to subtracting it.
         let left = negated(work.left::<T, Stop>(inner.clone(), read)?);
         let right = work.above_transposed::<T, Stop>(inner.clone(), read)?;
         T::multiply(gemm, [height, (inner.end - inner.start) as usize, width], &left, &right, &mut tile);
-        host.progress((u128::from(cells) * u128::from(inner.end) / u128::from(work.inner() + work.side)) as u64)?;
+        host.progress(inner.end, steps)?;
     }
     if work.is_diagonal() {
-        factor_diagonal(&mut tile, width, cols.start, host)?;
+        factor_diagonal(&mut tile, width, cols.start, &mut |rows| host.progress(left_steps + rows, steps))?;
     } else {
         let diagonal = work.diagonal(&mut |blob, first, buffer| host.read(blob, first, buffer))?;
         let above: Vec<T> = transposed(&diagonal, width);
-        for row in tile.chunks_exact_mut(width) {
+        for (done, row) in (1..).zip(tile.chunks_exact_mut(width)) {
             for col in 0..width {
                 row[col] = row[col] / above[col * width + col];
                 subtract(row, col, width, &above);
             }
-            host.progress(cells)?;
+            host.progress(left_steps + done, steps)?;
         }
     }
     let raw = bytes(&tile);
@@ -56,8 +57,13 @@ fn subtract<T: Real>(row: &mut [T], col: usize, end: usize, above: &[T]) {
     }
 }
 
-/// Factors a diagonal tile in place. `first` is the tile's first row in the matrix.
-fn factor_diagonal<T: Real>(tile: &mut [T], width: usize, first: u64, host: &mut dyn Host) -> Result<(), Stop> {
+/// Factors a diagonal tile in place. `first` is the tile's first row in the matrix, and `tick` receives the rows done.
+fn factor_diagonal<T: Real>(
+    tile: &mut [T],
+    width: usize,
+    first: u64,
+    tick: &mut dyn FnMut(u64) -> Result<(), Stop>,
+) -> Result<(), Stop> {
     let mut above = vec![T::ZERO; width * width];
     for col in 0..width {
         let pivot = tile[col * width + col];
@@ -79,7 +85,7 @@ fn factor_diagonal<T: Real>(tile: &mut [T], width: usize, first: u64, host: &mut
                 Ordering::Greater => subtract(row, col, at + 1, &above),
             }
         }
-        host.progress(first)?;
+        tick(col as u64 + 1)?;
     }
     Ok(())
 }

@@ -49,8 +49,10 @@ fn product<T: Real>(work: &ProductTile, host: &mut dyn Host, gemm: &dyn Gemm) ->
             let a = work.a.block::<T, Stop>(product, work.rows.clone(), inner.clone(), read)?;
             let b = work.b.block::<T, Stop>(product, inner.clone(), work.cols.clone(), read)?;
             T::multiply(gemm, [rows as usize, (inner.end - inner.start) as usize, cols as usize], &a, &b, &mut acc);
-            let cells = u128::from(rows * cols) * u128::from(inner.end) / u128::from(work.inner);
-            host.progress(done as u64 * rows * cols + cells as u64)?;
+            host.progress(
+                done as u64 * work.inner + inner.end,
+                (work.products.end - work.products.start) * work.inner,
+            )?;
         }
         let read = &mut |blob: &Digest, first: u64, buffer: &mut [u8]| host.read(blob, first, buffer);
         for (sum, c) in acc.iter_mut().zip(work.c_entries::<T, Stop>(product, read)?) {

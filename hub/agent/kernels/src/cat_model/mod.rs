@@ -69,6 +69,7 @@ struct Shard {
 struct Progress<'a> {
     host: &'a mut dyn Host,
     cells_done: u64,
+    cells: u64,
     distances: usize,
 }
 
@@ -77,7 +78,7 @@ impl Progress<'_> {
         self.distances += distances;
         if self.distances >= PROGRESS_INTERVAL {
             self.distances = 0;
-            self.host.progress(self.cells_done)?;
+            self.host.progress(self.cells_done, self.cells)?;
         }
         Ok(())
     }
@@ -88,7 +89,7 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     let key = Key::new(hazard.seed, hazard.stream);
     let mut rows = Vec::new();
     let mut winds = vec![0.0; shard.points.len()];
-    let mut progress = Progress { host, cells_done: 0, distances: 0 };
+    let mut progress = Progress { host, cells_done: 0, cells: count, distances: 0 };
     let mut current: Option<(u32, Vec<Node>)> = None;
     for cell in first..first + count {
         let (track, member) = shard.grid.cell(cell);
@@ -108,7 +109,7 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
         checkpoint(progress.host, progress.cells_done, count, &rows)?;
         current = Some((track, nodes));
     }
-    host.progress(count)?;
+    host.progress(count, count)?;
     let blob = host.put(&rows)?;
     Ok(encode(&ShardResult { cells: count, blob }))
 }

@@ -39,14 +39,14 @@ pub fn run(
     let mut losses = Vec::new();
     for year in first..first + years {
         if (year - first).is_multiple_of(BATCH) {
-            host.progress(year - first)?;
+            host.progress(year - first, years)?;
             if year > first {
                 checkpoint(host, year - first, years, &losses)?;
             }
         }
         losses.extend_from_slice(&table.year(&key, year).to_le_bytes());
     }
-    host.progress(years)?;
+    host.progress(years, years)?;
     let blob = host.put(&losses)?;
     Ok(encode(&ShardResult { cells: years, blob }))
 }

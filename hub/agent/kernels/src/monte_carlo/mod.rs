@@ -147,11 +147,11 @@ impl ShardRun {
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let mut run = ShardRun::new(payload, host)?;
     while run.advance(run.batch) {
-        host.progress(run.done)?;
+        host.progress(run.done, run.payload.count)?;
         if host.wants_checkpoint(run.done, run.payload.count) {
             host.checkpoint(run.done, run.result());
         }
     }
-    host.progress(run.done)?;
+    host.progress(run.done, run.payload.count)?;
     Ok(run.result())
 }

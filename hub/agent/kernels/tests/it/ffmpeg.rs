@@ -8,6 +8,7 @@ use forge_adapters::ffmpeg::mp4_reader::VideoPresence;
 use forge_adapters::ffmpeg::part_file::{self, EncodedSegment, Sample, VideoHeader};
 use forge_adapters::ffmpeg::segment_table::SegmentTable;
 use forge_adapters::ffmpeg::source_index::{FORMAT, SourceIndex};
+use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::ffmpeg::stages::{BlobRef, Payload, ProbeOptions, ProbeResult, SourceSummary, Stage, Task};
 use forge_adapters::ffmpeg::subtitles::{Cue, SubtitleHeader, SubtitleResult};
 use forge_adapters::ffmpeg::{Ffmpeg, subtitles::SubtitleTrack};
@@ -63,7 +64,9 @@ fn a_canonical_spec_is_its_own_canonical_form() {
 fn the_probe_gets_the_options_of_the_job() {
     let task = |more| {
         let checked = Ffmpeg.check_spec(&spec(more), None).expect("valid spec").spec;
-        Payload::decode(&Ffmpeg.payload(&checked, &Stage::Probe.encode(), 0)).expect("a payload").task
+        Payload::decode(&Ffmpeg.payload(&checked, &Stage::Probe(SourceSize::default()).encode(), 0))
+            .expect("a payload")
+            .task
     };
     let probe = |options| Task::Probe { input: Digest::of(b"video"), options };
     assert_eq!(task(json!({})), probe(ProbeOptions::default()));
@@ -88,7 +91,7 @@ fn invalid_subtitle_tracks_are_rejected() {
     let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
     let bits = |subtitle_tracks| {
         let result = encoding::encode(&ProbeResult { index, frame_count: 3, subtitle_tracks });
-        Ffmpeg.check_result(&copied, &Stage::Probe.encode(), 0, &result)
+        Ffmpeg.check_result(&copied, &Stage::Probe(SourceSize::default()).encode(), 0, &result)
     };
     assert_eq!(bits(vec![]), 0);
     assert_eq!(bits(vec![subtitle_track(); 64]), 0);
@@ -110,6 +113,7 @@ fn overlapping_cues_are_rejected_in_mp4_and_mov() {
         subtitle_tracks: vec![subtitle_track()],
         segments: SegmentTable::store(&[2], 1, &blobs).expect("a blob"),
         summary,
+        source_bytes: 9,
     };
     let plan = stage.encode();
     let bits = |container: &str, head: &SubtitleHeader, media: usize, cues: u32| {
@@ -151,8 +155,15 @@ fn subtitle_track() -> SubtitleTrack {
 fn metadata_describes_the_source_after_the_probe() {
     let index = BlobRef { digest: Digest::of(b"video"), bytes: 9 };
     let (time_base, audio_codecs) = ((1001, 30000), vec!["aac".into(), "pcm_s16le".into()]);
-    let summary =
-        SourceSummary { width: 640, height: 360, pix_fmt: "yuv420p".into(), time_base, duration: 90, audio_codecs };
+    let summary = SourceSummary {
+        width: 640,
+        height: 360,
+        pix_fmt: "yuv420p".into(),
+        time_base,
+        duration: 90,
+        audio_codecs,
+        is_remuxed: false,
+    };
     let parts = Stage::Encode {
         index,
         agent_class: String::new(),
@@ -160,9 +171,10 @@ fn metadata_describes_the_source_after_the_probe() {
         subtitle_tracks: vec![],
         segments: SegmentTable::store(&[48, 42], 1, &MemoryBlobs::default()).expect("a blob"),
         summary,
+        source_bytes: 9,
     };
     let checked = Ffmpeg.check_spec(&spec(json!({})), None).expect("valid spec").spec;
-    let (probe, parts) = (Stage::Probe.encode(), parts.encode());
+    let (probe, parts) = (Stage::Probe(SourceSize::default()).encode(), parts.encode());
     assert_eq!(Value::from(Ffmpeg.metadata(&checked, &[&probe])), json!({"codec": "ffv1", "container": "mov"}));
     let known = Value::from(Ffmpeg.metadata(&checked, &[&probe, &parts]));
     let shown = |field: &str| known[field].clone();
@@ -180,7 +192,7 @@ fn plan_stays_small_however_many_segments_there_are() {
     let source = encoding::encode(&index(0, &vec![1; FRAMES as usize - 1], (1, 25)));
     let index = BlobRef { digest: blobs.keep(&source), bytes: source.len() as u64 };
     let spec = spec(json!({"video": {"codec": "ffv1", "cell_frames": 2}}));
-    let (spec, probe) = (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe.encode());
+    let (spec, probe) = (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe(SourceSize::default()).encode());
     let mut probed = Ffmpeg.new_accumulator(&spec, &probe);
     probed.fold(0, &encoding::encode(&ProbeResult { index, frame_count: FRAMES, subtitle_tracks: vec![] }));
     let stages = &[FinishedStage { plan: &probe, shard_count: 1, accumulator: probed.as_ref() }];
@@ -336,7 +348,14 @@ fn an_output_that_differs_from_its_parts_is_rejected() {
     let result = |part, cues| SubtitleResult { part, cue_count: cues };
     let subtitle_parts = vec![result(video_parts[0], 0), result(video_parts.pop().expect("the subtitle part"), 3)];
     let index = kept(&index.encode());
-    let stage = Stage::Mux { index, agent_class: String::new(), video_parts, audio_parts: vec![], subtitle_parts };
+    let stage = Stage::Mux {
+        index,
+        agent_class: String::new(),
+        video_parts,
+        audio_parts: vec![],
+        subtitle_parts,
+        frame_bytes: 1,
+    };
     let spec = Ffmpeg.check_spec(&spec(json!({"subtitle": "copy"})), None).expect("valid spec").spec;
     let plan = stage.encode();
     let bits = |output: &[u8]| {

@@ -1,10 +1,10 @@
 //! Extracts one variable of a NetCDF-4 file into a classic file.
 //!
-//! Uses `netcdf-reader`, which survived 200,000 corrupted files without a panic, a hang or excessive memory use.
-//! `hdf5-pure` panicked on them, and does not understand NetCDF dimensions and groups.
+//! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
 use super::cdf5;
-use forge_adapters::climate_pca::convert::PIECES_MAX;
+use crate::disk;
+use forge_adapters::climate_pca::convert::{PIECE_BYTES, PIECE_BYTES_MAX, PIECES_MAX};
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Variable};
 use forge_adapters::faults::{excerpt, nearest};
 use forge_adapters::number::Number;
@@ -16,23 +16,21 @@ use netcdf_reader::{
 };
 use ruzstd::decoding::StreamingDecoder;
 use std::fmt::Display;
-use std::io::{self, Read as _};
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// Block size and block count of the metadata cache.
 const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCKS_MAX: usize = 64;
-/// Limits of the decompressed chunk cache. One chunk may span many samples.
-const CHUNKS_BYTES_MAX: usize = 256 << 20;
+/// Limits of the decompressed chunk cache. It can be small, because a piece reads each chunk once.
+const CHUNKS_BYTES_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
 /// Maximum size of a decompressed chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
 /// HDF5 filter ID of Zstandard.
 const ZSTANDARD: u16 = 32015;
-/// Target size of an output piece.
-const PIECE_BYTES: u64 = 32 << 20;
-/// Maximum size of an output piece, which is held in memory twice.
-const PIECE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum length of a coordinate variable.
 const COORDINATES_MAX: u64 = 1 << 20;
 /// Maximum number of names listed in an `unknown-variable` error.
@@ -52,21 +50,18 @@ const ATTRIBUTES: [&str; 10] = [
     "valid_range",
 ];
 
-/// Reads `(offset, length)` from the file, or returns `None` if the shard has stopped.
-pub type Read = dyn Fn(u64, usize) -> Option<Vec<u8>> + Send + Sync;
-
 /// Builds the error for a file that the library cannot read.
 pub fn unreadable(why: impl Display) -> Fault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
     Fault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"))
 }
 
-/// Converts a file, passing each piece of the classic file to `keep`, which returns false to stop early.
+/// Writes one piece of the classic file for the variable `path` of the file `input`. Returns the number of pieces.
 ///
 /// # Errors
 /// Fails if the file is corrupt or unsupported, or if the variable is missing or too large.
-pub fn convert(bytes: u64, read: Arc<Read>, path: &str, keep: &mut dyn FnMut(Vec<u8>) -> bool) -> Result<(), Fault> {
-    let file = open(bytes, &read).map_err(unreadable)?;
+pub fn convert(input: &str, path: &str, piece: usize, output: &str) -> Result<usize, Fault> {
+    let file = open(input).map_err(unreadable)?;
     let root = file.root_group().map_err(unreadable)?;
     let variable = root.variable(path).ok_or_else(|| unknown(root, path))?;
     let mut dimensions: Vec<Dimension> = Vec::new();
@@ -81,28 +76,35 @@ pub fn convert(bytes: u64, read: Arc<Read>, path: &str, keep: &mut dyn FnMut(Vec
     let (mut variables, mut before) = (Vec::new(), Vec::new());
     for (parents, coordinate, index) in coordinate_variables(root, path, variable) {
         let all = 0..dimensions[index].length;
-        before.push(numbers(&file, &format!("{parents}{}", coordinate.name), coordinate, all)?);
+        let mut values = Vec::new();
+        write_numbers(&file, &format!("{parents}{}", coordinate.name), coordinate, all, &mut values)?;
+        before.push(values);
         variables.push(classic_variable(&coordinate.name, coordinate, vec![index])?);
     }
     variables.push(classic_variable(path, variable, (0..dimensions.len()).collect())?);
-    let mut piece = cdf5::begin(&dimensions, &variables, &before);
-    let samples = dimensions.first().map_or(1, |dimension| dimension.length);
-    for run in runs(path, &dimensions, variables.last().and_then(|variable| variable.kind).map_or(1, Number::bytes))? {
-        let last = run.end == samples;
-        piece.extend(numbers(&file, path, variable, run)?);
-        if (piece.len() as u64 >= PIECE_BYTES || last) && !keep(std::mem::take(&mut piece)) {
-            break;
-        }
+    let runs = runs(path, &dimensions, variables.last().and_then(|variable| variable.kind).map_or(1, Number::bytes))?;
+    let mut output = BufWriter::new(File::create(output).map_err(unwritable)?);
+    if piece == 0 {
+        output.write_all(&cdf5::begin(&dimensions, &variables, &before)).map_err(unwritable)?;
     }
-    Ok(())
+    write_numbers(&file, path, variable, runs[piece].clone(), &mut output)?;
+    output.flush().map_err(unwritable)?;
+    Ok(runs.len())
+}
+
+fn unwritable(error: io::Error) -> Fault {
+    disk::fault("scratch-unwritable", "the scratch directory", &error)
 }
 
 /// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4.
-fn open(bytes: u64, read: &Arc<Read>) -> Result<NcFile, Error> {
+fn open(input: &str) -> Result<NcFile, Error> {
     let open = |metadata_mode| -> Result<NcFile, Error> {
-        let read = Arc::clone(read);
-        let gone = || io::Error::other("the shard has stopped");
-        let ranges = RangeRequestStorage::new(bytes, move |first, count| Ok(read(first, count).ok_or_else(gone)?));
+        let source = File::open(input)?;
+        let ranges = RangeRequestStorage::new(source.metadata()?.len(), move |first, count| {
+            let mut buffer = vec![0; count];
+            source.read_exact_at(&mut buffer, first)?;
+            Ok(buffer)
+        });
         let options = NcOpenOptions {
             chunk_cache_bytes: CHUNKS_BYTES_MAX,
             chunk_cache_slots: CHUNKS_MAX,
@@ -235,7 +237,7 @@ fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
     Some(AttributeValue::Numbers(kind, value.as_f64_vec()?))
 }
 
-/// Splits the samples into ranges that are read one at a time.
+/// Splits the samples into ranges, one for each piece.
 fn runs(path: &str, dimensions: &[Dimension], number_bytes: u64) -> Result<Vec<std::ops::Range<u64>>, Fault> {
     let samples = dimensions.first().map_or(1, |dimension| dimension.length);
     let mut space = dimensions.iter().skip(1).map(|dimension| dimension.length);
@@ -250,8 +252,14 @@ fn runs(path: &str, dimensions: &[Dimension], number_bytes: u64) -> Result<Vec<s
     Ok((0..samples).step_by(run as usize).map(|first| first..samples.min(first + run)).collect())
 }
 
-/// Reads a range along the first axis as big-endian bytes.
-fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Range<u64>) -> Result<Vec<u8>, Fault> {
+/// Writes a range along the first axis as big-endian bytes.
+fn write_numbers(
+    file: &NcFile,
+    path: &str,
+    variable: &NcVariable,
+    run: std::ops::Range<u64>,
+    output: &mut impl Write,
+) -> Result<(), Fault> {
     let all = NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 };
     let mut selections = vec![all; variable.ndim()];
     if let Some(first) = selections.first_mut() {
@@ -263,11 +271,11 @@ fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Rang
             file.read_variable_slice::<$number>(path, &slice)
                 .map_err(unreadable)?
                 .iter()
-                .flat_map(|number| number.to_be_bytes())
-                .collect()
+                .try_for_each(|number| output.write_all(&number.to_be_bytes()))
+                .map_err(unwritable)
         };
     }
-    Ok(match variable.dtype() {
+    match variable.dtype() {
         NcType::Byte => read!(i8),
         NcType::Short => read!(i16),
         NcType::Int => read!(i32),
@@ -278,6 +286,6 @@ fn numbers(file: &NcFile, path: &str, variable: &NcVariable, run: std::ops::Rang
         NcType::UInt => read!(u32),
         NcType::Int64 => read!(i64),
         NcType::UInt64 => read!(u64),
-        _ => return Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(path)))),
-    })
+        _ => Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(path)))),
+    }
 }

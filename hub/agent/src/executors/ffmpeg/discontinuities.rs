@@ -3,7 +3,8 @@
 //! ffmpeg removes a discontinuity by shifting all later packets, by an amount that depends on which streams it reads.
 //! To get the same shift everywhere, every shard first remuxes the same streams into a continuous file.
 
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir};
+use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS};
+use crate::runner::Scratch;
 use forge_kernels::host::{Host, Stop};
 
 /// Forward jump in seconds that counts as a discontinuity. Matches ffmpeg's `dts_delta_threshold`.
@@ -36,7 +37,7 @@ pub fn find_jumps(times: impl Iterator<Item = (f64, f64)>) -> (u32, f64) {
 ///
 /// # Errors
 /// Fails with `unsupported-input` if a stream cannot be copied.
-pub fn remux(streams: &[u32], scratch: &ScratchDir, host: &mut dyn Host) -> Result<(), Stop> {
+pub fn remux(streams: &[u32], scratch: &Scratch, host: &mut dyn Host) -> Result<(), Stop> {
     if streams.is_empty() {
         return Ok(());
     }
@@ -45,7 +46,7 @@ pub fn remux(streams: &[u32], scratch: &ScratchDir, host: &mut dyn Host) -> Resu
         "{QUIET_FLAGS} {INPUT_GUARDS} -fflags +genpts -i file:{INPUT} {streams} -c copy \
         -bsf setts=pts=if(gt(abs(PTS-DTS)*TB\\,{AHEAD_S})\\,DTS\\,PTS) -map_metadata -1 -fflags +bitexact -f nut copy"
     );
-    tool::run_copy(&args, scratch, host)?.map_err(|c| c.into_stop("unsupported-input"))?;
+    tool::ffmpeg(&args, scratch, Meter::NONE, host)?.map_err(|c| c.into_stop("unsupported-input"))?;
     scratch.rename("copy", INPUT)
 }
 

@@ -1,24 +1,26 @@
 //! The encode stage for video segments and audio tracks.
 
 use super::discontinuities;
-use super::ffprobe::Source;
+use super::encoded_file::{EncodedFile, check_size, put_part};
 use super::frame_list;
 use super::timestamps::{rescale, rescale_signed};
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir, ToolError};
+use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS, ToolError};
+use crate::runner::Scratch;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Container, VideoCodec};
-use forge_adapters::ffmpeg::part_file::{AudioHeader, EncodedSegment, FORMAT, Sample, VideoHeader, encode_header};
+use forge_adapters::ffmpeg::part_file::{AudioHeader, EncodedSegment, FORMAT, Sample, VideoHeader};
 use forge_adapters::ffmpeg::source_index::SourceIndex;
 use forge_adapters::ffmpeg::stages::{AudioResult, AudioTrack, BlobRef, SegmentsTask, VideoResult};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use forge_kernels::mp4_track::Mp4Track;
-use serde::Serialize;
+use std::io::{BufRead, BufReader};
 
 /// A timescale that every common sample rate divides, so audio times are exact.
 const FLICKS: &str = "705600000";
 /// How far before a keyframe to seek in containers that have no index.
 const LEAD_US: i64 = 500_000;
+/// The start of a frame list that contains its header and its first frame.
+const LIST_HEAD_BYTES: u64 = 4096;
 
 /// Encodes the segments of a shard.
 ///
@@ -31,39 +33,44 @@ pub fn run_segments(job: &SegmentsTask, host: &mut dyn Host) -> Result<Vec<u8>, 
     if segments.is_empty() || segments.contains(&0) || u64::from(job.first) + frames > u64::from(index.frame_count()) {
         return Err(Stop::BadPayload);
     }
-    let scratch = ScratchDir::new()?;
-    scratch.copy_input(&job.input, host)?;
+    let scratch = Scratch::for_shard(host)?;
+    let ranges = index.byte_ranges(job.first..job.first + frames as u32, host.blobs().bytes(&job.input)?);
+    let mut is_partial = ranges.is_some();
+    match ranges {
+        Some(ranges) => scratch.add_blob_ranges(INPUT, &job.input, &ranges, host)?,
+        None => scratch.add_blob(INPUT, &job.input, host)?,
+    }
     discontinuities::remux(&index.remuxed_streams, &scratch, host)?;
-    let start_us = Source::probe(&scratch, host)?.start_us();
     let pts = index.pts();
     let mut header = VideoHeader { format: FORMAT, entry: Vec::new(), width: 0, height: 0, segments: Vec::new() };
-    let mut media = Vec::new();
-    let mut first = job.first as usize;
-    for (done, frames) in (0..).zip(&segments) {
-        let encoder = SegmentEncoder { job, index: &index, pts: &pts, first, count: *frames as usize, start_us, done };
-        let (segment, track) = encoder.encode(&scratch, host)?;
+    let (mut media, mut media_bytes, mut done) = (Vec::new(), 0, 0);
+    for count in segments.iter().map(|count| u64::from(*count)) {
+        let meter = Meter::frames(count, 950 * done / frames..950 * (done + count) / frames);
+        let (first, count) = ((u64::from(job.first) + done) as usize, count as usize);
+        let encoder = SegmentEncoder { job, index: &index, pts: &pts, first, count, meter };
+        if is_partial && !encoder.encode_partial(&scratch, host)? {
+            scratch.add_blob(INPUT, &job.input, host)?;
+            is_partial = false;
+        }
+        if !is_partial {
+            encoder.encode(&scratch, host)?;
+        }
+        let (segment, EncodedFile { track, media: range }) = encoder.read_encoded(&scratch)?;
         if done == 0 {
             (header.entry, header.width, header.height) = (track.entry, track.width, track.height);
         } else if header.entry != track.entry {
             return Err(Stop::failed("segment-mismatch", "segments were encoded with different codec parameters"));
         }
         header.segments.push(segment);
-        media.extend_from_slice(&track.media);
-        first += *frames as usize;
-        host.progress(done + 1)?;
+        media_bytes += range.end - range.start;
+        check_size(media_bytes)?;
+        let name = format!("segment{first}");
+        scratch.rename("coded", &name)?;
+        media.push(scratch.parts(name, range));
+        done += count as u64;
     }
-    let part = put_part(&header, &media, host)?;
+    let part = put_part(&header, media.into_iter().flatten(), host)?;
     Ok(encoding::encode(&VideoResult { part, frame_count: frames as u32 }))
-}
-
-/// Uploads a part file.
-///
-/// # Errors
-/// Fails if the host cannot store the blob.
-pub fn put_part(header: &impl Serialize, media: &[u8], host: &mut dyn Host) -> Result<BlobRef, Stop> {
-    let mut part = encode_header(header);
-    part.extend_from_slice(media);
-    Ok(BlobRef { digest: host.put(&part)?, bytes: part.len() as u64 })
 }
 
 /// Encodes one segment.
@@ -73,22 +80,30 @@ struct SegmentEncoder<'a> {
     pts: &'a [u64],
     first: usize,
     count: usize,
-    start_us: i64,
-    /// Number of segments already encoded, for progress reports.
-    done: u64,
+    meter: Meter,
 }
 
 impl SegmentEncoder<'_> {
-    /// Encodes the segment.
+    /// Tries to encode the segment from a source with holes. Returns whether the frames matched the source index.
+    fn encode_partial(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<bool, Stop> {
+        match self.run_encoder(self.seek(), scratch, host) {
+            Ok(Ok(())) => self.frames_match(scratch),
+            // A demuxer that reads a hole can fail in any way, which says nothing about the source.
+            Ok(Err(_)) | Err(Stop::Failed { .. }) => Ok(false),
+            Err(stop) => Err(stop),
+        }
+    }
+
+    /// Encodes the segment into the scratch file `coded`.
     ///
     /// Seeking is only an optimization. The decoded frames are always checked against the source index, and on a
     /// mismatch the source is decoded again from the start.
-    fn encode(&self, scratch: &ScratchDir, host: &mut dyn Host) -> Result<(EncodedSegment, Mp4Track), Stop> {
+    fn encode(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<(), Stop> {
         let mut failure = None;
         for seek in [self.seek(), None] {
             match self.run_encoder(seek, scratch, host)? {
                 Err(error) => failure = Some(error),
-                Ok(()) if self.frames_match(scratch)? => return self.read_encoded(scratch),
+                Ok(()) if self.frames_match(scratch)? => return Ok(()),
                 Ok(()) => failure = None,
             }
             if seek.is_none() {
@@ -115,16 +130,17 @@ impl SegmentEncoder<'_> {
             // Aim halfway between the previous frame and the first one, so that rounding cannot skip it.
             us(ticks(self.first.checked_sub(1)?) + ticks(self.first)) / 2
         } else {
-            let key = self.index.keyframes.iter().rfind(|k| **k as usize <= self.first)?;
-            us(ticks(*key as usize)) - LEAD_US
+            let keys = &self.index.keyframes;
+            let key = keys[..keys.partition_point(|key| *key as usize <= self.first)].last()?;
+            us(ticks(*key as usize)).saturating_sub(LEAD_US)
         };
-        Some(at - self.start_us).filter(|at| *at > 0)
+        Some(at.saturating_sub(self.index.start_us)).filter(|at| *at > 0)
     }
 
     fn run_encoder(
         &self,
         seek: Option<i64>,
-        scratch: &ScratchDir,
+        scratch: &Scratch,
         host: &mut dyn Host,
     ) -> Result<Result<(), ToolError>, Stop> {
         let SourceIndex { stream, time_base: (num, den), pix_fmt, .. } = self.index;
@@ -159,10 +175,10 @@ impl SegmentEncoder<'_> {
         if pixels {
             args += &format!(" -map [pixels] {output} -f framemd5 pixels");
         }
-        tool::run("ffmpeg", &args, scratch, self.done, host)
+        tool::ffmpeg(&args, scratch, self.meter.clone(), host)
     }
 
-    fn frames_match(&self, scratch: &ScratchDir) -> Result<bool, Stop> {
+    fn frames_match(&self, scratch: &Scratch) -> Result<bool, Stop> {
         let Some(decoded) = frame_list::read(&scratch.text("decoded")?) else { return Ok(false) };
         let pixels = &self.index.frame_md5s[self.first..][..self.count];
         let pts = &self.pts[self.first..][..self.count];
@@ -174,9 +190,13 @@ impl SegmentEncoder<'_> {
         Ok(scale && decoded.lines.len() == self.count && decoded.lines.iter().zip(pts.iter().zip(pixels)).all(equal))
     }
 
-    fn read_encoded(&self, scratch: &ScratchDir) -> Result<(EncodedSegment, Mp4Track), Stop> {
+    fn read_encoded(&self, scratch: &Scratch) -> Result<(EncodedSegment, EncodedFile), Stop> {
         let broken = |what: &str| Stop::failed("encode-failed", format!("the encoded segment {what}"));
-        let track = Mp4Track::read(&scratch.read("coded")?).ok_or_else(|| broken("is not a valid MP4 file"))?;
+        let file = EncodedFile::read("coded", scratch)?.ok_or_else(|| broken("is not a valid MP4 file"))?;
+        let track = &file.track;
+        if track.sizes.count() != self.count as u64 {
+            return Err(broken("does not match the input's frame count"));
+        }
         let times = track.times();
         let mut order: Vec<usize> = (0..times.len()).collect();
         order.sort_by_key(|at| times[*at]);
@@ -186,8 +206,8 @@ impl SegmentEncoder<'_> {
         let expected = |at: usize| {
             if self.index.is_retimed { at as u64 * self.index.mean_frame_duration() } else { pts[at] - pts[0] }
         };
-        if times.len() != self.count || (0..self.count).any(|at| elapsed(at) != expected(at) * num) {
-            return Err(broken("does not match the input's frame count or timestamps"));
+        if (0..self.count).any(|at| elapsed(at) != expected(at) * num) {
+            return Err(broken("does not match the input's timestamps"));
         }
         let mut samples: Vec<Sample> = (0..self.count as u32)
             .map(|at| Sample { bytes: track.sizes.get(at.into()), display_index: 0, sync: track.is_sync(at) })
@@ -203,7 +223,7 @@ impl SegmentEncoder<'_> {
         if !segment.is_valid(self.count as u32, self.job.video.lossless()) {
             return Err(broken("does not start with a keyframe"));
         }
-        Ok((segment, track))
+        Ok((segment, file))
     }
 }
 
@@ -213,8 +233,7 @@ impl SegmentEncoder<'_> {
 /// Fails with `audio-unreadable` or `no-samples`.
 pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(index, host.blobs())?;
-    let scratch = ScratchDir::new()?;
-    scratch.copy_input(input, host)?;
+    let scratch = tool::scratch_with(input, host)?;
     discontinuities::remux(&index.remuxed_streams, &scratch, host)?;
     let copied = track.audio.codec == AudioCodec::Copy;
     let is_intact = index.warnings.is_empty();
@@ -240,10 +259,14 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
     if !copied {
         args += &format!(" -map 0:{} -af {cut} -c:a pcm_s16le -f framecrc audio_frames", track.stream);
     }
-    tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("audio-unreadable"))?;
-    let mp4 = Mp4Track::read(&scratch.read("coded")?).filter(|b| b.sizes.count() > 0);
-    let mp4 = mp4.ok_or_else(|| Stop::failed("no-samples", format!("audio track {} is empty", track.audio.track)))?;
-    let (samples, md5) = decode_audio("coded", "0:a:0", &scratch, host)?;
+    let duration_us = rescale(index.duration(), index.time_base, 1_000_000);
+    tool::ffmpeg(&args, &scratch, Meter::microseconds(duration_us, 0..750), host)?
+        .map_err(|c| c.into_stop("audio-unreadable"))?;
+    let file = EncodedFile::read("coded", &scratch)?.filter(|file| file.track.sizes.count() > 0);
+    let EncodedFile { track: mp4, media } =
+        file.ok_or_else(|| Stop::failed("no-samples", format!("audio track {} is empty", track.audio.track)))?;
+    check_size(media.end - media.start)?;
+    let (samples, md5) = decode_audio("coded", "0:a:0", &scratch, Meter::microseconds(duration_us, 750..950), host)?;
     if samples == 0 {
         return Err(Stop::failed("no-samples", format!("audio track {} is empty", track.audio.track)));
     }
@@ -258,12 +281,13 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
     let start = if copied {
         scaled(empty_edits.iter().map(|(duration, _)| duration).sum(), mp4.movie_scale)
     } else {
-        let frame_list = frame_list::read(&scratch.text("audio_frames")?).unwrap_or_default();
+        let head = scratch.head("audio_frames", LIST_HEAD_BYTES);
+        let frame_list = head.rsplit_once('\n').and_then(|(lines, _)| frame_list::read(lines)).unwrap_or_default();
         let first = frame_list.lines.first().ok_or_else(|| {
             Stop::failed("no-samples", "the audio track has no samples after the start of the output")
         })?;
         let zero = rescale_signed(index.origin_pts, index.time_base, mp4.timescale);
-        (rescale_signed(first.pts, frame_list.time_base, mp4.timescale) - zero).max(0) as u64
+        rescale_signed(first.pts, frame_list.time_base, mp4.timescale).saturating_sub(zero).max(0) as u64
     };
     let header = AudioHeader {
         format: FORMAT,
@@ -278,7 +302,7 @@ pub fn run_audio(input: &Digest, index: &BlobRef, track: &AudioTrack, host: &mut
     if !header.is_valid() {
         return Err(Stop::failed("audio-unreadable", "audio timestamps are outside the supported range"));
     }
-    let part = put_part(&header, &mp4.media, host)?;
+    let part = put_part(&header, scratch.parts("coded".into(), media), host)?;
     let md5 = (track.audio.codec.lossless() && !copied).then_some(md5);
     Ok(encoding::encode(&AudioResult { part, sample_count: samples, md5 }))
 }
@@ -303,13 +327,16 @@ pub fn origin_args(index: &SourceIndex) -> String {
 pub fn decode_audio(
     file: &str,
     stream: &str,
-    scratch: &ScratchDir,
+    scratch: &Scratch,
+    meter: Meter,
     host: &mut dyn Host,
 ) -> Result<(u64, [u8; 16]), Stop> {
     let decoded = format!("-map {stream} -c:a pcm_s32le");
     let args = format!("{QUIET_FLAGS} {INPUT_GUARDS} -i file:{file} {decoded} -f framecrc crc {decoded} -f md5 md5");
-    tool::run("ffmpeg", &args, scratch, 0, host)?.map_err(|c| c.into_stop("audio-unreadable"))?;
-    let samples = frame_list::read(&scratch.text("crc")?).unwrap_or_default().lines.iter().map(|l| l.duration).sum();
+    tool::ffmpeg(&args, scratch, meter, host)?.map_err(|c| c.into_stop("audio-unreadable"))?;
+    let lines = BufReader::new(scratch.open("crc")?).lines().map_while(Result::ok);
+    let frames = lines.filter_map(|line| frame_list::read(&line)?.lines.pop());
+    let samples = frames.map(|frame| frame.duration).fold(0, u64::saturating_add);
     let text = scratch.text("md5")?;
     let md5 = text.trim().strip_prefix("MD5=").and_then(forge_event::digest::unhex);
     Ok((samples, md5.ok_or_else(|| Stop::failed("audio-unreadable", "ffmpeg produced no audio checksum"))?))

@@ -1,6 +1,7 @@
 //! Runs `ffprobe` and parses the source's streams, tags and packets.
 
-use super::tool::{self, INPUT, INPUT_GUARDS, ScratchDir};
+use super::tool::{self, INPUT, INPUT_GUARDS};
+use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::subtitles::SubtitleTrack;
 use forge_adapters::ffmpeg::tags::Tags;
 use forge_kernels::host::{Host, Stop};
@@ -94,6 +95,8 @@ pub struct Packet {
     pub pts: i64,
     pub dts: Option<i64>,
     pub duration: u64,
+    /// Position in the file.
+    pub offset: Option<u64>,
     pub is_key: bool,
     /// Whether an edit list trims this packet.
     pub is_discarded: bool,
@@ -104,14 +107,14 @@ impl Source {
     ///
     /// # Errors
     /// Fails with `input-is-a-playlist`, `unsupported-format` or `input-unreadable`.
-    pub fn probe(scratch: &ScratchDir, host: &mut dyn Host) -> Result<Source, Stop> {
+    pub fn probe(scratch: &Scratch, host: &mut dyn Host) -> Result<Source, Stop> {
         let args = format!(
             "-v error {INPUT_GUARDS} -show_entries format=format_name,start_time:format_tags:\
             stream=index,codec_type,codec_name,codec_tag_string,time_base,width,height,pix_fmt,sample_rate:\
             stream_disposition=attached_pic,default:stream_tags=language,creation_time:\
             chapter=start_time:chapter_tags=title -of json file:{INPUT}"
         );
-        if let Err(error) = tool::run("ffprobe", &args, scratch, 0, host)? {
+        if let Err(error) = tool::ffprobe(&args, scratch, host)? {
             let output = &error.0;
             let code = match () {
                 () if ["[hls", "[concat", "[dash", "[sdp", "[image"].iter().any(|d| output.contains(d)) => {
@@ -122,7 +125,7 @@ impl Source {
             };
             return Err(error.into_stop(code));
         }
-        let text = scratch.text("stdout")?;
+        let text = scratch.text(STDOUT)?;
         let unreadable = |e| Stop::failed("input-unreadable", format!("failed to parse ffprobe output: {e}"));
         let mut source: Source = serde_json::from_str(&text).map_err(unreadable)?;
         if source.videos().count() > 1 {
@@ -172,8 +175,8 @@ impl Source {
         created.into_iter().for_each(|text| tags.set_created(text));
         texts.iter().for_each(|(name, text)| tags.add(name, text));
         for chapter in &self.chapters {
-            let start = (microseconds(&chapter.start_time) - origin_us).max(0) as u64;
-            tags.add_chapter(start * 10, chapter.tags.get("title").map_or("", String::as_str));
+            let start = microseconds(&chapter.start_time).saturating_sub(origin_us).max(0) as u64;
+            tags.add_chapter(start.saturating_mul(10), chapter.tags.get("title").map_or("", String::as_str));
         }
         tags
     }
@@ -182,24 +185,26 @@ impl Source {
     ///
     /// # Errors
     /// Fails with `input-unreadable` if ffprobe fails.
-    pub fn packets(&self, selected: &str, scratch: &ScratchDir, host: &mut dyn Host) -> Result<Vec<Packet>, Stop> {
+    pub fn packets(&self, selected: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Vec<Packet>, Stop> {
         let selected = if selected.is_empty() { String::new() } else { format!("-select_streams {selected}") };
-        let entries = "packet=stream_index,pts,dts,duration,flags";
+        let entries = "packet=stream_index,pts,dts,duration,pos,flags";
         let args = format!("-v error {INPUT_GUARDS} {selected} -show_entries {entries} -of csv=p=0 file:{INPUT}");
-        tool::run("ffprobe", &args, scratch, 0, host)?.map_err(|c| c.into_stop("input-unreadable"))?;
-        Ok(scratch.text("stdout")?.lines().filter_map(packet).collect())
+        tool::ffprobe(&args, scratch, host)?.map_err(|c| c.into_stop("input-unreadable"))?;
+        Ok(scratch.text(STDOUT)?.lines().filter_map(packet).collect())
     }
 }
 
 fn packet(line: &str) -> Option<Packet> {
     let mut fields = line.split(',');
     let stream = fields.next()?.parse().ok()?;
-    let (pts, dts, duration, flags) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+    let (pts, dts, duration) = (fields.next()?, fields.next()?, fields.next()?);
+    let (offset, flags) = (fields.next()?, fields.next()?);
     Some(Packet {
         stream,
         pts: pts.parse().ok()?,
         dts: dts.parse().ok(),
         duration: duration.parse().unwrap_or(0),
+        offset: offset.parse().ok(),
         is_key: flags.starts_with('K'),
         is_discarded: flags.contains('D'),
     })
@@ -216,10 +221,10 @@ mod tests {
 
     #[test]
     fn packets_without_timestamps_are_skipped() {
-        let read = packet("1,-1024,-1024,1024,KD").expect("a packet");
+        let read = packet("1,-1024,-1024,1024,48,KD").expect("a packet");
         assert_eq!((read.stream, read.pts, read.dts, read.duration), (1, -1024, Some(-1024), 1024));
-        assert!(read.is_key && read.is_discarded);
-        assert!(packet("0,N/A,N/A,3600,__").is_none());
+        assert!(read.is_key && read.is_discarded && read.offset == Some(48));
+        assert!(packet("0,N/A,N/A,3600,N/A,__").is_none());
         assert_eq!((microseconds("-2.340911"), microseconds("N/A")), (-2_340_911, 0));
     }
 }

@@ -1,10 +1,11 @@
 //! Executor for the `ffmpeg` kind. Runs the `ffmpeg` and `ffprobe` binaries found on `PATH`.
 //!
-//! Only numbers and allowlisted names reach a command line. Each subprocess runs in a scratch directory that is always
-//! removed, is given no other files or network protocols, and is killed when the shard is cancelled.
+//! Only numbers and allowlisted names reach a command line. Each process runs in the sandbox, in a scratch
+//! directory that contains its only inputs.
 
 mod discontinuities;
 mod encode;
+mod encoded_file;
 mod ffprobe;
 mod frame_list;
 mod output;
@@ -13,11 +14,13 @@ mod subtitles;
 mod timestamps;
 mod tool;
 
-use crate::capabilities::{cpu_class, ffmpeg_version_text};
+use crate::capabilities::cpu_class;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::stages::{Payload, Task};
 use forge_kernels::host::{Host, Stop};
 use std::sync::OnceLock;
+
+pub(crate) use tool::version_text;
 
 /// Runs a shard.
 ///
@@ -26,7 +29,10 @@ use std::sync::OnceLock;
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let Some(own_class) = agent_class() else {
-        return Err(Stop::failed("ffmpeg-missing", "`ffmpeg` or `ffprobe` not found on the agent's PATH"));
+        return Err(Stop::failed(
+            "ffmpeg-missing",
+            "`ffmpeg` or `ffprobe` is not on the agent's PATH, or does not run in its sandbox",
+        ));
     };
     if !payload.agent_class.is_empty() && payload.agent_class != own_class {
         let detail = format!(
@@ -48,22 +54,21 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     }
 }
 
-/// Whether both `ffmpeg` and `ffprobe` are installed.
+/// Whether both `ffmpeg` and `ffprobe` are installed, and run in the sandbox.
 pub fn is_available() -> bool {
     agent_class().is_some()
 }
 
 /// Identifies the ffmpeg build and CPU instruction set, which together determine the output of lossy encoders.
-/// Returns `None` if ffmpeg is not installed.
+/// Returns `None` if ffmpeg is not available.
 pub fn agent_class() -> Option<&'static str> {
     static CLASS: OnceLock<Option<String>> = OnceLock::new();
+    let text = version_text(&std::env::temp_dir())?;
     let find = || {
-        let output = ffmpeg_version_text()?;
-        let text = String::from_utf8_lossy(output);
         let version = text.split_whitespace().nth(2)?;
         let plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
         let version: String = version.chars().filter(plain).take(64).collect();
-        let build = &blake3::hash(output).to_hex()[..8];
+        let build = &blake3::hash(text.as_bytes()).to_hex()[..8];
         Some(format!("ffmpeg-{version}/{build}/{}/threads-1", cpu_class()))
     };
     CLASS.get_or_init(find).as_deref()

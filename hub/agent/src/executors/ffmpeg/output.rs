@@ -1,9 +1,11 @@
 //! The mux and check stages: assembles the output from part files, then verifies it by decoding it.
 
 use super::encode::decode_audio;
+use super::encoded_file::check_size;
 use super::frame_list;
 use super::subtitles::read_cues;
-use super::tool::{self, INPUT, INPUT_GUARDS, OUTPUT_BYTES_MAX, QUIET_FLAGS, ScratchDir};
+use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS};
+use crate::runner::{Scratch, split};
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::mp4_layout::layout_of_parts;
@@ -13,9 +15,8 @@ use forge_adapters::ffmpeg::stages::{BlobRef, ExpectedOutput};
 use forge_adapters::ffmpeg::subtitles::{ExpectedSubtitles, SubtitleHeader};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-
-/// Buffer size for copying from part files.
-const COPY_BYTES: u64 = 1 << 20;
+use forge_projections::adapter::{Blobs, Fault};
+use std::ops::Range;
 
 /// Muxes the video, audio and subtitle parts.
 ///
@@ -31,42 +32,51 @@ pub fn mux(
     // For Matroska, each subtitle part is a separate input to ffmpeg.
     let muxed_directly: &[BlobRef] = if container == Container::Mkv { &[] } else { subtitles };
     let parts = [video, audio, muxed_directly];
+    let count = parts.iter().map(|parts| parts.len() as u64).sum::<u64>();
+    for (done, part) in (1..).zip(parts.iter().copied().flatten()) {
+        // The first read of a part downloads it, unless it is large.
+        host.read(&part.digest, 0, &mut [0])?;
+        host.progress(400 * done / count, 1000)?;
+    }
     let layout = layout_of_parts(container, &index, parts, host.blobs())?;
-    if layout.bytes() > OUTPUT_BYTES_MAX {
-        let detail = format!("output size of {} bytes exceeds the limit of {OUTPUT_BYTES_MAX}", layout.bytes());
-        return Err(Stop::failed("output-too-large", detail));
-    }
+    check_size(layout.bytes())?;
     let parts = parts.concat();
-    let mut output = layout.header.clone();
-    output.reserve_exact((layout.bytes() - output.len() as u64) as usize);
-    for piece in &layout.pieces {
-        let mut done = 0;
-        while done < piece.bytes {
-            let bytes = COPY_BYTES.min(piece.bytes - done);
-            let at = output.len();
-            output.resize(at + bytes as usize, 0);
-            host.read(&parts[piece.part].digest, piece.first + done, &mut output[at..])?;
-            done += bytes;
-        }
-        host.progress(0)?;
-    }
-    if container == Container::Mkv {
-        output = matroska(&output, subtitles, &index, host)?;
-    }
-    let bytes = output.len() as u64;
-    Ok(encoding::encode(&BlobRef { digest: host.put(&output)?, bytes }))
+    let blobs = host.blobs();
+    let media = layout
+        .pieces
+        .iter()
+        .flat_map(|piece| read(parts[piece.part].digest, piece.first..piece.first + piece.bytes, blobs));
+    let mut joined = std::iter::once(Ok(layout.header)).chain(media);
+    let (digest, bytes) = if container == Container::Mkv {
+        let scratch = Scratch::for_shard(host)?;
+        scratch.write("joined", joined)?;
+        matroska(&scratch, subtitles, &index, host)?
+    } else {
+        blobs.put(&mut joined)?
+    };
+    Ok(encoding::encode(&BlobRef { digest, bytes }))
 }
 
-fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let scratch = ScratchDir::new()?;
-    scratch.write("joined", joined)?;
+/// Reads a range of a blob in parts.
+fn read(digest: Digest, range: Range<u64>, blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+    split(range).map(move |part| {
+        let mut buffer = vec![0; (part.end - part.start) as usize];
+        blobs.read(&digest, part.start, &mut buffer).map(|()| buffer)
+    })
+}
+
+/// Remuxes the scratch file `joined` and the subtitles into Matroska, and uploads the result.
+fn matroska(
+    scratch: &Scratch,
+    subtitles: &[BlobRef],
+    index: &SourceIndex,
+    host: &mut dyn Host,
+) -> Result<(Digest, u64), Stop> {
     let mut inputs = format!("{INPUT_GUARDS} -copyts -i file:joined");
     let (mut maps, mut languages) = (String::from("-map 0"), String::new());
     for (at, part) in subtitles.iter().enumerate() {
         let (header, media): (SubtitleHeader, u64) = checked_header(part, host.blobs())?;
-        let mut file = vec![0; part.bytes.saturating_sub(media).min(OUTPUT_BYTES_MAX) as usize];
-        host.read(&part.digest, media, &mut file)?;
-        scratch.write(&format!("text{at}"), &file)?;
+        scratch.write(&format!("text{at}"), read(part.digest, media..part.bytes, host.blobs()))?;
         inputs += &format!(" {INPUT_GUARDS} -i file:text{at}");
         maps += &format!(" -map {}:s:0", at + 1);
         let language = String::from_utf8_lossy(&header.language);
@@ -88,8 +98,12 @@ fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mu
         "{QUIET_FLAGS} {inputs} {maps} -c copy {tags} {languages} \
         -avoid_negative_ts disabled -fflags +bitexact -f matroska output"
     );
-    tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("mux-failed"))?;
-    scratch.read("output")
+    let meter = Meter::frames(index.frame_count().into(), 400..700);
+    tool::ffmpeg(&args, scratch, meter, host)?.map_err(|c| c.into_stop("mux-failed"))?;
+    scratch.remove("joined");
+    let bytes = scratch.bytes("output")?;
+    check_size(bytes)?;
+    Ok(host.blobs().put(&mut scratch.parts("output".into(), 0..bytes))?)
 }
 
 /// Decodes the output and compares it with `expected`.
@@ -97,20 +111,20 @@ fn matroska(joined: &[u8], subtitles: &[BlobRef], index: &SourceIndex, host: &mu
 /// # Errors
 /// Fails with `output-mismatch` if they differ.
 pub fn check(output: &BlobRef, expected: &ExpectedOutput, host: &mut dyn Host) -> Result<(), Stop> {
-    let scratch = ScratchDir::new()?;
-    scratch.copy_input(&output.digest, host)?;
+    let scratch = tool::scratch_with(&output.digest, host)?;
     let args = format!(
         "{QUIET_FLAGS} {INPUT_GUARDS} -copyts -i file:{INPUT} -map 0:v:0 -fps_mode passthrough \
         -enc_time_base 1:{} -f framemd5 decoded",
         expected.timescale
     );
-    tool::run("ffmpeg", &args, &scratch, 0, host)?.map_err(|c| c.into_stop("output-mismatch"))?;
+    let meter = Meter::frames(expected.frame_count.into(), 0..950);
+    tool::ffmpeg(&args, &scratch, meter, host)?.map_err(|c| c.into_stop("output-mismatch"))?;
     let decoded = frame_list::read(&scratch.text("decoded")?).unwrap_or_default();
     let pts: Vec<u8> = decoded.lines.iter().flat_map(|l| (l.pts as u64).to_le_bytes()).collect();
     let pixels: Vec<u8> = decoded.lines.iter().flat_map(|l| l.md5).collect();
     let mut audio = Vec::new();
     for (at, (samples, md5)) in expected.audio.iter().enumerate() {
-        let (found, sum) = decode_audio(INPUT, &format!("0:a:{at}"), &scratch, host)?;
+        let (found, sum) = decode_audio(INPUT, &format!("0:a:{at}"), &scratch, Meter::NONE, host)?;
         audio.push((samples.map(|_| found), md5.map(|_| sum)));
     }
     let found = ExpectedOutput {

@@ -8,8 +8,9 @@ mod damage;
 use super::discontinuities;
 use super::ffprobe::{Packet, Source, Stream};
 use super::frame_list::{self, AudioSpan, FrameList};
-use super::timestamps::{make_monotonic, seconds};
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir, ToolError};
+use super::timestamps::{TICKS_MAX, make_monotonic, seconds};
+use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS, ToolError};
+use crate::runner::{LOG, Scratch};
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::defects::{Defect, Warning};
 use forge_adapters::ffmpeg::source_index::{AudioStream, FORMAT, FRAMES_MAX, OutputAudio, SourceIndex};
@@ -18,6 +19,7 @@ use forge_adapters::ffmpeg::subtitles::SUBTITLE_TRACKS_MAX;
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeMap;
+use std::io::BufReader;
 
 /// Audio that starts up to this many seconds before the first frame is treated as encoder priming and trimmed.
 const LEAD_S: f64 = 0.1;
@@ -31,8 +33,7 @@ const CLOCK_WRAPS: i64 = 1 << 33;
 /// # Errors
 /// Fails if the input cannot be transcoded, or if it has defects and the job is `strict`.
 pub fn run(input: &Digest, options: &ProbeOptions, class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let scratch = ScratchDir::new()?;
-    scratch.copy_input(input, host)?;
+    let scratch = tool::scratch_with(input, host)?;
     let source = Source::probe(&scratch, host)?;
     let mut probe = Probe::new(&source, options, &scratch, host)?;
     let decoded = probe.decode(&scratch, host)?;
@@ -92,6 +93,8 @@ struct Probe<'a> {
     /// Index of the video stream in the working file.
     stream: u32,
     remuxed_streams: Vec<u32>,
+    /// Start time of the working file.
+    start_us: i64,
     audio: Vec<AudioProbe>,
     packets: Vec<Packet>,
     /// Each defect with its count and the time of its first occurrence, in seconds in the working file.
@@ -105,7 +108,7 @@ impl<'a> Probe<'a> {
     fn new(
         source: &'a Source,
         options: &'a ProbeOptions,
-        scratch: &ScratchDir,
+        scratch: &Scratch,
         host: &mut dyn Host,
     ) -> Result<Probe<'a>, Stop> {
         let video = source.video().ok_or_else(|| Stop::failed("no-video", "input has no video stream"))?;
@@ -116,6 +119,7 @@ impl<'a> Probe<'a> {
             time_base: video.time_base()?,
             stream: video.index,
             remuxed_streams: Vec::new(),
+            start_us: source.start_us(),
             audio: Vec::new(),
             packets: Vec::new(),
             defects: Vec::new(),
@@ -158,7 +162,7 @@ impl<'a> Probe<'a> {
     }
 
     /// Replaces the source with a remuxed copy of `streams`.
-    fn remux(&mut self, streams: Vec<u32>, scratch: &ScratchDir, host: &mut dyn Host) -> Result<(), Stop> {
+    fn remux(&mut self, streams: Vec<u32>, scratch: &Scratch, host: &mut dyn Host) -> Result<(), Stop> {
         discontinuities::remux(&streams, scratch, host)?;
         self.remuxed_streams = streams;
         let remuxed = Source::probe(scratch, host)?;
@@ -167,18 +171,20 @@ impl<'a> Probe<'a> {
             .ok_or_else(|| Stop::failed("input-unreadable", "remuxing the input produced no streams"))?
             .time_base()?;
         self.stream = 0;
+        self.start_us = remuxed.start_us();
         (1..).zip(&mut self.audio).for_each(|(stream, audio)| audio.stream = stream);
         self.packets = remuxed.packets("0", scratch, host)?;
         Ok(())
     }
 
     /// Decodes the video and audio streams and returns the video frame list.
-    fn decode(&mut self, scratch: &ScratchDir, host: &mut dyn Host) -> Result<FrameList, Stop> {
+    fn decode(&mut self, scratch: &Scratch, host: &mut dyn Host) -> Result<FrameList, Stop> {
+        let frames = self.packets.iter().filter(|packet| packet.stream == self.stream).count() as u64;
         let is_intact = loop {
             let args = format!("{QUIET_FLAGS} -xerror {}", self.decode_args());
-            match tool::run("ffmpeg", &args, scratch, 0, host)? {
+            match tool::ffmpeg(&args, scratch, Meter::frames(frames, 0..950), host)? {
                 Ok(()) => {
-                    let error = tool::summarize_log(&scratch.path("log")).unwrap_or_default();
+                    let error = tool::summarize_log(scratch);
                     // If a transport stream starts mid-GOP, ffmpeg logs errors but still succeeds.
                     if error.is_empty() || !discontinuities::can_jump(self.source.demuxer()) {
                         break true;
@@ -188,7 +194,7 @@ impl<'a> Probe<'a> {
                 Err(ToolError(error)) => self.first_error = error,
             }
             let args = format!("-nostdin -hide_banner -y -v repeat+warning {}", self.decode_args());
-            match tool::run("ffmpeg", &args, scratch, 0, host)? {
+            match tool::ffmpeg(&args, scratch, Meter::frames(frames, 0..950), host)? {
                 Ok(()) => break false,
                 Err(_) if self.drop_undecodable_audio() => {}
                 Err(ToolError(error)) => {
@@ -203,11 +209,7 @@ impl<'a> Probe<'a> {
         };
         let unreadable = || Stop::failed("input-unreadable", "failed to parse ffmpeg's frame list");
         let decoded = frame_list::read(&scratch.text("decoded")?).ok_or_else(unreadable)?;
-        let log = if is_intact {
-            tool::summarize_log(&scratch.path("log")).unwrap_or_default()
-        } else {
-            scratch.text("log")?
-        };
+        let log = if is_intact { tool::summarize_log(scratch) } else { scratch.text(LOG)? };
         let is_truncated = is_truncated(&log);
         if decoded.lines.is_empty() {
             let code = if is_truncated { "input-truncated" } else { "no-frames" };
@@ -215,7 +217,8 @@ impl<'a> Probe<'a> {
         }
         self.check(&decoded)?;
         for audio in &mut self.audio {
-            audio.span = frame_list::span(scratch.open(&format!("audio_frames{}", audio.track))?, GAP_S);
+            audio.span =
+                frame_list::span(BufReader::new(scratch.open(&format!("audio_frames{}", audio.track))?), GAP_S);
         }
         if is_truncated {
             let last = decoded.lines[decoded.lines.len() - 1];
@@ -261,6 +264,9 @@ impl<'a> Probe<'a> {
         if decoded.lines.len() > FRAMES_MAX {
             return Err(Stop::failed("too-many-frames", format!("input exceeds the limit of {FRAMES_MAX} frames")));
         }
+        if decoded.lines.iter().any(|line| !(-TICKS_MAX..=TICKS_MAX).contains(&line.pts)) {
+            return Err(Stop::failed("time-out-of-range", format!("a timestamp exceeds {TICKS_MAX} ticks")));
+        }
         if decoded.time_base != self.time_base {
             return Err(Stop::failed("input-unreadable", "the decoded time base does not match the stream's"));
         }
@@ -277,7 +283,11 @@ impl<'a> Probe<'a> {
         let mut times: Vec<i64> = decoded.lines.iter().map(|line| line.pts).collect();
         let keyframes =
             (0..).zip(&times).filter(|(_, pts)| packets.get(pts).is_some_and(|p| p.is_key)).map(|(at, _)| at);
-        let keyframes = keyframes.collect();
+        let keyframes: Vec<u32> = keyframes.collect();
+        let has_index = self.remuxed_streams.is_empty()
+            && ["mov", "matroska"].iter().any(|name| self.source.demuxer().starts_with(name));
+        let offsets: Option<Vec<u64>> = keyframes.iter().map(|key| packets[&times[*key as usize]].offset).collect();
+        let keyframe_offsets = offsets.filter(|offsets| has_index && offsets.is_sorted()).unwrap_or_default();
         let moved = make_monotonic(&mut times);
         if let Some(first) = moved.first() {
             self.defects.push((
@@ -322,12 +332,14 @@ impl<'a> Probe<'a> {
             pts_deltas,
             frame_md5s: decoded.lines.iter().map(|l| l.md5).collect(),
             keyframes,
+            keyframe_offsets,
+            start_us: self.start_us,
             audio_tracks: self.source.audio_streams().enumerate().map(audio_stream).collect(),
             origin_pts: origin,
             remuxed_streams: self.remuxed_streams.clone(),
             is_retimed: is_held || !moved.is_empty(),
             output_audio: self.audio.iter().map(|a| OutputAudio { track: a.track, language: a.language }).collect(),
-            tags: self.source.tags(source_us + origin_us),
+            tags: self.source.tags(source_us.saturating_add(origin_us)),
             warnings: self.warnings(origin),
         })
     }
@@ -336,7 +348,7 @@ impl<'a> Probe<'a> {
     fn output_origin(&self, first: i64) -> i64 {
         let ticks = |seconds: f64| {
             let (num, den) = self.time_base;
-            (seconds * f64::from(den) / f64::from(num)).floor() as i64
+            ((seconds * f64::from(den) / f64::from(num)).floor() as i64).clamp(-TICKS_MAX, TICKS_MAX)
         };
         if self.options.keep_offset {
             return match () {

@@ -1,9 +1,11 @@
 //! The encode stage for text subtitles, and a cue reader for the check stage.
 
-use super::encode::{origin_args, put_part};
+use super::encode::origin_args;
+use super::encoded_file::{EncodedFile, put_part};
 use super::frame_list::{self, FrameLine, FrameList};
 use super::timestamps::rescale_signed;
-use super::tool::{self, INPUT, INPUT_GUARDS, QUIET_FLAGS, ScratchDir};
+use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS};
+use crate::runner::Scratch;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::source_index::SourceIndex;
@@ -12,7 +14,6 @@ use forge_adapters::ffmpeg::subtitles::{
     CUES_MAX, Cue, EMPTY_SAMPLE, FORMAT, SubtitleHeader, SubtitleResult, SubtitleTrack, TIMESCALE,
 };
 use forge_kernels::host::{Host, Stop};
-use forge_kernels::mp4_track::Mp4Track;
 
 /// An encoded track; see [`SubtitleHeader`].
 struct EncodedSubtitles {
@@ -27,8 +28,7 @@ struct EncodedSubtitles {
 /// Fails with `subtitle-unreadable`, `cues-overlap` or `negative-pts`.
 pub fn run(job: &SubtitlesTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let index = SourceIndex::read(&job.index, host.blobs())?;
-    let scratch = ScratchDir::new()?;
-    scratch.copy_input(&job.input, host)?;
+    let scratch = tool::scratch_with(&job.input, host)?;
     let encoder = SubtitleEncoder { job, origin_args: origin_args(&index), scratch: &scratch };
     let EncodedSubtitles { entry, cues, media } = match job.container {
         Container::Mkv => encoder.encode_matroska(host)?,
@@ -40,14 +40,14 @@ pub fn run(job: &SubtitlesTask, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     if !header.is_valid(&job.source_track, job.container) {
         return Err(encoder.unreadable("timestamps are outside the supported range".into()));
     }
-    Ok(encoding::encode(&SubtitleResult { part: put_part(&header, &media, host)?, cue_count }))
+    Ok(encoding::encode(&SubtitleResult { part: put_part(&header, std::iter::once(Ok(media)), host)?, cue_count }))
 }
 
 struct SubtitleEncoder<'a> {
     job: &'a SubtitlesTask,
     /// Arguments that shift the track onto the output timeline.
     origin_args: String,
-    scratch: &'a ScratchDir,
+    scratch: &'a Scratch,
 }
 
 impl SubtitleEncoder<'_> {
@@ -59,7 +59,7 @@ impl SubtitleEncoder<'_> {
     fn run(&self, outputs: &str, host: &mut dyn Host) -> Result<(), Stop> {
         // Without `-xerror`, ffmpeg would silently retime out-of-order cues.
         let args = format!("{QUIET_FLAGS} -xerror {INPUT_GUARDS} -copyts -i file:{INPUT} {outputs}");
-        tool::run("ffmpeg", &args, self.scratch, 0, host)?.map_err(|c| self.unreadable(c.0))
+        tool::ffmpeg(&args, self.scratch, Meter::NONE, host)?.map_err(|c| self.unreadable(c.0))
     }
 
     /// Arguments that encode the track.
@@ -176,8 +176,8 @@ impl SubtitleEncoder<'_> {
         // With an empty `moov`, the sample entry is written before the first cue.
         let output = "-frames:s 1 -movflags +empty_moov -fflags +bitexact -f mp4 coded";
         self.run(&format!("{} {output}", self.track_args()), host)?;
-        let track = Mp4Track::read(&self.scratch.read("coded")?);
-        let entry = track.map(|track| track.entry).filter(|entry| entry.get(4..8) == Some(b"tx3g"));
+        let file = EncodedFile::read("coded", self.scratch)?;
+        let entry = file.map(|file| file.track.entry).filter(|entry| entry.get(4..8) == Some(b"tx3g"));
         entry.ok_or_else(|| self.unreadable("ffmpeg produced no `tx3g` sample entry".into()))
     }
 }
@@ -192,9 +192,9 @@ fn span(line: &FrameLine, time_base: (u32, u32)) -> (i64, i64) {
 ///
 /// # Errors
 /// Fails with `subtitle-unreadable` if ffmpeg fails or a cue is out of range.
-pub fn read_cues(file: &str, track: usize, scratch: &ScratchDir, host: &mut dyn Host) -> Result<Vec<Cue>, Stop> {
+pub fn read_cues(file: &str, track: usize, scratch: &Scratch, host: &mut dyn Host) -> Result<Vec<Cue>, Stop> {
     let args = format!("{QUIET_FLAGS} {INPUT_GUARDS} -copyts -i file:{file} -map 0:s:{track} -c copy -f framemd5 cues");
-    tool::run("ffmpeg", &args, scratch, 0, host)?.map_err(|c| c.into_stop("subtitle-unreadable"))?;
+    tool::ffmpeg(&args, scratch, Meter::NONE, host)?.map_err(|c| c.into_stop("subtitle-unreadable"))?;
     let text = scratch.text("cues")?;
     let frames = frame_list::read(&text).ok_or_else(|| {
         Stop::failed("subtitle-unreadable", format!("failed to parse the cue list of subtitle track {track}"))

@@ -1,5 +1,8 @@
 //! Timestamp arithmetic.
 
+/// Maximum magnitude of a frame's timestamp, which keeps sums and differences from overflowing.
+pub const TICKS_MAX: i64 = 1 << 60;
+
 /// Converts ticks to seconds.
 pub fn seconds(ticks: i64, (num, den): (u32, u32)) -> f64 {
     ticks as f64 * f64::from(num) / f64::from(den.max(1))
@@ -20,7 +23,7 @@ pub fn rescale_signed(ticks: i64, time_base: (u32, u32), timescale: u32) -> i64 
 
 /// Makes timestamps strictly increasing and returns the indices of those it changed.
 ///
-/// Duplicate and out-of-order timestamps are spread evenly up to the next valid one.
+/// Duplicate and out-of-order timestamps are spread evenly up to the next valid one. All must be within [`TICKS_MAX`].
 pub fn make_monotonic(times: &mut [i64]) -> Vec<usize> {
     let mut moved = Vec::new();
     let mut from = 0;
@@ -28,9 +31,10 @@ pub fn make_monotonic(times: &mut [i64]) -> Vec<usize> {
         let start = times[from];
         let run = 1 + times[from + 1..].iter().take_while(|time| **time <= start).count();
         let typical = if from > 0 { (start - times[0]) / from as i64 } else { 1 };
-        let room = times.get(from + run).map_or(typical * run as i64, |next| next - start);
+        let room = times.get(from + run).map_or(typical.saturating_mul(run as i64).min(TICKS_MAX), |next| next - start);
         for position in 1..run {
-            times[from + position] = start + (room * position as i64 / run as i64).max(position as i64);
+            let share = i128::from(room) * position as i128 / run as i128;
+            times[from + position] = start + (share as i64).max(position as i64);
             moved.push(from + position);
         }
         from += run;

@@ -66,7 +66,7 @@ struct Counting<'a> {
 }
 
 impl Host for Counting<'_> {
-    fn progress(&mut self, cells_done: u64) -> Result<(), Stop> {
+    fn progress(&mut self, cells_done: u64, cells: u64) -> Result<(), Stop> {
         let before = std::mem::replace(&mut self.done, cells_done);
         self.shared.run.fetch_add(cells_done - before, Ordering::SeqCst);
         // Slow the shard down, because only long-running shards take checkpoints.
@@ -74,11 +74,11 @@ impl Host for Counting<'_> {
         if pauses(cells_done) > pauses(before) {
             std::thread::sleep(Counted::INTERVAL);
         }
-        while self.is_first && cells_done >= self.shared.halt && self.agent.progress(cells_done).is_ok() {
+        while self.is_first && cells_done >= self.shared.halt && self.agent.progress(cells_done, cells).is_ok() {
             self.shared.halted.store(true, Ordering::SeqCst);
             std::thread::sleep(Counted::INTERVAL);
         }
-        self.agent.progress(cells_done)
+        self.agent.progress(cells_done, cells)
     }
 
     fn blobs(&self) -> &dyn Blobs {

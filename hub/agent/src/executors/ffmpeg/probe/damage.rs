@@ -4,11 +4,12 @@ use super::{AudioProbe, Probe};
 use crate::executors::ffmpeg::ffprobe::{Packet, Stream};
 use crate::executors::ffmpeg::frame_list::FrameList;
 use crate::executors::ffmpeg::timestamps::seconds;
-use crate::executors::ffmpeg::tool::{self, INPUT, INPUT_GUARDS, ScratchDir};
+use crate::executors::ffmpeg::tool::{self, INPUT, INPUT_GUARDS};
+use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::defects::Defect;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
-use std::io::BufRead;
+use std::io::{BufRead, BufReader};
 
 impl Probe<'_> {
     /// Returns the stream index and time, in microseconds in the working file, of each error.
@@ -18,7 +19,7 @@ impl Probe<'_> {
     pub fn damaged_positions(
         &self,
         log: &str,
-        scratch: &ScratchDir,
+        scratch: &Scratch,
         host: &mut dyn Host,
     ) -> Result<BTreeSet<(u32, i64)>, Stop> {
         let corrupt = |line: &str| {
@@ -33,8 +34,8 @@ impl Probe<'_> {
             -show_log 16 -of compact=nk=1 file:{INPUT}"
         );
         // ffprobe fails on a truncated file, but its output is valid up to that point.
-        let _ = tool::run("ffprobe", &args, scratch, 0, host)?;
-        for line in scratch.open("stdout")?.lines().map_while(Result::ok) {
+        let _ = tool::ffprobe(&args, scratch, host)?;
+        for line in BufReader::new(scratch.open(STDOUT)?).lines().map_while(Result::ok) {
             damaged.extend(self.decoder_error(&line));
         }
         Ok(damaged)

@@ -1,0 +1,210 @@
+//! The files of downloaded blobs, and which of their blocks are present.
+//!
+//! A verified blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
+//! not survive a restart. All files are read-only, because tasks see them through hard links.
+
+use crate::disk;
+use forge_event::Digest;
+use forge_event::digest::unhex;
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+/// The unit in which large blobs are downloaded.
+pub const BLOCK_BYTES: u64 = 1 << 20;
+/// Blobs up to this size are always downloaded whole. It is also the maximum size of a range request.
+pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of blocks that a sequential reader gets beyond those that it asked for.
+const READ_AHEAD_BLOCKS_MAX: usize = 16;
+/// The cache shrinks to keep at least this much disk space free.
+const FREE_BYTES_MIN: u64 = 64 << 20;
+const PARTIAL: &str = "part";
+
+#[derive(Debug)]
+pub struct Cache {
+    folder: PathBuf,
+    bytes_max: u64,
+    /// Each blob, and when it was last opened. An entry is in use while it has other owners.
+    entries: Mutex<BTreeMap<Digest, (SystemTime, Arc<Entry>)>>,
+}
+
+/// A blob in the cache.
+#[derive(Debug)]
+pub struct Entry {
+    pub digest: Digest,
+    pub bytes: u64,
+    /// Held by the shard that is downloading.
+    pub download: tokio::sync::Mutex<()>,
+    /// The path of the complete file.
+    path: PathBuf,
+    /// `None` once the blob is complete.
+    partial: Mutex<Option<Partial>>,
+    /// What counts against the size of the cache, including a download in progress.
+    charged_bytes: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Partial {
+    /// Kept open, because a read-only file cannot be opened for writing again.
+    file: Arc<File>,
+    is_present: Vec<bool>,
+}
+
+impl Cache {
+    pub fn open(folder: PathBuf, bytes_max: u64) -> Cache {
+        let mut entries = BTreeMap::new();
+        for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
+            let digest = file.file_name().to_str().and_then(unhex).map(Digest);
+            match digest.zip(file.metadata().ok()) {
+                Some((digest, found)) => {
+                    let entry = Entry::new(digest, found.len(), file.path(), None);
+                    entries.insert(digest, (found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry));
+                }
+                None => drop(fs::remove_file(file.path())),
+            }
+        }
+        let cache = Cache { folder, bytes_max, entries: Mutex::new(entries) };
+        cache.evict(0);
+        cache
+    }
+
+    /// Returns the entry of a blob and its file, which is empty if the blob is new.
+    pub fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((opened, entry)) = entries.get_mut(&digest).filter(|(_, entry)| entry.bytes == bytes) {
+            *opened = SystemTime::now();
+            match entry.file() {
+                // The agent's owner may delete cached files at any time.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => return Ok((entry.clone(), file?)),
+            }
+        }
+        fs::create_dir_all(&self.folder)?;
+        let path = self.folder.join(digest.hex());
+        remove_files(&path);
+        let file = File::options().read(true).write(true).create_new(true).open(path.with_extension(PARTIAL))?;
+        file.set_permissions(Permissions::from_mode(0o444))?;
+        file.set_len(bytes)?;
+        let file = Arc::new(file);
+        let partial = Partial { file: file.clone(), is_present: vec![false; bytes.div_ceil(BLOCK_BYTES) as usize] };
+        let entry = Entry::new(digest, bytes, path, Some(partial));
+        entries.insert(digest, (SystemTime::now(), entry.clone()));
+        Ok((entry, file))
+    }
+
+    /// Makes room for a download.
+    pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
+        let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
+        let bytes = range.end - range.start;
+        entry.charged_bytes.fetch_max(entry.bytes.min(present * BLOCK_BYTES + bytes), Ordering::Relaxed);
+        self.evict(bytes);
+    }
+
+    /// Removes the least recently opened blobs that are not in use, until the cache is within its limit and the disk
+    /// has room for `incoming_bytes`.
+    pub fn evict(&self, incoming_bytes: u64) {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let charged = |entry: &Entry| entry.charged_bytes.load(Ordering::Relaxed);
+        let total: u64 = entries.values().map(|(_, entry)| charged(entry)).sum();
+        let free = disk::free_bytes(&self.folder).unwrap_or(u64::MAX);
+        let mut excess =
+            total.saturating_sub(self.bytes_max).max((incoming_bytes + FREE_BYTES_MIN).saturating_sub(free));
+        if excess == 0 {
+            return;
+        }
+        let unused = entries.values().filter(|(_, entry)| Arc::strong_count(entry) == 1);
+        let mut unused: Vec<(SystemTime, Digest)> = unused.map(|(opened, entry)| (*opened, entry.digest)).collect();
+        unused.sort_unstable();
+        for (_, digest) in unused {
+            let (_, entry) = entries.remove(&digest).expect("the entry was listed above");
+            remove_files(&entry.path);
+            excess = excess.saturating_sub(charged(&entry));
+            if excess == 0 {
+                return;
+            }
+        }
+    }
+}
+
+fn remove_files(path: &Path) {
+    let _ = fs::remove_file(path);
+    let _ = fs::remove_file(path.with_extension(PARTIAL));
+}
+
+/// Returns the blocks that overlap a range of bytes.
+fn blocks(range: &Range<u64>) -> Range<usize> {
+    (range.start / BLOCK_BYTES) as usize..range.end.div_ceil(BLOCK_BYTES) as usize
+}
+
+impl Entry {
+    fn new(digest: Digest, bytes: u64, path: PathBuf, partial: Option<Partial>) -> Arc<Entry> {
+        // An incomplete blob holds a file descriptor. Charging a minimum for it limits their number.
+        let charged_bytes = AtomicU64::new(if partial.is_some() { bytes.min(WHOLE_BYTES_MAX) } else { bytes });
+        Arc::new(Entry { digest, bytes, download: Default::default(), path, partial: partial.into(), charged_bytes })
+    }
+
+    fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
+        self.partial.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn file(&self) -> io::Result<Arc<File>> {
+        match &*self.partial() {
+            Some(partial) => fs::metadata(self.path.with_extension(PARTIAL)).map(|_| partial.file.clone()),
+            None => File::open(&self.path).map(Arc::new),
+        }
+    }
+
+    /// Creates a hard link to the blob's file.
+    pub fn link(&self, link: &Path) -> io::Result<()> {
+        let partial = self.partial();
+        fs::hard_link(if partial.is_some() { self.path.with_extension(PARTIAL) } else { self.path.clone() }, link)
+    }
+
+    /// Returns what to request next in order to have `range`, or `None` if all of it is present.
+    pub fn next_download(&self, range: &Range<u64>) -> Option<Range<u64>> {
+        let partial = self.partial();
+        let (is_present, wanted) = (&partial.as_ref()?.is_present, blocks(range));
+        let first = wanted.clone().find(|block| !is_present[*block])?;
+        if self.bytes <= WHOLE_BYTES_MAX || wanted.len() == is_present.len() && !is_present.contains(&true) {
+            return Some(0..self.bytes);
+        }
+        // The longer the run of blocks that are present before this one, the more likely the next ones are read too.
+        let ahead = is_present[..first].iter().rev().take(READ_AHEAD_BLOCKS_MAX).take_while(|is| **is).count();
+        let count_max = (wanted.end - first).max(ahead).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
+        let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();
+        Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
+    }
+
+    /// Whether everything outside `range` is present.
+    pub fn is_completed_by(&self, range: &Range<u64>) -> bool {
+        let (partial, added) = (self.partial(), blocks(range));
+        partial
+            .iter()
+            .flat_map(|partial| partial.is_present.iter().enumerate())
+            .all(|(at, is)| *is || added.contains(&at))
+    }
+
+    /// Records a finished download.
+    pub fn add(&self, range: &Range<u64>) {
+        self.partial().iter_mut().for_each(|partial| partial.is_present[blocks(range)].fill(true));
+    }
+
+    /// Forgets all downloads.
+    pub fn clear(&self) {
+        self.partial().iter_mut().for_each(|partial| partial.is_present.fill(false));
+    }
+
+    /// Records that the file matches the digest.
+    pub fn complete(&self) -> io::Result<()> {
+        let mut partial = self.partial();
+        fs::rename(self.path.with_extension(PARTIAL), &self.path)?;
+        *partial = None;
+        Ok(())
+    }
+}

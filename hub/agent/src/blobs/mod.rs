@@ -1,0 +1,240 @@
+//! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
+//!
+//! A small blob is downloaded whole and checked against its digest. Of a large one, only the blocks that are read are
+//! downloaded, from the hub's nodes and never from an object store, and the digest is checked once all are present.
+//!
+//! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
+
+mod cache;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use crate::{disk, runner};
+use cache::{Cache, Entry};
+use forge_event::Digest;
+use forge_kernels::host::{Host, Stop};
+use forge_projections::adapter::{self, Fault};
+use forge_protocol::message::{BlobAccess, BlobGrant};
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use transfer::{Transfers, Upload};
+
+/// The cache directory, relative to the agent's data directory.
+pub const FOLDER: &str = "blobs";
+/// The default size limit of the cache.
+pub const CACHE_BYTES_DEFAULT: u64 = 8 << 30;
+/// Maximum number of blobs that a shard keeps open, which protects them from eviction.
+const OPEN_MAX: usize = 32;
+/// How often a transfer checks whether its shard has been cancelled.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Blob access shared by all shards of an agent.
+#[derive(Debug)]
+pub struct Blobs {
+    cache: Cache,
+    transfers: Transfers,
+    scratch: PathBuf,
+    runtime: Handle,
+}
+
+impl Blobs {
+    /// Opens the cache in the data directory `data`. HTTP requests run on `runtime`.
+    ///
+    /// The cache exceeds `cache_bytes_max` only while running shards have more than that open.
+    pub fn new(data: &Path, cache_bytes_max: u64, runtime: Handle) -> Blobs {
+        let cache = Cache::open(data.join(FOLDER), cache_bytes_max);
+        Blobs { cache, transfers: Transfers::default(), scratch: data.join(runner::FOLDER), runtime }
+    }
+}
+
+/// Access to the blobs that one shard may read and write.
+#[derive(Clone, Debug)]
+pub struct ShardBlobs {
+    blobs: Arc<Blobs>,
+    access: Arc<BlobAccess>,
+    open: Arc<OpenBlobs>,
+    cancelled: Arc<AtomicBool>,
+}
+
+/// The blobs that a shard opened last, oldest first.
+#[derive(Debug)]
+struct OpenBlobs {
+    files: Mutex<VecDeque<(Arc<Entry>, Arc<File>)>>,
+    blobs: Arc<Blobs>,
+}
+
+impl Drop for OpenBlobs {
+    fn drop(&mut self) {
+        let files = std::mem::take(self.files.get_mut().unwrap_or_else(PoisonError::into_inner));
+        if !files.is_empty() {
+            drop(files);
+            self.blobs.cache.evict(0);
+        }
+    }
+}
+
+impl ShardBlobs {
+    pub(crate) fn new(blobs: Arc<Blobs>, access: BlobAccess) -> ShardBlobs {
+        let open = Arc::new(OpenBlobs { files: Mutex::default(), blobs: blobs.clone() });
+        ShardBlobs { blobs, access: Arc::new(access), open, cancelled: Arc::default() }
+    }
+
+    /// Makes transfers stop once `cancelled` is set.
+    pub(crate) fn cancelled_by(self, cancelled: Arc<AtomicBool>) -> ShardBlobs {
+        ShardBlobs { cancelled, ..self }
+    }
+
+    /// Returns the blobs of a shard that runs on an agent.
+    pub(crate) fn of(host: &dyn Host) -> Option<&ShardBlobs> {
+        host.extension()?.downcast_ref()
+    }
+
+    /// Returns the directory for temporary files, which is on the same file system as the cache.
+    pub(crate) fn scratch_folder(&self) -> &Path {
+        &self.blobs.scratch
+    }
+
+    /// Downloads `ranges` of a blob, and creates a hard link to its read-only file in the cache. Returns false if the
+    /// file system does not support that.
+    pub(crate) fn link(&self, digest: &Digest, ranges: &[Range<u64>], path: &Path) -> Result<bool, Fault> {
+        let (entry, file) = self.open(digest)?;
+        ranges.iter().try_for_each(|range| self.ensure(&entry, &file, range.clone()))?;
+        Ok(entry.link(path).is_ok())
+    }
+
+    fn grant(&self, digest: &Digest) -> Result<&BlobGrant, Fault> {
+        let grant = self.access.read.iter().find(|grant| grant.digest == *digest);
+        grant.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard has no access to {digest}")))
+    }
+
+    fn check_cancelled(&self) -> Result<(), Fault> {
+        let is_cancelled = self.cancelled.load(Ordering::Relaxed);
+        if is_cancelled { Err(Fault::new(Stop::CANCELLED, "the shard was cancelled")) } else { Ok(()) }
+    }
+
+    /// Runs a transfer until it ends or the shard is cancelled.
+    fn block_on<T>(&self, transfer: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+        self.blobs.runtime.block_on(async {
+            let mut transfer = std::pin::pin!(transfer);
+            loop {
+                self.check_cancelled()?;
+                if let Ok(result) = tokio::time::timeout(CANCEL_POLL_INTERVAL, &mut transfer).await {
+                    return result;
+                }
+            }
+        })
+    }
+
+    fn open(&self, digest: &Digest) -> Result<(Arc<Entry>, Arc<File>), Fault> {
+        let mut files = self.open.files.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(open) = files.iter().rev().find(|(entry, _)| entry.digest == *digest) {
+            return Ok(open.clone());
+        }
+        let open = self.blobs.cache.entry(*digest, self.grant(digest)?.bytes).map_err(disk_error)?;
+        if files.len() == OPEN_MAX {
+            files.pop_front();
+        }
+        files.push_back(open.clone());
+        Ok(open)
+    }
+
+    /// Downloads what is missing of `range` into the entry's `file`.
+    fn ensure(&self, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
+        if range.end > entry.bytes {
+            let detail = format!("blob {} has {} bytes, not {}", entry.digest, entry.bytes, range.end);
+            return Err(Fault::new("blob-unreadable", detail));
+        }
+        if entry.next_download(&range).is_none() {
+            return Ok(());
+        }
+        let (grant, transfers) = (self.grant(&entry.digest)?, &self.blobs.transfers);
+        self.block_on(async {
+            loop {
+                // Whoever waits here finds the blocks that were downloaded in the meantime.
+                let _turn = entry.download.lock().await;
+                let Some(next) = entry.next_download(&range) else { return Ok(()) };
+                self.blobs.cache.reserve(entry, &next);
+                transfers.download(&self.access, grant, next.clone(), file).await?;
+                let is_whole = next == (0..entry.bytes);
+                if !entry.is_completed_by(&next) {
+                    entry.add(&next);
+                } else if is_whole || self.digest_of(file, entry.bytes)? == entry.digest {
+                    entry.complete().map_err(disk_error)?;
+                } else {
+                    // A whole download also makes a node find and repair its corrupt copy.
+                    entry.clear();
+                    transfers.download(&self.access, grant, 0..entry.bytes, file).await?;
+                    entry.complete().map_err(disk_error)?;
+                    let detail =
+                        format!("blob {}: checksum mismatch in a range that the shard may have read", grant.digest);
+                    return Err(Fault::new("blob-corrupt", detail));
+                }
+            }
+        })
+    }
+
+    fn digest_of(&self, file: &File, bytes: u64) -> Result<Digest, Fault> {
+        let mut hasher = blake3::Hasher::new();
+        let mut buffer = Vec::new();
+        for part in runner::split(0..bytes) {
+            self.check_cancelled()?;
+            buffer.resize((part.end - part.start) as usize, 0);
+            file.read_exact_at(&mut buffer, part.start).map_err(disk_error)?;
+            hasher.update(&buffer);
+        }
+        Ok(Digest(hasher.finalize().into()))
+    }
+
+    /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
+    fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
+        let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the scratch directory", &error);
+        fs::create_dir_all(self.scratch_folder()).map_err(unwritable)?;
+        let mut file = tempfile::tempfile_in(self.scratch_folder()).map_err(unwritable)?;
+        let mut hasher = blake3::Hasher::new();
+        for part in parts {
+            self.check_cancelled()?;
+            let part = part?;
+            hasher.update(&part);
+            file.write_all(&part).map_err(unwritable)?;
+        }
+        let upload = Upload::File { file: Arc::new(file), bytes: hasher.count() };
+        Ok((Digest(hasher.finalize().into()), upload))
+    }
+}
+
+impl adapter::Blobs for ShardBlobs {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.grant(digest).map(|grant| grant.bytes)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        self.check_cancelled()?;
+        let (entry, file) = self.open(digest)?;
+        self.ensure(&entry, &file, first..first.saturating_add(buffer.len() as u64))?;
+        file.read_exact_at(buffer, first).map_err(disk_error)
+    }
+
+    /// A single part is uploaded from memory, where it already is. Several are streamed through the scratch space.
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        let first = parts.next().transpose()?.unwrap_or_default();
+        let (digest, upload) = match parts.next() {
+            None => (Digest::of(&first), Upload::Memory(first.into())),
+            Some(second) => self.spool([Ok(first), second].into_iter().chain(parts))?,
+        };
+        self.block_on(self.blobs.transfers.upload(&self.access, &digest, &upload, &self.cancelled))?;
+        Ok((digest, upload.bytes()))
+    }
+}
+
+fn disk_error(error: io::Error) -> Fault {
+    disk::fault("agent-disk", "blob cache", &error)
+}

@@ -1,0 +1,208 @@
+//! Tests of the cache and of streaming transfers, against a minimal HTTP server.
+
+use super::cache::{BLOCK_BYTES, WHOLE_BYTES_MAX};
+use super::*;
+use forge_projections::adapter::Blobs as _;
+use std::io::{BufRead, BufReader, Read};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::sync::mpsc;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+const LARGE_BYTES: u64 = WHOLE_BYTES_MAX + 3 * BLOCK_BYTES / 2;
+
+/// A hub's blob store, and an agent that uses it.
+struct Rig {
+    hub: Arc<Hub>,
+    base: String,
+    blobs: Arc<Blobs>,
+    data: TempDir,
+    _runtime: Runtime,
+}
+
+#[derive(Default)]
+struct Hub {
+    blobs: Vec<(Digest, Vec<u8>)>,
+    /// Whether the first byte of each range is wrong.
+    corrupts_ranges: bool,
+    /// If set, it receives each connection instead of a response being sent.
+    stalled: Option<mpsc::SyncSender<TcpStream>>,
+    downloads: Mutex<Vec<Range<usize>>>,
+    uploads: Mutex<Vec<Vec<u8>>>,
+}
+
+impl Hub {
+    fn with(blobs: impl IntoIterator<Item = Vec<u8>>) -> Hub {
+        Hub { blobs: blobs.into_iter().map(|blob| (Digest::of(&blob), blob)).collect(), ..Hub::default() }
+    }
+
+    fn respond(&self, mut stream: &TcpStream) -> io::Result<()> {
+        let mut reader = BufReader::new(stream);
+        let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|l| !l.is_empty()).collect();
+        let header = |prefix: &str| head.iter().find_map(|line| line.strip_prefix(prefix));
+        let number = |text: &str| text.parse::<usize>().expect("a number");
+        if head[0].starts_with("PUT") {
+            let mut body = vec![0; number(header("content-length: ").expect("uploads state their length"))];
+            reader.read_exact(&mut body)?;
+            assert!(head[0].contains(&Digest::of(&body).to_string()), "{}", head[0]);
+            self.uploads.lock().expect("not poisoned").push(body);
+            return stream.write_all(b"HTTP/1.1 201 Created\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        }
+        let (_, blob) = self.blobs.iter().find(|(digest, _)| head[0].contains(&digest.to_string())).expect("a blob");
+        let asked = header("range: bytes=").and_then(|span| span.split_once('-'));
+        let range = asked.map_or(0..blob.len(), |(first, last)| number(first)..number(last) + 1);
+        self.downloads.lock().expect("not poisoned").push(range.clone());
+        let status = asked.map_or("200 OK".into(), |(first, last)| {
+            format!("206 Partial Content\r\ncontent-range: bytes {first}-{last}/{}", blob.len())
+        });
+        write!(stream, "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", range.len())?;
+        stream.write_all(&[blob[range.start] ^ u8::from(self.corrupts_ranges && asked.is_some())])?;
+        stream.write_all(&blob[range.start + 1..range.end])
+    }
+}
+
+impl Rig {
+    fn new(hub: Hub, cache_bytes_max: u64) -> Rig {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a socket");
+        let base = format!("http://{}", listener.local_addr().expect("an address"));
+        let hub = Arc::new(hub);
+        let server = hub.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                match &server.stalled {
+                    Some(stalled) => drop(stalled.send(stream)),
+                    None => drop(server.respond(&stream)),
+                }
+            }
+        });
+        let (runtime, data) = (Runtime::new().expect("a runtime"), tempfile::tempdir().expect("a directory"));
+        let blobs = Arc::new(Blobs::new(data.path(), cache_bytes_max, runtime.handle().clone()));
+        Rig { hub, base, blobs, data, _runtime: runtime }
+    }
+
+    fn shard(&self) -> ShardBlobs {
+        let grant = |(digest, blob): &(Digest, Vec<u8>)| BlobGrant {
+            digest: *digest,
+            bytes: blob.len() as u64,
+            query: String::new(),
+        };
+        let (bases, read) = (vec![self.base.clone()], self.hub.blobs.iter().map(grant).collect());
+        ShardBlobs::new(self.blobs.clone(), BlobAccess { bases, ca: None, read, write_query: String::new() })
+    }
+
+    /// Reads a range of a blob in a new shard, and checks its contents.
+    fn read(&self, blob: usize, range: Range<u64>) -> Result<(), Fault> {
+        let (digest, expected) = &self.hub.blobs[blob];
+        let mut found = vec![0; (range.end - range.start) as usize];
+        self.shard().read(digest, range.start, &mut found)?;
+        assert!(found == expected[range.start as usize..range.end as usize], "wrong contents in {range:?}");
+        Ok(())
+    }
+
+    fn downloaded_bytes(&self) -> u64 {
+        self.hub.downloads.lock().expect("not poisoned").iter().map(|range| range.len() as u64).sum()
+    }
+
+    fn is_cached(&self, blob: usize) -> bool {
+        self.data.path().join(FOLDER).join(self.hub.blobs[blob].0.hex()).exists()
+    }
+}
+
+fn pattern(bytes: u64) -> Vec<u8> {
+    let mut blob = vec![0; bytes as usize];
+    blake3::Hasher::new().update(&bytes.to_le_bytes()).finalize_xof().fill(&mut blob);
+    blob
+}
+
+#[test]
+fn only_the_blocks_that_are_read_are_downloaded() {
+    let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    rig.read(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
+    rig.read(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
+    rig.read(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
+    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * BLOCK_BYTES / 2, false));
+    rig.read(0, 0..LARGE_BYTES).expect("read the rest");
+    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
+    assert_eq!(rig.read(0, LARGE_BYTES..LARGE_BYTES + 1).map_err(|fault| fault.code), Err("blob-unreadable"));
+}
+
+#[test]
+fn concurrent_shards_share_downloads() {
+    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES), pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    std::thread::scope(|scope| {
+        for blob in [0, 1].repeat(4) {
+            let rig = &rig;
+            scope.spawn(move || rig.read(blob, 0..2 * BLOCK_BYTES).expect("read"));
+        }
+    });
+    assert_eq!(rig.downloaded_bytes(), 5 * BLOCK_BYTES);
+}
+
+#[test]
+fn corrupt_ranges_fail_the_attempt_and_are_replaced() {
+    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, CACHE_BYTES_DEFAULT);
+    rig.read(0, 5..9).expect("the first block cannot be verified alone");
+    assert_eq!(rig.read(0, 0..LARGE_BYTES).map_err(|fault| fault.code), Err("blob-corrupt"));
+    rig.read(0, 0..LARGE_BYTES).expect("the next attempt reads a verified copy");
+}
+
+#[test]
+fn least_recently_used_blobs_are_evicted_unless_in_use() {
+    let rig = Rig::new(Hub::with([1000, 1001, 1002, 5000].map(pattern)), 2500);
+    let cached = || [0, 1, 2, 3].map(|blob| rig.is_cached(blob));
+    for blob in [0, 1, 0, 2] {
+        rig.read(blob, 0..1).expect("read");
+    }
+    assert_eq!(cached(), [true, false, true, false]);
+    let (shard, link) = (rig.shard(), rig.data.path().join("link"));
+    assert_eq!(shard.link(&rig.hub.blobs[3].0, std::slice::from_ref(&(0..5000)), &link), Ok(true));
+    rig.read(0, 0..1).expect("read");
+    assert_eq!(cached(), [false, false, false, true], "a blob in use stays although it exceeds the limit");
+    let linked = fs::metadata(link).expect("the link exists");
+    assert_eq!((linked.nlink(), linked.mode() & 0o777), (2, 0o444));
+    drop(shard);
+    assert_eq!(cached(), [false; 4]);
+}
+
+#[test]
+fn only_verified_blobs_survive_a_restart() {
+    let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    for _ in 0..2 {
+        rig.read(0, 0..1).and(rig.read(1, 0..1)).expect("read");
+        rig.blobs = Arc::new(Blobs::new(rig.data.path(), CACHE_BYTES_DEFAULT, rig.blobs.runtime.clone()));
+    }
+    assert_eq!(rig.downloaded_bytes(), 1000 + 2 * BLOCK_BYTES);
+    assert_eq!(fs::read_dir(rig.data.path().join(FOLDER)).expect("the cache exists").count(), 1);
+}
+
+#[test]
+fn parts_are_uploaded_as_one_blob() {
+    let rig = Rig::new(Hub::default(), CACHE_BYTES_DEFAULT);
+    let blob = pattern(5 * BLOCK_BYTES / 2);
+    for part_bytes in [blob.len(), 700_001] {
+        let stored = rig.shard().put(&mut blob.chunks(part_bytes).map(|part| Ok(part.to_vec())));
+        assert_eq!(stored, Ok((Digest::of(&blob), blob.len() as u64)));
+    }
+    assert!(*rig.hub.uploads.lock().expect("not poisoned") == [blob.clone(), blob]);
+    assert_eq!(fs::read_dir(&rig.blobs.scratch).expect("the second upload was spooled").count(), 0);
+}
+
+#[test]
+fn cancelling_a_shard_stops_its_transfers() {
+    let (stalled, connections) = mpsc::sync_channel(0);
+    let rig = Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, CACHE_BYTES_DEFAULT);
+    for is_upload in [false, true] {
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let (shard, digest) = (rig.shard().cancelled_by(cancelled.clone()), rig.hub.blobs[0].0);
+        let transfer = std::thread::spawn(move || {
+            let mut parts = std::iter::once(Ok(vec![1]));
+            if is_upload { shard.put(&mut parts).map(drop) } else { shard.read(&digest, 0, &mut [0]) }
+        });
+        let mut connection = connections.recv().expect("the transfer starts");
+        cancelled.store(true, Ordering::Relaxed);
+        assert_eq!(transfer.join().expect("no panic").map_err(Stop::from), Err(Stop::Cancelled));
+        // This returns once the agent has closed the connection.
+        let _ = connection.read_to_end(&mut Vec::new());
+    }
+}

@@ -1,0 +1,362 @@
+//! The HTTP requests that move blobs between an agent and the hub's nodes.
+//!
+//! A hub may redirect a whole download to its object store. If that is unreachable, the agent falls back to the hub.
+
+use crate::{disk, runner};
+use bytes::Bytes;
+use forge_event::Digest;
+use forge_projections::adapter::Fault;
+use forge_protocol::message::{BlobAccess, BlobGrant};
+use futures::StreamExt;
+use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a response's headers, and for each chunk of its body.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// The slowest acceptable upload rate, in bytes per second.
+const UPLOAD_RATE_MIN: u64 = 64 << 10;
+/// The request header that opts in to redirects to an object store.
+const ACCEPTS_REDIRECT: &str = "forge-direct";
+/// How many times every hub is tried before the shard fails. The delay between rounds doubles from `PAUSE_MIN`.
+const ATTEMPTS: u32 = 5;
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// The HTTP clients of an agent.
+#[derive(Debug, Default)]
+pub struct Transfers {
+    clients: Mutex<BTreeMap<Trust, reqwest::Client>>,
+}
+
+/// Which certificates an HTTP client trusts.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Trust {
+    /// The system's root certificates, for object stores.
+    System,
+    /// Only the cluster's CA, for hubs.
+    Cluster(Option<String>),
+}
+
+/// The contents of a blob to upload.
+pub enum Upload {
+    Memory(Bytes),
+    File { file: Arc<File>, bytes: u64 },
+}
+
+impl Upload {
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Upload::Memory(bytes) => bytes.len() as u64,
+            Upload::File { bytes, .. } => *bytes,
+        }
+    }
+
+    /// Returns a request body. It is sent by the connection's task, which may outlive the request, so it checks
+    /// `cancelled` itself.
+    fn body(&self, cancelled: Arc<AtomicBool>) -> reqwest::Body {
+        let parts = futures::stream::iter(runner::split(0..self.bytes()));
+        let parts = match self {
+            Upload::Memory(bytes) => {
+                let bytes = bytes.clone();
+                parts.map(move |part| Ok(bytes.slice(part.start as usize..part.end as usize))).boxed()
+            }
+            Upload::File { file, .. } => {
+                let file = file.clone();
+                parts.then(move |part| read_part(file.clone(), part)).boxed()
+            }
+        };
+        let check =
+            move |part| if cancelled.load(Ordering::Relaxed) { Err(io::Error::other("cancelled")) } else { part };
+        reqwest::Body::wrap_stream(parts.map(check))
+    }
+}
+
+async fn read_part(file: Arc<File>, part: Range<u64>) -> io::Result<Bytes> {
+    let read = move || {
+        let mut buffer = vec![0; (part.end - part.start) as usize];
+        file.read_exact_at(&mut buffer, part.start).map(|()| buffer.into())
+    };
+    tokio::task::spawn_blocking(read).await?
+}
+
+impl Transfers {
+    fn client(&self, trust: Trust) -> Result<reqwest::Client, Fault> {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(&trust) {
+            return Ok(client.clone());
+        }
+        // Fails if the embedding application has already installed a provider, which is fine.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // reqwest's own read timeout is not used, because it would also abort long uploads.
+        let mut builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).tls_backend_rustls();
+        if let Trust::Cluster(ca) = &trust {
+            let trusted = ca.iter().map(|pem| reqwest::Certificate::from_pem_bundle(pem.as_bytes()));
+            let trusted = trusted.collect::<Result<Vec<_>, _>>().map_err(http_error)?.concat();
+            // Redirects are followed manually, because the object store needs different root certificates.
+            builder = builder.redirect(reqwest::redirect::Policy::none()).tls_certs_only(trusted);
+        }
+        let client = builder.build().map_err(http_error)?;
+        clients.insert(trust, client.clone());
+        Ok(client)
+    }
+
+    /// Writes a range of a blob to the same offset in `file`. The whole blob is checked against its digest.
+    pub async fn download(
+        &self,
+        access: &BlobAccess,
+        grant: &BlobGrant,
+        range: Range<u64>,
+        file: &File,
+    ) -> Result<(), Fault> {
+        let client = self.client(Trust::Cluster(access.ca.clone()))?;
+        let download = async |base: &str| {
+            let url = format!("{base}/v1/blobs/{}?{}", grant.digest, grant.query);
+            if range == (0..grant.bytes) {
+                self.fetch_whole(&client, &url, grant, file).await
+            } else {
+                fetch_range(&client, &url, grant, &range, file).await
+            }
+        };
+        try_hubs(access, download).await.map_err(|error| match error {
+            FetchError::Failed(reason) => Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest)),
+            FetchError::DiskFull(reason) => {
+                disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
+            }
+        })
+    }
+
+    /// Downloads a blob from a hub, following its redirect if there is one.
+    async fn fetch_whole(
+        &self,
+        hub: &reqwest::Client,
+        url: &str,
+        grant: &BlobGrant,
+        file: &File,
+    ) -> Result<(), FetchError> {
+        let save = async |response| {
+            let found = save(expect_success(response).await?, &(0..grant.bytes), file).await?;
+            if found == grant.digest { Ok(()) } else { Err(FetchError::Failed("checksum mismatch".into())) }
+        };
+        let response = next_part(hub.get(url).header(ACCEPTS_REDIRECT, "1").send()).await?;
+        let location = response.headers().get("location").filter(|_| response.status().is_redirection());
+        let Some(location) = location else { return save(response).await };
+        let from_store = async {
+            let location = location.to_str().map_err(|e| e.to_string())?;
+            let store = self.client(Trust::System).map_err(|fault| fault.detail)?;
+            let response = next_part(store.get(location).send()).await?;
+            // Do not report the body, which may echo parts of the URL's signature.
+            if !response.status().is_success() {
+                return Err(FetchError::Failed(response.status().to_string()));
+            }
+            save(response).await
+        };
+        let reason = match from_store.await {
+            Err(FetchError::Failed(reason)) => reason,
+            done => return done,
+        };
+        tracing::debug!(digest = %grant.digest, reason, "object store download failed; falling back to the hub");
+        let response = next_part(hub.get(url).send()).await?;
+        save(response).await.map_err(|error| match error {
+            FetchError::Failed(error) => FetchError::Failed(format!("{error} (object store: {reason})")),
+            disk_full => disk_full,
+        })
+    }
+
+    pub async fn upload(
+        &self,
+        access: &BlobAccess,
+        digest: &Digest,
+        contents: &Upload,
+        cancelled: &Arc<AtomicBool>,
+    ) -> Result<(), Fault> {
+        let (client, bytes) = (self.client(Trust::Cluster(access.ca.clone()))?, contents.bytes());
+        let timeout = READ_TIMEOUT + Duration::from_secs(bytes / UPLOAD_RATE_MIN);
+        let upload = async |base: &str| {
+            let url = format!("{base}/v1/blobs/{digest}?{}", access.write_query);
+            let request = client.put(&url).timeout(timeout).header(CONTENT_TYPE, "application/octet-stream");
+            let request = request.header(CONTENT_LENGTH, bytes).body(contents.body(cancelled.clone()));
+            expect_success(request.send().await.map_err(describe)?).await.map(drop)
+        };
+        try_hubs(access, upload).await.map_err(|error| {
+            let (FetchError::Failed(reason) | FetchError::DiskFull(reason)) = error;
+            Fault::new("blob-unreachable", format!("cannot upload {bytes} bytes: {reason}"))
+        })
+    }
+}
+
+async fn fetch_range(
+    hub: &reqwest::Client,
+    url: &str,
+    grant: &BlobGrant,
+    range: &Range<u64>,
+    file: &File,
+) -> Result<(), FetchError> {
+    let span = format!("{}-{}", range.start, range.end - 1);
+    let response = expect_success(next_part(hub.get(url).header(RANGE, format!("bytes={span}")).send()).await?).await?;
+    if response.headers().get(CONTENT_RANGE).is_none_or(|found| *found != format!("bytes {span}/{}", grant.bytes)) {
+        return Err(FetchError::Failed(format!("the response does not contain bytes {span}")));
+    }
+    save(response, range, file).await.map(drop)
+}
+
+/// Calls `request` with each hub's base URL until one succeeds or the local disk is full.
+async fn try_hubs(
+    access: &BlobAccess,
+    request: impl AsyncFn(&str) -> Result<(), FetchError>,
+) -> Result<(), FetchError> {
+    let mut reason = String::from("no hub address is known");
+    for round in 0..ATTEMPTS {
+        if round > 0 {
+            tokio::time::sleep(PAUSE_MIN * (1 << (round - 1))).await;
+        }
+        for base in &access.bases {
+            match request(base).await {
+                Err(FetchError::Failed(error)) => reason = error,
+                done => return done,
+            }
+        }
+    }
+    Err(FetchError::Failed(reason))
+}
+
+/// Why a transfer failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum FetchError {
+    /// The local disk is full, so trying another hub will not help.
+    DiskFull(String),
+    Failed(String),
+}
+
+impl From<String> for FetchError {
+    fn from(reason: String) -> FetchError {
+        FetchError::Failed(reason)
+    }
+}
+
+impl From<io::Error> for FetchError {
+    fn from(error: io::Error) -> FetchError {
+        if disk::is_disk_full(&error) {
+            FetchError::DiskFull(error.to_string())
+        } else {
+            FetchError::Failed(error.to_string())
+        }
+    }
+}
+
+/// Formats an error and its causes. The URL is omitted because it contains a signature and the result may be logged.
+fn describe(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let mut text = error.to_string();
+    let mut source = std::error::Error::source(&error);
+    while let Some(error) = source {
+        text = format!("{text}: {error}");
+        source = error.source();
+    }
+    text
+}
+
+fn http_error(error: reqwest::Error) -> Fault {
+    Fault::new("blob-unreachable", describe(error))
+}
+
+/// Waits up to [`READ_TIMEOUT`] for the next part of a response.
+async fn next_part<T>(part: impl Future<Output = reqwest::Result<T>>) -> Result<T, String> {
+    match tokio::time::timeout(READ_TIMEOUT, part).await {
+        Ok(part) => part.map_err(describe),
+        Err(_) => Err(format!("no response within {READ_TIMEOUT:?}")),
+    }
+}
+
+/// Converts an unsuccessful response into an error containing its status and body.
+async fn expect_success(response: reqwest::Response) -> Result<reqwest::Response, FetchError> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    Err(FetchError::Failed(format!("{status}: {}", next_part(response.text()).await.unwrap_or_default())))
+}
+
+/// Writes a response body to `range` of a file, which it must fill exactly, and returns its digest.
+async fn save(mut response: reqwest::Response, range: &Range<u64>, file: &File) -> Result<Digest, FetchError> {
+    let wrong_length = || FetchError::Failed(format!("the response is not {} bytes long", range.end - range.start));
+    let mut hasher = blake3::Hasher::new();
+    let mut at = range.start;
+    while let Some(chunk) = next_part(response.chunk()).await? {
+        if chunk.len() as u64 > range.end - at {
+            return Err(wrong_length());
+        }
+        hasher.update(&chunk);
+        file.write_all_at(&chunk, at)?;
+        at += chunk.len() as u64;
+    }
+    if at == range.end { Ok(Digest(hasher.finalize().into())) } else { Err(wrong_length()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::{SocketAddr, TcpListener};
+
+    /// Serves HTTP requests. `response` maps a request's head to the complete response.
+    fn serve(response: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a socket");
+        let address = listener.local_addr().expect("valid address");
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                // The client may have disconnected.
+                let _ = (&stream).write_all(response(&head.join("\n")).as_bytes());
+            }
+        });
+        address
+    }
+
+    fn body(bytes: &str) -> String {
+        format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{bytes}", bytes.len())
+    }
+
+    /// A hub that serves `bytes`, but redirects clients to `store` if they opt in.
+    fn hub(bytes: &'static str, store: SocketAddr) -> SocketAddr {
+        serve(move |head| {
+            let redirect = "HTTP/1.1 307 Temporary Redirect\r\ncontent-length: 0\r\nconnection: close\r\n";
+            if head.contains("forge-direct: 1") {
+                format!("{redirect}location: http://{store}/it?X-Amz=secret\r\n\r\n")
+            } else {
+                body(bytes)
+            }
+        })
+    }
+
+    #[test]
+    fn downloads_fall_back_to_the_hub_and_are_verified() {
+        let runtime = tokio::runtime::Runtime::new().expect("build a runtime");
+        let transfers = Transfers::default();
+        let client = transfers.client(Trust::Cluster(None)).expect("a client");
+        let grant = BlobGrant { digest: Digest::of(b"bytes"), bytes: 5, query: String::new() };
+        let fetch = |hub: SocketAddr| {
+            let url = format!("http://{hub}/v1/blobs/{}?sig=secret", grant.digest);
+            let file = tempfile::tempfile().expect("create a temporary file");
+            let fetched = runtime.block_on(transfers.fetch_whole(&client, &url, &grant, &file));
+            fetched.map(|()| io::read_to_string(file).expect("read the download"))
+        };
+        let closed = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("find a closed port");
+        let store = serve(|head| if head.contains("forge-direct") { "not for stores".into() } else { body("bytes") });
+        let forbidden = serve(|_| "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".into());
+        let (wrong, long) = (serve(|_| body("bites")), serve(|_| body("bytes and more")));
+        assert_eq!(fetch(hub("bites", store)), Ok("bytes".into()), "the blob should come from the store");
+        for store in [closed, forbidden, wrong, long] {
+            assert_eq!(fetch(hub("bytes", store)), Ok("bytes".into()));
+        }
+        let Err(FetchError::Failed(reason)) = fetch(hub("bites", closed)) else { panic!("no server has the blob") };
+        assert!(reason.contains("checksum mismatch") && !reason.contains("secret"), "{reason}");
+    }
+}

@@ -1,0 +1,269 @@
+//! A task's working directory, and the agent's access to it.
+//!
+//! A task controls everything in it, so the agent opens only regular files there and never follows a link.
+
+use crate::blobs::ShardBlobs;
+use crate::disk;
+use forge_event::Digest;
+use forge_kernels::host::{Host, Stop};
+use forge_projections::adapter::Fault;
+use rustix::fs::{Mode, OFlags};
+use std::cell::RefCell;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// The parent of all scratch directories, relative to the agent's data directory.
+pub const FOLDER: &str = "scratch";
+/// The working directory, relative to the base of a scratch directory.
+pub const WORK: &str = "work";
+const COPY_BYTES: u64 = 1 << 20;
+/// The agent's data structures for a file's contents take at most this multiple of its size.
+const PARSED_FACTOR: u64 = 4;
+/// Maximum size of a file that is read into memory, whatever the shard has reserved.
+const READ_BYTES_MAX: u64 = 1 << 30;
+
+/// Removes what a killed agent left in the scratch space of this data directory.
+pub fn sweep(data: &Path) {
+    remove_tree(&data.join(FOLDER));
+}
+
+fn remove_tree(folder: &Path) {
+    let remove = || fs::remove_dir_all(folder).err().filter(|error| error.kind() != io::ErrorKind::NotFound);
+    if remove().is_none() {
+        return;
+    }
+    // A task may have created directories that their owner cannot list.
+    let mut folders = vec![folder.to_owned()];
+    while let Some(folder) = folders.pop() {
+        let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        folders.extend(entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|e| e.path()));
+    }
+    if let Some(error) = remove() {
+        tracing::warn!(directory = %folder.display(), %error, "failed to remove scratch files");
+    }
+}
+
+/// A private directory for the tasks of one shard. It is removed on drop.
+#[derive(Debug)]
+pub struct Scratch {
+    /// Contains [`WORK`]. Only the agent's user can enter it.
+    base: PathBuf,
+    blob_inodes: RefCell<Vec<u64>>,
+    read_bytes_max: u64,
+}
+
+impl Scratch {
+    /// Creates a scratch directory in `folder`.
+    ///
+    /// # Errors
+    /// Fails with `agent-disk-full` or `scratch-unwritable`, as does every method that writes.
+    pub fn new(folder: &Path) -> Result<Scratch, Stop> {
+        fs::create_dir_all(folder).map_err(unwritable)?;
+        let mut builder = tempfile::Builder::new();
+        let base = builder.prefix("task-").permissions(Permissions::from_mode(0o700)).tempdir_in(folder);
+        let base = base.map_err(unwritable)?.keep();
+        let scratch = Scratch { base, blob_inodes: RefCell::default(), read_bytes_max: READ_BYTES_MAX };
+        fs::create_dir(scratch.path("")).map_err(unwritable)?;
+        Ok(scratch)
+    }
+
+    /// Creates a scratch directory in the agent's data directory, or in the system's temporary directory if `host` is
+    /// not an agent.
+    ///
+    /// # Errors
+    /// See [`Scratch::new`].
+    pub fn for_shard(host: &dyn Host) -> Result<Scratch, Stop> {
+        let folder = ShardBlobs::of(host).map_or_else(std::env::temp_dir, |blobs| blobs.scratch_folder().to_owned());
+        let mut scratch = Scratch::new(&folder)?;
+        if let reserved @ 1.. = host.resources().memory_bytes {
+            scratch.read_bytes_max = READ_BYTES_MAX.min(reserved / PARSED_FACTOR);
+        }
+        Ok(scratch)
+    }
+
+    pub(crate) fn base(&self) -> &Path {
+        &self.base
+    }
+
+    pub(super) fn blob_inodes(&self) -> Vec<u64> {
+        self.blob_inodes.borrow().clone()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.base.join(WORK).join(name)
+    }
+
+    /// Makes a blob appear as the read-only file `name`.
+    ///
+    /// # Errors
+    /// Fails if the blob cannot be downloaded.
+    pub fn add_blob(&self, name: &str, digest: &Digest, host: &mut dyn Host) -> Result<(), Stop> {
+        let whole = 0..host.blobs().bytes(digest)?;
+        self.add_blob_ranges(name, digest, &[whole], host)
+    }
+
+    /// Like [`Scratch::add_blob`], but the contents outside `ranges` are unspecified.
+    ///
+    /// The file is a hard link into the agent's cache if possible, and otherwise a copy.
+    ///
+    /// # Errors
+    /// Fails if the blob cannot be downloaded.
+    pub fn add_blob_ranges(
+        &self,
+        name: &str,
+        digest: &Digest,
+        ranges: &[Range<u64>],
+        host: &mut dyn Host,
+    ) -> Result<(), Stop> {
+        self.remove(name);
+        let path = self.path(name);
+        if !ShardBlobs::of(host).map_or(Ok(false), |blobs| blobs.link(digest, ranges, &path))? {
+            let file = self.create(name)?;
+            file.set_len(host.blobs().bytes(digest)?).map_err(unwritable)?;
+            for range in ranges {
+                copy(digest, range.clone(), &file, host)?;
+            }
+            file.set_permissions(Permissions::from_mode(0o444)).map_err(unwritable)?;
+        }
+        self.blob_inodes.borrow_mut().push(fs::symlink_metadata(path).map_err(unwritable)?.ino());
+        Ok(())
+    }
+
+    /// Creates or replaces a file that tasks can read.
+    ///
+    /// # Errors
+    /// See [`Scratch::new`].
+    pub fn create(&self, name: &str) -> Result<File, Stop> {
+        self.remove(name);
+        let file = File::create_new(self.path(name)).map_err(unwritable)?;
+        file.set_permissions(Permissions::from_mode(0o644)).map_err(unwritable)?;
+        Ok(file)
+    }
+
+    /// Creates a file that consists of `parts`.
+    ///
+    /// # Errors
+    /// The first error in `parts`, or see [`Scratch::new`].
+    pub fn write(&self, name: &str, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(), Stop> {
+        let mut file = self.create(name)?;
+        for part in parts {
+            io::Write::write_all(&mut file, &part?).map_err(unwritable)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a file if it exists.
+    pub fn remove(&self, name: &str) {
+        let path = self.path(name);
+        // The inode number of a removed copy may be given to another file.
+        if let Ok(file) = fs::symlink_metadata(&path) {
+            self.blob_inodes.borrow_mut().retain(|inode| *inode != file.ino());
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    /// # Errors
+    /// See [`Scratch::new`].
+    pub fn rename(&self, from: &str, to: &str) -> Result<(), Stop> {
+        self.remove(to);
+        fs::rename(self.path(from), self.path(to)).map_err(unwritable)
+    }
+
+    /// Opens a file for reading.
+    ///
+    /// # Errors
+    /// Fails with `scratch-unreadable` unless it is a regular file, as does every method that reads.
+    pub fn open(&self, name: &str) -> Result<File, Fault> {
+        // Without `NONBLOCK`, opening a FIFO would wait for ever.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = rustix::fs::open(self.path(name), flags, Mode::empty()).map_err(|e| unreadable(name, e.into()))?;
+        let file = File::from(file);
+        let is_regular = file.metadata().map_err(|e| unreadable(name, e))?.is_file();
+        if is_regular { Ok(file) } else { Err(unreadable(name, io::Error::other("not a regular file"))) }
+    }
+
+    /// Returns the size of a file.
+    ///
+    /// # Errors
+    /// See [`Scratch::open`].
+    pub fn bytes(&self, name: &str) -> Result<u64, Fault> {
+        Ok(self.open(name)?.metadata().map_err(|e| unreadable(name, e))?.len())
+    }
+
+    /// Reads a range of a file into memory.
+    ///
+    /// # Errors
+    /// Fails with `out-of-memory` if the shard has not reserved enough to process it, or see [`Scratch::open`].
+    pub fn read_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, Fault> {
+        let (bytes, limit) = (range.end - range.start, self.read_bytes_max);
+        if bytes > limit {
+            let detail = format!("`{name}` has {bytes} bytes, but the shard's memory suffices for only {limit}");
+            return Err(Fault::new("out-of-memory", detail));
+        }
+        let mut contents = vec![0; bytes as usize];
+        self.open(name)?.read_exact_at(&mut contents, range.start).map_err(|e| unreadable(name, e))?;
+        Ok(contents)
+    }
+
+    /// Reads a file into memory.
+    ///
+    /// # Errors
+    /// See [`Scratch::read_range`].
+    pub fn read(&self, name: &str) -> Result<Vec<u8>, Fault> {
+        self.read_range(name, 0..self.bytes(name)?)
+    }
+
+    /// Reads a text file into memory.
+    ///
+    /// # Errors
+    /// See [`Scratch::read_range`].
+    pub fn text(&self, name: &str) -> Result<String, Fault> {
+        Ok(String::from_utf8(self.read(name)?).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
+    }
+
+    /// Returns at most the first `bytes_max` bytes of a text file, or nothing if it cannot be read.
+    pub fn head(&self, name: &str, bytes_max: u64) -> String {
+        let mut text = Vec::new();
+        let _ = self.open(name).map(|file| file.take(bytes_max).read_to_end(&mut text));
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
+    /// Reads a range of a file in parts, as [`Blobs::put`](forge_projections::adapter::Blobs::put) takes them.
+    pub fn parts(&self, name: String, range: Range<u64>) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+        split(range).map(move |part| self.read_range(&name, part))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        remove_tree(&self.base);
+    }
+}
+
+/// Splits a range into parts that are small enough to buffer.
+pub(crate) fn split(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range.step_by(COPY_BYTES as usize).map(move |first| first..end.min(first + COPY_BYTES))
+}
+
+/// Copies a range of a blob to the same offset in `file`.
+fn copy(digest: &Digest, range: Range<u64>, file: &File, host: &mut dyn Host) -> Result<(), Stop> {
+    for part in split(range) {
+        let mut buffer = vec![0; (part.end - part.start) as usize];
+        host.read(digest, part.start, &mut buffer)?;
+        file.write_all_at(&buffer, part.start).map_err(unwritable)?;
+    }
+    Ok(())
+}
+
+fn unwritable(error: io::Error) -> Stop {
+    disk::fault("scratch-unwritable", "the scratch directory", &error).into()
+}
+
+fn unreadable(name: &str, error: io::Error) -> Fault {
+    Fault::new("scratch-unreadable", format!("{name}: {error}"))
+}
