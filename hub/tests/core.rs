@@ -114,8 +114,13 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
     fact(hub, by(None, "e"), enrolment).await.expect("create enrolment");
     let enrolled = hub.command(Command::Enrol { token: token_digest, public_key: [7; 32] }).await.expect("enrol");
     let agent = AgentId::from_event(enrolled.index);
-    let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
-    let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities };
+    let capabilities = Capabilities {
+        cpu_class: "avx2".into(),
+        mem_bytes: 16 << 30,
+        scratch_bytes: 100 << 30,
+        ..Capabilities::default()
+    };
+    let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities, crashed: Vec::new() };
     hub.command(join).await.expect("join");
     (agent, 1)
 }

@@ -210,6 +210,35 @@ pub struct FinishedStage<'a> {
     pub accumulator: &'a dyn Accumulator,
 }
 
+/// When two honest agents return identical bytes for a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reproducibility {
+    /// Always.
+    BitExact,
+    /// If they have the same builds of the policy's `software`. Spot checks then go only to such agents.
+    SameBuild,
+}
+
+/// How the shards of a kind may be run. The scheduler and verification consult this, and never name a kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ExecutionPolicy {
+    pub reproducibility: Reproducibility,
+    /// Whether a straggling shard may run on a second agent at the same time.
+    pub allows_speculation: bool,
+    /// The software that an agent must have, in ascending order.
+    pub software: &'static [&'static str],
+}
+
+impl ExecutionPolicy {
+    /// The policy for a pure function that is built into every agent.
+    pub const PURE: ExecutionPolicy =
+        ExecutionPolicy { reproducibility: Reproducibility::BitExact, allows_speculation: true, software: &[] };
+
+    pub fn is_bit_exact(&self) -> bool {
+        self.reproducibility == Reproducibility::BitExact
+    }
+}
+
 /// The default [`Adapter::advice`].
 pub const DEFAULT_ADVICE: &str = "it would fail on any agent; check the input and the spec";
 
@@ -298,15 +327,9 @@ pub trait Adapter: Sync + Send + Debug {
         1
     }
 
-    /// Returns whether all agents compute bit-identical results for a shard. If not, spot checks go only to agents with
-    /// the same builds of the required [`software`](Adapter::software).
-    fn has_equal_results(&self) -> bool {
-        true
-    }
-
-    /// Returns the software that agents need for this kind, in ascending order.
-    fn software(&self) -> &'static [&'static str] {
-        &[]
+    /// Returns how this kind's shards may be run.
+    fn policy(&self) -> ExecutionPolicy {
+        ExecutionPolicy::PURE
     }
 
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.

@@ -11,12 +11,9 @@ use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
-use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 use serde::{Deserialize, Serialize};
-
-/// How long a disconnected agent keeps its leases. If it reconnects in time, it carries on with them.
-pub const GRACE: DurationMs = DurationMs(10_000);
 
 /// A live connection between an agent and a node.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -32,8 +29,8 @@ pub struct Session {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Lost {
     pub index: EventIndex,
-    /// The end of the [`GRACE`] period.
-    pub grace: Deadline,
+    /// When it happened, not counting outages of the cluster since.
+    pub since: Deadline,
 }
 
 /// An enrolled agent.
@@ -93,7 +90,7 @@ pub struct Agents {
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
     sessions: CowMap<(NodeId, AgentId), ()>,
-    /// Anchors that have connected at least once.
+    /// Anchors that have connected at least once and have not been removed.
     anchors: CowMap<AgentId, ()>,
 }
 
@@ -136,9 +133,18 @@ impl Agents {
         wrapped.take(self.sessions.len() as usize).map(|(_, id)| *id)
     }
 
-    /// Returns the anchors that have connected at least once.
+    /// Returns the anchors that have connected at least once and have not been removed.
     pub(crate) fn anchors(&self) -> impl Iterator<Item = AgentId> {
         self.anchors.keys().copied()
+    }
+
+    pub(crate) fn is_anchor(&self, id: AgentId) -> bool {
+        self.anchors.contains(&id)
+    }
+
+    /// Stops relying on a removed agent as an anchor.
+    pub(crate) fn retire_anchor(&mut self, id: AgentId) {
+        self.anchors.remove(&id);
     }
 
     pub(crate) fn has_anchors(&self) -> bool {
@@ -221,14 +227,17 @@ impl Agents {
     fn admit_session(&self, e: &AgentJoined) -> Admitted {
         let current = self.require(e.agent)?.epoch;
         ensure(e.epoch == current + 1, || Rejection::StaleEpoch { agent: e.agent, current })?;
-        ensure((1..=4096).contains(&e.slots), || Rejection::out_of_range("/slots", "must be between 1 and 4096"))?;
-        let Capabilities { cpu_class, gpu, region, software, .. } = &e.capabilities;
+        ensure((1..=SLOTS_MAX).contains(&e.slots), || Rejection::out_of_range("/slots", "must be between 1 and 4096"))?;
+        ensure(e.crashed.len() <= SLOTS_MAX as usize && e.crashed.is_sorted_by(|a, b| a < b), || {
+            Rejection::out_of_range("/crashed", "expected at most 4096 leases in ascending order")
+        })?;
+        let Capabilities { cpu_class, gpu, region, software, kinds, .. } = &e.capabilities;
+        let names = [cpu_class, region].into_iter().chain(gpu).chain(software).chain(kinds);
         let is_valid = !cpu_class.is_empty()
-            && software.len() <= WORDS_MAX
-            && software.is_sorted_by(|a, b| a < b)
-            && [cpu_class, region].into_iter().chain(gpu).chain(software).all(|name| name.len() <= NAME_BYTES_MAX);
+            && [software, kinds].iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
+            && names.map(String::len).max() <= Some(NAME_BYTES_MAX);
         ensure(is_valid, || {
-            let detail = "expected a CPU class and at most 64 sorted software names, each up to 255 bytes long";
+            let detail = "expected a CPU class and at most 64 sorted software names and kinds of up to 255 bytes each";
             Rejection::out_of_range("/capabilities", detail)
         })
     }

@@ -21,6 +21,7 @@ pub mod aggregation;
 pub mod cluster;
 mod collections;
 pub mod command;
+pub mod demand;
 mod digest;
 pub mod explain;
 pub mod export;

@@ -24,6 +24,7 @@ missed=()
 for name in "${names[@]}"; do
     patch=$here/$name.patch
     invariant=$(sed -n 's/^# Caught by: //p' "$patch")
+    read -ra flags <<< "$(sed -n 's/^# Flags: //p' "$patch")"
     began=$SECONDS
     if ! patch -s -p1 < "$patch"; then
         echo "FAIL $name: the patch does not apply"
@@ -32,8 +33,8 @@ for name in "${names[@]}"; do
     fi
     if cargo build --quiet --release --locked --workspace --bin simulate; then
         # A bug can also make a simulation run indefinitely, hence the timeout.
-        found=$(timeout 300 "$CARGO_TARGET_DIR/release/simulate" --seeds "$seeds" --twice 0 --until "$invariant" 2>&1 \
-            | grep -E -m 1 "^  $invariant at ")
+        found=$(timeout 300 "$CARGO_TARGET_DIR/release/simulate" --seeds "$seeds" --twice 0 --until "$invariant" \
+            "${flags[@]}" 2>&1 | grep -E -m 1 "^  $invariant at ")
     else
         found=""
     fi

@@ -4,7 +4,7 @@ use crate::invariants::Observation;
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{NODES, Plan};
+use crate::plan::{AGENT_MEMORY_BYTES, AGENT_SLOTS_MAX, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
@@ -24,6 +24,8 @@ pub(crate) struct Client {
     pub jobs: u64,
     /// Maximum pause between two jobs.
     pub pause_ms: u64,
+    /// Whether its jobs have to fit beside the long shards that the agents are running.
+    pub is_beside_long_shards: bool,
     pub cluster: Cluster,
     pub network: Network,
     pub oracle: Oracle,
@@ -50,10 +52,14 @@ impl Client {
         plan: &Plan,
         (cluster, network, oracle, trace): (&Cluster, &Network, &Oracle, &Trace),
     ) -> Client {
+        let is_beside_long_shards = plan.long_shards.is_some();
+        // The pauses of a long run must not add up to much more than the faults, or the last requests would time out.
+        let span_ms = if is_beside_long_shards { plan.faults_ms } else { 2 * plan.faults_ms };
         Client {
             number,
             jobs: plan.jobs_each,
-            pause_ms: 2 * plan.faults_ms / (plan.jobs_each + 2),
+            pause_ms: span_ms / (plan.jobs_each + 2),
+            is_beside_long_shards,
             cluster: cluster.clone(),
             network: network.clone(),
             oracle: oracle.clone(),
@@ -91,8 +97,9 @@ impl Client {
 
     fn job(&mut self, number: u64) -> Event {
         let rng = &mut self.rng;
-        let monte_carlo = rng.chance(250);
-        let (kind, spec, shard_cells): (&str, Value, Option<u64>) = if monte_carlo {
+        let (kind, spec, shard_cells): (&str, Value, Option<u64>) = if self.is_beside_long_shards {
+            ("null", json!({"shards": rng.between(1, 8), "sleep_us": 1_000_000}), None)
+        } else if rng.chance(250) {
             // Use few distinct specs and many shard sizes, because equal specs must produce equal results.
             let samples = 100 * rng.between(1, 3);
             let spec = match rng.below(2) {
@@ -112,28 +119,19 @@ impl Client {
             });
             ("null", spec, None)
         };
-        let adapter = Registry.newest(kind).expect("both kinds are built in");
-        let checked =
-            adapter.check_spec(&spec, shard_cells).unwrap_or_else(|f| panic!("client spec is invalid: {f:?}"));
-        JobSubmitted {
-            project: PROJECT,
-            kind: kind.into(),
-            adapter_version: adapter.version(),
-            name: Some(format!("job {number} of client {}", self.number)),
-            spec: checked.spec,
-            shard_cells,
-            limits: Limits { max_attempts: Some(50), ..Limits::default() },
-            priority: rng.below(10) as u8,
-            allow_wait: true,
-            verify: match number % 8 {
-                3 => Some(Verify::Adaptive { assurance: Assurance::High }),
-                7 => Some(Verify::Redundant { percent: 50 }),
-                _ => None,
-            },
-            inputs: checked.inputs,
-            ..JobSubmitted::default()
+        let mut job = submission(kind, &spec, shard_cells);
+        job.name = Some(format!("job {number} of client {}", self.number));
+        job.priority = rng.below(10) as u8;
+        job.verify = match number % 8 {
+            3 => Some(Verify::Adaptive { assurance: Assurance::High }),
+            7 => Some(Verify::Redundant { percent: 50 }),
+            _ => None,
+        };
+        if !self.is_beside_long_shards && rng.chance(250) {
+            job.requirements.cpus = *rng.pick(&[1, 1, 2, AGENT_SLOTS_MAX]);
+            job.requirements.mem_bytes_min = AGENT_MEMORY_BYTES / 10 * rng.pick(&[0, 2, 4, 9]);
         }
-        .into()
+        job.into()
     }
 
     /// Sends a request to random nodes with the same idempotency key until the outcome is known.
@@ -232,6 +230,23 @@ impl Client {
             self.trace.count_fault("read after a barrier");
             self.oracle.observe(&Observation::ReadBack { node, index, found });
         }
+    }
+}
+
+/// Returns a job of a built-in kind that waits for agents and is not given up on easily.
+pub(crate) fn submission(kind: &str, spec: &Value, shard_cells: Option<u64>) -> JobSubmitted {
+    let adapter = Registry.newest(kind).expect("the kind is built in");
+    let checked = adapter.check_spec(spec, shard_cells).unwrap_or_else(|f| panic!("client spec is invalid: {f:?}"));
+    JobSubmitted {
+        project: PROJECT,
+        kind: kind.into(),
+        adapter_version: adapter.version(),
+        spec: checked.spec,
+        shard_cells,
+        limits: Limits { max_attempts: Some(50), ..Limits::default() },
+        allow_wait: true,
+        inputs: checked.inputs,
+        ..JobSubmitted::default()
     }
 }
 

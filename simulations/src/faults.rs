@@ -134,6 +134,11 @@ impl FaultInjector {
             Fault::Transfer => self.transfer().await,
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
             Fault::StaleBatch => self.append_stale_batch().await,
+            Fault::AgentOffline { agent, for_ms } => {
+                self.trace.count_fault("agent offline");
+                let nodes: Vec<Endpoint> = (1..=NODES).map(Endpoint::Node).collect();
+                self.cut_links(Endpoint::Agent(agent), &nodes, for_ms, (true, true)).await;
+            }
         }
     }
 
@@ -153,8 +158,11 @@ impl FaultInjector {
     async fn cut(&self, node: u64, for_ms: u64, out: bool, into: bool) {
         let others = (1..=NODES).filter(|n| *n != node).map(Endpoint::Node);
         let others: Vec<Endpoint> = others.chain((1..=3).map(|n| Endpoint::Agent(2 * n))).collect();
-        let here = Endpoint::Node(node);
-        for other in &others {
+        self.cut_links(Endpoint::Node(node), &others, for_ms, (out, into)).await;
+    }
+
+    async fn cut_links(&self, here: Endpoint, others: &[Endpoint], for_ms: u64, (out, into): (bool, bool)) {
+        for other in others {
             if out {
                 self.network.cut(here, *other);
             }
@@ -163,7 +171,7 @@ impl FaultInjector {
             }
         }
         tokio::time::sleep(Duration::from_millis(for_ms)).await;
-        for other in &others {
+        for other in others {
             self.network.reconnect(here, *other);
             self.network.reconnect(*other, here);
         }

@@ -16,6 +16,7 @@ pub mod disk;
 mod faults;
 pub mod files;
 pub mod invariants;
+pub mod long_shards;
 pub mod network;
 mod node;
 mod oracle;
@@ -30,7 +31,7 @@ mod world;
 
 pub use forge_rule_simulations::{core_count, rng, run_on_threads};
 pub use report::{Corpus, Failure, Report};
-pub use world::run_seed;
+pub use world::{plan_of, run_seed};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -41,10 +42,12 @@ pub struct Options {
     pub keep_lines: bool,
     /// Inject no faults.
     pub without_faults: bool,
+    /// Run long shards among short ones, instead of the usual jobs and faults.
+    pub long_shards: Option<long_shards::LongShards>,
 }
 
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 30] = [
+pub const FAULTS: [&str; 31] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -68,6 +71,7 @@ pub const FAULTS: [&str; 30] = [
     "stale batch ignored",
     "agent left",
     "agent crashed",
+    "crashed shards reported",
     "checkpoint taken",
     "shard resumed",
     "leases resumed",

@@ -160,6 +160,8 @@ impl Inner {
         for (_, event) in batch.batch.events() {
             match event {
                 Event::CheckpointReceived(_) => self.trace.count_fault("checkpoint taken"),
+                Event::AgentJoined(e) if !e.crashed.is_empty() => self.trace.count_fault("crashed shards reported"),
+                Event::LeasesRenewed(_) => self.trace.count_fault("leases renewed"),
                 Event::ShardResumed(_) => self.trace.count_fault("shard resumed"),
                 _ => {}
             }

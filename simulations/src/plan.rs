@@ -1,11 +1,16 @@
 //! The configuration and fault schedule of a run, derived from its seed.
 
 use crate::clock::Skew;
+use crate::long_shards::LongShards;
 use crate::network::LinkConditions;
 use crate::rng::SimRng;
 
 /// Number of nodes in a run.
 pub const NODES: u64 = 3;
+/// The most slots that an agent has. The second agent, which is an honest anchor, always has this many.
+pub const AGENT_SLOTS_MAX: u32 = 4;
+/// The memory that every agent declares.
+pub const AGENT_MEMORY_BYTES: u64 = 1 << 30;
 
 /// How an agent behaves; see `agents/`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -91,6 +96,11 @@ pub enum Fault {
     },
     /// A batch built on stale state is appended, as if by a deposed leader.
     StaleBatch,
+    /// The agent can reach no node for `for_ms`, and keeps computing.
+    AgentOffline {
+        agent: u64,
+        for_ms: u64,
+    },
 }
 
 /// All random choices made before a run starts.
@@ -110,6 +120,7 @@ pub struct Plan {
     /// Whether stalling agents never recover, so that their leases must expire.
     pub stall_forever: bool,
     pub segment_events: u64,
+    pub long_shards: Option<LongShards>,
 }
 
 impl Plan {
@@ -146,6 +157,7 @@ impl Plan {
             faults_ms,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
+            long_shards: None,
         }
     }
 }

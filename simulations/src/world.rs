@@ -35,8 +35,9 @@ pub fn run_seed(seed: u64, options: Options) -> Report {
     run_plan(&plan_of(seed, options), options)
 }
 
-fn plan_of(seed: u64, options: Options) -> Plan {
-    let mut plan = Plan::of(seed);
+/// Returns the plan that [`run_seed`] follows.
+pub fn plan_of(seed: u64, options: Options) -> Plan {
+    let mut plan = options.long_shards.map_or_else(|| Plan::of(seed), |long_shards| long_shards.plan(seed));
     if options.without_faults {
         plan.schedule.clear();
         plan.conditions = LinkConditions::perfect();
@@ -81,6 +82,9 @@ async fn run_scenario(
     let (release, released) = watch::channel(false);
     for agent in setup::agents(cluster, plan, network, oracle, trace, &released).await? {
         tasks.spawn(agents::run(agent));
+    }
+    if let Some(long_shards) = plan.long_shards {
+        long_shards.start(cluster, oracle).await?;
     }
     let mut clients = JoinSet::new();
     for number in 1..=plan.clients {

@@ -217,6 +217,14 @@ impl LocalCluster {
         expect_ok(self.cluster.start_agents(count, slots).await)
     }
 
+    /// Starts a process for the agent that is enrolled in `dir`, and waits until it has connected.
+    pub async fn run_agent(&self, dir: &Path) -> Process {
+        let arguments = ["agent", "run", "--slots", "1", "--data", dir.to_str().expect("paths are UTF-8")];
+        let mut process = expect_ok(Process::start(&self.cluster.program, &arguments, dir));
+        expect_ok(process.read(forge_local_cluster::WAIT).await);
+        process
+    }
+
     /// Kills an agent with SIGKILL.
     pub async fn kill_agent(&mut self, agent: &str) {
         expect_ok(self.cluster.agents.remove(agent).expect("the agent is running").kill().await);

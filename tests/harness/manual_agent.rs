@@ -2,7 +2,7 @@
 
 use crate::until::within;
 use forge_agent::host::Bare;
-use forge_agent::{Fleet, Identity, Registry, Stored};
+use forge_agent::{AgentConfig, Fleet, Identity, Registry, Stored};
 use forge_event::{AgentId, Digest, LeaseId, signing};
 use forge_protocol::{
     ALPN_AGENT, AgentToHub, Assembler, Assign, Hello, HubToAgent, PROTOCOL_VERSION, Signature, frame,
@@ -41,10 +41,11 @@ impl ManualAgent {
         let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
         let (mut send, mut recv) = connection.open_bi().await.expect("the control stream");
         let hello = Hello {
+            crashed: Vec::new(),
             protocol: PROTOCOL_VERSION,
             agent: stored.agent,
             slots,
-            capabilities: forge_agent::capabilities::detect("", None, &[]),
+            capabilities: forge_agent::capabilities::detect(&AgentConfig::new(dir)),
             position: stored.position,
             chain: stored.chain,
             held: Vec::new(),
@@ -64,6 +65,12 @@ impl ManualAgent {
         let (upto, head) = self.chain;
         let signature = self.key.sign(&signing::message(self.agent, upto, &head));
         let message = AgentToHub::SignResults(Signature { upto, head, signature });
+        self.control.write_all(&frame::encode(&message)).await.expect("the session is up");
+    }
+
+    /// Reports the progress of shards in permille. The hub ignores a report that follows another within a second.
+    pub async fn report(&mut self, shards: &[(LeaseId, u16)]) {
+        let message = AgentToHub::Report { load_permille: 1000, shards: shards.to_vec() };
         self.control.write_all(&frame::encode(&message)).await.expect("the session is up");
     }
 

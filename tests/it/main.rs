@@ -2,6 +2,7 @@
 
 mod cluster;
 mod determinism;
+mod long_shards;
 mod quic;
 mod recover;
 mod rest;

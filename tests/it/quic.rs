@@ -153,7 +153,7 @@ impl Executor for CountingExecutor {
 }
 
 /// Enrols an agent and returns its data directory and stored state.
-async fn enrolled(cluster: &mut LocalCluster) -> (PathBuf, Stored) {
+pub async fn enrolled(cluster: &mut LocalCluster) -> (PathBuf, Stored) {
     let provider = cluster.provider().await;
     let token = cluster.anchor_token(&provider).await;
     let (agent, dir) = cluster.enrol(&token).await;
@@ -266,6 +266,8 @@ async fn stalled_stream_does_not_block_other_streams() {
         let response = attempt.response().await;
         assert!(matches!(response, HubToAgent::Ack { outcome: ResultOutcome::Accepted, .. }), "{response:?}");
         agent.sign(lease, &digest).await;
+        // Keeps the stalled lease alive on a slow machine.
+        agent.report(&[(stalled.assign.lease, 0)]).await;
     }
     assert_eq!(job.verified(&client).await, SHARDS - 1, "all shards but the stalled one should be verified");
     let lease = stalled.assign.lease;

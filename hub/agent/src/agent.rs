@@ -5,11 +5,13 @@ use crate::capabilities;
 use crate::config::AgentConfig;
 use crate::end::End;
 use crate::fleet::Fleet;
+use crate::running_file::RunningFile;
 use crate::session::{self, AgentState, Host, Order, ShardEvent};
 use crate::store::Stored;
 use crate::work::Work;
 use forge_event::{AgentId, LeaseId};
 use forge_network::Identity;
+use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::{ALPN_AGENT, AgentSession, Assign, AttemptOutcome, ChainFault, CloseCode, HubAddress};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -92,7 +94,7 @@ impl AgentHandle {
         self.ended().await
     }
 
-    /// Stops the agent immediately. The hub reassigns its shards after a grace period.
+    /// Stops the agent immediately. The hub reassigns its shards.
     pub fn stop(&self) {
         self.orders.send_replace(Order::Stop);
     }
@@ -146,7 +148,16 @@ impl Host for LocalHost {
         self.work.load_permille()
     }
 
+    fn progress_permille(&self, lease: LeaseId) -> u16 {
+        self.work.progress_permille(lease)
+    }
+
+    fn draining(&mut self) {
+        self.work.running_file.disable();
+    }
+
     fn connected(&mut self, hubs: &[HubAddress]) {
+        self.work.running_file.forget_previous();
         self.hubs_changed(hubs);
         self.phase.send_replace(Phase::Ready);
     }
@@ -172,10 +183,14 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
     let agent = stored.agent;
     let slots = config.slots.max(1);
     crate::executors::prepare(&config.data);
-    let blobs = Blobs::new(&config.data, crate::blobs::CACHE_BYTES_DEFAULT, tokio::runtime::Handle::current());
-    let machine = AgentSession::new(agent, stored.position, stored.chain);
-    let work = Work::new(&config, fleet.pool(), Arc::new(blobs));
-    let capabilities = capabilities::detect(&config.region, config.gpu, &config.software);
+    let blobs = Blobs::new(&config.data, config.cache_bytes(), tokio::runtime::Handle::current());
+    let (running_file, crashed) = RunningFile::open(&config.data);
+    if !crashed.is_empty() {
+        tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
+    }
+    let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
+    let capabilities = capabilities::detect(&config);
+    let work = Work::new(&config, capabilities.resources(slots), running_file, fleet.pool(), Arc::new(blobs));
     let host = LocalHost { work, stored, folder: config.data, phase: phase_sender };
     let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
     AgentHandle { agent, orders, phase, task }
@@ -183,9 +198,9 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, stored: Stored, config: AgentCo
 
 async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {
     let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
-    agent.host.work.cancel_all();
     agent.host.save_chain(agent.machine.chain());
     tracing::info!(agent = %agent.host.stored.agent, %reason, "agent stopped");
+    drop(agent.host.work);
     agent.host.phase.send_replace(Phase::Ended(reason));
 }
 
@@ -196,9 +211,13 @@ async fn serve_sessions(
 ) -> Stopped {
     let mut pause = PAUSE_MIN;
     let mut next = rand::random_range(0..agent.host.stored.hubs.len());
-    let mut unreached_since = Instant::now();
+    let (mut unreached_since, key) = (Instant::now(), agent.key.clone());
     loop {
-        match *order.borrow_and_update() {
+        let wanted = *order.borrow_and_update();
+        if wanted == Order::Drain {
+            agent.host.draining();
+        }
+        match wanted {
             Order::Stop => return Stopped::Stopped,
             Order::Drain if agent.machine.is_idle() => return Stopped::Drained,
             Order::Drain if unreached_since.elapsed() > DRAIN_DIAL_DEADLINE => return Stopped::Undelivered,
@@ -208,10 +227,13 @@ async fn serve_sessions(
         let dialled = tokio::select! {
             biased;
             Ok(()) = order.changed() => continue,
-            dialled = fleet.connect(&agent.key, ALPN_AGENT, &hub) => dialled,
+            dialled = agent.while_offline(fleet.connect(&key, ALPN_AGENT, &hub)) => dialled,
         };
         let end = match dialled {
-            Ok(connection) => session::run(&connection, agent, order).await,
+            Ok(connection) => {
+                connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
+                session::run(&connection, agent, order).await
+            }
             Err(error) => End::Unreached(error.to_string()),
         };
         if end.was_up() {
@@ -237,7 +259,7 @@ async fn serve_sessions(
         tokio::select! {
             biased;
             Ok(()) = order.changed() => {}
-            () = sleep => {}
+            () = agent.while_offline(sleep) => {}
         }
     }
 }

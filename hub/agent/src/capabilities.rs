@@ -1,9 +1,10 @@
 //! Detects this machine's capabilities, which the hub matches against job requirements.
 
+use crate::config::AgentConfig;
 use crate::executors::ffmpeg;
 use crate::runner;
 use forge_event::{Capabilities, Gpus};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,18 @@ use std::time::{Duration, Instant};
 const GPU_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Detects the capabilities and merges in those that the operator configured.
-pub fn detect(region: &str, gpu: Option<String>, software: &[String]) -> Capabilities {
-    let mut software = software.to_vec();
-    software.extend(installed());
-    software.extend(runner::sandbox(&std::env::temp_dir()).map(|sandbox| sandbox.isolation().name().into()));
-    software.sort_unstable();
-    software.dedup();
-    Capabilities { cpu_class: cpu_class().into(), gpu, mem_bytes: mem_bytes(), region: region.into(), software }
+pub fn detect(config: &AgentConfig) -> Capabilities {
+    let sorted = |names: Vec<String>| BTreeSet::from_iter(names).into_iter().collect();
+    let isolation = runner::sandbox(&std::env::temp_dir()).map(|sandbox| sandbox.isolation().name().into());
+    Capabilities {
+        cpu_class: cpu_class().into(),
+        gpu: config.gpu.clone(),
+        mem_bytes: config.memory_bytes,
+        scratch_bytes: config.disk_bytes - config.cache_bytes(),
+        region: config.region.clone(),
+        software: sorted(config.software.iter().cloned().chain(installed()).chain(isolation).collect()),
+        kinds: sorted(config.kinds.clone()),
+    }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -90,25 +96,9 @@ fn version_in(text: &str) -> Option<String> {
     Some(format!("{major}.{minor}"))
 }
 
-/// Returns the machine's total memory, or 0 if it is unknown.
-fn mem_bytes() -> u64 {
-    std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| mem_total(&text)).unwrap_or(0)
-}
-
-fn mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn meminfo_is_parsed() {
-        assert_eq!(mem_total("MemTotal:       24575652 kB\nMemFree: 1 kB\n"), Some(24_575_652 * 1024));
-        assert_eq!(mem_total("nothing"), None);
-    }
 
     #[test]
     fn gpus_are_counted() {
@@ -121,7 +111,7 @@ mod tests {
     #[test]
     fn software_is_sorted_without_duplicates() {
         let software = ["b", "a", "b"].map(String::from);
-        let mut found = detect("", None, &software).software;
+        let mut found = detect(&AgentConfig { software: software.into(), ..AgentConfig::new(".") }).software;
         found.retain(|name| !name.starts_with("ffmpeg"));
         assert_eq!(found, ["a", "b"]);
     }

@@ -1,6 +1,7 @@
 //! Agent configuration.
 
 use crate::executor::Registry;
+use crate::machine;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,8 +10,14 @@ use std::time::Duration;
 pub struct AgentConfig {
     /// The data directory, created by [`crate::Fleet::enrol`].
     pub data: PathBuf,
-    /// Number of shards to compute concurrently; at least 1.
+    /// Cores to offer; at least 1. Most shards take one.
     pub slots: u32,
+    /// Memory to offer.
+    pub memory_bytes: u64,
+    /// Disk space for scratch files and cached inputs.
+    pub disk_bytes: u64,
+    /// The kinds of job to accept; empty means all.
+    pub kinds: Vec<String>,
     /// Region that jobs can require; may be empty.
     pub region: String,
     pub gpu: Option<String>,
@@ -24,17 +31,25 @@ pub struct AgentConfig {
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AgentConfig {
-    /// The default configuration: built-in executors and one slot per core.
+    /// The default configuration: built-in executors, and everything that this process may use.
     pub fn new(data: impl Into<PathBuf>) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let data = data.into();
         AgentConfig {
-            data: data.into(),
-            slots: cores as u32,
+            slots: machine::cores(),
+            memory_bytes: machine::memory_bytes(),
+            disk_bytes: machine::disk_bytes(&data),
+            data,
+            kinds: Vec::new(),
             region: String::new(),
             gpu: None,
             software: Vec::new(),
             registry: Registry::standard(),
             checkpoint_interval: CHECKPOINT_INTERVAL,
         }
+    }
+
+    /// Returns the part of the disk space that caches inputs. The rest is scratch space.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.disk_bytes / 4
     }
 }

@@ -7,7 +7,7 @@ use crate::pool::Pool;
 use crate::store::{KEY_FILE, StoreError, Stored};
 use forge_network::{ConnectionSettings, Identity, IdentityError, LossTolerantConfig, TLS_NAME, bind_endpoint};
 use forge_protocol::HubAddress;
-use forge_protocol::limits::{ATTEMPT_STREAMS_MAX, IDLE_TIMEOUT_MS, KEEP_ALIVE_MS};
+use forge_protocol::limits::{IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, attempt_streams_max};
 use quinn::{Connection, Endpoint, EndpointConfig};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,7 +20,7 @@ const DIAL_DEADLINE: Duration = Duration::from_secs(5);
 /// time out.
 const DIALS_MAX: usize = 64;
 const SETTINGS: ConnectionSettings = ConnectionSettings {
-    streams_max: ATTEMPT_STREAMS_MAX,
+    streams_max: attempt_streams_max(1),
     stream_window_bytes: 256 * 1024,
     window_bytes: 2 * 1024 * 1024,
     idle_timeout: Duration::from_millis(IDLE_TIMEOUT_MS),

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-/// Maximum number of compute threads per process.
-const THREADS_MAX: usize = 64;
+/// Maximum number of compute threads per process: enough for the largest agent.
+const THREADS_MAX: usize = forge_event::limits::SLOTS_MAX as usize;
 /// How often a delayed failure report checks for cancellation.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A failure report is delayed by at most 2 to this power, in seconds.

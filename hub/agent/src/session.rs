@@ -3,9 +3,10 @@
 pub use crate::end::End;
 
 use crate::streams::{self, MessageReader, StreamResult};
-use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::limits::{GRACE_MS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
+use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use forge_protocol::message::{Assign, Checkpoint, HubAddress};
 use forge_protocol::{
     AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, HubToAgent, Now, frame,
@@ -24,7 +25,8 @@ const WELCOME_DEADLINE: Duration = Duration::from_secs(20);
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long to wait for the hub to close the connection after `Leaving`.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
-/// How often the load is sampled.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
+/// How often the load is sampled while no shard is running.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Load changes smaller than this are not reported.
@@ -62,8 +64,14 @@ pub trait Host: Send {
     /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 
-    /// The share of slots in use.
+    /// The share of cores in use.
     fn load_permille(&self) -> u16;
+
+    /// Returns how far a shard has got, or 0 if it has not started.
+    fn progress_permille(&self, lease: LeaseId) -> u16;
+
+    /// Called when the agent starts to shut down.
+    fn draining(&mut self) {}
 
     /// Called when a session starts, with the current hub addresses.
     fn connected(&mut self, hubs: &[HubAddress]);
@@ -83,11 +91,44 @@ pub struct AgentState<H> {
     pub slots: u32,
     pub capabilities: Capabilities,
     started: Instant,
+    /// When the last session ended.
+    offline_since: Instant,
 }
 
 impl<H: Host> AgentState<H> {
     pub fn new(machine: AgentSession, host: H, key: Identity, slots: u32, capabilities: Capabilities) -> AgentState<H> {
-        AgentState { machine, host, key, slots, capabilities, started: Instant::now() }
+        AgentState { machine, host, key, slots, capabilities, started: Instant::now(), offline_since: Instant::now() }
+    }
+
+    /// Waits for `future` between sessions, and keeps the shards going meanwhile.
+    ///
+    /// After the longest grace period they are stopped, because the hub has given them to other agents.
+    pub async fn while_offline<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let give_up_at = self.offline_since + Duration::from_millis(GRACE_MS_MAX);
+        tokio::pin!(future);
+        loop {
+            let is_working = self.machine.unfinished().next().is_some();
+            tokio::select! {
+                biased;
+                output = &mut future => return output,
+                event = self.host.next() => if let ShardEvent::Ended(lease, outcome) = event {
+                    self.machine.handle_finished(lease, outcome);
+                },
+                () = tokio::time::sleep_until(give_up_at), if is_working => {
+                    tracing::warn!(agent = %self.machine.agent(), "disconnected for too long; stopping all shards");
+                    for lease in self.machine.unfinished().collect::<Vec<_>>() {
+                        self.machine.handle_cancel(lease);
+                        self.host.cancel(lease);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
+    fn progress(&self) -> Vec<(LeaseId, u16)> {
+        let permille = |lease| self.machine.outcome(lease).map_or_else(|| self.host.progress_permille(lease), |_| 1000);
+        self.machine.leases().map(|lease| (lease, permille(lease))).collect()
     }
 
     /// The current time on the state machine's clock.
@@ -103,13 +144,19 @@ pub async fn run<C: Connection, H: Host>(
     order: &mut watch::Receiver<Order>,
 ) -> End {
     let end = match open(connection, agent).await {
-        Ok(session) => session.serve(order).await,
+        Ok(session) => {
+            let end = session.serve(order).await;
+            agent.offline_since = Instant::now();
+            end
+        }
         Err(end) => end,
     };
     agent.machine.handle_disconnected();
     let code = match &end {
         End::Protocol(_) => CloseCode::Protocol,
         End::Chain(_) => CloseCode::ChainFault,
+        // The hub need not wait for this agent to return.
+        End::Stopped => CloseCode::GoingAway,
         _ => CloseCode::Done,
     };
     connection.close(code.number(), code.phrase());
@@ -139,7 +186,7 @@ async fn open<'a, C: Connection, H: Host>(
     }
     agent.host.connected(&welcome.hubs);
     tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session established");
-    let report_at = Instant::now() + REPORT_INTERVAL;
+    let report_at = Instant::now() + PROGRESS_INTERVAL;
     Ok(Session {
         connection,
         agent,
@@ -257,6 +304,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             self.send_control(&AgentToHub::Leaving).await?;
             self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
         }
+        if self.agent.machine.leases().next().is_some() {
+            let soon = self.agent.started + Duration::from_millis(now.0) + PROGRESS_INTERVAL;
+            self.report_at = self.report_at.min(soon);
+        }
         let sign_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
         let due = match self.leaving {
             Leaving::Left(until) => self.report_at.min(until),
@@ -282,9 +333,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         if self.report_at <= now {
             self.report_at = now + REPORT_INTERVAL;
             let load = self.agent.host.load_permille();
-            if self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
+            let shards = self.agent.progress();
+            if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
                 self.reported = Some(load);
-                self.send_control(&AgentToHub::Report { load_permille: load }).await?;
+                self.send_control(&AgentToHub::Report { load_permille: load, shards }).await?;
             }
         }
         Ok(())
@@ -292,6 +344,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
 
     async fn drain(&mut self) -> Result<(), End> {
         if self.leaving == Leaving::No {
+            self.agent.host.draining();
             self.send_control(&AgentToHub::Draining).await?;
             self.leaving = Leaving::Draining;
         }

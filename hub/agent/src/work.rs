@@ -4,12 +4,13 @@ use crate::blobs::{Blobs, ShardBlobs};
 use crate::config::AgentConfig;
 use crate::executor::{Checkpoints, Registry, ShardHost};
 use crate::pool::{Pool, Task};
+use crate::running_file::RunningFile;
 use crate::session::ShardEvent;
-use forge_event::LeaseId;
+use forge_event::{LeaseId, Resources};
 use forge_kernels::host::Stop;
 use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, PRESENTED_MAX};
-use forge_protocol::{Assign, AttemptOutcome};
-use std::collections::{BTreeMap, VecDeque};
+use forge_protocol::{Assign, AttemptOutcome, RunQueue};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -18,9 +19,11 @@ use tokio::sync::mpsc;
 pub(crate) struct Work {
     registry: Registry,
     pool: Pool,
-    slots: usize,
-    waiting: VecDeque<Assign>,
+    /// The kinds that the agent's owner accepts; empty means all.
+    kinds: Vec<String>,
+    queue: RunQueue,
     running: BTreeMap<LeaseId, ShardHost>,
+    pub running_file: RunningFile,
     /// Cloned for each compute task.
     report_sender: mpsc::Sender<ShardEvent>,
     reports: mpsc::Receiver<ShardEvent>,
@@ -29,15 +32,21 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    pub(crate) fn new(config: &AgentConfig, pool: Pool, blobs: Arc<Blobs>) -> Work {
-        let slots = config.slots.max(1) as usize;
+    pub(crate) fn new(
+        config: &AgentConfig,
+        capacity: Resources,
+        running_file: RunningFile,
+        pool: Pool,
+        blobs: Arc<Blobs>,
+    ) -> Work {
         let (report_sender, reports) = mpsc::channel(PRESENTED_MAX);
         Work {
             registry: config.registry.clone(),
             pool,
-            slots,
-            waiting: VecDeque::new(),
+            kinds: config.kinds.clone(),
+            queue: RunQueue::new(capacity),
             running: BTreeMap::new(),
+            running_file,
             report_sender,
             reports,
             blobs,
@@ -47,51 +56,59 @@ impl Work {
 
     /// Accepts a shard. Returns its outcome if it finished immediately.
     pub(crate) fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
-        let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version) else {
+        let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
+        let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
             return Some(outcome(Err(Stop::failed("unknown-kind", detail))));
         };
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
         }
-        self.waiting.push_back(assign);
+        if let Err(error) = self.queue.push(assign) {
+            return Some(outcome(Err(Stop::failed("agent-too-small", error.to_string()))));
+        }
         self.start_waiting();
         None
     }
 
     /// Stops a shard, or drops it if it has not started.
     pub(crate) fn cancel(&mut self, lease: LeaseId) {
-        self.waiting.retain(|a| a.lease != lease);
+        self.queue.withdraw(lease);
         if let Some(host) = self.running.get(&lease) {
             host.cancel();
         }
+        self.start_waiting();
     }
 
-    /// Waits for the next event from any shard. Cancel safe.
+    /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
-        let report = self.reports.recv().await.expect("`self` holds a sender");
-        if let ShardEvent::Ended(lease, _) = &report {
-            self.running.remove(lease);
+        loop {
+            let report = self.reports.recv().await.expect("`self` holds a sender");
+            let ShardEvent::Ended(lease, _) = report else { return report };
+            let is_cancelled = self.running.remove(&lease).is_some_and(|host| host.is_cancelled());
+            self.queue.finish(lease);
             self.start_waiting();
+            self.running_file.remove(lease);
+            if !is_cancelled {
+                return report;
+            }
         }
-        report
     }
 
-    /// The share of slots in use.
+    /// The share of cores in use.
     pub(crate) fn load_permille(&self) -> u16 {
-        (self.running.len() * 1000 / self.slots).min(1000) as u16
+        self.queue.load_permille()
     }
 
-    /// Stops all shards.
-    pub(crate) fn cancel_all(&mut self) {
-        self.waiting.clear();
-        self.running.values().for_each(ShardHost::cancel);
+    /// Returns how far a shard has got, or 0 if it has not started.
+    pub(crate) fn progress_permille(&self, lease: LeaseId) -> u16 {
+        self.running.get(&lease).map_or(0, ShardHost::progress_permille)
     }
 
-    /// Starts queued shards until all slots are busy.
+    /// Starts queued shards for as long as the next one fits.
     fn start_waiting(&mut self) {
-        while self.running.len() < self.slots {
-            let Some(assign) = self.waiting.pop_front() else { return };
+        while let Some(assign) = self.queue.start_next() {
+            self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let blobs = assign.blobs.map(|access| ShardBlobs::new(self.blobs.clone(), access));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
@@ -105,6 +122,14 @@ impl Work {
                 reports: self.report_sender.clone(),
             });
         }
+    }
+}
+
+impl Drop for Work {
+    /// Stops all shards. The agent is shutting down in an orderly way, so none of them has crashed it.
+    fn drop(&mut self) {
+        self.running.values().for_each(ShardHost::cancel);
+        self.running_file.disable();
     }
 }
 

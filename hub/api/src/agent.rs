@@ -1,13 +1,14 @@
 //! Agents, their providers and one-time tokens.
 
 use crate::explain::Explanation;
+use crate::resources::{Reserved, Resources};
 use crate::{schema, text};
 use forge_event::*;
 use forge_projections::World;
 use forge_projections::agents::Agent as AgentRecord;
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
-use forge_projections::scheduler::{TimingProfile, TimingProfileKey, WINDOW_MAX};
+use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -87,6 +88,12 @@ pub struct Agent {
     pub mem_bytes: u64,
     pub region: String,
     pub software: Vec<String>,
+    /// The kinds of job that the agent accepts. An empty list means all kinds.
+    pub kinds: Vec<String>,
+    /// What the agent declared in its current or last session.
+    pub capacity: Resources,
+    /// What its shards have reserved. Short shards that are prefetched have no reservation.
+    pub reserved: Resources,
     /// The node that the agent is connected to.
     pub node: Option<String>,
     pub epoch: u64,
@@ -134,12 +141,15 @@ impl Agent {
             trust_level: reputation.trust_level,
             trust_level_change,
             confirmed: reputation.confirmed_count,
-            lease_limit: reputation.lease_limit().min(WINDOW_MAX),
+            lease_limit: reputation.lease_limit().min(worker.window_max()),
             class: capabilities.cpu_class.clone(),
             gpu: capabilities.gpu.clone(),
             mem_bytes: capabilities.mem_bytes,
             region: capabilities.region.clone(),
             software: capabilities.software.clone(),
+            kinds: capabilities.kinds.clone(),
+            capacity: worker.capacity.into(),
+            reserved: worker.reserved.into(),
             node: agent.session.map(|s| s.node.to_string()),
             epoch: agent.epoch,
             slots: agent.session.map_or(0, |s| s.slots),
@@ -161,6 +171,27 @@ impl Agent {
                 .map(|(key, profile)| MeasuredRate::of(key, profile))
                 .collect(),
         }
+    }
+
+    pub fn reserved_cores(&self) -> Reserved {
+        Reserved::Count(self.reserved.cpus, self.capacity.cpus)
+    }
+
+    pub fn reserved_memory(&self) -> Reserved {
+        Reserved::Bytes(self.reserved.mem_bytes, self.capacity.mem_bytes)
+    }
+
+    pub fn reserved_gpus(&self) -> Reserved {
+        Reserved::Count(self.reserved.gpus, self.capacity.gpus)
+    }
+
+    pub fn reserved_scratch(&self) -> Reserved {
+        Reserved::Bytes(self.reserved.scratch_bytes, self.capacity.scratch_bytes)
+    }
+
+    /// Lists the kinds of job that the agent accepts.
+    pub fn accepted_kinds(&self) -> String {
+        if self.kinds.is_empty() { "all".into() } else { self.kinds.join(", ") }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::agent::Agent;
 use crate::job::Job;
+use crate::running::RunningShards;
 use crate::text;
 use forge_event::*;
 use forge_projections::ledger::Account;
@@ -133,7 +134,7 @@ impl Subject {
             }
             Subject::Job(id) => {
                 let known = world.jobs.get(id)?;
-                let job = Job::of(id, known, world, adapters);
+                let job = Job::of(id, known, world, adapters, &RunningShards::new());
                 let mut values = vec![
                     (DiffField::State, Value::Text(job.state.to_string())),
                     (DiffField::ShardsDone, Value::Count(job.progress.verified)),

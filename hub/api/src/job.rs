@@ -2,6 +2,8 @@
 
 use crate::explain::Reason;
 use crate::file::InputFile;
+use crate::resources::Resources;
+use crate::running::{self, RunningShards};
 use crate::{schema, submit, text};
 use forge_event::*;
 use forge_projections::jobs::Job as JobRecord;
@@ -35,8 +37,8 @@ pub struct Progress {
     pub failed: u64,
     /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
-    /// All stages weigh equally, including those not planned yet. Decreases only if results are recalled, and reaches
-    /// 100 only when the job succeeds.
+    /// All stages weigh equally, including those not planned yet, and running shards count as far as they have got.
+    /// Decreases only if an attempt is lost or results are recalled, and reaches 100 only when the job succeeds.
     pub percent: u64,
     /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,6 +117,9 @@ pub struct Job {
     pub state: JobState,
     pub waiting_reason: Option<WaitingReason>,
     pub progress: Progress,
+    /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard_resources: Option<Resources>,
     pub credits: JobCredits,
     /// Digest of the first stage's plan, as returned by `POST /v1/plans` and accepted by `expect_plan`.
     pub plan_digest: Option<String>,
@@ -167,6 +172,7 @@ impl Job {
             state: JobState::Planning,
             waiting_reason: None,
             progress: Progress::default(),
+            shard_resources: None,
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string() },
             plan_digest: None,
             result: None,
@@ -187,13 +193,14 @@ impl Job {
     }
 
     /// Builds the job's current status.
-    pub fn of(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
+    pub fn of(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Job {
         let submitted = Job::at_submission(id, &job.submitted, job.created_at);
         let escrow = world.ledger.balance(Account::JobEscrow(id));
         Job {
             state: job.reported_state(),
             waiting_reason: waiting_reason(id, job, world),
-            progress: progress(id, job, world, adapters),
+            progress: progress(id, job, world, adapters, running),
+            shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
             credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
             plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
             result: result(id, job, world),
@@ -227,7 +234,7 @@ impl Job {
     }
 }
 
-fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Progress {
+fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
     let verified = job.accepted_count.min(job.shard_count);
     let failed = job.state == JobState::Failed && job.error.as_ref().is_some_and(|e| e.code == "attempts-exhausted");
     Progress {
@@ -237,12 +244,23 @@ fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) 
         verified,
         failed: u64::from(failed),
         failed_attempts: job.failed_attempt_count,
-        percent: percent(id, job, world, adapters),
-        remaining_ms: job.remaining_ms(),
+        percent: percent(id, job, world, adapters, running),
+        remaining_ms: remaining_ms(job, running),
     }
 }
 
-fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> u64 {
+fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
+    let from_results = job.remaining_ms();
+    if running.is_empty() || job.has_next_stage() {
+        return from_results;
+    }
+    let left = job.shard_count.saturating_sub(job.accepted_count);
+    // That estimate is Little's law, which gives the time per shard.
+    let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(left));
+    running::remaining_ms(running, job.running_count(), left, turnaround_ms)
+}
+
+fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
     if job.state == JobState::Succeeded {
         return 100;
     }
@@ -256,7 +274,8 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -
     let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
     let before: u64 = job.shard_count - last.shards.count();
     let now = job.accepted_count.saturating_sub(before).min(last.shards.count());
-    let share = u128::from(now) * 100 / u128::from(last.shards.count().max(1));
+    let permille: u128 = running.range(last.shards.first..).map(|(_, shard)| u128::from(shard.permille())).sum();
+    let share = (u128::from(now) * 1000 + permille) / 10 / u128::from(last.shards.count().max(1));
     let percent = (u128::from(done) * 100 + share) / u128::from(stages);
     u64::try_from(percent).unwrap_or(99).min(99)
 }
@@ -300,10 +319,9 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if job.state != JobState::Queued {
         return None;
     }
-    let required = &job.submitted.requirements;
     Some(if world.agents.connected().next().is_none() {
         reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.workers().classes().any(|class| class.meets(required)) {
+    } else if !world.scheduler.workers().any_meets(job.demand(0)) {
         reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
         reason(Reason::NoFreeSlot, ALL_BUSY)

@@ -44,6 +44,8 @@ pub mod project;
 pub mod readable;
 pub mod report;
 pub mod requests;
+pub mod resources;
+pub mod running;
 mod schema;
 pub mod shard;
 pub mod submit;

@@ -67,6 +67,9 @@ named! {
     pub enum Mismatch {
         Offline = "offline",
         Draining = "draining",
+        Kind = "kind",
+        Cpus = "cpus",
+        Scratch = "scratch",
         CpuClass = "cpu-class",
         Gpu = "gpu",
         Memory = "memory",

@@ -86,6 +86,13 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
+/// Formats memory or scratch space with a binary prefix: `1.5 GiB`. Rounds down, so that a capacity is never overstated.
+pub fn binary_bytes(count: u64) -> String {
+    let power = (count.checked_ilog2().unwrap_or(0) / 10).min(4);
+    let tenths = (u128::from(count) * 10) >> (10 * power);
+    format!("{} {}", tenths as f64 / 10.0, ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
+}
+
 /// Formats a JSON value from a spec or an event on one line.
 pub fn value(value: &Value) -> String {
     match value {

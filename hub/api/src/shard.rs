@@ -1,5 +1,6 @@
 //! Shards and their attempts.
 
+use crate::running::RunningShards;
 use crate::schema;
 use forge_event::*;
 use forge_projections::World;
@@ -91,6 +92,10 @@ pub struct Shard {
     pub id: String,
     pub stage: u16,
     pub state: ShardState,
+    /// How far the shard has got, according to its agent. Present only while it is running and has reported progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 42)]
+    pub percent: Option<u16>,
     /// The agent that is computing the shard or whose result was accepted.
     pub agent: Option<String>,
     /// Every attempt, oldest first.
@@ -109,6 +114,7 @@ impl Shard {
         id: ShardId,
         job: &Job,
         world: &World,
+        running: &RunningShards,
         (mut attempts, attempts_complete): (Vec<Attempt>, bool),
         sees_spot_checks: bool,
     ) -> Option<Shard> {
@@ -139,6 +145,7 @@ impl Shard {
             id: id.to_string(),
             stage: stage as u16,
             state,
+            percent: running.get(&id.shard).map(|progress| progress.permille() / 10),
             agent,
             attempts,
             attempts_complete,

@@ -75,10 +75,14 @@ request! {
     pub struct RequirementsRequest {
         /// Minimum CPU class.
         cpu_class: Option<String> = optional(Type::Enum(&CPU_CLASSES)),
+        /// Cores to reserve for each shard.
+        cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
         /// GPUs per shard, as `MODEL` or `MODEL:COUNT:MEMORY` with the memory per GPU. The model `any` matches all.
         gpu: Option<String> = optional(gpus()),
-        /// Minimum memory, in bytes.
+        /// Memory to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.
         mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
+        /// Scratch space to reserve for each shard, in bytes. A kind's own estimate applies if it is higher.
+        scratch_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// The agent must be in one of these regions. An empty list allows any region.
         regions: Option<Vec<String>> = optional(list(line("eu"), 0..=WORDS_MAX)),
         /// Software that the agent must have installed.
@@ -133,8 +137,10 @@ impl From<RequirementsRequest> for Requirements {
     fn from(request: RequirementsRequest) -> Requirements {
         Requirements {
             cpu_class: request.cpu_class,
+            cpus: request.cpus.unwrap_or_default(),
             gpu: request.gpu.as_deref().and_then(Gpus::parse).map(|gpus| gpus.to_string()),
             mem_bytes_min: request.mem_bytes_min.unwrap_or_default(),
+            scratch_bytes_min: request.scratch_bytes_min.unwrap_or_default(),
             regions: request.regions.unwrap_or_default(),
             software: request.software.unwrap_or_default(),
         }
@@ -176,7 +182,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
     let (request, (adapter, checked)) = fields::finish(faults, request.zip(spec))?;
 
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
-    requirements.software.extend(adapter.software().iter().map(|name| String::from(*name)));
+    requirements.software.extend(adapter.policy().software.iter().map(|name| String::from(*name)));
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();
         names.dedup();

@@ -52,9 +52,11 @@ pub fn name_of(job: &Job) -> &str {
 }
 
 pub fn progress_bar(job: &Job) -> Markup {
-    html! {
-        progress max="100" value=(job.progress.percent) aria-label="Progress" { (job.progress.percent) "%" }
-    }
+    percent_bar(job.progress.percent)
+}
+
+pub fn percent_bar(percent: u64) -> Markup {
+    html! { progress max="100" value=(percent) aria-label="Progress" { (percent) "%" } }
 }
 
 /// Labelled values, rendered as a two-column list.

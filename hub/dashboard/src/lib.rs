@@ -44,6 +44,8 @@ pub struct Node {
     pub copy_context: fn(&Extensions, &mut Extensions),
     /// Index of the last event that the node has applied.
     pub applied: watch::Receiver<EventIndex>,
+    /// Changes when running shards make progress, which produces no event.
+    pub progress: watch::Receiver<()>,
     pub now: Box<dyn Fn() -> Timestamp + Send + Sync>,
     pub login_links: LoginLinks,
     /// Whether cookies get the `Secure` attribute.
@@ -84,6 +86,7 @@ impl Deref for Site {
 ///     api: api.clone(),
 ///     copy_context: |_, _| (),
 ///     applied,
+///     progress: tokio::sync::watch::channel(()).1,
 ///     now: Box::new(|| Timestamp(0)),
 ///     login_links: LoginLinks::default(),
 ///     serves_tls: false,

@@ -1,4 +1,5 @@
-//! Live updates: a server-sent event stream that tells open pages to refresh when the log grows.
+//! Live updates: a server-sent event stream that tells open pages to refresh when the log grows or running shards make
+//! progress.
 
 use crate::Site;
 use crate::security::PageResult;
@@ -89,22 +90,30 @@ impl Drop for OpenPage {
     }
 }
 
-/// Streams the node's log index as it advances.
+/// Streams the node's log index whenever pages may have changed.
 pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResult {
     let page = OpenPage::new(site.clone(), session.key.id).ok_or_else(|| {
         let detail = format!("this API key has reached the limit of {STREAMS_PER_KEY_MAX} live pages; close some tabs");
         Problem::new(Code::RateLimited, detail)
     })?;
-    let (applied, end) = (site.applied.clone(), Instant::now() + STREAM_LIFETIME);
-    let indices = futures::stream::unfold((applied, page), move |(mut applied, page)| async move {
-        let changed = timeout_at(end, applied.changed());
+    let end = Instant::now() + STREAM_LIFETIME;
+    let state = (site.applied.clone(), site.progress.clone(), page);
+    let indices = futures::stream::unfold(state, move |(mut applied, mut progress, page)| async move {
+        let changed = timeout_at(end, async {
+            tokio::select! { biased;
+                changed = applied.changed() => changed,
+                Ok(()) = progress.changed() => Ok(()),
+            }
+        });
         // Open streams must not delay the node's shutdown.
         let changed = page.site.shutdown.run_until_cancelled(changed).await;
         changed?.ok()?.ok()?;
+        applied.mark_unchanged();
+        progress.mark_unchanged();
         sleep(page.site.throttle.interval()).await;
         // A cached response can miss events applied during the sleep, so leave them unseen to trigger another refresh.
         let index = applied.borrow().0;
-        Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, page)))
+        Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
     });
     let mut response = Sse::new(indices).keep_alive(KeepAlive::new().interval(HEARTBEAT)).into_response();
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));

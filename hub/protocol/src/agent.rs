@@ -88,6 +88,8 @@ pub struct AgentSession {
     /// Results acknowledged out of order, waiting for earlier positions.
     early: BTreeMap<u64, (LeaseId, Digest)>,
     held: BTreeMap<LeaseId, Held>,
+    /// The shards that a previous process was running when it crashed, until the hub has been told.
+    crashed: Vec<LeaseId>,
     /// Whether this process has had a session. If not, the hub may know of results from a previous process.
     had_session: bool,
     up: bool,
@@ -108,6 +110,7 @@ impl AgentSession {
             chain,
             early: BTreeMap::new(),
             held: BTreeMap::new(),
+            crashed: Vec::new(),
             had_session: false,
             up: false,
             signed_upto: position,
@@ -115,6 +118,21 @@ impl AgentSession {
             unsigned: None,
             last_ack: Now(0),
         }
+    }
+
+    /// Sets the shards that the previous process was running when it crashed, in ascending order.
+    pub fn after_crash(self, crashed: Vec<LeaseId>) -> Self {
+        AgentSession { crashed, ..self }
+    }
+
+    /// Returns the leases that are neither cancelled nor acknowledged, in ascending order.
+    pub fn leases(&self) -> impl Iterator<Item = LeaseId> {
+        self.held.keys().copied()
+    }
+
+    /// Returns the leases whose shards are waiting or running, in ascending order.
+    pub fn unfinished(&self) -> impl Iterator<Item = LeaseId> {
+        self.held.iter().filter(|(_, held)| **held == Held::Running).map(|(lease, _)| *lease)
     }
 
     pub fn agent(&self) -> AgentId {
@@ -142,6 +160,7 @@ impl AgentSession {
             chain: self.chain,
             held: Vec::new(),
             unacknowledged: Vec::new(),
+            crashed: self.crashed.clone(),
         };
         // The hub never grants an agent more than `PRESENTED_MAX` leases.
         for (lease, held) in self.held.iter().take(PRESENTED_MAX) {
@@ -184,6 +203,7 @@ impl AgentSession {
             (self.position, self.chain) = (welcome.position, welcome.chain);
         }
         self.early.clear();
+        self.crashed.clear();
         self.had_session = true;
         self.up = true;
         self.signed_upto = welcome.signed.min(self.position);

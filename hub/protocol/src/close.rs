@@ -14,7 +14,7 @@ pub enum CloseCode {
     Superseded = 3,
     /// The session was ended in the log because its node was considered lost. Reconnect.
     Rejoin = 4,
-    /// The node is shutting down. Connect to another node.
+    /// The sender is shutting down. An agent connects to another node; a node reassigns the agent's shards at once.
     GoingAway = 5,
     /// The node has no leader or is overloaded. Back off, then retry on any node.
     Unavailable = 6,
@@ -57,7 +57,7 @@ impl CloseCode {
             CloseCode::Unknown => "key not enrolled",
             CloseCode::Superseded => "superseded by a newer session",
             CloseCode::Rejoin => "session ended; reconnect",
-            CloseCode::GoingAway => "node is shutting down",
+            CloseCode::GoingAway => "shutting down",
             CloseCode::Unavailable => "temporarily unavailable",
             CloseCode::Cancelled => "attempt cancelled",
             CloseCode::ChainFault => "result chain mismatch",

@@ -11,6 +11,7 @@ pub mod frame;
 pub mod hub;
 pub mod limits;
 pub mod message;
+mod run_queue;
 pub mod token;
 
 pub use agent::{AgentSession, AssignAction, AttemptOutcome, ChainFault, SignatureDue};
@@ -21,6 +22,7 @@ pub use message::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Hello,
     HubAddress, HubToAgent, LeaseState, Signature, Welcome,
 };
+pub use run_queue::{RunQueue, TooLarge};
 pub use token::{Token, TokenError, TokenKind};
 
 /// The ALPN identifier for agent sessions.
@@ -30,7 +32,7 @@ pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
 /// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
 /// Value of [`Hello::protocol`].
-pub const PROTOCOL_VERSION: u16 = 1;
+pub const PROTOCOL_VERSION: u16 = 2;
 
 /// A time on the caller's monotonic clock, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]

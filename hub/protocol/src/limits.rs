@@ -2,17 +2,24 @@
 
 /// Maximum size of a frame, including its header.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Maximum concurrent streams from the hub to one agent: one per lease, plus as many again that are closing.
-pub const ATTEMPT_STREAMS_MAX: u32 = 256;
+/// Returns the number of concurrent streams that an agent must allow the hub: one per lease, plus as many again that are
+/// closing.
+pub const fn attempt_streams_max(slots: u32) -> u32 {
+    if slots <= 64 { 256 } else { 4 * slots }
+}
+
 /// Maximum concurrent streams from an agent: the control stream and its replacement.
 pub const CONTROL_STREAMS_MAX: u32 = 2;
 /// Maximum number of leases and results listed in a [`crate::Hello`].
-pub const PRESENTED_MAX: usize = 1024;
+pub const PRESENTED_MAX: usize = 4 * forge_event::limits::SLOTS_MAX as usize;
 pub const HUB_ADDRESSES_MAX: usize = 64;
 /// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
 /// Maximum length of a failed attempt's code.
 pub const CODE_BYTES_MAX: usize = 64;
+
+/// How often an agent that holds leases reports them. The hub renews only leases that are reported.
+pub const PROGRESS_INTERVAL_MS: u64 = 2_000;
 
 /// The agent signs once this many acknowledged results are unsigned.
 pub const SIGN_RESULTS: u64 = 256;

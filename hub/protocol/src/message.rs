@@ -15,8 +15,8 @@ pub enum AgentToHub {
     Hello(Hello),
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
-    /// Control stream: the agent's current load.
-    Report { load_permille: u16 },
+    /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
+    Report { load_permille: u16, shards: Vec<(LeaseId, u16)> },
     /// Control stream: the agent wants no more work.
     Draining,
     /// Control stream: the agent holds no leases and has signed all results. The hub closes the connection.
@@ -98,6 +98,8 @@ pub struct Hello {
     pub held: Vec<LeaseId>,
     /// Results that have not been acknowledged, in ascending order.
     pub unacknowledged: Vec<(LeaseId, Digest)>,
+    /// The shards that were running when the agent's previous process crashed, in ascending order.
+    pub crashed: Vec<LeaseId>,
 }
 
 /// The hub's confirmation that the session has started.
@@ -159,9 +161,8 @@ pub struct Assign {
     pub lease: LeaseId,
     pub kind: String,
     pub adapter_version: u16,
-    /// The latest possible end of the lease, in log time. The hub usually cancels an overdue attempt much earlier.
-    pub deadline: Timestamp,
-    /// What the shard may use. The agent starts it only once this much is free.
+    /// What the shard may use. The agent starts it only once this much is free. More cores than the agent
+    /// has means that it must run alone.
     pub resources: Resources,
     /// Input for the executor of this kind and version.
     pub payload: Vec<u8>,

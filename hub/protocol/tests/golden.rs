@@ -17,23 +17,26 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         cpu_class: "avx2".into(),
         gpu: None,
         mem_bytes: 1 << 34,
+        scratch_bytes: 1 << 36,
+        kinds: vec!["ffmpeg".into()],
         region: "eu".into(),
         software: vec!["ffmpeg-5.1".into()],
     };
     let hello = Hello {
-        protocol: 1,
+        protocol: PROTOCOL_VERSION,
         agent: AgentId(37),
         slots: 4,
         capabilities,
         position: 300,
         chain: [1; 32],
         held: vec![lease()],
+        crashed: vec![LeaseId { shard: 19, ..lease() }],
         unacknowledged: vec![(LeaseId { shard: 18, ..lease() }, Digest([2; 32]))],
     };
     vec![
         ("hello", AgentToHub::Hello(hello)),
         ("signature", AgentToHub::SignResults(Signature { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
-        ("report", AgentToHub::Report { load_permille: 250 }),
+        ("report", AgentToHub::Report { load_permille: 250, shards: vec![(lease(), 125)] }),
         ("draining", AgentToHub::Draining),
         ("leaving", AgentToHub::Leaving),
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
@@ -65,7 +68,6 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         lease: lease(),
         kind: "null".into(),
         adapter_version: 1,
-        deadline: Timestamp(1_795_428_843_221),
         payload: vec![1, 2],
         blobs: Some(BlobAccess {
             bases: vec!["https://10.0.0.1:7400".into()],

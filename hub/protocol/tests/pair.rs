@@ -230,12 +230,10 @@ impl Rig {
         while let Some(action) = hub.poll_action() {
             match action {
                 Action::Open(lease) => {
-                    let (kind, deadline) = (String::from("null"), Timestamp(0));
                     let assign = Assign {
                         lease,
-                        kind,
+                        kind: "null".into(),
                         adapter_version: 1,
-                        deadline,
                         resources: forge_event::Resources::one_core(0),
                         payload: vec![],
                         blobs: None,

@@ -6,9 +6,9 @@ use super::Dispatcher;
 use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
 use forge_event::*;
+use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_projections::jobs::Stage;
-use forge_projections::scheduler::LEASE_TIME_MAX;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -36,13 +36,16 @@ impl JobCache {
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
         let hub = &dispatcher.hub;
         let (job, plan, shard) = self.job(hub, lease)?;
+        let mut resources = job.stage_of(lease.shard)?.demand.resources();
+        let is_suspect = |world: &World| Some(world.scheduler.work(lease.job)?.retry(lease.shard)?.is_suspect());
+        if lease.attempt > 1 && hub.read(is_suspect) == Some(true) {
+            resources.cores = u32::MAX;
+        }
         Some(Assign {
             lease,
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
-            // Spot checks have shorter leases, but the agent must not be able to tell them from regular work.
-            deadline: hub.clock().now().after(LEASE_TIME_MAX),
-            resources: job.stage_of(lease.shard)?.resources,
+            resources,
             payload: job.adapter.payload(&job.submitted.spec, &plan, shard),
             blobs: job
                 .uses_blobs()

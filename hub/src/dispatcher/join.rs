@@ -28,6 +28,7 @@ pub(super) struct Joined<C: Connection> {
     pub registered: Registration,
     /// Position of the last result in the agent's chain.
     pub position: u64,
+    pub slots: u32,
 }
 
 /// Starts a session on a connection authenticated as `key`.
@@ -61,7 +62,8 @@ pub(super) async fn join<C: Connection>(
         return Err(CloseCode::Protocol);
     }
     let (slots, capabilities) = (hello.slots, capabilities(hello.capabilities.clone()));
-    let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities }).await;
+    let crashed = hello.crashed.clone();
+    let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed }).await;
     let index = match committed {
         Ok(committed) => committed.index,
         // The agent has been removed, but this node has not applied that yet.
@@ -80,7 +82,7 @@ pub(super) async fn join<C: Connection>(
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
     // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
-    Ok(Joined { agent, epoch, index, control, send, registered, position })
+    Ok(Joined { agent, epoch, index, control, send, registered, position, slots })
 }
 
 /// Strips control characters from agent-supplied strings, which end up in users' terminals.
@@ -88,7 +90,8 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
     let texts = [&mut reported.cpu_class, &mut reported.region]
         .into_iter()
         .chain(&mut reported.gpu)
-        .chain(&mut reported.software);
+        .chain(&mut reported.software)
+        .chain(&mut reported.kinds);
     texts.for_each(|text| *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " "));
     // Video results are only compared between agents with the same ffmpeg build, so an agent that reports no build
     // could never be spot-checked.

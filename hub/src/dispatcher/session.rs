@@ -1,6 +1,7 @@
 //! The task that runs one agent session, connecting `HubSession` to QUIC streams, the leader and the state.
 
 mod attempts;
+mod reports;
 
 use super::assignments::JobCache;
 use super::join::{Joined, join};
@@ -12,7 +13,7 @@ use super::{Dispatcher, checkpoint, resume, submit};
 use crate::handle::Hub;
 use attempts::Stream;
 use forge_event::*;
-use forge_network::{Connection, StreamSender};
+use forge_network::{Connection, ConnectionEnd, StreamSender};
 use forge_protocol::{
     Action, AgentToHub, Checkpoint, CloseCode, HubSession, HubToAgent, LeaderReply, Now, Signature, SubmissionId, frame,
 };
@@ -74,6 +75,10 @@ struct Session<'a, C: Connection> {
     /// When to free the buffers if the session is idle by then. `None` if they have already been freed.
     release_at: Option<Instant>,
     timer: LazyTimer,
+    last_report: Option<reports::LastReport>,
+    /// Maximum number of unfinished streams, including those blocked by flow control. A well-behaved agent stays far
+    /// below it.
+    tasks_max: usize,
     /// Whether a checkpoint is being recorded.
     checkpoint_pending: bool,
     ended: bool,
@@ -96,7 +101,7 @@ enum Input<C: Connection> {
 
 impl<'a, C: Connection> Session<'a, C> {
     fn new(dispatcher: &'a Arc<Dispatcher>, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
-        let Joined { agent, epoch, index, control, send, registered, position } = joined;
+        let Joined { agent, epoch, index, control, send, registered, position, slots } = joined;
         Session {
             hub: &dispatcher.hub,
             dispatcher,
@@ -118,6 +123,8 @@ impl<'a, C: Connection> Session<'a, C> {
             started: Instant::now(),
             release_at: None,
             timer: LazyTimer::default(),
+            last_report: None,
+            tasks_max: 2 * forge_protocol::limits::attempt_streams_max(slots) as usize,
             checkpoint_pending: false,
             ended: false,
         }
@@ -256,19 +263,20 @@ impl<'a, C: Connection> Session<'a, C> {
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
-            Ok(AgentToHub::Report { load_permille }) => {
-                if let Some(registered) = &self.registered {
-                    registered.report(load_permille);
-                }
-            }
+            Ok(AgentToHub::Report { load_permille, shards }) => self.handle_report(load_permille, shards),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),
             Ok(AgentToHub::Leaving) => self.machine.handle_leaving(),
             // Do not log the message itself, which may be large.
             Ok(_) => self.protocol_error("unexpected message on the control stream"),
             Err(ControlError::Frame(error)) => self.protocol_error(&error.to_string()),
+            Err(ControlError::Lost) if self.has_agent_stopped() => self.disconnected(LostReason::Left),
             Err(ControlError::Lost) => self.disconnected(LostReason::Disconnected),
         }
+    }
+
+    fn has_agent_stopped(&self) -> bool {
+        matches!(self.connection.end(), Some(ConnectionEnd::Closed(code, _)) if code == u64::from(CloseCode::GoingAway.number()))
     }
 
     fn handle_signature(&mut self, signed: Signature) {

@@ -5,15 +5,12 @@ use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Checks, Digest, LeaseId};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_protocol::frame::FrameError;
-use forge_protocol::limits::{ATTEMPT_STREAMS_MAX, CODE_BYTES_MAX, DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
+use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
 use forge_protocol::{AgentToHub, Assembler};
 use std::io;
 
 /// Maximum size of the response on an attempt stream: `AlreadyRunning` followed by a result or a failure.
 const RESPONSE_BYTES_MAX: usize = FRAME_BYTES_MAX + 64;
-
-const _: () =
-    assert!(ATTEMPT_STREAMS_MAX >= 2 * forge_projections::scheduler::WINDOW_MAX, "acknowledged streams linger");
 
 /// The outcome of a stream operation.
 pub(super) enum StreamResult<C: Connection> {

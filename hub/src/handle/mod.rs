@@ -2,6 +2,7 @@
 
 pub mod committed;
 mod leader_health;
+mod progress;
 mod queues;
 
 pub(crate) use queues::Forward;
@@ -14,6 +15,7 @@ use forge_log::{CommittedBatch, Log, NotReady};
 use forge_projections::{Adapters, Command, CommandError, Committed, World};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use leader_health::LeaderHealth;
+use progress::ProgressTable;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +53,7 @@ struct Inner {
     requests: mpsc::Sender<Request>,
     forwarder: Forwarder,
     leader_health: LeaderHealth,
+    progress: ProgressTable,
     unknown_keys: DefaultDirectRateLimiter,
 }
 
@@ -70,9 +73,20 @@ impl Hub {
         requests: mpsc::Sender<Request>,
         forwarder: Forwarder,
     ) -> Hub {
-        let leader_health = LeaderHealth::default();
+        let (leader_health, progress) = (LeaderHealth::default(), ProgressTable::default());
         let unknown_keys = RateLimiter::direct(Quota::per_second(UNKNOWN_KEYS_PER_SECOND));
-        Hub(Arc::new(Inner { node, log, committed, clock, adapters, requests, forwarder, leader_health, unknown_keys }))
+        Hub(Arc::new(Inner {
+            node,
+            log,
+            committed,
+            clock,
+            adapters,
+            requests,
+            forwarder,
+            leader_health,
+            progress,
+            unknown_keys,
+        }))
     }
 
     /// Sends a command to the current leader and waits for it to be committed.
@@ -217,6 +231,11 @@ impl Hub {
 
     pub(crate) fn leader_health(&self) -> &LeaderHealth {
         &self.0.leader_health
+    }
+
+    /// Returns the progress of running shards, which is the one part of a job's status that is not in the log.
+    pub(crate) fn progress(&self) -> &ProgressTable {
+        &self.0.progress
     }
 
     pub fn term(&self) -> Term {

@@ -144,6 +144,7 @@ fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
             }
         },
         applied: hub.applied(),
+        progress: hub.progress().subscribe(),
         login_links: state.login_links.clone(),
         serves_tls: state.serves_tls,
         is_export: state.is_export,

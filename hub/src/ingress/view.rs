@@ -6,9 +6,12 @@ use crate::handle::Hub;
 use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
+use forge_api::job::Job;
+use forge_api::running::RunningShards;
 use forge_api::{Code, Problem, text};
-use forge_event::{EventIndex, ProjectId, Timestamp};
+use forge_event::{EventIndex, JobId, ProjectId, Timestamp};
 use forge_projections::World;
+use forge_projections::jobs::Job as JobRecord;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -99,6 +102,16 @@ impl View {
         }
     }
 
+    /// Returns the progress of a job's running shards. A past state has none, because progress is not in the log.
+    pub fn running_shards(&self, job: JobId, world: &World) -> RunningShards {
+        if self.is_past() { RunningShards::new() } else { self.hub.progress().of_job(job, world) }
+    }
+
+    /// Builds the status of a job in `world`, which is the state of this view.
+    pub fn job(&self, id: JobId, job: &JobRecord, world: &World) -> Job {
+        Job::of(id, job, world, self.hub.adapters(), &self.running_shards(id, world))
+    }
+
     /// Returns the index of the state's last event.
     pub fn index(&self) -> EventIndex {
         self.read(|world| EventIndex(world.head.events))
@@ -116,18 +129,18 @@ impl View {
     ///
     /// # Errors
     /// Any error from `query`.
-    pub fn respond<T: Serialize>(self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<Response, ApiError> {
+    pub fn respond<T: Serialize>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<Response, ApiError> {
         let (index, body) = self.find(|world| Ok((EventIndex(world.head.events), query(world)?)))?;
         Ok(self.mark(response::with_log_index(response::json(StatusCode::OK, &body), index)))
     }
 
     /// Adds the staleness and caching headers.
-    pub fn mark(self, mut response: Response) -> Response {
+    pub fn mark(&self, mut response: Response) -> Response {
         if let Some(age) = self.age_ms {
             response.headers_mut().insert(response::AGE_MS, age.into());
         }
         let index = self.index();
-        let Some(past) = self.past else { return response };
+        let Some(past) = &self.past else { return response };
         response::set_header(response.headers_mut(), response::LOG_TIME, &past.time.to_string());
         if !past.is_settled {
             return response;

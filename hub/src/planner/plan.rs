@@ -4,13 +4,14 @@ use super::effect::{Context, fault, with_adapter};
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::*;
 use forge_projections::adapter::{Fault, Plan, PlanHints};
+use forge_projections::demand::Demand;
 
 /// # Errors
 /// A fault that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, Fault> {
     let known = context.hub.read(|w| {
         let state = w.jobs.get(job)?;
-        Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&state.submitted.requirements)))
+        Some((state.shard_count, state.submitted.shard_cells, w.slots_for(&Demand::of_job(&state.submitted))))
     });
     // `with_adapter` reports an unknown job.
     let (first, shard_cells, slots) = known.unwrap_or_default();

@@ -273,6 +273,9 @@ impl<T> Machine<T> {
             return None;
         }
         self.apply_deliveries(adapters);
+        if self.broken {
+            return None;
+        }
         let decisions = self.decide_on_head(adapters)?;
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
@@ -419,9 +422,9 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
             let invite = Some(invite.index);
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
-        Command::Join { agent, node, slots, capabilities } => {
+        Command::Join { agent, node, slots, capabilities, crashed } => {
             let epoch = head.agents.get(agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
-            Ok(AgentJoined { agent, node, epoch, slots, capabilities }.into())
+            Ok(AgentJoined { agent, node, epoch, slots, capabilities, crashed }.into())
         }
         Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {
             Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code }.into())

@@ -2,8 +2,8 @@
 
 use crate::digest::Digest;
 use crate::id::*;
-use crate::named;
 use crate::time::Timestamp;
+use crate::{Gpus, Resources, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -50,9 +50,21 @@ pub struct Capabilities {
     pub cpu_class: String,
     pub gpu: Option<String>,
     pub mem_bytes: u64,
+    /// Disk space for the temporary files of shards.
+    pub scratch_bytes: u64,
     pub region: String,
     /// Installed software, such as `ffmpeg-5.1`. Sorted and deduplicated.
     pub software: Vec<String>,
+    /// The kinds of job that the agent accepts; empty means all. Sorted and deduplicated.
+    pub kinds: Vec<String>,
+}
+
+impl Capabilities {
+    /// Returns the resources of an agent with these capabilities. Each slot is one core.
+    pub fn resources(&self, slots: u32) -> Resources {
+        let gpus = Gpus::count_in(self.gpu.as_deref());
+        Resources { cores: slots, memory_bytes: self.mem_bytes, gpus, scratch_bytes: self.scratch_bytes }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -63,6 +75,8 @@ pub struct AgentJoined {
     pub epoch: Epoch,
     pub slots: u32,
     pub capabilities: Capabilities,
+    /// The shards that were running when the agent's previous process crashed, in ascending order.
+    pub crashed: Vec<LeaseId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

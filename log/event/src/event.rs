@@ -109,6 +109,7 @@ events! {
     JobCancelled Decision "job.cancelled" (job),
 
     ShardAssigned Decision "shard.assigned" (job),
+    LeasesRenewed Fact "leases.renewed",
     LeaseExpired Decision "lease.expired" (job),
     LeaseRevoked Decision "lease.revoked" (job),
     AttemptLogged Fact "attempt.logged" (job),

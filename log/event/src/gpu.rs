@@ -35,6 +35,11 @@ impl<'a> Gpus<'a> {
         Gpus::parse(text).unwrap_or(Gpus { model: text, count: 1, memory_gib: 0 })
     }
 
+    /// Returns the number of GPUs in an optional description.
+    pub fn count_in(text: Option<&str>) -> u32 {
+        text.map_or(0, |text| Gpus::of(text).count)
+    }
+
     /// Whether these GPUs satisfy `required`.
     pub fn meet(&self, required: &Gpus<'_>) -> bool {
         (required.model == Gpus::ANY || required.model == self.model)

@@ -2,22 +2,37 @@
 
 use crate::digest::Digest;
 use crate::id::*;
-use crate::named;
 use crate::unit::Credits;
+use crate::{Gpus, Resources, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// What an agent must offer to run a job's shards.
+/// What an agent must offer to run a job's shards. Cores, GPUs, memory and scratch space are reserved for each shard.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
+    /// 0 means the default of one core.
+    pub cpus: u32,
     pub gpu: Option<String>,
     pub mem_bytes_min: u64,
+    pub scratch_bytes_min: u64,
     /// The agent must be in one of these regions; empty means any. Sorted and deduplicated.
     pub regions: Vec<String>,
     /// The agent must have all of this software. Sorted and deduplicated.
     pub software: Vec<String>,
+}
+
+impl Requirements {
+    /// Returns what each shard reserves.
+    pub fn resources(&self) -> Resources {
+        Resources {
+            cores: self.cpus.max(1),
+            memory_bytes: self.mem_bytes_min,
+            gpus: Gpus::count_in(self.gpu.as_deref()),
+            scratch_bytes: self.scratch_bytes_min,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]

@@ -14,6 +14,10 @@ pub const ATTEMPT_LOG_BYTES_MAX: usize = 4096;
 pub const JOB_SHARDS_MAX: u64 = 1 << 32;
 /// Maximum number of checkpoints per attempt. Each must advance by at least 1/16 of the attempt's cells.
 pub const CHECKPOINT_STEPS_MAX: u64 = 16;
+/// Maximum number of slots of an agent, and of cores that a shard may require.
+pub const SLOTS_MAX: u32 = 4096;
+/// The longest that a disconnected agent keeps a lease.
+pub const GRACE_MS_MAX: u64 = 600_000;
 /// Maximum length of a project, provider or job name, and of a label's key or value.
 pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum number of labels on a job.

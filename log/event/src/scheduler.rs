@@ -35,7 +35,17 @@ pub struct ShardAssigned {
     pub shards: Runs,
     pub attempt: AttemptNumber,
     pub role: Role,
+    /// The end of the first term. Renewals extend it.
     pub deadline: Timestamp,
+}
+
+/// An agent is still working on leases that are past half of their term, so they get a new one.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct LeasesRenewed {
+    pub agent: AgentId,
+    pub epoch: Epoch,
+    /// The `shard.assigned` events that granted the leases, in ascending order.
+    pub grants: Vec<EventIndex>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -112,13 +122,15 @@ named! {
         DiskFull = "disk-full",
         /// The result was accepted and signed, but came from a discredited agent or was aggregated with its results.
         Recalled = "recalled",
+        /// The agent's process crashed while the shard was running.
+        Crashed = "crashed",
     }
 }
 
 impl RequeueReason {
     /// Whether the attempt's checkpoints remain valid, because it was interrupted rather than wrong.
     pub fn leaves_checkpoints(self) -> bool {
-        matches!(self, RequeueReason::Expired | RequeueReason::Revoked)
+        matches!(self, RequeueReason::Expired | RequeueReason::Revoked | RequeueReason::Crashed)
     }
 }
 

@@ -13,7 +13,7 @@ use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// How long an accepted result may remain unsigned before it is voided.
+/// How long an accepted result may remain unsigned before it is voided, unless its lease had a longer grace period.
 pub const SIGNATURE_WAIT: DurationMs = DurationMs(10_000);
 /// Maximum number of unsigned results per agent.
 pub const UNSIGNED_COUNT_MAX: u64 = 4096;
@@ -74,7 +74,7 @@ pub struct ResultChain {
     /// The hash over all results.
     pub head: [u8; 32],
     unsigned: VecDeque<UnsignedResult>,
-    /// The deadline of the oldest accepted result in `unsigned`.
+    /// The earliest deadline of an accepted result in `unsigned`.
     deadline: Option<Deadline>,
 }
 
@@ -187,8 +187,10 @@ impl ResultChains {
             result.inline.take_if(|_| outcome != Outcome::Accepted);
         }
         let UnsignedResult { received, deadline, .. } = *chain.result_mut(first);
-        if outcome.is_accepted() && chain.deadline.is_none() {
-            chain.deadline = Some(deadline);
+        if outcome.is_accepted() && chain.deadline.is_none_or(|earliest| deadline < earliest) {
+            if let Some(later) = chain.deadline.replace(deadline) {
+                self.deadlines.remove(&(later, agent));
+            }
             self.deadlines.insert((deadline, agent), ());
         }
         received
@@ -230,7 +232,7 @@ impl ResultChains {
 
     /// Recomputes an agent's deadline. Call it after voiding results.
     pub(crate) fn refresh_deadline(&mut self, agent: AgentId) {
-        let deadline = self[agent].accepted().next().map(|(_, result)| result.deadline);
+        let deadline = self[agent].accepted().map(|(_, result)| result.deadline).min();
         if let Some(old) = core::mem::replace(&mut self.chain_mut(agent).deadline, deadline) {
             self.deadlines.remove(&(old, agent));
         }

@@ -1,9 +1,9 @@
 //! Explains why an agent is or is not receiving work.
 
 use super::Explainer;
-use super::{Explanation, Reason, Step, Why, time_left};
+use super::{Explanation, Reason, Step, Why, describe, time_left};
 use crate::agents::Agent;
-use crate::scheduler::JobWork;
+use crate::scheduler::{JobWork, Worker};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -98,10 +98,13 @@ impl Explainer<'_> {
             let Some(lost) = agent.lost else {
                 return Why::new(Reason::NeverJoined, None, "The agent is enrolled but has not connected yet");
             };
-            let grace = self.cluster.time_of(lost.grace);
-            let headline = match worker.leases {
-                0 => "The agent is offline and holds no leases".into(),
-                n => format!("The agent is offline; its {n} leases will be revoked in {}", time_left(self.at, grace)),
+            let headline = match self.scheduler.leases().of(id).iter().map(|grant| grant.deadline).min() {
+                None => "The agent is offline and holds no leases".into(),
+                Some(first) => format!(
+                    "The agent is offline and holds {} leases; the first will be revoked in {}",
+                    worker.leases,
+                    time_left(self.at, self.cluster.time_of(first))
+                ),
             };
             return Why::new(Reason::Offline, lost.index, headline);
         };
@@ -117,8 +120,9 @@ impl Explainer<'_> {
                 return why;
             }
             let headline = format!(
-                "The agent is busy: it holds {} leases and will receive another when it finishes a shard",
-                worker.leases
+                "The agent is busy: it holds {} leases and will receive another when it finishes a shard{}",
+                worker.leases,
+                reservations(worker)
             );
             return Why::new(Reason::WindowFull, worker.freed_by, headline);
         }
@@ -126,11 +130,15 @@ impl Explainer<'_> {
     }
 
     fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
-        let (workers, required) = (self.scheduler.workers(), |job: JobId| &self.jobs[job].submitted.requirements);
+        let workers = self.scheduler.workers();
+        let required = |job: JobId| {
+            let work = self.scheduler.work(job).expect("a pending job is open");
+            work.demand(&self.jobs[job], work.next_shard().expect("a pending job has a next shard"))
+        };
         let worker = &workers[id];
         let pending: Vec<JobId> = self.pending_jobs().collect();
-        let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, required(*job))).collect();
-        let has_room = |job: &&JobId| worker.room_for(required(**job)) > 0;
+        let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &required(*job))).collect();
+        let has_room = |job: &&JobId| worker.room_for(&required(**job)) > 0;
         let now = fits.iter().filter(has_room).count();
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
         let (leases, window) = (worker.leases, worker.window);
@@ -139,7 +147,7 @@ impl Explainer<'_> {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
             (n, 0) => {
-                let lacks = self.first_unmet(id, required(pending[0]));
+                let lacks = self.first_unmet(id, &required(pending[0]));
                 let lacks = lacks.map_or_else(String::new, |lacks| {
                     format!("; it does not meet the first job's {lacks} requirement")
                 });
@@ -149,8 +157,8 @@ impl Explainer<'_> {
                 )
             }
             (_, n) if now == 0 => (
-                Reason::GpusBusy,
-                format!("{} pending GPU shards, but all of the agent's GPUs are in use", jobs_have(n)),
+                Reason::ResourcesReserved,
+                format!("{} pending shards that need more than the agent has free", jobs_have(n)),
             ),
             (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(n))),
         };
@@ -160,6 +168,7 @@ impl Explainer<'_> {
         if sees_agents && let Some(first) = fits.first() {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
+        why.headline += &reservations(worker);
         why
     }
 
@@ -167,6 +176,14 @@ impl Explainer<'_> {
     fn pending_jobs(&self) -> impl Iterator<Item = JobId> {
         let is_pending = |work: &JobWork| !work.unassigned.is_empty() || work.pending_retries().next().is_some();
         self.scheduler.all_work().filter(move |(_, work)| !work.is_paused && is_pending(work)).map(|(job, _)| job)
+    }
+}
+
+/// Returns a sentence to append if the agent has reservations.
+fn reservations(worker: &Worker) -> String {
+    match worker.reserved {
+        Resources::NONE => String::new(),
+        reserved => format!(". Its shards have reserved {}", describe(reserved)),
     }
 }
 

@@ -1,8 +1,9 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free slot".
 
 use super::Explainer;
-use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
+use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, size};
 use crate::agents::Agent;
+use crate::demand::Demand;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -10,15 +11,22 @@ use forge_event::*;
 
 struct Condition {
     name: String,
-    /// A requirement set that contains only this condition.
-    required: Requirements,
+    /// A demand that consists only of this condition.
+    required: Demand,
 }
 
-/// Splits a requirement set into one condition per requirement.
-fn conditions_of(all: &Requirements) -> Vec<Condition> {
+/// Splits a demand into one condition per requirement.
+fn conditions_of(Demand { kind, required: all, .. }: &Demand, any_agent_picks_kinds: bool) -> Vec<Condition> {
     let mut conditions = Vec::new();
-    let mut add = |name, required| conditions.push(Condition { name, required });
+    if let Some(name) = kind.as_ref().filter(|_| any_agent_picks_kinds) {
+        let required = Demand { kind: kind.clone(), ..Demand::default() };
+        conditions.push(Condition { name: format!("kind={name}"), required });
+    }
+    let mut add = |name, required: Requirements| conditions.push(Condition { name, required: required.into() });
     let none = Requirements::default;
+    if all.cpus > 1 {
+        add(format!("cpus>={}", all.cpus), Requirements { cpus: all.cpus, ..none() });
+    }
     if let Some(class) = &all.cpu_class {
         add(format!("class={class}"), Requirements { cpu_class: Some(class.clone()), ..none() });
     }
@@ -27,7 +35,11 @@ fn conditions_of(all: &Requirements) -> Vec<Condition> {
     }
     if all.mem_bytes_min > 0 {
         let mem_bytes_min = all.mem_bytes_min;
-        add(format!("memory>={mem_bytes_min}"), Requirements { mem_bytes_min, ..none() });
+        add(format!("memory>={}", size(mem_bytes_min)), Requirements { mem_bytes_min, ..none() });
+    }
+    if all.scratch_bytes_min > 0 {
+        let scratch_bytes_min = all.scratch_bytes_min;
+        add(format!("scratch>={}", size(scratch_bytes_min)), Requirements { scratch_bytes_min, ..none() });
     }
     if !all.regions.is_empty() {
         let name = format!("region in [{}]", all.regions.join(","));
@@ -53,9 +65,13 @@ pub(super) struct Funnel {
 }
 
 impl Explainer<'_> {
+    fn conditions_of(&self, demand: &Demand) -> Vec<Condition> {
+        conditions_of(demand, self.scheduler.workers().classes().any(|class| !class.kinds.is_empty()))
+    }
+
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
-    pub(super) fn funnel(&self, required: &Requirements, avoid: &[AgentId], sees_agents: bool) -> Funnel {
-        let conditions = conditions_of(required);
+    pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
+        let conditions = self.conditions_of(required);
         let after = ["not draining", "with no prior failure", "with a free slot"];
         let (first, last) = (2, 2 + conditions.len());
         let mut counts = alloc::vec![0u64; last + after.len()];
@@ -100,8 +116,9 @@ impl Explainer<'_> {
     }
 
     /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.
-    pub(super) fn first_unmet(&self, id: AgentId, required: &Requirements) -> Option<String> {
-        let unmet = conditions_of(required)
+    pub(super) fn first_unmet(&self, id: AgentId, required: &Demand) -> Option<String> {
+        let unmet = self
+            .conditions_of(required)
             .into_iter()
             .find(|condition| !self.scheduler.workers().meets(id, &condition.required))?;
         Some(unmet.name.chars().take_while(char::is_ascii_alphabetic).collect())
@@ -131,10 +148,7 @@ impl Explainer<'_> {
         };
         let oldest = self.scheduler.leases().of(id).first();
         let lease = oldest.and_then(|grant| grant.leases().next());
-        let until = match &agent.lost {
-            Some(lost) => Some(self.cluster.time_of(lost.grace)),
-            None => oldest.map(|grant| self.cluster.time_of(grant.deadline)),
-        };
+        let until = oldest.map(|grant| self.cluster.time_of(grant.deadline));
         AgentVerdict {
             id,
             provider: agent.provider,

@@ -144,10 +144,8 @@ impl Explainer<'_> {
     /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         let work = self.scheduler.work(id).expect("an admitted, open job has work");
-        let pending = work.pending_retries().next().map(|(shard, _)| shard);
-        let pending = pending.or(work.unassigned.first().map(|f| f.next));
         let leased = job.running_count();
-        if let Some(shard) = pending {
+        if let Some(shard) = work.next_shard() {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
             if leased > 0 {
                 let count = if leased == 1 { "1 shard is".into() } else { format!("{leased} shards are") };

@@ -80,8 +80,8 @@ named! {
         Draining = "draining",
         /// The agent's lease window is full.
         WindowFull = "window-full",
-        /// The pending shards need GPUs, and all of the agent's GPUs are in use.
-        GpusBusy = "gpus-busy",
+        /// The pending shards need cores, memory, GPUs or scratch space that running shards have reserved.
+        ResourcesReserved = "resources-reserved",
         /// No job has pending shards.
         NothingPending = "nothing-pending",
         /// The agent does not meet the requirements of any pending shard.
@@ -123,7 +123,7 @@ pub struct AgentVerdict {
     pub verdict: Verdict,
     /// The first requirement that the agent does not meet.
     pub excluded_by: Option<String>,
-    /// Deadline of the agent's oldest lease or, for an offline agent, the end of its grace period.
+    /// Deadline of the agent's oldest lease or, for an offline agent, the end of that lease's grace period.
     pub until: Option<Timestamp>,
     /// One of the agent's leases.
     pub lease: Option<LeaseId>,
@@ -172,7 +172,33 @@ pub struct Explanation {
 fn time_left(now: Timestamp, then: Timestamp) -> String {
     match then.since(now).0 {
         ms @ 0..=9_999 => alloc::format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        ms => alloc::format!("{} s", ms / 1000),
+        ms @ 10_000..600_000 => alloc::format!("{} s", ms / 1000),
+        ms @ 600_000..36_000_000 => alloc::format!("{} min", ms / 60_000),
+        ms => alloc::format!("{} h", ms / 3_600_000),
+    }
+}
+
+/// Formats a size in the largest binary unit that it has at least one of.
+fn size(bytes: u64) -> String {
+    let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
+    let tenths = (u128::from(bytes) * 10) >> (10 * power);
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];
+    match tenths % 10 {
+        0 => alloc::format!("{} {unit}", tenths / 10),
+        tenth => alloc::format!("{}.{tenth} {unit}", tenths / 10),
+    }
+}
+
+/// Lists the non-zero amounts, as in "2 cores, 4 GiB of memory and 1 GPU".
+fn describe(Resources { cores, memory_bytes, gpus, scratch_bytes }: Resources) -> String {
+    let counted = |count, noun| alloc::format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let mut parts = alloc::vec![counted(cores, "core")];
+    parts.extend((memory_bytes > 0).then(|| size(memory_bytes) + " of memory"));
+    parts.extend((gpus > 0).then(|| counted(gpus, "GPU")));
+    parts.extend((scratch_bytes > 0).then(|| size(scratch_bytes) + " of scratch space"));
+    match parts.split_last() {
+        Some((last, others @ [_, ..])) => alloc::format!("{} and {last}", others.join(", ")),
+        _ => parts.concat(),
     }
 }
 

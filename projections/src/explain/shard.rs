@@ -1,9 +1,10 @@
 //! Explains the state of a shard.
 
-use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, time_left};
+use super::{AgentVerdict, Cost, Explanation, Reason, Suggestion, Verdict, Why, describe, time_left};
 use crate::agents::Agent;
 
 use super::Explainer;
+use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::scheduler::{Grant, JobWork, Retry};
 use crate::verification::SpotCheck;
@@ -53,13 +54,17 @@ impl Explainer<'_> {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
         let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
         let deadline = time_left(self.at, self.cluster.time_of(grant.deadline));
-        let lost = self.agents.get(agent).and_then(|a| a.lost);
-        let headline = match lost {
-            Some(lost) => format!(
-                "Leased to {who}, which is offline and has {} left to reconnect",
-                time_left(self.at, self.cluster.time_of(lost.grace))
+        let reservation = match grant.reserved {
+            Resources::NONE => String::new(),
+            reserved => format!(", with {} reserved", describe(reserved)),
+        };
+        let headline = match self.agents[agent].session {
+            None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
+            Some(_) => format!(
+                "Attempt {} is leased to {who}{reservation}. The lease is renewed while the shard runs, for up to {} more",
+                grant.attempt,
+                time_left(self.at, self.cluster.time_of(grant.limit))
             ),
-            None => format!("Attempt {} is leased to {who} for another {deadline}", grant.attempt),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
         if let Some(known) = self.agents.get(agent).filter(|_| sees_agents) {
@@ -124,8 +129,8 @@ impl Explainer<'_> {
             Some(retry) if self.avoids(retry) => &retry.avoid,
             _ => &[],
         };
-        let required = &job.submitted.requirements;
-        let funnel = self.funnel(required, avoid, sees_agents);
+        let demand = work.demand(job, id.shard);
+        let funnel = self.funnel(&demand, avoid, sees_agents);
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
         let (code, headline) = match funnel.stop {
@@ -152,8 +157,9 @@ impl Explainer<'_> {
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
             None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
         };
-        let mut why = Why::new(code, since, headline);
-        why.suggestions = self.suggestions(required, &funnel);
+        let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
+        let mut why = Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand) } else { headline });
+        why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
         if code == Reason::BehindOtherJobs {
             why.suggestions.extend(higher_priority(id.job, work));
         }
@@ -227,6 +233,17 @@ impl Explainer<'_> {
     fn other_jobs(&self, id: JobId, job: &Job, work: &JobWork) -> impl Iterator<Item = JobId> {
         let waiting = self.scheduler.fair_share().jobs((work.shape, job.project())).map(|(_, job)| job).take(100);
         waiting.filter(move |other| *other != id)
+    }
+}
+
+/// Returns a sentence to append if a shard needs more than a free slot.
+fn needs(demand: &Demand) -> String {
+    match demand.resources() {
+        _ if demand.sharing == Sharing::Exclusive => {
+            ". The shard needs an agent to itself, because it was running when one crashed".into()
+        }
+        resources if resources == Resources::one_core(0) => String::new(),
+        resources => format!(". Each shard needs {}", describe(resources)),
     }
 }
 

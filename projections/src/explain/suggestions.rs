@@ -4,6 +4,7 @@ use super::funnel::Funnel;
 use super::{Reason, SUGGESTIONS_MAX, Suggestion};
 
 use super::Explainer;
+use crate::demand::Demand;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,11 +12,12 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 impl Explainer<'_> {
-    pub(super) fn suggestions(&self, required: &Requirements, funnel: &Funnel) -> Vec<Suggestion> {
-        let mut tries: Vec<(String, Requirements)> = Vec::new();
+    /// Only what the client `required` can be relaxed, not what the job's shards add to that in their `demand`.
+    pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Suggestion> {
+        let mut tries: Vec<(String, Demand)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
-            let mut relaxed = required.clone();
-            edit(&mut relaxed);
+            let mut relaxed = demand.clone();
+            edit(&mut relaxed.required);
             tries.push((change, relaxed));
         };
         if required.cpu_class.is_some() {
@@ -24,7 +26,11 @@ impl Explainer<'_> {
         if required.gpu.is_some() {
             relax("remove requirements.gpu".to_string(), &|r| r.gpu = None);
         }
-        if required.mem_bytes_min > 0 {
+        if required.cpus > 1 {
+            let half = required.cpus / 2;
+            relax(format!("lower requirements.cpus to {half}"), &|r| r.cpus = half);
+        }
+        if required.mem_bytes_min > 0 && required.mem_bytes_min == demand.required.mem_bytes_min {
             let half = required.mem_bytes_min / 2;
             relax(format!("lower requirements.mem_bytes_min to {half}"), &|r| r.mem_bytes_min = half);
         }
@@ -50,7 +56,7 @@ impl Explainer<'_> {
         tried.chain(connect).collect()
     }
 
-    fn matching_count(&self, required: &Requirements) -> u64 {
+    fn matching_count(&self, required: &Demand) -> u64 {
         self.agents
             .connected()
             .filter(|id| self.agents[*id].accepts_work() && self.scheduler.workers().meets(*id, required))

@@ -3,6 +3,7 @@
 use super::Explainer;
 use super::Reason;
 use super::funnel::Funnel;
+use crate::demand::Demand;
 use crate::jobs::{Job, JobState};
 use crate::rules::reservation;
 use crate::scheduler::JobWork;
@@ -16,7 +17,7 @@ use forge_event::*;
 #[derive(Debug)]
 pub struct WaitingReasons<'w> {
     world: Explainer<'w>,
-    supplies: BTreeMap<u32, Supply>,
+    supplies: BTreeMap<Demand, Supply>,
 }
 
 /// The agents available for one set of requirements.
@@ -76,16 +77,13 @@ impl WaitingReasons<'_> {
     fn of_next_shard(&mut self, id: JobId, job: &Job, work: &JobWork) -> Option<Reason> {
         let world = self.world;
         let retry = work.pending_retries().next().map(|(_, retry)| retry);
-        if retry.is_none() && work.unassigned.is_empty() {
-            return None;
-        }
+        let required = &*work.demand(job, work.next_shard()?);
         if retry.is_some_and(|retry| retry.ready_at > world.at) {
             return Some(Reason::BackingOff);
         }
         let avoid = retry.filter(|retry| world.avoids(retry)).map_or(&[][..], |retry| &retry.avoid);
-        let required = &job.submitted.requirements;
         let supply =
-            *self.supplies.entry(work.shape).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
+            *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
         Some(match supply.without(avoid, required, &world) {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
             _ if retry.is_none() && world.scheduler.fair_share().is_throttled(job.project()) => Reason::ProjectLimit,
@@ -102,7 +100,7 @@ impl Supply {
     }
 
     /// Why no agent remains once those in `avoid` are excluded; `None` if an agent could run the shard now.
-    fn without(self, avoid: &[AgentId], required: &Requirements, world: &World) -> Option<Reason> {
+    fn without(self, avoid: &[AgentId], required: &Demand, world: &World) -> Option<Reason> {
         if avoid.is_empty() || self.stop.is_some_and(|stop| stop != Reason::NoFreeSlot) {
             return self.stop;
         }

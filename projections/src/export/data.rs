@@ -143,7 +143,10 @@ event_data! { |e, cx|
     EnrolmentCreated "enrolment.created" { provider: String, anchor: bool, expires_at: String, token_digest: Digest }
     AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
     AgentKeyReplaced "agent.key_replaced" { replaces: String, public_key: String, signature: String }
-    AgentJoined "agent.joined" { node: String, epoch: Epoch, slots: u32, capabilities: Capabilities }
+    AgentJoined "agent.joined" {
+        node: String, epoch: Epoch, slots: u32, capabilities: Capabilities,
+        crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
+    }
     AgentDraining "agent.draining" { epoch: Epoch }
     AgentLost "agent.lost" { epoch: Epoch, reason: LostReason }
     AgentsObserved "agents.observed" {
@@ -211,6 +214,7 @@ event_data! { |e, cx|
     AttemptLogged "attempt.logged" {
         agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
     }
+    LeasesRenewed "leases.renewed" { epoch: Epoch, grants: Vec<EventIndex> }
     LeaseExpired "lease.expired" { agent: String, shards: Runs, attempt: AttemptNumber }
     LeaseRevoked "lease.revoked" { agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason }
     CheckpointReceived "checkpoint.received" {

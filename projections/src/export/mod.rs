@@ -136,6 +136,7 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::AgentKeyReplaced(e) => e.agent.to_string(),
         Event::AgentJoined(e) => e.agent.to_string(),
         Event::AgentDraining(e) => e.agent.to_string(),
+        Event::LeasesRenewed(e) => e.agent.to_string(),
         Event::AgentLost(e) => e.agent.to_string(),
         Event::TrustLevelRequested(e) => e.agent.to_string(),
         Event::AgentProvenWrong(e) => e.agent.to_string(),

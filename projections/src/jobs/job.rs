@@ -1,6 +1,7 @@
 //! The record of one job.
 
 use crate::adapter::{Accumulator, Adapter, Adapters};
+use crate::demand::Demand;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -48,8 +49,8 @@ pub struct Stage {
     pub accumulator_bytes: u64,
     /// Run time of a typical shard, according to the adapter's cost model.
     pub shard_cost_ns: u64,
-    /// What each running shard reserves on its agent.
-    pub resources: Resources,
+    /// What each shard demands of its agent.
+    pub demand: Arc<Demand>,
 }
 
 impl Stage {
@@ -112,6 +113,7 @@ impl Failure {
     pub const QUOTA: &str = "quota-exceeded";
     pub const NO_PRICE: &str = "no-price";
     pub const CRASHED: &str = "effect-crashed";
+    pub const SHARD_CRASHED: &str = "shard-crashed";
     pub const ACCUMULATOR_TOO_LARGE: &str = "accumulator-budget-exceeded";
     /// Never recorded: the job waits for other jobs to free the memory.
     pub(crate) const ACCUMULATOR_BUDGET_IN_USE: &str = "accumulator-budget-in-use";
@@ -129,8 +131,9 @@ pub struct Job {
     /// The name that each of `submitted.inputs` had at submission.
     pub input_names: Arc<[Option<Arc<str>>]>,
     pub by: RequestOrigin,
-    /// Whether all honest agents return identical bytes for a shard. See [`Adapter::has_equal_results`].
+    /// Whether all honest agents return identical bytes for a shard. See [`Adapter::policy`].
     pub is_reproducible: bool,
+    pub allows_speculation: bool,
     pub created_at: Timestamp,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
@@ -229,6 +232,14 @@ impl Job {
 
     pub fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
         self.stages.get(usize::from(self.stage_number_of(shard)))
+    }
+
+    /// Returns what a shard demands of its agent.
+    ///
+    /// # Panics
+    /// If the shard has not been planned.
+    pub fn demand(&self, shard: ShardIndex) -> &Demand {
+        &self.stage_of(shard).expect("the shard has been planned").demand
     }
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.

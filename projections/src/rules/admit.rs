@@ -61,6 +61,10 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::StagePlanned(e) => jobs::admit::planned(world, e),
         Event::JobReduced(e) => jobs::admit::reduced(world, e),
 
+        Event::LeasesRenewed(e) => {
+            world.agents.require_session(e.agent, e.epoch)?;
+            world.scheduler.admit_renewal(e, &world.cluster, at)
+        }
         Event::ResultReceived(e) => results::admit::received(world, e),
         Event::ResultsSigned(e) => not_removed(e.agent).and_then(|()| results::admit::signed(world, e)),
         Event::CheckpointReceived(e) => results::admit::checkpoint(world, e, adapters),

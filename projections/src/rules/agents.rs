@@ -1,7 +1,6 @@
 //! Agents arriving and leaving.
 
-use crate::agents::{GRACE, Lost};
-use crate::cluster::Deadline;
+use crate::agents::Lost;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -12,11 +11,10 @@ pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
     world.scheduler.workers_mut().enrol(id, world.verification.trust()[id].lease_limit(), world.batch.index);
 }
 
-/// Ends an agent's session. If it `may_return`, it keeps its leases for the [`GRACE`] period.
+/// Ends an agent's session. If it `may_return`, it keeps its leases for a grace period.
 pub(super) fn disconnect(world: &mut World, id: AgentId, may_return: bool) {
-    let grace = world.cluster.deadline(world.at.after(GRACE));
-    world.agents.disconnect(id, Lost { index: world.batch.index, grace });
-    world.scheduler.workers_mut().disconnect(id, Some(if may_return { grace } else { Deadline::default() }));
+    world.agents.disconnect(id, Lost { index: world.batch.index, since: world.cluster.deadline(world.at) });
+    world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
 }
 
 pub(super) fn disconnect_all(world: &mut World, node: NodeId) {

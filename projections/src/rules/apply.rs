@@ -48,7 +48,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::AgentJoined(e) => {
             world.agents.apply(event, now.index);
-            world.scheduler.workers_mut().connect(e, now.index);
+            world.scheduler.connect(e, &world.cluster, now);
+            scheduling::crashes::reported(world, e);
             world.cluster.mark_reachable(e.node);
         }
         Event::AgentDraining(e) => {
@@ -71,6 +72,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::JobCancelled(e) => jobs::apply::cancelled(world, e),
 
         Event::ShardAssigned(e) => scheduling::apply::assigned(world, e),
+        Event::LeasesRenewed(e) => world.scheduler.renew(e, &world.cluster, now.at),
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
         Event::AttemptLogged(e) => world.batch.attempt_log = Some((e.lease(), e.text.clone())),

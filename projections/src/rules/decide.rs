@@ -5,6 +5,7 @@ use super::{jobs, payments, results, scheduling};
 use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::limits::{BATCH_BYTES_MAX, SEGMENT_EVENTS};
 use forge_event::*;
@@ -21,6 +22,8 @@ pub(super) struct Decider<'a> {
     pub adapters: &'a dyn Adapters,
     /// The number of shards that the batch may still assign.
     pub assignable: u64,
+    /// Agents that are kept free for shards that are first in line but do not fit yet.
+    pub withheld: BTreeSet<AgentId>,
     decisions: Vec<Event>,
     bytes: usize,
 }
@@ -52,7 +55,8 @@ impl Decider<'_> {
 }
 
 pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
-    let d = &mut Decider { world, adapters, assignable: ASSIGNED_SHARDS_MAX, decisions: Vec::new(), bytes: 0 };
+    let (assignable, withheld) = (ASSIGNED_SHARDS_MAX, BTreeSet::new());
+    let d = &mut Decider { world, adapters, assignable, withheld, decisions: Vec::new(), bytes: 0 };
     record_roots(d);
 
     // Respond to the batch's facts.
@@ -69,8 +73,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
 
     // Clean up what has timed out or lost its purpose.
     results::decide::void_unsigned(d);
-    scheduling::revoke::leases_of_lost_agents(d);
-    scheduling::revoke::expired_leases(d);
+    scheduling::revoke::overdue_leases(d);
     scheduling::revoke::leases_of_finished_jobs(d);
     recall::requeue_recalled(d);
 
@@ -81,9 +84,10 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     payments::release_holdback(d);
 
     // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+    let withheld_for_new = scheduling::assign::withhold_for_new(d);
     assign::assign_spot_checks(d);
     recall::requeue_recalled(d);
-    scheduling::assign::assign_work(d);
+    scheduling::assign::assign_work(d, &withheld_for_new);
     payments::forfeit_holdback(d);
 
     // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
@@ -112,7 +116,6 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     }
     let deadlines = [
         scheduler.leases().next_deadline(),
-        scheduler.workers().in_grace().next().map(|(end, _)| end),
         scheduler.speculation().next_straggler(cluster.deadline(*at)),
         world.aggregation.chains().deadlines().next().map(|(deadline, _)| deadline),
     ];

@@ -19,9 +19,16 @@ pub struct Grant {
     pub role: Role,
     /// The number of leases that the agent held right after the assignment.
     pub held: u32,
-    /// GPUs per lease.
-    pub gpus: u32,
+    /// What each lease reserves on the agent. Nothing if the shards were prefetched.
+    pub reserved: Resources,
+    /// The expected time from assignment to result.
+    pub expected: DurationMs,
+    /// The end of the current term or, while the agent is disconnected, of the grace period.
     pub deadline: Deadline,
+    /// The middle of the current term.
+    pub(super) renew_at: Deadline,
+    /// The end of the attempt's allowance, beyond which the leases are not renewed.
+    pub limit: Deadline,
     pub shards: Runs,
 }
 
@@ -97,6 +104,17 @@ impl Leases {
         self.by_job.insert((grant.job, grant.assigned), agent);
         self.by_deadline.insert((grant.deadline, grant.assigned), agent);
         Arc::make_mut(self.held.get_or_default(agent)).push(grant);
+    }
+
+    /// Lets `change` move the deadline of each of an agent's grants.
+    pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
+        let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);
+        for grant in grants.into_iter().flatten() {
+            let before = grant.deadline;
+            change(grant);
+            self.by_deadline.remove(&(before, grant.assigned));
+            self.by_deadline.insert((grant.deadline, grant.assigned), agent);
+        }
     }
 
     /// Ends those of an agent's leases that match. Calls `each` with what is left of every affected grant, and with the

@@ -1,25 +1,13 @@
-//! The life cycle of a lease: its duration, its grant and its end.
+//! The life cycle of a lease: its grant and its end.
 
+use super::terms::{Terms, halfway};
 use super::timing::Sample;
-use super::workers::{Worker, gpus_needed};
+use super::workers::Worker;
 use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Now};
-use crate::jobs::{Job, Jobs};
+use crate::jobs::Job;
 use alloc::vec::Vec;
 use forge_event::*;
-
-/// The longest lease.
-pub const LEASE_TIME_MAX: DurationMs = DurationMs(3_600_000);
-/// A lease lasts this multiple of a shard's expected turnaround.
-const LEASE_FACTOR: u64 = 16;
-const LEASE_MS_MIN: u64 = 30_000;
-/// The shortest lease before any of the job's results has been accepted.
-const FIRST_LEASE_MS_MIN: u64 = 120_000;
-/// Leases for spot checks are shorter, because the job is waiting for them and another agent can take over.
-const SPOT_CHECK_LEASE_FACTOR: u64 = 8;
-const SPOT_CHECK_LEASE_MS_MIN: u64 = 5_000;
-/// Each unanswered spot check multiplies the next one's lease by this, in case the shard takes longer than expected.
-const SPOT_CHECK_LEASE_GROWTH: u64 = 4;
 
 /// An attempt becomes a straggler after this multiple of the job's median turnaround, but no sooner than this many ms.
 const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
@@ -52,48 +40,16 @@ pub(crate) struct Acceptance {
 #[derive(Default)]
 struct Released {
     count: u64,
-    gpus: u32,
+    prefetched_count: u64,
+    reserved: Resources,
     is_work: bool,
-    /// When the last affected grant was made, and how many leases the agent held then.
+    /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
     grant: (Timestamp, u32),
     /// The same for the last grant that has no leases left.
     finished_grant: Option<(Timestamp, u32)>,
 }
 
 impl Scheduler {
-    /// Returns how long a new lease lasts. `unanswered` is the number of agents that did not answer these spot checks.
-    pub(crate) fn lease_duration(
-        &self,
-        jobs: &Jobs,
-        id: JobId,
-        agent: AgentId,
-        role: Role,
-        shards: &Runs,
-        unanswered: u32,
-    ) -> DurationMs {
-        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
-        // its own spot checks until they expire.
-        let assumed_ns = |job: &Job, cost_ns: u64| self.expected_ns(job, agent, cost_ns).max(cost_ns);
-        let job = &jobs[id];
-        let stages = shards.0.iter().flat_map(|run| [run.first, run.last]).filter_map(|shard| job.stage_of(shard));
-        let cost_ns = stages.map(|stage| stage.shard_cost_ns).max().unwrap_or(0);
-        let expected_ms = job.turnaround_ms().max(assumed_ns(job, cost_ns) / 1_000_000);
-        let own_ms = if role.is_work() {
-            (expected_ms * LEASE_FACTOR).max(if job.accepted_count == 0 { FIRST_LEASE_MS_MIN } else { LEASE_MS_MIN })
-        } else {
-            let first_ms = (expected_ms * SPOT_CHECK_LEASE_FACTOR).max(SPOT_CHECK_LEASE_MS_MIN);
-            first_ms.saturating_mul(SPOT_CHECK_LEASE_GROWTH.pow(unanswered))
-        };
-
-        // A short shard may be queued behind long ones of other jobs, and a spot check behind the rest of its group.
-        let held = self.leases.of(agent).iter().map(|grant| (&jobs[grant.job], grant.shards.count()));
-        let queued = held.chain([(job, if role.is_work() { 0 } else { shards.count() - 1 })]);
-        let queued_ns = queued.map(|(job, count)| assumed_ns(job, job.shard_cost_ns()).saturating_mul(count));
-        let slots = u64::from(self.workers[agent].slots().unwrap_or(1));
-        let queue_ms = queued_ns.fold(0, u64::saturating_add) / slots / 1_000_000;
-        DurationMs(own_ms.max(queue_ms * SPOT_CHECK_LEASE_FACTOR).min(LEASE_TIME_MAX.0))
-    }
-
     /// Grants leases, and returns whether they are the first attempts at their shards.
     ///
     /// For work, reports the events that made the shards available.
@@ -101,6 +57,7 @@ impl Scheduler {
         &mut self,
         e: &ShardAssigned,
         job: &Job,
+        terms: Terms,
         cluster: &Cluster,
         now: Now,
         mut because: impl FnMut(EventIndex),
@@ -108,6 +65,7 @@ impl Scheduler {
         let (count, first) = (e.shards.count(), e.shards.0[0].first);
         let work = self.work.get_mut(&e.job).expect("only shards of open jobs are assigned");
         let is_first = e.role == Role::Work && work.retry(first).is_none();
+        let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
         work.last_attempt = work.last_attempt.max(e.attempt);
         if is_first {
             for run in &e.shards.0 {
@@ -121,6 +79,8 @@ impl Scheduler {
             }
             if work.unassigned.is_empty() {
                 self.fair_share.remove(work.queue(), e.job);
+            } else if job.stages.len() > 1 {
+                self.reshape(e.job, job);
             }
         } else if e.role == Role::Work {
             for shard in e.shards.iter() {
@@ -137,8 +97,7 @@ impl Scheduler {
             because(grant.assigned);
         }
 
-        let gpus = gpus_needed(&job.submitted.requirements);
-        self.workers.update(e.agent, |worker| worker.take_leases(count, gpus));
+        self.workers.update(e.agent, |worker| worker.take_leases(count, reserved));
         let grant = Grant {
             assigned: now.index,
             assigned_at: now.at,
@@ -146,8 +105,11 @@ impl Scheduler {
             attempt: e.attempt,
             role: e.role,
             held: self.workers[e.agent].leases,
-            gpus,
+            reserved,
+            expected: terms.expected,
             deadline: cluster.deadline(e.deadline),
+            renew_at: halfway(cluster, now.at, terms.first_term()),
+            limit: cluster.deadline(now.at.after(terms.allowance)),
             shards: e.shards.clone(),
         };
         self.leases.add(e.agent, grant);
@@ -170,7 +132,7 @@ impl Scheduler {
 
     /// Watches the grants of a job that has no unassigned shards left: all of them, or just the newest one of `only`.
     pub(super) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
-        if self.work(id).is_none_or(|work| work.is_paused || !work.unassigned.is_empty()) {
+        if !job.allows_speculation || self.work(id).is_none_or(|work| work.is_paused || !work.unassigned.is_empty()) {
             return;
         }
         let newest = only.and_then(|agent| Some((agent, self.leases.of(agent).last()?)));
@@ -186,16 +148,19 @@ impl Scheduler {
     /// Returns the time from which other agents get a grant's shards as well.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Timestamp {
         let worker = &self.workers[agent];
+        let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
+        let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
+        let is_prefetched = grant.reserved == Resources::NONE;
         let (expected_ms, (factor, min_ms)) = if job.accepted_count < MEDIAN_RESULTS_MIN {
-            let waves = u64::from(grant.held.div_ceil(worker.slots().unwrap_or(1)));
-            let modelled_ms = self.expected_ns(job, agent, job.shard_cost_ns()) / 1_000_000 * waves;
-            (job.turnaround_ms().max(modelled_ms), EARLY_STRAGGLER_AFTER)
+            let waves = if is_prefetched { grant.held.div_ceil(worker.slots().unwrap_or(1)) } else { 1 };
+            (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
         } else if worker.has_been_slow() {
             return grant.assigned_at;
         } else {
-            (job.turnaround_ms(), STRAGGLER_AFTER)
+            // The median may stem from an earlier stage with much shorter shards.
+            (if is_prefetched { 0 } else { modelled_ms }, STRAGGLER_AFTER)
         };
-        grant.assigned_at.after(DurationMs((expected_ms * factor).clamp(min_ms, LEASE_TIME_MAX.0)))
+        grant.assigned_at.after(DurationMs(expected_ms.max(job.turnaround_ms()).saturating_mul(factor).max(min_ms)))
     }
 
     /// Removes leases from the table, and reports the events that granted them.
@@ -203,8 +168,11 @@ impl Scheduler {
         let mut released = Released::default();
         self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count| {
             released.count += count;
-            (released.gpus, released.is_work) = (grant.gpus, grant.role.is_work());
-            released.grant = (grant.assigned_at, grant.held);
+            released.prefetched_count += if grant.reserved == Resources::NONE { count } else { 0 };
+            released.reserved = released.reserved.plus(grant.reserved.times(count));
+            released.is_work = grant.role.is_work();
+            // A shard with a reservation does not wait for the others.
+            released.grant = (grant.assigned_at, if grant.reserved == Resources::NONE { grant.held } else { 1 });
             granted_by(grant.assigned);
             if grant.shards.is_empty() {
                 released.finished_grant = Some(released.grant);
@@ -222,7 +190,7 @@ impl Scheduler {
     fn free(&mut self, end: LeaseEnd<'_>, released: &Released, record: impl FnOnce(&mut Worker)) {
         self.workers.update(end.agent, |worker| {
             record(worker);
-            worker.free(released.count, released.gpus, end.freed_by);
+            worker.release(released.count, released.prefetched_count, released.reserved, end.freed_by);
         });
     }
 

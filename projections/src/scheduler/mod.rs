@@ -1,25 +1,30 @@
 //! The scheduler: which shards are waiting, who holds which lease, and who is served next.
 //!
 //! [`fair_share`] orders projects and jobs, [`workers`] ranks agents, [`placement`] picks the agent for a shard,
-//! [`leasing`] grants and ends leases, and [`speculation`] tracks duplicate attempts at stragglers.
+//! [`leasing`] grants and ends leases, [`terms`] says how long they last, and [`speculation`] tracks duplicate attempts
+//! at stragglers.
 
 mod fair_share;
 mod leases;
 mod leasing;
 mod placement;
 mod speculation;
+mod terms;
 mod timing;
 mod workers;
 
 pub use leases::{Grant, Leases};
-pub use leasing::LEASE_TIME_MAX;
 pub(crate) use leasing::{Acceptance, LeaseEnd};
+pub use terms::GRACE_MIN;
+pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
-pub use workers::{AgentClass, WINDOW_MAX, Worker, Workers};
+pub use workers::{AgentClass, Worker, Workers};
 
 use crate::collections::{CowMap, Interner, ShardSet};
+use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
 use crate::jobs::Job;
+use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use fair_share::{FairShare, Queue};
 use forge_event::*;
@@ -37,7 +42,7 @@ const BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
 
 /// A shard whose last attempt ended without a result.
-#[derive(Clone, Serialize, Deserialize, Debug)]
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Retry {
     /// The number of the last attempt.
     pub attempt: AttemptNumber,
@@ -49,9 +54,42 @@ pub struct Retry {
     pub origin: EventIndex,
     /// Whether the shard is waiting for an agent, as opposed to being leased again.
     pub pending: bool,
+    /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
+    pub overruns: u32,
+    /// The attempts that were lost with their agents, most recent first. These may yet report a crash.
+    pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
+    /// The agents that crashed while they were running the shard, most recent first.
+    pub crashed: Vec<AgentId>,
+}
+
+/// Puts `item` first in a list of at most [`AVOID_COUNT_MAX`] distinct items.
+fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
+    list.retain(|known| *known != item);
+    list.insert(0, item);
+    list.truncate(AVOID_COUNT_MAX);
 }
 
 impl Retry {
+    /// Returns whether the shard may have crashed an agent, and therefore runs alone.
+    pub fn is_suspect(&self) -> bool {
+        !self.crashed.is_empty()
+    }
+
+    /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and those
+    /// that were lost with it more than once.
+    pub(crate) fn stallers(&self) -> impl Iterator<Item = AgentId> {
+        let lost = || self.lost.iter().map(|(agent, _)| *agent);
+        let lost_again = lost().filter(move |agent| lost().filter(|other| other == agent).count() > 1);
+        self.avoid.iter().copied().filter(|_| self.overruns > 0).chain(lost_again)
+    }
+
+    /// Returns whether the next attempts at both shards are subject to the same rules.
+    pub(crate) fn has_history_of(&self, other: &Retry) -> bool {
+        (self.attempt, &self.avoid, self.overruns, &self.crashed)
+            == (other.attempt, &other.avoid, other.overruns, &other.crashed)
+            && self.stallers().eq(other.stallers())
+    }
+
     /// Returns the time from which the agents in `avoid` may get the shard again.
     pub(crate) fn avoids_until(&self) -> Timestamp {
         self.ready_at.after(AVOID_TIME)
@@ -79,7 +117,7 @@ impl UnassignedRun {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct JobWork {
     pub project: ProjectId,
-    /// The number of the job's requirements. Jobs with the same shape compete for the same agents.
+    /// The number of the demand of the job's next shard. Jobs with the same shape compete for the same agents.
     pub shape: u32,
     pub priority: u8,
     pub is_paused: bool,
@@ -99,6 +137,20 @@ impl JobWork {
 
     pub fn retry(&self, shard: ShardIndex) -> Option<&Retry> {
         self.retries.get(&shard)
+    }
+
+    /// Returns what the next attempt at a shard demands of its agent.
+    pub fn demand<'j>(&self, job: &'j Job, shard: ShardIndex) -> Cow<'j, Demand> {
+        let mut demand = Cow::Borrowed(job.demand(shard));
+        if self.retry(shard).is_some_and(Retry::is_suspect) {
+            demand.to_mut().sharing = Sharing::Exclusive;
+        }
+        demand
+    }
+
+    /// Returns the next shard that is waiting for an agent.
+    pub fn next_shard(&self) -> Option<ShardIndex> {
+        self.pending_retries().next().map(|(shard, _)| shard).or(self.unassigned.first().map(|run| run.next))
     }
 
     /// Returns the number of requeued shards that have no result yet.
@@ -128,8 +180,8 @@ impl JobWork {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Scheduler {
     work: CowMap<JobId, JobWork>,
-    /// The distinct requirements of the jobs in `work`.
-    shapes: Interner<Requirements>,
+    /// The distinct demands of the jobs in `work`.
+    shapes: Interner<Demand>,
     fair_share: FairShare,
     /// The pending retries of jobs that are not paused, by the time at which they are ready.
     backoff: CowMap<(Timestamp, JobId, ShardIndex), ()>,
@@ -208,7 +260,7 @@ impl Scheduler {
     pub(crate) fn add_job(&mut self, id: JobId, job: &Job, input_bytes: u64) {
         let work = JobWork {
             project: job.project(),
-            shape: self.shapes.acquire(job.submitted.requirements.clone()),
+            shape: self.shapes.acquire(job.demand(0).clone()),
             priority: job.submitted.priority,
             is_paused: job.paused.is_some(),
             last_attempt: 1,
@@ -219,18 +271,38 @@ impl Scheduler {
     }
 
     /// Queues shards for a first attempt: those of a new stage, or those whose results were recalled.
-    pub(crate) fn queue_shards(&mut self, id: JobId, shards: &[Run], origin: EventIndex) {
-        let runs = shards.iter().map(|run| UnassignedRun { next: run.first, last: run.last, origin });
+    pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
+        // Each run stays within one stage, so that its shards have the same demand.
+        let runs = shards.iter().flat_map(|run| {
+            let stages = job.stages[usize::from(job.stage_number_of(run.first))..].iter();
+            stages.take_while(|stage| stage.shards.first <= run.last).map(move |stage| UnassignedRun {
+                next: run.first.max(stage.shards.first),
+                last: run.last.min(stage.shards.last),
+                origin,
+            })
+        });
         self.work_mut(id).unassigned.extend(runs);
+        self.reshape(id, job);
+        self.enqueue(id);
+    }
+
+    /// Moves a job to the queue for the demand of its next unassigned shard, if it is in another.
+    fn reshape(&mut self, id: JobId, job: &Job) {
+        let work = self.work.get_mut(&id).expect("the job is open and admitted");
+        let next = work.unassigned.first().map(|run| job.demand(run.next));
+        let Some(demand) = next.filter(|demand| self.shapes[work.shape] != **demand) else { return };
+        self.fair_share.remove(work.queue(), id);
+        self.shapes.release(work.shape);
+        work.shape = self.shapes.acquire(demand.clone());
         self.enqueue(id);
     }
 
     /// Queues shards whose results were recalled. Their attempts are counted afresh.
-    pub(crate) fn restart(&mut self, id: JobId, shards: &Runs, origin: EventIndex) {
+    pub(crate) fn restart(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
         self.unaccept(id, shards);
         self.work_mut(id).excused.retain(|shard, _| !shards.contains(*shard));
         self.speculation.forget_shards(id, shards);
-        self.queue_shards(id, &shards.0, origin);
+        self.queue_shards(id, job, &shards.0, origin);
     }
 
     /// Withdraws the acceptance of results.
@@ -257,17 +329,27 @@ impl Scheduler {
             if is_excused(e.reason) {
                 *work.excused.get_or_default(shard) += 1;
             }
-            let mut avoid = work.retry(shard).map(|retry| retry.avoid.clone()).unwrap_or_default();
-            // A lost agent may have the shard again when it returns.
-            if e.reason != RequeueReason::Revoked {
-                avoid.retain(|avoided| *avoided != agent);
-                avoid.insert(0, agent);
-                avoid.truncate(AVOID_COUNT_MAX);
+            let retry = work.retries.get_or_default(shard);
+            match e.reason {
+                // A lost agent may have the shard again when it returns.
+                RequeueReason::Revoked => remember(&mut retry.lost, (agent, e.attempt)),
+                _ => remember(&mut retry.avoid, agent),
             }
-            let attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
-            work.retries.insert(shard, Retry { attempt, ready_at, avoid, origin: now.index, pending: true });
+            if e.reason == RequeueReason::Crashed {
+                remember(&mut retry.crashed, agent);
+            }
+            retry.overruns += u32::from(e.reason == RequeueReason::Expired);
+            retry.attempt = self.speculation.last_attempt(e.job, shard, e.attempt);
+            (retry.ready_at, retry.origin, retry.pending) = (ready_at, now.index, true);
             self.backoff.set_member((ready_at, e.job, shard), !work.is_paused);
         }
+    }
+
+    /// Records that a lease that was revoked as lost had in fact ended in a crash of its agent.
+    pub(crate) fn record_late_crash(&mut self, agent: AgentId, lease: LeaseId) {
+        let retry = self.work_mut(lease.job).retries.get_mut(&lease.shard).expect("the retry lists the lease as lost");
+        retry.lost.retain(|lost| *lost != (agent, lease.attempt));
+        remember(&mut retry.crashed, agent);
     }
 
     /// Marks requeued shards as done without a result, and reports the events that requeued them.

@@ -4,6 +4,7 @@
 
 use super::Scheduler;
 use crate::collections::CowMap;
+use crate::demand::Demand;
 use crate::digest::{digest_of, impl_root};
 use crate::jobs::Job;
 use alloc::vec::Vec;
@@ -88,12 +89,17 @@ impl Locality {
 
 impl Scheduler {
     /// Returns the best agent for a shard of a job among those that have room and that `is_eligible`.
-    pub(crate) fn best_agent(&self, id: JobId, job: &Job, is_eligible: impl Fn(AgentId) -> bool) -> Option<AgentId> {
-        let (workers, required) = (&self.workers, &job.submitted.requirements);
-        let mut candidates = workers.best_of_each_class(required, &is_eligible);
+    pub(crate) fn best_agent(
+        &self,
+        (id, job): (JobId, &Job),
+        demand: &Demand,
+        is_eligible: impl Fn(AgentId) -> bool,
+    ) -> Option<AgentId> {
+        let workers = &self.workers;
+        let mut candidates = workers.best_of_each_class(demand, &is_eligible);
         let holders = self.locality.cache_holders(id).take(CACHE_HOLDERS_SEEN_MAX);
-        let holders = holders
-            .filter(|id| workers.meets(*id, required) && workers[*id].room_for(required) > 0 && is_eligible(*id));
+        let holders =
+            holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));
         match candidates[..] {
             [(.., only)] => Some(only),

@@ -1,16 +1,20 @@
-//! Agents as the scheduler sees them: their class, their window of leases, and their rank among those with room.
+//! Agents as the scheduler sees them: their class, their reservations, their window of prefetched shards, and their rank
+//! among those with room.
 
-use crate::cluster::Deadline;
 use crate::collections::{CowMap, Interner};
+use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
+use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of leases that one agent holds at a time.
-pub const WINDOW_MAX: u32 = 128;
+/// A window grows no further than this, unless the agent's slots call for more.
+const WINDOW_MAX: u32 = 128;
+/// Maximum number of agents per class that are considered for being kept free for a shard.
+const WITHHELD_SEEN_MAX: usize = 256;
 /// The smallest window per slot, so that the next shard is always at hand.
 const LEASES_PER_SLOT: u32 = 2;
 /// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
@@ -32,14 +36,15 @@ pub struct AgentClass {
     pub gpu: Option<String>,
     pub region: String,
     pub software: Vec<String>,
+    pub kinds: Vec<String>,
     /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
     pub mem_log2: u8,
 }
 
 impl AgentClass {
     fn of(capabilities: &Capabilities) -> AgentClass {
-        let Capabilities { cpu_class, gpu, mem_bytes, region, software } = capabilities.clone();
-        AgentClass { cpu_class, gpu, region, software, mem_log2: mem_bytes.checked_ilog2().unwrap_or(0) as u8 }
+        let Capabilities { cpu_class, gpu, mem_bytes, region, software, kinds, .. } = capabilities.clone();
+        AgentClass { cpu_class, gpu, region, software, kinds, mem_log2: mem_bytes.checked_ilog2().unwrap_or(0) as u8 }
     }
 
     fn without_gpus(&self, taken: u32) -> AgentClass {
@@ -47,13 +52,20 @@ impl AgentClass {
         AgentClass { gpu: free.map(|own| Gpus { count: own.count - taken, ..own }.to_string()), ..self.clone() }
     }
 
-    /// Returns whether agents of this class can meet the requirements. Memory is compared only to a power of two.
-    pub fn meets(&self, required: &Requirements) -> bool {
+    /// Returns whether agents of this class can meet a demand, if they are large enough.
+    fn meets(&self, demand: &Demand) -> bool {
+        self.meets_with_gpus(demand, u32::MAX)
+    }
+
+    /// The same if at most `gpus_max` of the GPUs are demanded.
+    fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpus_max: u32) -> bool {
+        let has_gpus = |needed: Gpus<'_>| {
+            let needed = Gpus { count: needed.count.min(gpus_max), ..needed };
+            self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&needed))
+        };
         required.cpu_class.as_ref().is_none_or(|needed| runs_on(needed, &self.cpu_class))
-            && required
-                .gpu
-                .as_ref()
-                .is_none_or(|needed| self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&Gpus::of(needed))))
+            && required.gpu.as_deref().map(Gpus::of).is_none_or(has_gpus)
+            && (self.kinds.is_empty() || kind.as_ref().is_none_or(|kind| self.kinds.contains(kind)))
             && (required.regions.is_empty() || required.regions.contains(&self.region))
             && required.software.iter().all(|name| self.software.contains(name))
             && u32::from(self.mem_log2) >= required.mem_bytes_min.checked_ilog2().unwrap_or(0)
@@ -74,8 +86,12 @@ pub(super) type Rank = (u8, u32, AgentId);
 pub struct Worker {
     /// The number of leases that the agent holds.
     pub leases: u32,
-    /// The number of leases that it may hold.
+    /// The number of prefetched shards that it may hold while none of its cores are reserved.
     pub window: u32,
+    /// What it declared in its current or last session.
+    pub capacity: Resources,
+    /// The sum of the reservations of its leases.
+    pub reserved: Resources,
     /// The round-trip time that its node measured.
     pub latency_us: u32,
     pub load_permille: u16,
@@ -89,37 +105,73 @@ pub struct Worker {
     pub freed_by: EventIndex,
     /// The class of its last session, or `None` before the first.
     class: Option<u32>,
-    mem_bytes: u64,
-    /// 0 while it is disconnected.
-    slots: u32,
+    is_connected: bool,
     is_draining: bool,
-    gpus: u32,
-    gpus_taken: u32,
-    /// The cap on `window` that its trust level imposes.
+    /// The number of its leases that reserve nothing.
+    prefetched: u32,
+    /// The cap on `leases` that its trust level imposes.
     lease_limit: u32,
     /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
     turnaround_16ms: u32,
     /// Its key in `Workers::ready`, while it has room.
     ready: Option<(u32, Rank)>,
-    /// Its key in `Workers::graces`, while it is disconnected and holds leases.
-    grace: Option<Deadline>,
 }
 
 impl Worker {
-    /// Returns the number of leases that the agent can be given now.
+    /// Returns the number of short, small shards that the agent can be given now.
     pub fn free_leases(&self) -> u32 {
-        if self.slots > 0 && !self.is_draining { self.window.saturating_sub(self.leases) } else { 0 }
+        self.prefetch_room(self.free().cores)
     }
 
-    /// Returns the number of leases with these requirements that it can be given now, considering its free GPUs.
-    pub(crate) fn room_for(&self, required: &Requirements) -> u32 {
-        let free_gpus = self.gpus.saturating_sub(self.gpus_taken);
-        self.free_leases().min(free_gpus.checked_div(gpus_needed(required)).unwrap_or(u32::MAX))
+    /// Returns how many more shards may be prefetched if `running` of them can run at a time.
+    fn prefetch_room(&self, running: u32) -> u32 {
+        let Some(slots) = self.slots().filter(|_| !self.is_draining) else { return 0 };
+        let window = (self.window * running).div_ceil(slots);
+        window.saturating_sub(self.prefetched).min(self.lease_limit.saturating_sub(self.leases))
+    }
+
+    /// Returns the resources that are not reserved.
+    fn free(&self) -> Resources {
+        self.capacity.minus(self.reserved)
+    }
+
+    /// Returns what a shard would reserve on this agent. A short shard reserves nothing if every slot could run one.
+    pub(crate) fn reservation_for(&self, demand: &Demand) -> Resources {
+        let needed = demand.resources();
+        match demand.sharing {
+            Sharing::Prefetched if self.capacity.covers(needed.times(self.capacity.cores.into())) => Resources::NONE,
+            Sharing::Prefetched | Sharing::Reserved => needed,
+            Sharing::Exclusive => Resources { cores: needed.cores.max(self.capacity.cores), ..needed },
+        }
+    }
+
+    /// Returns the number of shards with this demand that the agent can be given now.
+    pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
+        match self.reservation_for(demand) {
+            Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
+            _ if self.free_leases() == 0 => 0,
+            each => self.free().count_of(each).min(self.lease_limit - self.leases),
+        }
+    }
+
+    /// Returns whether a shard could start without waiting for one that has a reservation.
+    pub(crate) fn has_free_resources_for(&self, demand: &Demand) -> bool {
+        self.free().covers(demand.resources())
+    }
+
+    /// Returns the share of the agent that a shard takes up, in slots.
+    pub(crate) fn slots_blocked_by(&self, demand: &Demand) -> u32 {
+        self.capacity.cores.div_ceil(self.capacity.count_of(demand.resources()).max(1))
+    }
+
+    /// Returns the size to which its window can grow.
+    pub fn window_max(&self) -> u32 {
+        self.window_min().max(WINDOW_MAX)
     }
 
     /// Returns whether it is connected and takes much longer than the rest of its class.
     pub fn is_slow(&self) -> bool {
-        self.slots > 0 && self.has_been_slow()
+        self.is_connected && self.has_been_slow()
     }
 
     pub(crate) fn has_been_slow(&self) -> bool {
@@ -128,7 +180,7 @@ impl Worker {
 
     /// Returns its slots, or `None` while it is disconnected.
     pub(super) fn slots(&self) -> Option<u32> {
-        Some(self.slots).filter(|slots| *slots > 0)
+        self.is_connected.then_some(self.capacity.cores)
     }
 
     pub(super) fn assumed_slowdown_percent(&self) -> u64 {
@@ -140,7 +192,7 @@ impl Worker {
     }
 
     fn window_min(&self) -> u32 {
-        self.slots.saturating_mul(LEASES_PER_SLOT).clamp(1, WINDOW_MAX)
+        (self.capacity.cores * LEASES_PER_SLOT).max(1)
     }
 
     fn compute_rank(&self, id: AgentId) -> Rank {
@@ -150,14 +202,18 @@ impl Worker {
         (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
     }
 
-    pub(super) fn take_leases(&mut self, count: u64, gpus: u32) {
+    /// Adds leases that reserve `each`.
+    pub(super) fn take_leases(&mut self, count: u64, each: Resources) {
         self.leases += count as u32;
-        self.gpus_taken += count as u32 * gpus;
+        self.prefetched += if each == Resources::NONE { count as u32 } else { 0 };
+        self.reserved = self.reserved.plus(each.times(count));
     }
 
-    pub(super) fn free(&mut self, count: u64, gpus: u32, freed_by: EventIndex) {
+    /// Removes leases, of which `prefetched_count` reserved nothing and the others `reserved` in total.
+    pub(super) fn release(&mut self, count: u64, prefetched_count: u64, reserved: Resources, freed_by: EventIndex) {
         self.leases -= count as u32;
-        self.gpus_taken -= count as u32 * gpus;
+        self.prefetched -= prefetched_count as u32;
+        self.reserved = self.reserved.minus(reserved);
         self.freed_by = freed_by;
     }
 
@@ -196,10 +252,6 @@ impl Worker {
     }
 }
 
-pub(super) fn gpus_needed(required: &Requirements) -> u32 {
-    required.gpu.as_deref().map_or(0, |gpu| Gpus::of(gpu).count)
-}
-
 /// The capacity of all agents.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Workers {
@@ -210,11 +262,11 @@ pub struct Workers {
     ready: CowMap<(u32, Rank), ()>,
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
-    /// Disconnected agents that hold leases, by the end of their grace period.
-    graces: CowMap<(Deadline, AgentId), ()>,
+    /// Disconnected agents that still hold leases.
+    in_grace: CowMap<AgentId, ()>,
 }
 
-impl_root!(Workers { workers, ready, graces; classes, ready_counts });
+impl_root!(Workers { workers, ready, in_grace; classes, ready_counts });
 
 impl Index<AgentId> for Workers {
     type Output = Worker;
@@ -235,37 +287,62 @@ impl Workers {
         self[id].class.map(|class| &self.classes[class])
     }
 
-    /// Returns whether an agent meets the requirements, going by its current or last session.
-    pub fn meets(&self, id: AgentId, required: &Requirements) -> bool {
-        self[id].mem_bytes >= required.mem_bytes_min && self.class_of(id).is_some_and(|class| class.meets(required))
+    /// Returns whether an agent could run a shard if it were idle, going by its current or last session.
+    pub fn meets(&self, id: AgentId, demand: &Demand) -> bool {
+        self[id].capacity.covers(demand.resources()) && self.class_of(id).is_some_and(|class| class.meets(demand))
+    }
+
+    /// Returns whether [`Workers::meets`] holds for any agent.
+    pub fn any_meets(&self, demand: &Demand) -> bool {
+        self.classes().any(|class| class.meets(demand))
+            && (demand.resources() == Resources::one_core(0) || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
 
     pub(crate) fn any_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Returns the number of agents with room whose class meets the requirements.
-    pub(crate) fn ready_count(&self, required: &Requirements) -> u64 {
-        self.ready_classes(required).map(|class| u64::from(self.ready_counts[class as usize])).sum()
+    /// Returns the number of agents with room whose class meets a demand.
+    pub(crate) fn ready_count(&self, demand: &Demand) -> u64 {
+        self.ready_classes(|class| class.meets(demand)).map(|class| u64::from(self.ready_counts[class as usize])).sum()
     }
 
-    fn ready_classes(&self, required: &Requirements) -> impl Iterator<Item = u32> {
+    fn ready_classes(&self, matches: impl Fn(&AgentClass) -> bool) -> impl Iterator<Item = u32> {
         let ready = self.classes.iter().filter(|(number, _)| self.ready_counts[*number as usize] > 0);
-        ready.filter(|(_, class)| class.meets(required)).map(|(number, _)| number)
+        ready.filter(move |(_, class)| matches(class)).map(|(number, _)| number)
     }
 
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
-    pub(super) fn best_of_each_class(
-        &self,
-        required: &Requirements,
-        is_eligible: impl Fn(AgentId) -> bool,
-    ) -> Vec<Rank> {
-        let fits = |(.., id): &Rank| {
-            self[*id].mem_bytes >= required.mem_bytes_min && self[*id].room_for(required) > 0 && is_eligible(*id)
-        };
-        self.ready_classes(required)
+    pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
+        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && is_eligible(*id);
+        self.ready_classes(|class| class.meets(demand))
             .filter_map(|class| self.ready.of(class).map(|(rank, ())| *rank).find(fits))
             .collect()
+    }
+
+    /// Adds to `withheld` the eligible agents that are closest to having room for `count` shards that do not fit now.
+    ///
+    /// Without new reservations they only get emptier, so later batches choose the same ones until the shards fit.
+    pub(crate) fn withhold(
+        &self,
+        withheld: &mut BTreeSet<AgentId>,
+        demand: &Demand,
+        mut count: u64,
+        is_eligible: impl Fn(AgentId) -> bool,
+    ) {
+        let classes = self.ready_classes(|class| class.meets_with_gpus(demand, 1));
+        let seen = classes.flat_map(|class| self.ready.of(class).take(WITHHELD_SEEN_MAX)).map(|((.., id), ())| *id);
+        let mut agents: Vec<AgentId> =
+            seen.filter(|id| !withheld.contains(id) && self.meets(*id, demand) && is_eligible(*id)).collect();
+        agents.sort_unstable_by_key(|id| (self[*id].reserved, *id));
+        for id in agents {
+            if count == 0 {
+                break;
+            }
+            let each = self[id].reservation_for(demand).at_least(demand.resources());
+            count = count.saturating_sub(self[id].capacity.count_of(each).into());
+            withheld.insert(id);
+        }
     }
 
     /// Identifies an agent's region by its first class. Returns `None` while all agents are in one region.
@@ -277,9 +354,9 @@ impl Workers {
         first.filter(|_| self.classes().any(|class| class.region != *region))
     }
 
-    /// Returns the disconnected agents that hold leases, by the end of their grace period.
-    pub(crate) fn in_grace(&self) -> impl Iterator<Item = (Deadline, AgentId)> {
-        self.graces.keys().copied()
+    /// Returns the disconnected agents that still hold leases.
+    pub(crate) fn in_grace(&self) -> impl Iterator<Item = AgentId> {
+        self.in_grace.keys().copied()
     }
 
     pub(crate) fn enrol(&mut self, id: AgentId, lease_limit: u32, index: EventIndex) {
@@ -287,24 +364,23 @@ impl Workers {
             .insert(id, Worker { reliability_permille: 1000, freed_by: index, lease_limit, ..Worker::default() });
     }
 
-    pub(crate) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
-        self.disconnect(e.agent, None);
+    pub(super) fn connect(&mut self, e: &AgentJoined, index: EventIndex) {
+        self.disconnect(e.agent);
         let class = self.classes.acquire(AgentClass::of(&e.capabilities));
         self.ready_counts.resize(self.classes.len() as usize, 0);
         if let Some(old) = self[e.agent].class {
             self.classes.release(old);
         }
         self.update(e.agent, |worker| {
-            (worker.class, worker.slots, worker.is_draining, worker.freed_by) = (Some(class), e.slots, false, index);
-            worker.mem_bytes = e.capabilities.mem_bytes;
-            worker.gpus = e.capabilities.gpu.as_deref().map_or(0, |gpu| Gpus::of(gpu).count);
+            (worker.class, worker.is_connected, worker.is_draining, worker.freed_by) =
+                (Some(class), true, false, index);
+            worker.capacity = e.capabilities.resources(e.slots);
             worker.window = worker.window.max(worker.window_min());
         });
     }
 
-    /// Stops giving an agent work. Its leases are due to be revoked at `grace`, if that is set.
-    pub(crate) fn disconnect(&mut self, id: AgentId, grace: Option<Deadline>) {
-        self.update(id, |worker| (worker.slots, worker.grace) = (0, grace));
+    pub(super) fn disconnect(&mut self, id: AgentId) {
+        self.update(id, |worker| worker.is_connected = false);
     }
 
     pub(crate) fn drain(&mut self, id: AgentId) {
@@ -324,16 +400,16 @@ impl Workers {
     /// Changes a worker, and keeps the indexes in step.
     pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut Worker)) {
         let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
-        let (old_grace, old_ready, old_class, old_gpus) = (worker.grace, worker.ready, worker.class, worker.gpus_taken);
+        let is_in_grace = |worker: &Worker| !worker.is_connected && worker.leases > 0;
+        let (was_in_grace, old_ready, old_class, old_gpus) =
+            (is_in_grace(worker), worker.ready, worker.class, worker.reserved.gpus);
         change(worker);
-        worker.window = worker.window.min(worker.lease_limit).min(WINDOW_MAX);
-        worker.grace.take_if(|_| worker.leases == 0);
-        if worker.grace != old_grace {
-            old_grace.into_iter().for_each(|grace| self.graces.set_member((grace, id), false));
-            worker.grace.into_iter().for_each(|grace| self.graces.set_member((grace, id), true));
+        worker.window = worker.window.min(worker.lease_limit).min(worker.window_max());
+        if is_in_grace(worker) != was_in_grace {
+            self.in_grace.set_member(id, !was_in_grace);
         }
         let rank = (worker.free_leases() > 0).then(|| worker.compute_rank(id));
-        if (rank, worker.class, worker.gpus_taken) == (old_ready.map(|(_, rank)| rank), old_class, old_gpus) {
+        if (rank, worker.class, worker.reserved.gpus) == (old_ready.map(|(_, rank)| rank), old_class, old_gpus) {
             return;
         }
         // An agent's own class is referenced by the agent, and a class with fewer GPUs by its entry in `ready`.
@@ -345,8 +421,8 @@ impl Workers {
             }
         }
         if let (Some(rank), Some(mut class)) = (rank, worker.class) {
-            if worker.gpus_taken > 0 {
-                class = self.classes.acquire(self.classes[class].without_gpus(worker.gpus_taken));
+            if worker.reserved.gpus > 0 {
+                class = self.classes.acquire(self.classes[class].without_gpus(worker.reserved.gpus));
                 self.ready_counts.resize(self.classes.len() as usize, 0);
             }
             worker.ready = Some((class, rank));

@@ -57,7 +57,7 @@ impl Reputation {
     pub fn lease_limit(&self) -> u32 {
         match self.trust_level {
             TrustLevel::Trusted => u32::MAX,
-            TrustLevel::Probation => 1 << self.doublings.min(7),
+            TrustLevel::Probation => 1 << self.doublings.min(16),
             TrustLevel::Quarantined => u32::from(!self.is_suspended),
             TrustLevel::Removed => 0,
         }

@@ -3,6 +3,7 @@
 use super::World;
 use crate::adapter::Adapters;
 use crate::agents::AgentState;
+use crate::demand::Demand;
 use crate::jobs::BoundStage;
 use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
@@ -76,16 +77,14 @@ impl World {
         }
     }
 
-    /// Returns the connected agents whose class meets the requirements.
-    pub fn agents_for(&self, required: &Requirements) -> impl Iterator<Item = AgentId> {
-        self.agents
-            .connected()
-            .filter(|id| self.scheduler.workers().class_of(*id).is_some_and(|class| class.meets(required)))
+    /// Returns the connected agents that meet a demand.
+    pub fn agents_for(&self, demand: &Demand) -> impl Iterator<Item = AgentId> {
+        self.agents.connected().filter(|id| self.scheduler.workers().meets(*id, demand))
     }
 
     /// Returns the total slots of [`World::agents_for`].
-    pub fn slots_for(&self, required: &Requirements) -> u32 {
-        self.agents_for(required)
+    pub fn slots_for(&self, demand: &Demand) -> u32 {
+        self.agents_for(demand)
             .filter_map(|id| self.agents[id].session)
             .fold(0, |sum, session| sum.saturating_add(session.slots))
     }
@@ -93,15 +92,9 @@ impl World {
     /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents' slots.
     ///
     /// A CPU class without a timing profile counts at the cost model's time. Returns `None` if no class has a profile.
-    pub fn estimated_shard_ns(
-        &self,
-        kind: &str,
-        adapter_version: u16,
-        required: &Requirements,
-        cost_ns: u64,
-    ) -> Option<u64> {
+    pub fn estimated_shard_ns(&self, kind: &str, adapter_version: u16, demand: &Demand, cost_ns: u64) -> Option<u64> {
         let mut slots_by_class: BTreeMap<&str, u128> = BTreeMap::new();
-        for agent in self.agents_for(required).map(|id| &self.agents[id]) {
+        for agent in self.agents_for(demand).map(|id| &self.agents[id]) {
             *slots_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.slots);
         }
         let (mut sum, mut all, mut has_profile) = (0, 0, false);

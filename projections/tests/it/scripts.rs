@@ -34,7 +34,10 @@ fn every_script_matches_its_transcript() {
     let mut mismatches = Vec::new();
     for path in paths {
         let text = std::fs::read_to_string(&path).unwrap();
-        let actual = run(&text);
+        let Ok(actual) = std::panic::catch_unwind(|| run(&text)) else {
+            mismatches.push(format!("{} panicked", path.display()));
+            continue;
+        };
         if std::env::var_os("UPDATE_SCRIPTS").is_some() {
             std::fs::write(&path, &actual).unwrap();
         } else if actual != text {

@@ -153,6 +153,7 @@ fn capabilities(number: usize) -> Capabilities {
         mem_bytes: [8u64, 32, 128][pick(2, 3)] << 30,
         region: ["eu", "us", "ap"][pick(3, 3)].into(),
         software: if pick(4, 2) == 0 { vec!["ffmpeg-5.1".into()] } else { Vec::new() },
+        ..Capabilities::default()
     }
 }
 
@@ -243,7 +244,9 @@ impl Hub {
                 let agent = AgentId::from_event(EventIndex(first + facts.len() as u64));
                 facts.push(AgentEnrolled { provider, anchor: false, public_key: token_digest.0, enrolment }.into());
                 let capabilities = capabilities(*number);
-                facts.push(AgentJoined { agent, node: NODE, epoch: 1, slots: SLOTS, capabilities }.into());
+                facts.push(
+                    AgentJoined { agent, node: NODE, epoch: 1, slots: SLOTS, capabilities, crashed: Vec::new() }.into(),
+                );
                 self.first_agent.insert(agent, self.agents.len());
                 self.agents.push(agent);
                 self.held.push(Vec::new());

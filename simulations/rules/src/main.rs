@@ -1,13 +1,14 @@
 //! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
+//! With `long-shards`, prints how shards of six hours fare instead.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{core_count, run_on_threads};
+use forge_rule_simulations::{core_count, long_shards, run_on_threads};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [OPTIONS]
+const USAGE: &str = "forge-rule-simulations [long-shards] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -15,7 +16,9 @@ const USAGE: &str = "forge-rule-simulations [OPTIONS]
     --rate     percentage of a dishonest agent's results that are wrong (default: the worst of five rates)
     --share    percentage of agents that are dishonest, except when re-enrolling (default: 5 and 20)
     --threads  number of threads (default: one per core)
-    --chart    write an SVG chart to this file";
+    --chart    write an SVG chart to this file
+
+`long-shards` simulates shards of six hours instead of attacks, and takes only --seeds and --threads.";
 
 /// Attack rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
@@ -55,6 +58,7 @@ const OTHERS: [(Kind, &str); 8] = [
 ];
 
 struct Arguments {
+    is_long_shards: bool,
     scenario: Scenario,
     seeds: u64,
     threads: usize,
@@ -65,7 +69,9 @@ struct Arguments {
 }
 
 fn arguments() -> Result<Arguments, String> {
+    let mut words = std::env::args().skip(1).peekable();
     let mut parsed = Arguments {
+        is_long_shards: words.next_if_eq("long-shards").is_some(),
         scenario: Scenario::default(),
         seeds: 5,
         threads: core_count(),
@@ -74,7 +80,6 @@ fn arguments() -> Result<Arguments, String> {
         shares: vec![5, 20],
         chart_file: None,
     };
-    let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         let value = words.next().ok_or_else(|| USAGE.to_owned())?;
         let number = || value.parse::<u64>().ok().filter(|n| *n > 0).ok_or_else(|| format!("{word} {value}\n{USAGE}"));
@@ -101,6 +106,10 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    if arguments.is_long_shards {
+        let is_within_bounds = long_shards::print_report(arguments.seeds, arguments.threads);
+        return if is_within_bounds { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    }
     let rows = print_attacks(&arguments);
     let mut runs: Vec<Outcome> = rows.iter().flat_map(|(_, row)| row.hub.runs.clone()).collect();
     runs.extend(print_returning(&arguments));

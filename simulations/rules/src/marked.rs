@@ -17,9 +17,18 @@ pub fn result(mark: u64) -> Vec<u8> {
     mark.to_le_bytes().to_vec()
 }
 
-/// Returns the spec of a job with `shards` shards.
+/// Returns the spec of a job with `shards` shards of one second.
 pub fn spec(shards: u64) -> Vec<u8> {
-    format!("{{\"shards\":{shards}}}").into_bytes()
+    timed_spec(shards, 1)
+}
+
+/// Returns the spec of a job whose shards the cost model puts at `seconds` each.
+pub fn timed_spec(shards: u64, seconds: u64) -> Vec<u8> {
+    format!("{{\"shards\":{shards},\"seconds\":{seconds}}}").into_bytes()
+}
+
+fn shard_seconds(spec: &Value) -> u64 {
+    spec["seconds"].as_u64().unwrap_or(1)
 }
 
 fn shard_count(spec: &Value) -> Option<u64> {
@@ -49,7 +58,7 @@ impl Adapter for Marked {
         let (pointer, code) = ("/spec/shards".into(), "out-of-range");
         let fault = SpecFault { pointer, code, detail: "must be at least 1".into(), fix: None };
         let shards = shard_count(value).ok_or_else(|| vec![fault])?;
-        Ok(CheckedSpec { spec: spec(shards), inputs: Vec::new() })
+        Ok(CheckedSpec { spec: timed_spec(shards, shard_seconds(value)), inputs: Vec::new() })
     }
 
     fn plan(&self, past: &JobProgress<'_>, _: PlanHints, _: &dyn Blobs) -> Result<Plan, Fault> {
@@ -58,8 +67,8 @@ impl Adapter for Marked {
         Ok(Plan { shard_count, body: Vec::new(), last: true })
     }
 
-    fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {
-        1_000_000_000
+    fn shard_cost_ns(&self, spec: &[u8], _: &Plan) -> u64 {
+        shard_seconds(&serde_json::from_slice(spec).unwrap_or_default()).saturating_mul(1_000_000_000)
     }
 
     fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {

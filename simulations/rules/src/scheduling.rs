@@ -111,11 +111,7 @@ impl Cluster {
 
     /// Adds a project with plenty of credits.
     pub fn add_project(&mut self, weight: u16) -> ProjectId {
-        let created = ProjectCreated { name: format!("weight {weight}"), quota: None, weight };
-        let project = ProjectId::from_event(self.hub.request(created.into()));
-        let credits = CreditsIssued { project, amount: Credits(1 << 90), reference: "start".into() };
-        self.hub.request(credits.into());
-        project
+        self.hub.project(weight)
     }
 
     /// Submits an unverified job to `project`, or to the default project if it is `None`.

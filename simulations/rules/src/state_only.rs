@@ -11,7 +11,7 @@ use forge_projections::replay::{Options, verify};
 use forge_projections::{RecordedBatch, World};
 
 /// The only node.
-const NODE: NodeId = NodeId(1);
+pub const NODE: NodeId = NodeId(1);
 
 #[derive(Debug)]
 pub struct StateOnly<F: 'static> {
@@ -107,15 +107,27 @@ impl<F: Adapters> StateOnly<F> {
         ProviderId::from_event(self.request(ProviderCreated { name: format!("p{}", self.request_count) }.into()))
     }
 
+    /// Creates a project with plenty of credits.
+    pub fn project(&mut self, weight: u16) -> ProjectId {
+        let created = ProjectCreated { name: format!("project {}", self.request_count), quota: None, weight };
+        let project = ProjectId::from_event(self.request(created.into()));
+        self.request(CreditsIssued { project, amount: Credits(1 << 90), reference: "start".into() }.into());
+        project
+    }
+
     /// Enrols an agent and opens its first session.
     pub fn agent(&mut self, provider: ProviderId, anchor: bool, slots: u32) -> AgentId {
+        let agent = self.enrol(provider, anchor);
+        self.accepted(joined(agent, 1, slots).into());
+        agent
+    }
+
+    pub fn enrol(&mut self, provider: ProviderId, anchor: bool) -> AgentId {
         let public_key = self.rng.bytes();
         let (token_digest, expires_at) = (Digest::of(&public_key), Timestamp(u64::MAX >> 1));
         let enrolment = self.request(EnrolmentCreated { provider, anchor, expires_at, token_digest }.into());
         let enrolled = AgentEnrolled { provider, anchor, public_key, enrolment };
-        let agent = AgentId::from_event(self.accepted(enrolled.into()));
-        self.accepted(joined(agent, 1, slots).into());
-        agent
+        AgentId::from_event(self.accepted(enrolled.into()))
     }
 
     /// Returns an agent's signature over all its results so far.
@@ -184,7 +196,7 @@ pub fn origin(what: &str) -> RequestOrigin {
 /// Returns the event that opens an agent session.
 pub fn joined(agent: AgentId, epoch: Epoch, slots: u32) -> Event {
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
-    AgentJoined { agent, node: NODE, epoch, slots, capabilities }.into()
+    AgentJoined { agent, node: NODE, epoch, slots, capabilities, crashed: Vec::new() }.into()
 }
 
 /// Builds the event for one agent's results for one job and attempt number. `results` must be sorted by shard;

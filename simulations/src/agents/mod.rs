@@ -5,6 +5,7 @@ mod driver;
 mod duplicate;
 mod flaky;
 mod honest;
+mod host;
 mod late;
 mod slow;
 mod staller;

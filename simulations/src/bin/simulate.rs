@@ -1,12 +1,13 @@
 //! Runs seeds and prints a summary.
 
-use forge_simulations::{Corpus, Options, core_count, run_on_threads, run_seed};
+use forge_simulations::long_shards::LongShards;
+use forge_simulations::{Corpus, Options, core_count, plan_of, run_on_threads, run_seed};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
-     [--until INVARIANT] [--churn] [--verbose]";
+     [--until INVARIANT] [--long-shards [MINUTES]] [--churn] [--verbose]";
 
 struct Arguments {
     seeds: u64,
@@ -36,7 +37,7 @@ fn arguments() -> Result<Arguments, String> {
         churn: false,
         verbose: false,
     };
-    let mut words = std::env::args().skip(1);
+    let mut words = std::env::args().skip(1).peekable();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or(format!("{word} requires a value\n{USAGE}"));
         let number = |text: String| text.parse::<u64>().map_err(|_| format!("invalid number `{text}`\n{USAGE}"));
@@ -49,6 +50,10 @@ fn arguments() -> Result<Arguments, String> {
             "--trace" => parsed.trace = Some(value()?),
             "--until" => parsed.until = Some(value()?),
             "--no-faults" => parsed.options.without_faults = true,
+            "--long-shards" => {
+                let minutes = words.next_if(|next| !next.starts_with("--")).map(number).transpose()?;
+                parsed.options.long_shards = Some(minutes.map_or(Ok(LongShards::SHORTEST), LongShards::of_minutes)?);
+            }
             "--plan" => parsed.plan = true,
             "--churn" => parsed.churn = true,
             "--verbose" => parsed.verbose = true,
@@ -72,7 +77,7 @@ fn main() -> ExitCode {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
     }
     if arguments.plan {
-        println!("{:#?}", forge_simulations::plan::Plan::of(arguments.first));
+        println!("{:#?}", plan_of(arguments.first, arguments.options));
     }
     if arguments.churn {
         for seed in arguments.first..arguments.first + arguments.seeds {

@@ -37,6 +37,11 @@ impl LeasesExclusiveAndFenced {
         match event {
             Event::AgentJoined(e) => {
                 let before = self.sessions.insert(e.agent, (e.epoch, Some(e.node))).map_or(0, |(epoch, _)| epoch);
+                // A reported crash ends those of the leases that the agent still holds.
+                for lease in &e.crashed {
+                    self.spot_checks.retain(|check, holder| (check, *holder) != (lease, e.agent));
+                    self.live.entry((lease.job, lease.shard)).or_default().retain(|l| *l != (lease.attempt, e.agent));
+                }
                 ensure(e.epoch == before + 1, || format!("{} joined in epoch {} after {before}", e.agent, e.epoch))
             }
             Event::AgentLost(e) => {

@@ -11,14 +11,16 @@ mod every_job_ends;
 mod idempotent_submissions;
 mod leases_exclusive_and_fenced;
 mod ledger_zero;
+mod long_shards_run_once;
 mod no_resumed_lease_recomputed;
 mod nodes_stay_up;
 mod one_final_result;
 mod replicas_agree;
+mod resources_within_capacity;
 mod result_matches_oracle;
 mod votes_are_kept;
 
-use forge_event::{Digest, EventIndex, Head, LeaseId};
+use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
 use forge_log::CommittedBatch;
 use forge_projections::World;
 
@@ -40,8 +42,14 @@ pub enum Observation<'a> {
     ReadBack { node: u64, index: EventIndex, found: bool },
     /// An agent found that the hub's record of its results differs from its own.
     ChainFault { agent: u64, detail: String },
-    /// An agent started computing a shard.
+    /// An agent took on a shard, to compute it as soon as there is room.
     Computed { agent: u64, start_number: u64, lease: LeaseId },
+    /// A shard began to occupy an agent.
+    Started { agent: AgentId, lease: LeaseId },
+    /// A shard finished, was cancelled, or was lost in a crash.
+    Stopped { agent: AgentId, lease: LeaseId },
+    /// The job with the long shards was submitted.
+    LongJob(JobId),
     /// How far a node has purged its Raft log, and how far it and a majority have archived. Each value is the Raft
     /// index of a batch.
     Purged { node: u64, purged: u64, own: u64, majority: u64 },
@@ -89,6 +97,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(result_matches_oracle::ResultMatchesOracle::default()),
         Box::new(idempotent_submissions::IdempotentSubmissions::default()),
         Box::new(no_resumed_lease_recomputed::NoResumedLeaseRecomputed::default()),
+        Box::new(resources_within_capacity::ResourcesWithinCapacity::default()),
+        Box::new(long_shards_run_once::LongShardsRunOnce::default()),
         Box::new(archive_covers_purge::ArchiveCoversPurge::default()),
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(nodes_stay_up::NodesStayUp),

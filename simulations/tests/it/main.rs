@@ -2,3 +2,4 @@
 
 mod churn;
 mod corpus;
+mod long_shards;

@@ -54,7 +54,7 @@ impl Blobs for Recorder<'_> {
 }
 
 impl Host for Recorder<'_> {
-    fn progress(&mut self, _: u64) -> Result<(), Stop> {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
         Ok(())
     }
 

@@ -30,8 +30,6 @@ use transfer::{Transfers, Upload};
 
 /// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
-/// The default size limit of the cache.
-pub const CACHE_BYTES_DEFAULT: u64 = 8 << 30;
 /// Maximum number of blobs that a shard keeps open, which protects them from eviction.
 const OPEN_MAX: usize = 32;
 /// How often a transfer checks whether its shard has been cancelled.

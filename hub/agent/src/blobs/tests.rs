@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+const AMPLE_CACHE_BYTES: u64 = 8 << 30;
 const LARGE_BYTES: u64 = WHOLE_BYTES_MAX + 3 * BLOCK_BYTES / 2;
 
 /// A hub's blob store, and an agent that uses it.
@@ -117,7 +118,7 @@ fn pattern(bytes: u64) -> Vec<u8> {
 
 #[test]
 fn only_the_blocks_that_are_read_are_downloaded() {
-    let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     rig.read(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
     rig.read(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
     rig.read(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
@@ -129,7 +130,7 @@ fn only_the_blocks_that_are_read_are_downloaded() {
 
 #[test]
 fn concurrent_shards_share_downloads() {
-    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES), pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    let rig = Rig::new(Hub::with([pattern(3 * BLOCK_BYTES), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     std::thread::scope(|scope| {
         for blob in [0, 1].repeat(4) {
             let rig = &rig;
@@ -141,7 +142,7 @@ fn concurrent_shards_share_downloads() {
 
 #[test]
 fn corrupt_ranges_fail_the_attempt_and_are_replaced() {
-    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, CACHE_BYTES_DEFAULT);
+    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, AMPLE_CACHE_BYTES);
     rig.read(0, 5..9).expect("the first block cannot be verified alone");
     assert_eq!(rig.read(0, 0..LARGE_BYTES).map_err(|fault| fault.code), Err("blob-corrupt"));
     rig.read(0, 0..LARGE_BYTES).expect("the next attempt reads a verified copy");
@@ -167,10 +168,10 @@ fn least_recently_used_blobs_are_evicted_unless_in_use() {
 
 #[test]
 fn only_verified_blobs_survive_a_restart() {
-    let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), CACHE_BYTES_DEFAULT);
+    let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     for _ in 0..2 {
         rig.read(0, 0..1).and(rig.read(1, 0..1)).expect("read");
-        rig.blobs = Arc::new(Blobs::new(rig.data.path(), CACHE_BYTES_DEFAULT, rig.blobs.runtime.clone()));
+        rig.blobs = Arc::new(Blobs::new(rig.data.path(), AMPLE_CACHE_BYTES, rig.blobs.runtime.clone()));
     }
     assert_eq!(rig.downloaded_bytes(), 1000 + 2 * BLOCK_BYTES);
     assert_eq!(fs::read_dir(rig.data.path().join(FOLDER)).expect("the cache exists").count(), 1);
@@ -178,7 +179,7 @@ fn only_verified_blobs_survive_a_restart() {
 
 #[test]
 fn parts_are_uploaded_as_one_blob() {
-    let rig = Rig::new(Hub::default(), CACHE_BYTES_DEFAULT);
+    let rig = Rig::new(Hub::default(), AMPLE_CACHE_BYTES);
     let blob = pattern(5 * BLOCK_BYTES / 2);
     for part_bytes in [blob.len(), 700_001] {
         let stored = rig.shard().put(&mut blob.chunks(part_bytes).map(|part| Ok(part.to_vec())));
@@ -191,7 +192,7 @@ fn parts_are_uploaded_as_one_blob() {
 #[test]
 fn cancelling_a_shard_stops_its_transfers() {
     let (stalled, connections) = mpsc::sync_channel(0);
-    let rig = Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, CACHE_BYTES_DEFAULT);
+    let rig = Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, AMPLE_CACHE_BYTES);
     for is_upload in [false, true] {
         let cancelled = Arc::new(AtomicBool::new(false));
         let (shard, digest) = (rig.shard().cancelled_by(cancelled.clone()), rig.hub.blobs[0].0);

@@ -176,7 +176,7 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
         lease: lease(shard),
         kind: kind.into(),
         adapter_version: 1,
-        deadline: Timestamp(0),
+
         resources: forge_event::Resources::one_core(0),
         payload,
         blobs: None,

@@ -10,6 +10,7 @@ use forge_api::agent::{Agent, AgentStatus, Enrolment, Provider, TrustLevel};
 use forge_api::fields::suggestion;
 use forge_api::readable::{counted, credits, slowdown};
 use forge_api::requests::{EnrolmentRequest, JustificationRequest, ReasonRequest};
+use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
 use forge_event::VerificationSetting;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false,
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List agents
+    /// List agents, with the cores and memory that shards have reserved on each
     List {
         /// Filter by state: ready, busy, draining or offline
         #[arg(long)]
@@ -113,12 +114,16 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     column("TRUST LEVEL", trust_level),
     field!("CLASS", class),
     field!("REGION", region),
-    field!("SLOTS", slots),
+    column("CORES", |agent| cell(agent.reserved_cores())),
+    column("MEMORY", |agent| cell(agent.reserved_memory())),
     field!("LEASES", leases),
     field!("NODE", node),
     field!("ACCEPTED", accepted),
     field!("FAILED", failed),
     column("SLOWDOWN", relative_latency),
+    wide(column("GPUS", |agent| cell(agent.reserved_gpus()))),
+    wide(column("SCRATCH", |agent| cell(agent.reserved_scratch()))),
+    wide(column("KINDS", Agent::accepted_kinds)),
     wide(field!("CONFIRMED", confirmed)),
     wide(field!("LEASE LIMIT", lease_limit)),
     wide(field!("RTT (ms)", rtt_ms)),
@@ -135,8 +140,11 @@ const DETAILS: &[Column<Agent>] = &[
     column("trust changed", trust_change),
     field!("class", class),
     field!("region", region),
-    column("gpu", |agent| agent.gpu.clone().unwrap_or_default()),
-    field!("slots", slots),
+    column("kinds", Agent::accepted_kinds),
+    column("cores", |agent| line(agent.reserved_cores())),
+    column("memory", |agent| line(agent.reserved_memory())),
+    column("gpu", gpus),
+    column("scratch", |agent| line(agent.reserved_scratch())),
     column("leases", |agent| format!("{} (its trust level allows {})", agent.leases, agent.lease_limit)),
     field!("node", node),
     column("results", results),
@@ -174,7 +182,11 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result)")),
     wide(field!("class", agent.class)),
     wide(field!("region", agent.region)),
-    wide(field!("slots", agent.slots)),
+    wide(column("kinds", |status| status.agent.accepted_kinds())),
+    wide(column("cores", |status| line(status.agent.reserved_cores()))),
+    wide(column("memory", |status| line(status.agent.reserved_memory()))),
+    wide(column("gpu", |status| gpus(&status.agent))),
+    wide(column("scratch", |status| line(status.agent.reserved_scratch()))),
     wide(field!("leases", agent.leases)),
     wide(field!("node", agent.node)),
     wide(field!("software", agent.software)),
@@ -189,6 +201,20 @@ const ENROLMENT: &[Column<Enrolment>] =
 
 fn trust_level(agent: &Agent) -> String {
     format!("{}{}", agent.trust_level, if agent.anchor { ", anchor" } else { "" })
+}
+
+/// Formats a reservation for a table.
+fn cell(reserved: Reserved) -> String {
+    reserved.share().map_or(NONE.into(), |_| reserved.to_string())
+}
+
+/// Formats a reservation for a detail view, which omits resources that the agent does not have.
+fn line(reserved: Reserved) -> String {
+    join(reserved.share(), "", |_| format!("{reserved} reserved"))
+}
+
+fn gpus(agent: &Agent) -> String {
+    join(&agent.gpu, "", |gpu| format!("{} ({gpu})", line(agent.reserved_gpus())))
 }
 
 fn trust_change(agent: &Agent) -> String {

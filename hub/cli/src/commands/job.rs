@@ -192,6 +192,7 @@ const SUMMARY: &[Column<JobSummary>] = &[
 const SHARDS: &[Column<Shard>] = &[
     field!("ID", id),
     with_symbol(field!("STATE", state)),
+    column("PROGRESS", |shard| text(&shard.percent.map(|percent| format!("{percent}%")))),
     field!("AGENT", agent),
     column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
     field!("FAILED", failed_attempts),

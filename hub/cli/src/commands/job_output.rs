@@ -50,7 +50,9 @@ const DETAILS: &[Column<View>] = &[
     column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
     column("result", |view| join(view.result(), "", summary)),
     column("error", |view| error(&view.job)),
+    column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),
+    column("per shard", |view| join(&view.job.shard_resources, "", ToString::to_string)),
     column("elapsed", |view| elapsed(&view.job, view.now)),
     column("cost", |view| cost(&view.job)),
     column("verification", |view| verification(&view.job)),
@@ -68,7 +70,7 @@ const LIST: &[Column<View>] = &[
     field!("NAME", job.name),
     field!("KIND", job.kind),
     with_symbol(field!("STATE", job.state)),
-    column("PROGRESS", |view| format!("{}%", view.job.progress.percent)),
+    column("PROGRESS", percent),
     column("RESULT", |view| outcome(&view.job)),
     column("CREDITS", |view| credits(&view.job.credits.spent)),
     column("AGE", |view| ago(ms_since(&view.job.created_at, view.now))),
@@ -104,6 +106,10 @@ pub fn progress_line(job: &Job) -> String {
     let elapsed = span(ms_since(&job.created_at, now()) / 1000 * 1000).replace(".0 s", " s");
     let eta = join(eta(job), "", |eta| format!(", {eta}"));
     format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
+}
+
+fn percent(view: &View) -> String {
+    format!("{}%", view.job.progress.percent)
 }
 
 fn ms_since(at: &str, now: Timestamp) -> u64 {

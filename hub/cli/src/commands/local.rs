@@ -14,6 +14,7 @@ use clap::Subcommand;
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, Stored};
 use forge_api::agent::AgentStatus;
 use forge_event::Gpus;
+use forge_event::limits::SLOTS_MAX;
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::config::NodeFile;
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
@@ -105,9 +106,18 @@ pub enum AgentVerb {
         /// Data directory of the agent
         #[arg(long)]
         data: PathBuf,
-        /// Number of shards to run concurrently (default: one per core)
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+        /// Cores to offer; most shards take one [default: all that this process may use]
+        #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
         slots: Option<u32>,
+        /// Memory to offer, e.g. 16GiB [default: the machine's memory or the cgroup's limit]
+        #[arg(long, value_name = "SIZE")]
+        memory: Option<bytesize::ByteSize>,
+        /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
+        #[arg(long, value_name = "SIZE")]
+        disk: Option<bytesize::ByteSize>,
+        /// Accept only jobs of this kind (repeatable) [default: all]
+        #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::BUILT_IN.map(|(kind, _)| kind))]
+        kinds: Vec<String>,
         /// Region to advertise, e.g. eu
         #[arg(long)]
         region: Option<String>,
@@ -367,12 +377,15 @@ pub fn run_agent(global: &Global, verb: AgentVerb) -> CommandResult {
             output::object(global.output, &body::parse::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
-        AgentVerb::Run { data, slots, region, gpu, software, lie } => {
+        AgentVerb::Run { data, slots, memory, disk, kinds, region, gpu, software, lie } => {
             if lie && !has_only_local_hubs(&data)? {
                 return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
             }
             let mut config = AgentConfig::new(data);
             config.slots = slots.unwrap_or(config.slots);
+            config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
+            config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
+            config.kinds = kinds;
             config.region = region.unwrap_or_default();
             config.gpu = gpu.or_else(forge_agent::capabilities::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
             config.software = software;

@@ -57,12 +57,18 @@ pub struct Submit {
     /// Minimum CPU class: sse2, avx2, avx512 or neon
     #[arg(long, value_name = "CLASS")]
     pub cpu_class: Option<String>,
+    /// Cores to reserve for each shard [default: 1]
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<u32>,
     /// GPUs required per shard, as MODEL or MODEL:COUNT:MEMORY, e.g. a100 or any:2:40GiB
     #[arg(long)]
     pub gpu: Option<String>,
-    /// Minimum agent memory, e.g. 4GiB
-    #[arg(long, value_name = "SIZE")]
+    /// Memory to reserve for each shard, e.g. 4GiB [default: the kind's estimate]
+    #[arg(long, visible_alias = "memory", value_name = "SIZE")]
     pub mem: Option<ByteSize>,
+    /// Scratch space to reserve for each shard, e.g. 20GiB [default: the kind's estimate]
+    #[arg(long, value_name = "SIZE")]
+    pub disk: Option<ByteSize>,
     /// Restrict to agents in this region, e.g. eu; if repeated, any of the regions matches
     #[arg(long = "region", value_name = "REGION")]
     pub regions: Vec<String>,
@@ -135,8 +141,10 @@ impl Submit {
             shard_cells: self.shard_cells,
             requirements: Some(RequirementsRequest {
                 cpu_class: self.cpu_class.clone(),
+                cpus: self.cpus,
                 gpu: self.gpu.clone(),
                 mem_bytes_min: self.mem.map(|size| size.as_u64()),
+                scratch_bytes_min: self.disk.map(|size| size.as_u64()),
                 regions: Some(self.regions.clone()),
                 software: Some(self.software.clone()),
             }),

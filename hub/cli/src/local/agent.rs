@@ -26,8 +26,18 @@ pub async fn run(config: AgentConfig) -> Result<u8> {
     }
 }
 
+/// Waits for the running shards, which may take hours. A second signal abandons them.
 async fn drain(agent: &forge_agent::AgentHandle) -> Result<u8> {
-    match agent.drain().await {
+    let again = signal::shutdown().context("installing signal handlers")?;
+    output::err("draining: waiting for running shards to finish; send the signal again to abandon them");
+    let stopped = tokio::select! {
+        stopped = agent.drain() => stopped,
+        () = again => {
+            agent.stop();
+            agent.ended().await
+        }
+    };
+    match stopped {
         Stopped::Drained | Stopped::Stopped => Ok(0),
         other => Err(other.into()),
     }

@@ -10,7 +10,7 @@ use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
-use forge_api::readable::{bytes, grouped, rounded_to};
+use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::JustificationRequest;
 use maud::{Markup, html};
 use serde_json::json;
@@ -74,6 +74,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 @if !agent.rates.is_empty() { (class_speed(&agent.rates)) }
             }
             div {
+                (reservations(&agent))
                 (machine(&agent))
                 @if let Some(provider) = &provider {
                     @let name = link(&format!("/providers/{}", provider.id), &provider.name);
@@ -115,14 +116,30 @@ fn stats(agent: &Agent) -> Markup {
         .stats()
 }
 
+fn reservations(agent: &Agent) -> Markup {
+    let rows = Properties::new()
+        .add_if_some("Cores", agents::reservation(agent.reserved_cores()))
+        .add_if_some("Memory", agents::reservation(agent.reserved_memory()))
+        .add_if_some("GPUs", agents::reservation(agent.reserved_gpus()))
+        .add_if_some("Scratch space", agents::reservation(agent.reserved_scratch()));
+    html! {
+        @if !rows.is_empty() {
+            section #reservations {
+                h2 { "Reservations" }
+                (rows)
+                p class="muted small" { "Short shards run without a reservation." }
+            }
+        }
+    }
+}
+
 fn machine(agent: &Agent) -> Markup {
     let software = Some(agent.software.join(", ")).filter(|names| !names.is_empty());
     Properties::new()
         .add("CPU class", &agent.class)
-        .add("Memory", bytes(agent.mem_bytes))
-        .add("Slots", agent.slots)
         .add_if_some("GPU", agent.gpu.as_ref())
         .add_if_some("Software", software)
+        .add("Job kinds", agent.accepted_kinds())
         .add("Load", format!("{}%", agent.load_permille / 10))
         .add_if_some("Node", agent.node.as_ref())
         .add("RTT", format!("{:.1} ms", agent.rtt_ms))

@@ -14,6 +14,7 @@ use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, Provider, TrustLevel};
 use forge_api::page;
 use forge_api::readable::grouped;
+use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
 use forge_event::Scope;
 use maud::{Markup, html};
@@ -21,15 +22,17 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 const PAGE_SIZE: &str = "100";
-const COLUMNS: [(&str, &str); 9] = [
+const COLUMNS: [(&str, &str); 11] = [
     ("Agent", ""),
     ("Provider", "hide-sm"),
     ("Region and class", "hide-sm"),
     ("State", ""),
     ("Trust level", ""),
-    ("Accepted", "num hide-sm"),
-    ("Slowdown", "num hide-sm"),
-    ("Failure rate", "num hide-sm"),
+    ("Reserved cores", "num hide-sm"),
+    ("Reserved memory", "num hide-sm"),
+    ("Accepted", "num hide-md"),
+    ("Slowdown", "num hide-md"),
+    ("Failure rate", "num hide-md"),
     ("RTT", "num hide-md"),
 ];
 
@@ -224,12 +227,21 @@ fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>)
                 (status(agent.trust_level.name()))
                 @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
             }
-            td class="num hide-sm" { (grouped(agent.accepted)) }
-            td class="num hide-sm" { (slowdown(agent)) }
-            td class="num hide-sm" { (failure_rate(agent)) }
+            @for reserved in [agent.reserved_cores(), agent.reserved_memory()] {
+                td class="num hide-sm" { (reservation(reserved).unwrap_or_else(|| html! { (MISSING) })) }
+            }
+            td class="num hide-md" { (grouped(agent.accepted)) }
+            td class="num hide-md" { (slowdown(agent)) }
+            td class="num hide-md" { (failure_rate(agent)) }
             td class="num hide-md" { (format!("{:.1} ms", agent.rtt_ms)) }
         }
     }
+}
+
+/// Renders how much of a resource is reserved, or `None` if the agent does not have it.
+pub fn reservation(reserved: Reserved) -> Option<Markup> {
+    let share = reserved.share()?;
+    Some(html! { div class="reservation" { (reserved) (bar("f", share)) } })
 }
 
 pub fn region_and_class(agent: &Agent) -> String {

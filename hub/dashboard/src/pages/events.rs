@@ -128,6 +128,7 @@ fn details(data: EventData) -> Option<String> {
         AgentEnrolled { provider, .. } => format!("Enrolled with provider {provider}"),
         AgentJoined { node, .. } => format!("Connected to {node}"),
         AgentLost { reason, .. } => format!("Disconnected: {}", reason.name()),
+        LeasesRenewed { .. } => "Leases renewed".into(),
         AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
         AgentProvenWrong { shard, job, .. } => format!("Proven wrong on shard {job}.{shard}"),
         AgentQuarantined { reason, .. } => format!("Quarantined: {}", trust_reason(reason)),

@@ -17,8 +17,9 @@ use forge_api::event::CloudEvent;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobResult, JobState};
 use forge_api::page;
-use forge_api::readable::{self, about, bytes, counted, credits, grouped, rounded_to, span};
+use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
+use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
 use forge_event::Scope;
 use maud::{Markup, html};
@@ -84,6 +85,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 (result.sidebar)
                 (super::files::inputs(&job))
                 (parameters(&job, &request))
+                @if let Some(resources) = job.shard_resources { (shard_resources(resources)) }
                 (usage(&session, &job, &request))
                 (verification(&job))
                 @if let Some(result) = &job.result { (download(&job, result)) }
@@ -188,7 +190,11 @@ fn failure(job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Ma
 fn parameters(job: &Job, request: &JobRequest) -> Markup {
     let mut rows = add_fields(Properties::new().add("kind", &job.kind), "", &request.spec, 1);
     let mut requirements = request.requirements.clone().unwrap_or_default();
-    requirements.mem_bytes_min.take_if(|bytes| *bytes == 0);
+    let size = |bytes: &mut Option<u64>| bytes.take().filter(|bytes| *bytes > 0).map(binary_bytes);
+    rows = rows
+        .add_if_some("cpus", requirements.cpus.take().filter(|cpus| *cpus > 0))
+        .add_if_some("mem_bytes_min", size(&mut requirements.mem_bytes_min))
+        .add_if_some("scratch_bytes_min", size(&mut requirements.scratch_bytes_min));
     let general = json!({"shard_cells": request.shard_cells, "priority": request.priority, "verify": request.verify});
     for fields in [json!(requirements), json!(request.limits), general] {
         rows = add_fields(rows, "", &fields, 0);
@@ -208,6 +214,16 @@ fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Prop
         Value::Object(_) if depth > 0 => add_fields(rows, &format!("{prefix}{name}."), value, depth - 1),
         _ => rows.add(format!("{prefix}{name}"), readable::value(value)),
     })
+}
+
+fn shard_resources(Resources { cpus, mem_bytes, gpus, scratch_bytes }: Resources) -> Markup {
+    let size = |bytes: u64| (bytes > 0).then(|| binary_bytes(bytes));
+    Properties::new()
+        .add("Cores", cpus)
+        .add_if_some("Memory", size(mem_bytes))
+        .add_if_some("GPUs", (gpus > 0).then_some(gpus))
+        .add_if_some("Scratch space", size(scratch_bytes))
+        .section("resources", "Resources per shard")
 }
 
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {

@@ -16,12 +16,15 @@ use forge_api::change::TRACEPARENT;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::{credits, grouped, span};
-use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, VerifyRequest};
+use forge_api::submit::{JobRequest, LimitsRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
 use forge_api::{Code, Problem, text};
 use forge_event::{Digest, JobId};
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
+
+/// The unit of the memory and scratch space fields.
+const GIB: f64 = (1u64 << 30) as f64;
 
 /// Options of the verification menu: the JSON value of `verify`, and its label.
 const VERIFY_OPTIONS: [(&str, &str); 5] = [
@@ -106,14 +109,21 @@ pub async fn submit(session: Session, form: Form) -> PageResult {
 
 /// Builds the request from a submitted form.
 fn parse(form: &Form) -> JobRequest {
-    // `base` carries the settings of a cloned job that the form has no fields for, such as its requirements.
+    // `base` carries the settings of a cloned job that the form has no fields for, such as its regions.
     let base: JobRequest = serde_json::from_str(form.get("base")).unwrap_or_default();
     let labels = form.get("labels").split(',').filter(|label| !label.trim().is_empty()).map(|label| {
         let (name, value) = label.split_once('=').unwrap_or((label, ""));
         (name.trim().into(), value.trim().into())
     });
     let (max_credits, deadline) = (form.non_empty("max_credits"), form.non_empty("deadline"));
+    let size = |name| form.get(name).parse().ok().map(|gib: f64| (gib * GIB).ceil() as u64);
     JobRequest {
+        requirements: Some(RequirementsRequest {
+            cpus: form.get("cpus").parse().ok(),
+            mem_bytes_min: size("mem_bytes_min"),
+            scratch_bytes_min: size("scratch_bytes_min"),
+            ..base.requirements.clone().unwrap_or_default()
+        }),
         spec: spec_form::parse(spec_form::kind(&base.kind), form),
         name: form.non_empty("name"),
         labels: Some(labels.collect()),
@@ -164,6 +174,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
                 }
             }
             (job_options(draft))
+            (shard_resources(draft))
             @if let Some(plan) = plan { (estimate(plan)) }
             div class="row actions" {
                 button class="primary" name="action" value="submit" { "Submit" }
@@ -308,6 +319,34 @@ fn job_options(draft: &Draft) -> Markup {
     }
 }
 
+/// Renders the fields that raise what each shard reserves.
+fn shard_resources(draft: &Draft) -> Markup {
+    let required = draft.request.requirements.clone().unwrap_or_default();
+    let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
+    let inputs = [
+        ("cpus", "Cores", "1", required.cpus.map(f64::from)),
+        ("mem_bytes_min", "Memory (GiB)", "any", gib(required.mem_bytes_min)),
+        ("scratch_bytes_min", "Scratch space (GiB)", "any", gib(required.scratch_bytes_min)),
+    ]
+    .map(|(name, label, step, value)| (name, label, step, value.filter(|value| *value > 0.0)));
+    html! {
+        details class="advanced" open[inputs.iter().any(|input| input.3.is_some())] {
+            summary { "Resources per shard" }
+            div class="fields" {
+                @for (name, label, step, value) in inputs {
+                    label {
+                        span { (label) }
+                        input type="number" name=(name) value=[value.map(|value| value.to_string())] min="0" step=(step);
+                        (help(draft.error(&format!("/requirements/{name}")), html! {
+                            "The kind’s own estimate applies if it is higher."
+                        }))
+                    }
+                }
+            }
+        }
+    }
+}
+
 fn estimate(plan: &Plan) -> Markup {
     let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
@@ -334,10 +373,18 @@ mod tests {
     fn cloned_job_keeps_settings_that_the_form_does_not_show() {
         let base = json!({"kind": "null", "spec": {}, "name": "original", "requirements": {"regions": ["eu"]},
             "limits": {"max_credits": "5", "max_attempts": 2}});
-        let fields = [("base", &*base.to_string()), ("/shards", "3"), ("labels", "team=ocean"), ("deadline", "2h")]
-            .map(|(name, value)| (name.into(), value.into()));
+        let fields = [
+            ("base", &*base.to_string()),
+            ("/shards", "3"),
+            ("labels", "team=ocean"),
+            ("deadline", "2h"),
+            ("cpus", "2"),
+            ("mem_bytes_min", "1.5"),
+        ]
+        .map(|(name, value)| (name.into(), value.into()));
         let expected = json!({"kind": "null", "spec": {"shards": 3}, "labels": {"team": "ocean"},
-            "requirements": {"regions": ["eu"]}, "limits": {"deadline": "2h", "max_attempts": 2}});
+            "requirements": {"regions": ["eu"], "cpus": 2, "mem_bytes_min": 1536 << 20},
+            "limits": {"deadline": "2h", "max_attempts": 2}});
         assert_eq!(parse(&Form(fields.into())), serde_json::from_value(expected).expect("valid request"));
     }
 }

@@ -30,6 +30,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let title = format!("Shard {}", shard.id);
     let details = html! {
         (status(shard.state.name()))
+        @if let Some(percent) = shard.percent { span { (percent) "% done" } }
         span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }
         span { "Stage " (shard.stage + 1) }
     };

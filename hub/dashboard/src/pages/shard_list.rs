@@ -2,7 +2,9 @@
 
 use super::shard::format_seconds;
 use crate::api::with_query;
-use crate::components::{MISSING, empty_state, id_link, label, link, name_of, page_header, pagination, status, table};
+use crate::components::{
+    MISSING, empty_state, id_link, label, link, name_of, page_header, pagination, percent_bar, status, table,
+};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -14,9 +16,10 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 const PAGE_SIZE: &str = "100";
-const COLUMNS: [(&str, &str); 6] = [
+const COLUMNS: [(&str, &str); 7] = [
     ("Shard", ""),
     ("State", ""),
+    ("Progress", ""),
     ("Agent", ""),
     ("Attempts", "num hide-sm"),
     ("Failures", "num hide-sm"),
@@ -67,6 +70,7 @@ fn row(session: &Session, list_path: &str, shard: &Shard) -> Markup {
         tr #{ "s" (number) } {
             th scope="row" { (link(&format!("{list_path}/{number}"), number)) }
             td { (status(shard.state.name())) }
+            td { @if let Some(percent) = shard.percent { (percent_bar(percent.into())) (percent) "%" } @else { (MISSING) } }
             td { @if let Some(agent) = &shard.agent { (id_link(session, agent)) } @else { (MISSING) } }
             td class="num hide-sm" { (shard.attempts.len()) }
             td class="num hide-sm" { (shard.failed_attempts) }

@@ -3,7 +3,8 @@
 use super::{Peers, REQUEST};
 use crate::clock::Clock;
 use bytes::Bytes;
-use forge_event::{NodeId, Timestamp};
+use forge_api::running::AttemptProgress;
+use forge_event::{LeaseId, NodeId, Timestamp};
 use forge_log::MembershipError;
 use forge_network::{Link, LinkKind, Transport};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ pub enum PeerRequest {
     Transfer { to: NodeId },
     /// Asks the leader for its view of the members.
     Members,
+    /// Asks for what the node knows about the progress of running shards.
+    Progress,
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -32,6 +35,7 @@ pub enum PeerResponse {
     Transfer(Result<(), TransferError>),
     /// `None` if the node is not the leader.
     Members(Option<Vec<MemberStatus>>),
+    Progress(Vec<(LeaseId, AttemptProgress)>),
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -154,6 +158,7 @@ pub(super) async fn serve(peers: &Peers, mut link: Link) {
         Ok(PeerRequest::NodeInfo) => PeerResponse::NodeInfo(peers.node_info()),
         Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(peers.transfer_as_leader(to).await),
         Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
+        Ok(PeerRequest::Progress) => PeerResponse::Progress(peers.hub.progress().reports()),
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {

@@ -1,9 +1,10 @@
-//! Polls the other nodes once per second and caches their status.
+//! Polls the other nodes once per second for their status and for the progress of running shards.
 
 use super::Peers;
 use super::request::{MemberStatus, NodeStatus, PeerRequest, PeerResponse, request, request_node_info};
 use crate::handle::Hub;
 use forge_event::NodeId;
+use forge_projections::World;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -66,7 +67,12 @@ impl Peers {
     /// Polls the other nodes and the leader. Never returns.
     pub async fn poll(self) {
         self.statuses.state().since = Some(Instant::now());
-        tokio::join!(poll_nodes(&self), poll_members(&self), poll_leader(&self.hub, &self.statuses));
+        tokio::join!(
+            poll_nodes(&self),
+            poll_members(&self),
+            poll_progress(&self),
+            poll_leader(&self.hub, &self.statuses)
+        );
     }
 }
 
@@ -93,6 +99,31 @@ async fn poll_members(Peers { hub, transport, statuses, .. }: &Peers) {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Copies the progress that agents have reported to other nodes, and forgets that of attempts that have ended.
+async fn poll_progress(Peers { hub, transport, .. }: &Peers) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let others: Vec<NodeId> = hub.read(|world| {
+            hub.progress().prune(world);
+            if !has_leases(world) {
+                return Vec::new();
+            }
+            world.cluster.members().map(|(node, _)| node).filter(|node| *node != hub.node()).collect()
+        });
+        let requests = others.iter().map(async |node| {
+            let response = timeout(RESPONSE_TIMEOUT, request(transport, *node, PeerRequest::Progress)).await;
+            if let Ok(Ok((PeerResponse::Progress(reports), _))) = response {
+                hub.progress().merge(reports);
+            }
+        });
+        join_all(requests).await;
+    }
+}
+
+fn has_leases(world: &World) -> bool {
+    world.scheduler.leases().iter().next().is_some()
 }
 
 /// Probes the leader with read barriers. Raft's own state is not enough: a follower remembers its last leader, and a

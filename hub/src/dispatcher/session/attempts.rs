@@ -4,14 +4,9 @@ use super::Session;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
 use forge_event::{Digest, LeaseId};
 use forge_network::{Connection, StreamSender};
-use forge_protocol::limits::ATTEMPT_STREAMS_MAX;
 use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
 use futures::future::FutureExt;
 use tokio::time::Instant;
-
-/// Maximum number of unfinished streams, including those blocked by flow control. A well-behaved agent stays far below
-/// it.
-const TASKS_MAX: usize = 2 * ATTEMPT_STREAMS_MAX as usize;
 
 /// The send half of a running attempt's stream.
 pub(super) struct Stream<C: Connection> {
@@ -76,7 +71,7 @@ impl<C: Connection> Session<'_, C> {
 
     /// Runs a stream operation concurrently with the session's other inputs.
     pub(super) fn push(&mut self, task: impl Future<Output = StreamResult<C>> + Send + 'static) {
-        if self.tasks.len() >= TASKS_MAX {
+        if self.tasks.len() >= self.tasks_max {
             return self.protocol_error("too many streams left unaccepted or unfinished");
         }
         self.tasks.push(task.boxed());

@@ -5,6 +5,7 @@ use super::plan::check_inputs;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult, mark_replayed};
+use crate::ingress::view::View;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -78,9 +79,9 @@ async fn apply(
             replayed = request.commit(body, JobChanged { job, changes, reason }).await?.replayed;
         }
     }
-    let adapters = request.hub().adapters();
+    let view = View::present(request.hub());
     let shown = |known: &JobRecord, world: &World| {
-        (EventIndex(world.head.events), Job::etag(job, known, world), explained(job, known, world, adapters))
+        (EventIndex(world.head.events), Job::etag(job, known, world), explained(job, known, world, &view))
     };
     let found = request.hub().read(|world| world.jobs.get(job).map(|known| shown(known, world)));
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
@@ -152,8 +153,8 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 }
 
 fn cancelled(request: &ApiRequest, id: JobId) -> ApiResult {
-    let adapters = request.hub().adapters();
-    let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, Job::of(id, j, w, adapters));
+    let view = View::present(request.hub());
+    let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, view.job(id, j, w));
     let read = |w: &World| w.jobs.get(id).map(|j| shown(j, w));
     let Some((index, state, ended, job)) = request.hub().read(read) else {
         return Err(Problem::not_found(format!("job {id}")).into());

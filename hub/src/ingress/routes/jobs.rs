@@ -6,9 +6,10 @@ use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::trace_context;
+use crate::ingress::view::View;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use forge_api::job::{Job, JobFilterParams, JobSummary, WaitOutcome, WaitingCounts};
 use forge_api::page::{Page, PageParams};
 use forge_api::submit::{self, JobRequest};
@@ -16,7 +17,7 @@ use forge_api::{Code, Problem, text};
 use forge_event::*;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::{Job as JobRecord, JobState};
-use forge_projections::{Adapters, Committed, World};
+use forge_projections::{Committed, World};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -52,8 +53,8 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
     let in_time = wait.until(&request, |w| is_final(w, id)).await;
-    let adapters = request.hub().adapters();
-    let body = request.hub().read(|w| w.jobs.get(id).map(|j| Job::of(id, j, w, adapters))).unwrap_or(submitted);
+    let view = View::present(request.hub());
+    let body = view.read(|w| w.jobs.get(id).map(|j| view.job(id, j, w))).unwrap_or(submitted);
     let mut response = request.created(&committed, location, &with_meta(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
@@ -173,11 +174,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
     let filter = JobFilter::parse(&request)?;
-    let adapters = request.hub().adapters();
     // Search a fixed view so that a long scan does not block the log.
-    request.view().await?.fixed().respond(|world| {
-        let shown =
-            |(id, job): (JobId, &JobRecord)| filter.matches(id, job).then(|| (id.0, Job::of(id, job, world, adapters)));
+    let view = request.view().await?.fixed();
+    view.respond(|world| {
+        let shown = |(id, job): (JobId, &JobRecord)| filter.matches(id, job).then(|| (id.0, view.job(id, job, world)));
         if !paging.descending {
             let first = JobId(paging.after.map_or(0, |after| after.saturating_add(1)));
             let jobs = world.jobs.of_project_from(project, first).map(|id| (id, &world.jobs[id]));
@@ -263,14 +263,17 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.recheck_key()?;
     }
     let adapters = request.hub().adapters();
-    let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, adapters).with_details(n, j, w, adapters);
+    let shown = |n: JobId, j: &JobRecord, w: &World| explained(n, j, w, &view).with_details(n, j, w, adapters);
     let read = |w: &World| request.job(w, &id).map(|(n, j)| (w.head.events, Job::etag(n, j, w), shown(n, j, w)));
     let (index, etag, job) = view.find(read)?;
     let body = || match wait {
         Some(_) => response::json(StatusCode::OK, &with_meta(&job, in_time)),
         None => response::json(StatusCode::OK, &job),
     };
-    let mut response = response::conditional(&request.headers, &etag, body);
+    // The ETag follows the log, so that `If-Match` works on a running job. Its progress does not, so it is never "not
+    // modified".
+    let conditions = if job.progress.running > 0 { &HeaderMap::new() } else { &request.headers };
+    let mut response = response::conditional(conditions, &etag, body);
     if let Some(wait) = wait {
         response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     }
@@ -278,8 +281,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Like [`Job::of`], but with the more precise waiting reason from the scheduler's explanation.
-pub fn explained(id: JobId, known: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
-    let mut job = Job::of(id, known, world, adapters);
+pub fn explained(id: JobId, known: &JobRecord, world: &World, view: &View) -> Job {
+    let mut job = view.job(id, known, world);
     if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, false)) {
         reason.code = why.reason;
         reason.text = why.headline;

@@ -17,6 +17,7 @@ use forge_event::*;
 use forge_projections::FieldFault;
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan as FirstStage, PlanHints, SpecFault};
+use forge_projections::demand::Demand;
 use forge_projections::ledger::Account;
 use forge_projections::ledger::Price;
 use forge_projections::rules;
@@ -46,7 +47,7 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// # Errors
 /// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
-    let slots = request.hub().read(|w| w.slots_for(&submission.fact.requirements));
+    let slots = request.hub().read(|w| w.slots_for(&Demand::of_job(&submission.fact)));
     with_adapter(request, submission, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
         adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|Fault { code, detail, .. }| {
@@ -100,10 +101,12 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
-    let matching: Vec<_> = world.agents_for(&fact.requirements).collect();
-    let slots = world.slots_for(&fact.requirements);
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &fact.requirements, units);
+    let demand = Demand::of_stage(fact, adapter.shard_resources(&fact.spec, plan), units);
+    let matching: Vec<_> = world.agents_for(&demand).collect();
+    let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    let slots = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
+    let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
     let shard_ns = measured.unwrap_or(units);
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
     let results = price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
@@ -147,7 +150,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             matching_agents: matching.len() as u64,
             idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
         },
-        rejected_agents: rejected(world, &fact.requirements, request.may_see_agents()),
+        rejected_agents: rejected(world, &demand, request.may_see_agents()),
         warnings,
         as_of_index: world.head.events,
     })
@@ -166,23 +169,29 @@ fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
     Some(DurationEstimate { p50: span(median), p95: span(median * P95_FACTOR) })
 }
 
-fn rejected(world: &World, required: &Requirements, names: bool) -> Vec<RejectedAgent> {
-    let rejected = world.agents.iter().filter_map(|(id, _)| Some((id, mismatch(world, id, required)?)));
+fn rejected(world: &World, demand: &Demand, names: bool) -> Vec<RejectedAgent> {
+    let rejected = world.agents.iter().filter_map(|(id, _)| Some((id, mismatch(world, id, demand)?)));
     let named = |(id, code): (AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
     rejected.take(REJECTED_MAX).map(named).collect()
 }
 
 /// Returns the first reason why an agent cannot run the job's shards.
-fn mismatch(world: &World, id: AgentId, required: &Requirements) -> Option<Mismatch> {
+fn mismatch(world: &World, id: AgentId, Demand { kind, required, .. }: &Demand) -> Option<Mismatch> {
     let agent = &world.agents[id];
     let Some(session) = &agent.session else { return Some(Mismatch::Offline) };
     if session.draining {
         return Some(Mismatch::Draining);
     }
-    let class = world.scheduler.workers().class_of(id)?;
-    let lacks = |part: Requirements| !class.meets(&part);
+    let workers = world.scheduler.workers();
+    let lacks = |part: Requirements| !workers.meets(id, &part.into());
     let none = Requirements::default;
-    if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {
+    if !workers.meets(id, &Demand { kind: kind.clone(), ..Demand::default() }) {
+        Some(Mismatch::Kind)
+    } else if session.slots < required.cpus {
+        Some(Mismatch::Cpus)
+    } else if agent.capabilities.scratch_bytes < required.scratch_bytes_min {
+        Some(Mismatch::Scratch)
+    } else if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {
         Some(Mismatch::CpuClass)
     } else if lacks(Requirements { gpu: required.gpu.clone(), ..none() }) {
         Some(Mismatch::Gpu)

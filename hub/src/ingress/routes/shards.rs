@@ -40,10 +40,11 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let attempts = Attempts::read(&request.rest, job, window, ended, upto).await?;
     let page = view.read(|world| {
         let (_, known) = request.job(world, &id)?;
+        let running = view.running_shards(job, world);
         let shards = paging.in_order(first..=last).filter_map(|key| {
             let of = (attempts.of(number(key)), attempts.complete);
             let shard = ShardId { job, shard: number(key) };
-            let shard = Shard::of(shard, known, world, of, request.may_see_agents())?;
+            let shard = Shard::of(shard, known, world, &running, of, request.may_see_agents())?;
             let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.name()));
             (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
         });
@@ -68,7 +69,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let shown = view.read(|world| {
         let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
         let attempts = (attempts.of(shard.shard), attempts.complete);
-        Shard::of(shard, known, world, attempts, request.may_see_agents()).ok_or_else(missing)
+        let running = view.running_shards(shard.job, world);
+        Shard::of(shard, known, world, &running, attempts, request.may_see_agents()).ok_or_else(missing)
     })?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), upto)))
 }

@@ -96,6 +96,7 @@ fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentJoined(_)
         | Event::AgentDraining(_)
         | Event::AgentLost(_)
+        | Event::LeasesRenewed(_)
         | Event::AgentsObserved(_)
         | Event::JobSubmitted(_)
         | Event::JobCancelRequested(_)

@@ -30,7 +30,9 @@ fn submitted() -> JobSubmitted {
         requirements: Requirements {
             cpu_class: Some("avx2".into()),
             gpu: None,
+            cpus: 2,
             mem_bytes_min: 1 << 30,
+            scratch_bytes_min: 1 << 32,
             regions: vec!["eu".into()],
             software: vec!["ffmpeg-5.1".into()],
         },
@@ -101,6 +103,7 @@ pub fn events() -> Vec<Event> {
         AgentEnrolled { provider: ProviderId(12), anchor: false, public_key: [2; 32], enrolment: EventIndex(30) }
             .into(),
         AgentJoined {
+            crashed: vec![LeaseId { job, shard: 17, attempt: 1 }],
             agent,
             node,
             epoch: 4,
@@ -109,6 +112,8 @@ pub fn events() -> Vec<Event> {
                 cpu_class: "avx2".into(),
                 gpu: Some("h100".into()),
                 mem_bytes: 16 << 30,
+                scratch_bytes: 1 << 36,
+                kinds: vec!["ffmpeg".into()],
                 region: "eu".into(),
                 software: vec!["ffmpeg-5.1".into()],
             },
@@ -165,6 +170,7 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         ShardRequeued { job, shards: runs(), reason: RequeueReason::Voided, attempt: 2 }.into(),
+        LeasesRenewed { agent, epoch: 1, grants: vec![EventIndex(1850), EventIndex(1900)] }.into(),
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),

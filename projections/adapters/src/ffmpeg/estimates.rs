@@ -178,9 +178,7 @@ pub fn track_cost_ns(source: &SourceSummary, source_bytes: u64) -> u64 {
 pub fn cost_ns(spec: &Spec, stage: &Stage) -> u64 {
     let whole_video = match stage {
         Stage::Probe(source) => source.bytes.saturating_mul(DECODE_BYTE_NS),
-        Stage::Encode {
-            audio_tracks, subtitle_tracks, segments, summary, source_bytes, ..
-        } => {
+        Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, source_bytes, .. } => {
             let decoding = u64::from(summary.width) * u64::from(summary.height) * DECODE_PIXEL_NS;
             let encoding = Filtered::of(&spec.video(), summary).pixels * spec.codec().pixel_cost_ns();
             let frame = (decoding + encoding).max(FRAME_NS_MIN);

@@ -43,8 +43,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
-    SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
+    Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use serde_json::Value;
 use spec::Spec;
@@ -205,13 +205,8 @@ impl Adapter for Ffmpeg {
         4
     }
 
-    /// The output may depend on the agent's ffmpeg build.
-    fn has_equal_results(&self) -> bool {
-        false
-    }
-
-    fn software(&self) -> &'static [&'static str] {
-        &["ffmpeg"]
+    fn policy(&self) -> ExecutionPolicy {
+        ExecutionPolicy { reproducibility: Reproducibility::SameBuild, software: &["ffmpeg"], ..ExecutionPolicy::PURE }
     }
 
     fn shard_blobs(&self, spec: &[u8], plan: &[u8], _: ShardIndex) -> Vec<Digest> {

@@ -4,7 +4,6 @@
 //! samples carry a display index instead of a timestamp; the timestamps are in the source index.
 
 use super::memory::{INPUT, READ_FACTOR};
-use super::segments::SEGMENTS_MAX;
 use super::source_index::FRAMES_MAX;
 use super::stages::BlobRef;
 use crate::encoding;
@@ -70,7 +69,7 @@ pub struct VideoHeader {
     /// Display size, in 16.16 fixed point.
     pub width: u32,
     pub height: u32,
-    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, SEGMENTS_MAX>")]
+    #[serde(deserialize_with = "crate::encoding::at_most::<_, _, FRAMES_MAX>")]
     pub segments: Vec<EncodedSegment>,
 }
 

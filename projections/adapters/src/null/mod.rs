@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Maximum time that a shard may sleep.
-pub const SLEEP_US_MAX: u64 = 60_000_000;
+pub const SLEEP_US_MAX: u64 = 3_600_000_000;
 
 /// The result's size differs from the spec.
 pub const CHECK_LENGTH: u32 = 1 << 0;

@@ -3,6 +3,7 @@
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
 
 use crate::adapter::Adapters;
+use crate::demand::Demand;
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::rules::results::admit::check_inline;
@@ -12,7 +13,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 
 /// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
@@ -38,6 +39,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
             "may list at most 64 regions and 64 software names, of up to 255 bytes each",
         )
     })?;
+    ensure(e.requirements.cpus <= SLOTS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
     check_priority(e.priority)?;
     check_max_attempts(e.limits.max_attempts)?;
     check_verify(e.verify)?;
@@ -146,7 +148,7 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     let is_reproducible =
-        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.has_equal_results());
+        adapters.adapter(&e.kind, e.adapter_version).is_some_and(|adapter| adapter.policy().is_bit_exact());
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",
@@ -154,8 +156,8 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         )
     })?;
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
-    let mut providers = BTreeSet::new();
-    for agent in world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &e.requirements)) {
+    let (mut providers, demand) = (BTreeSet::new(), Demand::of_job(e));
+    for agent in world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand)) {
         providers.insert(world.agents[agent].provider);
         if providers.len() >= usize::from(needed) {
             return Ok(());
@@ -221,10 +223,10 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
     Ok(())
 }
 
-/// Rejects a job that no class of agents could run. A new cluster that has never seen an agent accepts any job.
+/// Rejects a job that no known agent could run. A new cluster that has never seen an agent accepts any job.
 fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
-    let mut classes = world.scheduler.workers().classes().peekable();
-    ensure(e.allow_wait || classes.peek().is_none() || classes.any(|class| class.meets(&e.requirements)), || {
+    let workers = world.scheduler.workers();
+    ensure(e.allow_wait || workers.classes().next().is_none() || workers.any_meets(&Demand::of_job(e)), || {
         let detail = "no agent meets the job's requirements";
         Rejection::Unschedulable { detail: detail.into() }
     })

@@ -2,6 +2,7 @@
 
 use super::funding;
 use crate::adapter::{Adapters, Plan};
+use crate::demand::Demand;
 use crate::jobs::{EFFECT_TRIES_MAX, Failure, JobState, Progress, Stage};
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
@@ -45,6 +46,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let job = &world.jobs[e.job];
     let (adapter, spec, project) = (job.adapter(adapters), &job.submitted.spec, job.project());
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
+    let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
@@ -52,8 +54,8 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         last: e.last,
         discarded: false,
         accumulator_bytes: adapter.accumulator_bytes_max(spec, &plan),
-        shard_cost_ns: adapter.shard_cost_ns(spec, &plan),
-        resources: adapter.shard_resources(spec, &plan),
+        shard_cost_ns,
+        demand: Demand::of_stage(&job.submitted, adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
     };
     world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
     world.jobs.add_stage(e.job, stage);
@@ -69,7 +71,7 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let inputs = job.submitted.inputs.iter().filter_map(|digest| world.tenants.blobs().get(job.project(), digest));
     world.scheduler.add_job(e.job, job, inputs.map(|blob| blob.bytes).sum());
     let (_, stage) = job.current_stage();
-    world.scheduler.queue_shards(e.job, &[stage.shards], world.batch.index);
+    world.scheduler.queue_shards(e.job, job, &[stage.shards], world.batch.index);
     world.batch.because(stage.planned);
 }
 

@@ -108,7 +108,7 @@ pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
     world.aggregation.accumulators_mut().add_stage(project, (e.job, number), job.bind(number, adapters), free_bytes);
     // The first stage is queued by the `job.admitted` event that follows.
     if is_admitted {
-        world.scheduler.queue_shards(e.job, &[stage.shards], stage.planned);
+        world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[stage.shards], stage.planned);
     }
     world.batch.because(stage.planned);
 }

@@ -14,7 +14,11 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 pub fn received(world: &mut World, e: &ResultReceived) {
-    let (deadline, now) = (world.cluster.deadline(world.at.after(SIGNATURE_WAIT)), world.now());
+    // An agent that is cut off between delivering a long shard and signing it has as much time as it had before.
+    let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+    let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(world.at));
+    let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
+    let (deadline, now) = (world.cluster.deadline(world.at.after(wait)), world.now());
     world.aggregation.chains_mut().append(e, deadline, now);
     world.batch.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
 }

@@ -1,5 +1,6 @@
 //! How events about leases affect the subsystems.
 
+use super::assign::terms;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::results;
@@ -12,8 +13,11 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let (now, count, job) = (world.now(), e.shards.count(), &world.jobs[e.job]);
     // The cause is whichever came later: the shard becoming available, or the agent becoming free.
     let freed_by = world.scheduler.workers()[e.agent].freed_by;
+    let terms = terms(world, e.job, e.agent, &e.shards, e.role);
+    // A shard that keeps several slots from being used counts several times towards the fair share.
+    let weight = world.scheduler.workers()[e.agent].slots_blocked_by(job.demand(e.shards.0[0].first));
     let mut because = |available: EventIndex| world.batch.because(available.max(freed_by));
-    let is_first = world.scheduler.assign(e, job, &world.cluster, now, &mut because);
+    let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, &mut because);
     if !e.role.is_work() {
         for shard in e.shards.iter() {
             because(
@@ -21,7 +25,7 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
             );
         }
     }
-    let work = u128::from(count) * u128::from(world.ledger.typical_charge(job).max(1));
+    let work = u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
     world.scheduler.charge(e.job, work, world.tenants[job.project()].weight);
     advance(world, e.job, Progress::Leased { is_first }, count);
 }

@@ -1,8 +1,14 @@
 //! Assigning work: retries first, then speculative attempts, then new shards in fair-share order.
+//!
+//! When shards do not fit, agents are withheld for them: those further back in line may not reserve anything there, or a
+//! stream of small shards would starve a large one. Prefetched shards may still use the idle cores.
 
+use super::crashes;
+use super::retry::candidates;
+use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
-use crate::scheduler::{Retry, UnassignedRun};
+use crate::scheduler::{Retry, Terms, UnassignedRun};
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -13,10 +19,32 @@ const RETRIES_SEEN_MAX: usize = 4096;
 /// One batch considers this many of the oldest stragglers, and as many others.
 const STRAGGLERS_SEEN_MAX: usize = 512;
 
-pub fn assign_work(d: &mut Decider<'_>) {
+/// Withholds agents for the new shards at the head of the line that do not fit, and returns those agents.
+///
+/// Spot checks, retries and speculative attempts are assigned before new shards, and would otherwise keep refilling them.
+pub fn withhold_for_new(d: &mut Decider<'_>) -> BTreeSet<AgentId> {
+    let world = &*d.world;
+    let mut shapes: Vec<u32> = (0..world.scheduler.shape_count()).collect();
+    while let Some((shape, _, job)) = next_in_line(world, &shapes).filter(|_| world.scheduler.workers().any_ready()) {
+        let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
+        let demand = world.jobs[job].demand(unassigned[0].next);
+        if place(d, job, demand, |_| true).is_some() {
+            break;
+        }
+        shapes.retain(|other| *other != shape);
+        let waiting = unassigned.iter().map(UnassignedRun::count).sum();
+        world.scheduler.workers().withhold(&mut d.withheld, demand, waiting, |_| true);
+    }
+    d.withheld.clone()
+}
+
+/// `withheld_for_new` is what [`withhold_for_new`] returned in this batch.
+pub fn assign_work(d: &mut Decider<'_>, withheld_for_new: &BTreeSet<AgentId>) {
     if d.world.scheduler.workers().any_ready() {
         assign_retries(d);
         assign_speculative(d);
+        // New shards withhold these agents again when it is their turn.
+        d.withheld.retain(|id| !withheld_for_new.contains(id));
         assign_new(d);
         // A job's last new shard may have gone to an agent that is known to be slow.
         assign_speculative(d);
@@ -25,27 +53,40 @@ pub fn assign_work(d: &mut Decider<'_>) {
 
 /// Leases shards to an agent.
 pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
-    let world = &*d.world;
-    let checks = shards
-        .iter()
-        .take_while(|_| !role.is_work())
-        .filter_map(|shard| world.verification.spot_checks().get(job, shard));
-    let unanswered = checks.map(|check| check.unanswered() as u32).max().unwrap_or(0);
-    let deadline = world.at.after(world.scheduler.lease_duration(&world.jobs, job, agent, role, &shards, unanswered));
-    let epoch = world.agents[agent].epoch;
+    let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term());
+    let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline });
 }
 
-/// Returns the best eligible agent for a job, and how many of the job's shards it has room for.
-fn place(world: &World, id: JobId, is_eligible: impl Fn(AgentId) -> bool) -> Option<(AgentId, u64)> {
-    let job = &world.jobs[id];
-    let agent = world.scheduler.best_agent(id, job, is_eligible)?;
-    Some((agent, world.scheduler.workers()[agent].room_for(&job.submitted.requirements).into()))
+/// Returns the terms on which shards of one stage would be leased to an agent now.
+pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
+    let overruns = if role.is_work() {
+        world.scheduler.work(job).and_then(|work| work.retry(shards.0[0].first)).map(|retry| retry.overruns)
+    } else {
+        let checks = shards.iter().filter_map(|shard| world.verification.spot_checks().get(job, shard));
+        checks.map(|check| check.unanswered() as u32).max()
+    };
+    world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
 }
 
-/// Returns each agent's part if `count` shards of a job are spread evenly over the agents that have room.
-fn even_share(world: &World, id: JobId, count: u64) -> u64 {
-    count.div_ceil(world.scheduler.workers().ready_count(&world.jobs[id].submitted.requirements).max(1))
+/// Returns whether a shard may go to an agent that is possibly being kept free for another.
+pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
+    let worker = &world.scheduler.workers()[id];
+    // An agent whose window is full is not considered for being withheld, so it must not take reservations either.
+    worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
+}
+
+/// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
+fn place(d: &Decider<'_>, id: JobId, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Option<(AgentId, u64)> {
+    let world = &*d.world;
+    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent);
+    let agent = world.scheduler.best_agent((id, &world.jobs[id]), demand, is_usable)?;
+    Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
+}
+
+/// Returns each agent's part if `count` shards are spread evenly over the agents that have room.
+fn even_share(world: &World, demand: &Demand, count: u64) -> u64 {
+    count.div_ceil(world.scheduler.workers().ready_count(demand).max(1))
 }
 
 fn assign_retries(d: &mut Decider<'_>) {
@@ -55,19 +96,34 @@ fn assign_retries(d: &mut Decider<'_>) {
         && d.may_assign()
     {
         let world = &*d.world;
-        let retry_of = |shard| world.scheduler.work(job).and_then(|work| work.retry(shard));
-        let retry = retry_of(shard).expect("a ready retry belongs to an open job");
-        let Some((agent, room)) =
-            place(world, job, |id| world.at >= retry.avoids_until() || !retry.avoid.contains(&id))
-        else {
+        let work = world.scheduler.work(job).expect("a ready retry belongs to an open job");
+        let retry = work.retry(shard).expect("the backoff queue lists only retries");
+        let demand = work.demand(&world.jobs[job], shard);
+        // Shards with the same demand and history share an event.
+        let is_alike = |&(at, of, other): &(Timestamp, JobId, ShardIndex)| {
+            (at, of) == (ready_at, job)
+                && work.retry(other).is_some_and(|other| other.has_history_of(retry))
+                && *world.jobs[job].demand(other) == *world.jobs[job].demand(shard)
+        };
+        let is_witness = |id| !retry.is_suspect() || crashes::is_witness(world, job, retry, id);
+        // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
+        // would get the shard back for ever, so the shard waits for any other that could run it.
+        let workers = world.scheduler.workers();
+        let is_staller = |id| {
+            retry.stallers().any(|staller| staller == id) && workers[id].reservation_for(&demand) != Resources::NONE
+        };
+        let has_alternative = retry.stallers().any(is_staller)
+            && candidates(world, job).any(|id| !is_staller(id) && is_witness(id) && workers.meets(id, &demand));
+        let is_suitable = |id| is_witness(id) && !(has_alternative && is_staller(id));
+        let is_avoided = |id| world.at < retry.avoids_until() && retry.avoid.contains(&id);
+        let Some((agent, room)) = place(d, job, &demand, |id| !is_avoided(id) && is_suitable(id)) else {
+            let count = 1 + core::iter::from_fn(|| ready.next_if(is_alike)).count() as u64;
+            workers.withhold(&mut d.withheld, &demand, count, is_suitable);
             continue;
         };
-        // Shards with the same history share an event.
-        let is_alike = |other: &Retry| other.attempt == retry.attempt && other.avoid == retry.avoid;
         let mut shards = Runs::one(shard);
         while shards.count() < room.min(d.assignable)
-            && let Some((.., next)) =
-                ready.next_if(|next| (next.0, next.1) == (ready_at, job) && retry_of(next.2).is_some_and(is_alike))
+            && let Some((.., next)) = ready.next_if(is_alike)
         {
             shards.push(next);
         }
@@ -85,14 +141,16 @@ fn assign_new(d: &mut Decider<'_>) {
         && d.may_assign()
     {
         let world = &*d.world;
-        let Some((agent, room)) = place(world, job, |_| true) else {
+        let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
+        let (first, waiting) = (unassigned[0].next, unassigned.iter().map(UnassignedRun::count).sum());
+        let demand = world.jobs[job].demand(first);
+        let Some((agent, room)) = place(d, job, demand, |_| true) else {
             shapes.retain(|other| *other != shape);
+            world.scheduler.workers().withhold(&mut d.withheld, demand, waiting, |_| true);
             continue;
         };
-        let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
-        let share = even_share(world, job, unassigned.iter().map(UnassignedRun::count).sum());
+        let share = even_share(world, demand, waiting);
         let count = share.min(room).min(unassigned[0].count()).min(d.assignable).min(startable_shards(world, project));
-        let first = unassigned[0].next;
         let attempt = world.verification.recalls().attempt_offset(job, first) + 1;
         d.assignable -= count;
         assign(d, job, agent, Runs::span(first, first + (count - 1) as u32), attempt, Role::Work);
@@ -128,13 +186,13 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
     for shard in grant.shards.iter() {
         // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
-        if is_progressing || speculation.has_newer(job, shard, grant.attempt) || !speculation.has_room(job, shard) {
+        let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
+        let has_room = !speculation.has_newer(job, shard, grant.attempt) && speculation.has_room(job, shard);
+        if is_progressing || !has_room || retry.is_some_and(Retry::is_suspect) {
             continue;
         }
         let mut excluded = speculation.race(job, shard).map_or_else(|| alloc::vec![holder], |race| race.agents.clone());
-        excluded.extend(
-            world.scheduler.work(job).and_then(|work| work.retry(shard)).into_iter().flat_map(|retry| &retry.avoid),
-        );
+        excluded.extend(retry.into_iter().flat_map(|retry| &retry.avoid));
         let last_attempt = speculation.last_attempt(job, shard, grant.attempt);
         match groups.iter_mut().find(|group| group.excluded == excluded && group.last_attempt == last_attempt) {
             Some(group) => group.shards.push(shard),
@@ -146,12 +204,14 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
 
 fn assign_speculative(d: &mut Decider<'_>) {
     let now = d.world.cluster.deadline(d.world.at);
-    let mut full_shapes = BTreeSet::new();
+    let mut unplaceable = BTreeSet::new();
     for (assigned, holder) in d.world.scheduler.speculation().stragglers(now, STRAGGLERS_SEEN_MAX, d.world.batch.seed())
     {
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
-            let shape = d.world.scheduler.work(job).expect("only open jobs are watched").shape;
-            let Some(attempt) = last_attempt.checked_add(1).filter(|_| !full_shapes.contains(&shape)) else { continue };
+            let demand = d.world.jobs[job].stage_of(shards[0]).expect("leased shards are planned").demand.clone();
+            let Some(attempt) = last_attempt.checked_add(1).filter(|_| !unplaceable.contains(&demand)) else {
+                continue;
+            };
             let mut rest = &shards[..];
             while !rest.is_empty() && d.may_assign() {
                 let world = &*d.world;
@@ -161,11 +221,11 @@ fn assign_speculative(d: &mut Decider<'_>) {
                         && !world.scheduler.workers()[id].has_been_slow()
                         && !world.verification.trust()[id].is_suspect()
                 };
-                let Some((agent, room)) = place(world, job, is_eligible) else {
-                    full_shapes.extend(place(world, job, |_| true).is_none().then_some(shape));
+                let Some((agent, room)) = place(d, job, &demand, is_eligible) else {
+                    unplaceable.extend(place(d, job, &demand, |_| true).is_none().then_some(demand));
                     break;
                 };
-                let (portion, later) = rest.split_at(even_share(world, job, rest.len() as u64).min(room) as usize);
+                let (portion, later) = rest.split_at(even_share(world, &demand, rest.len() as u64).min(room) as usize);
                 d.assignable = d.assignable.saturating_sub(portion.len() as u64);
                 assign(d, job, agent, Runs::ascending(portion.iter().copied()), attempt, Role::Speculative);
                 rest = later;

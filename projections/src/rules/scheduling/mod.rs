@@ -2,5 +2,6 @@
 
 pub(super) mod apply;
 pub(super) mod assign;
+pub(super) mod crashes;
 pub(super) mod retry;
 pub(super) mod revoke;

@@ -100,11 +100,11 @@ fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
 }
 
 /// Returns the connected agents that can be given a job's shards, now or later.
-fn candidates(world: &World, job: JobId) -> impl Iterator<Item = AgentId> {
-    let required = &world.jobs[job].submitted.requirements;
+pub(super) fn candidates(world: &World, job: JobId) -> impl Iterator<Item = AgentId> {
+    let demand = &*world.jobs[job].current_stage().1.demand;
     world.agents.connected().filter(move |id| {
         world.agents[*id].accepts_work()
-            && world.scheduler.workers().meets(*id, required)
+            && world.scheduler.workers().meets(*id, demand)
             && world.verification.trust()[*id].lease_limit() > 0
     })
 }
@@ -114,8 +114,12 @@ fn candidates(world: &World, job: JobId) -> impl Iterator<Item = AgentId> {
 fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
     let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
-    failed.iter().any(|id| provider(*id) != first)
-        || candidates(world, job).take(AGENTS_SEEN_MAX).all(|id| provider(id) == first)
+    failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, first)
+}
+
+/// Returns whether an agent of another provider could run a job's shards.
+pub(super) fn has_other_provider(world: &World, job: JobId, provider: ProviderId) -> bool {
+    candidates(world, job).take(AGENTS_SEEN_MAX).any(|id| world.agents[id].provider != provider)
 }
 
 /// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.

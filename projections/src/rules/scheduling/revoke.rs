@@ -11,8 +11,8 @@ use forge_event::*;
 /// Maximum number of leases that each of these steps ends in one batch, give or take a grant.
 const ENDED_LEASES_MAX: u64 = 4096;
 
-/// Leases grouped in the way that events name them.
-type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role), Vec<ShardIndex>>;
+/// Leases grouped in the way that events name them, with the reason to revoke them. Without one, they expire.
+type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason>), Vec<ShardIndex>>;
 
 /// Revokes attempts at shards for which another agent's result was accepted in this batch.
 pub fn lost_races(d: &mut Decider<'_>) {
@@ -34,49 +34,50 @@ pub fn lost_races(d: &mut Decider<'_>) {
     }
 }
 
-/// Revokes the leases of agents that left, or that did not reconnect within the grace period.
-pub fn leases_of_lost_agents(d: &mut Decider<'_>) {
-    end_leases(d, Some(RevokeReason::Lost), |world, budget| {
-        let now = world.cluster.deadline(world.at);
-        let (_, agent) = world.scheduler.workers().in_grace().next().filter(|(end, _)| *end <= now)?;
-        group(world.scheduler.leases().of(agent).iter().map(|grant| (agent, grant)), budget)
-    });
-}
-
-pub fn expired_leases(d: &mut Decider<'_>) {
-    end_leases(d, None, |world, budget| {
-        group(world.scheduler.leases().expired(world.cluster.deadline(world.at)), budget)
+/// Ends the leases whose term or grace period is over. Those of an absent agent are revoked, which does not count
+/// against the shard, unless the attempt has used up its allowance anyway.
+pub fn overdue_leases(d: &mut Decider<'_>) {
+    end_leases(d, |world, budget| {
+        let is_lost = |agent, grant: &Grant| world.agents[agent].session.is_none() && grant.deadline < grant.limit;
+        let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
+        group(overdue, |agent, grant| is_lost(agent, grant).then_some(RevokeReason::Lost), budget)
     });
 }
 
 pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
-    end_leases(d, Some(RevokeReason::Cancelled), |world, budget| {
-        group(world.scheduler.leases().of_job(world.scheduler.first_finished_job()?), budget)
+    end_leases(d, |world, budget| {
+        let grants = world.scheduler.leases().of_job(world.scheduler.first_finished_job()?);
+        group(grants, |_, _| Some(RevokeReason::Cancelled), budget)
     });
 }
 
 /// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
-fn group<'w>(grants: impl Iterator<Item = (AgentId, &'w Grant)>, budget: &mut u64) -> Option<Groups> {
+fn group<'w>(
+    grants: impl Iterator<Item = (AgentId, &'w Grant)>,
+    reason: impl Fn(AgentId, &Grant) -> Option<RevokeReason>,
+    budget: &mut u64,
+) -> Option<Groups> {
     let mut groups = Groups::new();
     for (agent, grant) in grants {
         if *budget == 0 {
             break;
         }
         *budget = budget.saturating_sub(grant.shards.count());
-        groups.entry((agent, grant.job, grant.attempt, grant.role)).or_default().extend(grant.shards.iter());
+        let key = (agent, grant.job, grant.attempt, grant.role, reason(agent, grant));
+        groups.entry(key).or_default().extend(grant.shards.iter());
     }
     (!groups.is_empty()).then_some(groups)
 }
 
-/// Ends the leases that `next` finds, and requeues their shards. They are revoked for `reason`, or else they expire.
+/// Ends the leases that `next` finds, and requeues their shards.
 ///
 /// Whatever does not fit into this batch is still due, so it wakes the leader again.
-fn end_leases(d: &mut Decider<'_>, reason: Option<RevokeReason>, next: impl Fn(&World, &mut u64) -> Option<Groups>) {
+fn end_leases(d: &mut Decider<'_>, next: impl Fn(&World, &mut u64) -> Option<Groups>) {
     let mut budget = ENDED_LEASES_MAX;
     while let Some(groups) = next(d.world, &mut budget)
         && !d.is_full()
     {
-        for ((agent, job, attempt, _), shards) in groups {
+        for ((agent, job, attempt, _, reason), shards) in groups {
             let shards = Runs::unsorted(shards);
             match reason {
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),

@@ -4,9 +4,10 @@
 //! of its checks.
 
 use super::verdicts::abandon;
+use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::decide::Decider;
-use crate::rules::scheduling::assign::assign;
+use crate::rules::scheduling::assign::{assign, may_use};
 use crate::verification::{SpotCheck, providers_needed};
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -26,16 +27,16 @@ const AGENTS_SEEN_MAX: usize = 64;
 /// not have to wait for a free agent.
 const CHECKS_AHEAD_MIN: u32 = 4;
 
-/// Assignments that have been chosen but not emitted yet, so that those for one agent and job can share an event.
+/// Assignments that have been chosen but not emitted yet, so that those for one agent and stage can share an event.
 #[derive(Default)]
 struct Pending {
-    shards: BTreeMap<(JobId, AgentId, AttemptNumber), Vec<ShardIndex>>,
+    shards: BTreeMap<(JobId, u16, AgentId, AttemptNumber), Vec<ShardIndex>>,
     counts: BTreeMap<AgentId, u32>,
 }
 
 impl Pending {
     fn flush(&mut self, d: &mut Decider<'_>) {
-        for ((job, agent, attempt), shards) in core::mem::take(self).shards {
+        for ((job, _, agent, attempt), shards) in core::mem::take(self).shards {
             let role = if d.world.agents[agent].anchor { Role::Anchor } else { Role::SpotCheck };
             assign(d, job, agent, Runs::unsorted(shards), attempt, role);
         }
@@ -64,17 +65,24 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             continue;
         }
         let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < UNANSWERED_MAX);
-        match attempt.map(|attempt| (attempt, choose(d.world, &check, busy_jobs.len() < FULL_SEARCHES_MAX, &pending))) {
+        match attempt.map(|attempt| (attempt, choose(d, &check, busy_jobs.len() < FULL_SEARCHES_MAX, &pending))) {
             Some((_, Checker::Busy)) => {
                 busy_jobs.insert(job);
+                if let Some(eligibility) = Eligibility::of(d.world, &check) {
+                    let workers = d.world.scheduler.workers();
+                    workers.withhold(&mut d.withheld, &eligibility.demand, 1, |id| eligibility.allows(id));
+                }
                 continue;
             }
             Some((attempt, Checker::Free(agent))) => {
                 d.assignable -= 1;
-                pending.shards.entry((job, agent, attempt)).or_default().push(shard);
+                let stage = d.world.jobs[job].stage_number_of(shard);
+                pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
                 *pending.counts.entry(agent).or_default() += 1;
-                // Only the state counts GPUs, and the next search has to see this one as taken.
-                if d.world.jobs[job].submitted.requirements.gpu.is_some() {
+                // Only the state records reservations, and the next search has to see this one.
+                if d.world.scheduler.workers()[agent].reservation_for(d.world.jobs[job].demand(shard))
+                    != Resources::NONE
+                {
                     pending.flush(d);
                 }
             }
@@ -92,7 +100,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
 pub(super) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
-    required: Cow<'w, Requirements>,
+    demand: Cow<'w, Demand>,
 }
 
 impl<'w> Eligibility<'w> {
@@ -100,13 +108,13 @@ impl<'w> Eligibility<'w> {
     /// agent reports none. Builds are ignored otherwise, or an agent could evade all checks by inventing one.
     pub fn of(world: &'w World, check: &'w SpotCheck) -> Option<Self> {
         let job = &world.jobs[check.result.lease.job];
-        let mut required = Cow::Borrowed(&job.submitted.requirements);
+        let mut demand = Cow::Borrowed(job.demand(check.result.lease.shard));
         if !job.is_reproducible {
             let mut builds = world.agents[check.result.agent].builds_for(&job.submitted.requirements).peekable();
             builds.peek()?;
-            required.to_mut().software.extend(builds.cloned());
+            demand.to_mut().required.software.extend(builds.cloned());
         }
-        Some(Eligibility { world, check, required })
+        Some(Eligibility { world, check, demand })
     }
 
     /// Returns whether an agent may take the check, given room for it.
@@ -115,7 +123,7 @@ impl<'w> Eligibility<'w> {
     }
 
     fn allows_once_connected(&self, id: AgentId) -> bool {
-        let Eligibility { world, check, required } = self;
+        let Eligibility { world, check, demand } = self;
         let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
             0 => true,
             // Only an anchor can settle a dispute, so it gets a second chance, with a longer lease.
@@ -126,16 +134,17 @@ impl<'w> Eligibility<'w> {
         };
         may_be_asked
             && id != check.result.agent
-            && world.scheduler.workers().meets(id, required)
+            && world.scheduler.workers().meets(id, demand)
             && !world.verification.trust()[id].is_suspect()
     }
 }
 
 /// `search_all` allows a search of all connected agents, without which the outcome is never [`Checker::None`].
-fn choose(world: &World, check: &SpotCheck, search_all: bool, pending: &Pending) -> Checker {
+fn choose(d: &Decider<'_>, check: &SpotCheck, search_all: bool, pending: &Pending) -> Checker {
+    let world = &*d.world;
     let Some(eligibility) = Eligibility::of(world, check) else { return Checker::None };
     let verify = world.jobs[check.result.lease.job].submitted.verify;
-    let find = |needs_new_provider| find(&eligibility, needs_new_provider, search_all, pending);
+    let find = |needs_new_provider| find(&eligibility, needs_new_provider, search_all, pending, &d.withheld);
     match verify {
         Some(Verify::Quorum { .. }) => find(true),
         // A critical job waits for another provider. If there is none, any check is better than no check.
@@ -148,8 +157,14 @@ fn choose(world: &World, check: &SpotCheck, search_all: bool, pending: &Pending)
 }
 
 /// Providers that have not computed the shard yet are preferred, or with `needs_new_provider` required.
-fn find(eligibility: &Eligibility<'_>, needs_new_provider: bool, search_all: bool, pending: &Pending) -> Checker {
-    let Eligibility { world, check, required } = eligibility;
+fn find(
+    eligibility: &Eligibility<'_>,
+    needs_new_provider: bool,
+    search_all: bool,
+    pending: &Pending,
+    withheld: &BTreeSet<AgentId>,
+) -> Checker {
+    let Eligibility { world, check, demand } = eligibility;
     let (workers, job) = (world.scheduler.workers(), check.result.lease.job);
     let providers: Vec<ProviderId> = check.results().map(|result| world.agents[result.agent].provider).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
@@ -158,7 +173,8 @@ fn find(eligibility: &Eligibility<'_>, needs_new_provider: bool, search_all: boo
     let has_room = |id: &AgentId| {
         let worker = &workers[*id];
         load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
-            && (required.gpu.is_none() || worker.room_for(required) > 0)
+            && worker.has_free_resources_for(demand)
+            && may_use(world, withheld, *id, demand)
     };
 
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
@@ -178,12 +194,12 @@ fn find(eligibility: &Eligibility<'_>, needs_new_provider: bool, search_all: boo
             .take(AGENTS_SEEN_MAX)
             .filter(|id| has_room(id) && is_eligible(id))
     };
-    let best = || world.scheduler.best_agent(job, &world.jobs[job], |id| is_eligible(&id) && has_room(&id));
+    let best = || world.scheduler.best_agent((job, &world.jobs[job]), demand, |id| is_eligible(&id) && has_room(&id));
     if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
         return Checker::Free(agent);
     }
     // A disconnected agent usually returns within seconds.
-    let may_return = || workers.in_grace().take(AGENTS_SEEN_MAX).any(|(_, id)| eligibility.allows_once_connected(id));
+    let may_return = || workers.in_grace().take(AGENTS_SEEN_MAX).any(|id| eligibility.allows_once_connected(id));
     if !search_all || world.agents.connected().any(|id| is_eligible(&id)) || may_return() {
         Checker::Busy
     } else {

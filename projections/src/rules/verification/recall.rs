@@ -149,7 +149,7 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
 
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
-    world.scheduler.restart(e.job, &e.shards, world.batch.index);
+    world.scheduler.restart(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
     world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
     add_evidence(world, e.job);
 }

@@ -101,6 +101,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
 pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Removed, e.reason);
     disconnect(world, e.agent, false);
+    world.agents.retire_anchor(e.agent);
     recall::recall_everything(world, e.agent, adapters);
 }
 
@@ -112,7 +113,7 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
             && agent.builds_for(&world.jobs[*job].submitted.requirements).next().is_some();
     // A quarantined anchor could no longer settle disputes.
     let is_exempt = agent.anchor || world.verification.trust()[ended.agent].is_suspect();
-    if *reason != RequeueReason::Revoked && !has_other_build && !is_exempt {
+    if !matches!(reason, RequeueReason::Revoked | RequeueReason::Crashed) && !has_other_build && !is_exempt {
         let probe_after = world.verification.setting(QuarantinedAfter);
         world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);
     }
@@ -171,7 +172,7 @@ pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u
         world.agents.connected().filter(|id| is_sibling(&world.agents[*id])).take(SUSPECTS_MAX).collect();
     let is_repeat = strikes as usize >= STRIKES_MAX + siblings.len() / AGENTS_PER_STRIKE;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
-    let is_recent = |lost: Lost| world.cluster.time_of(lost.grace).after(ABSENT_MAX) > world.at;
+    let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;
     let absent = world.agents.iter().filter(|(_, other)| is_sibling(other) && other.lost.is_some_and(is_recent));
     siblings
         .extend(absent.map(|(id, _)| id).filter(|id| !world.verification.trust().is_removed(*id)).take(SUSPECTS_MAX));

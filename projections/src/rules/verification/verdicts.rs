@@ -40,7 +40,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 
     let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
     check.results().for_each(|result| votes.entry(result.digest).or_default().push(result.agent));
-    let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents[*id].anchor);
+    let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents.is_anchor(*id));
     if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agree && has_anchor(voters)) {
         return Verdict::Settled { correct: *correct, is_proven: true };
     }
@@ -156,7 +156,7 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
 /// Gives up on a check that no further agent can carry out. In a dispute an anchor is believed; without one, no one is.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let disputed = || check.results().filter(|_| check.is_disputed());
-    if let Some(anchor) = disputed().find(|result| d.world.agents[result.agent].anchor) {
+    if let Some(anchor) = disputed().find(|result| d.world.agents.is_anchor(result.agent)) {
         return settle(d, check, anchor.digest, false);
     }
     d.emit(SpotCheckAbandoned { job: check.result.lease.job, shards: Runs::one(check.result.lease.shard), reason });

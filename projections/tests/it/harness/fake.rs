@@ -4,8 +4,8 @@ use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, Fault, JobProgress, Plan, PlanHints, ShardCosts, SpecFault,
-    UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Estimate, ExecutionPolicy, Fault, JobProgress, Plan, PlanHints,
+    Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 
 #[derive(Debug)]
@@ -16,6 +16,8 @@ pub struct Fake {
 pub static ADAPTERS: Fake = Fake { version: 1 };
 /// A version whose results depend on the software build, like those of video jobs.
 pub static VIDEOS: Fake = Fake { version: 2 };
+/// A version whose shards must not run twice at once.
+pub static SERIAL: Fake = Fake { version: 3 };
 
 /// Returns a result that passes validation.
 pub fn good(byte: u8) -> Vec<u8> {
@@ -48,7 +50,7 @@ impl Adapters for Fake {
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        [&ADAPTERS, &VIDEOS].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
+        [&ADAPTERS, &VIDEOS, &SERIAL].into_iter().find(|adapter| adapter.version == version)?.newest(kind)
     }
 
     fn kinds(&self) -> Vec<&'static str> {
@@ -65,8 +67,10 @@ impl Adapter for Fake {
         self.version
     }
 
-    fn has_equal_results(&self) -> bool {
-        self.version != VIDEOS.version
+    fn policy(&self) -> ExecutionPolicy {
+        let is_video = self.version == VIDEOS.version;
+        let reproducibility = if is_video { Reproducibility::SameBuild } else { Reproducibility::BitExact };
+        ExecutionPolicy { reproducibility, allows_speculation: self.version != SERIAL.version, ..ExecutionPolicy::PURE }
     }
 
     fn check_spec(&self, spec: &serde_json::Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
@@ -86,7 +90,8 @@ impl Adapter for Fake {
         let named = input.map_or(String::new(), |digest| format!(",\"input\":\"{digest}\""));
         let resumable = spec.get("resumable").is_some_and(|is| is == true);
         let resumable = if resumable { ",\"resumable\":true" } else { "" };
-        let spec = format!("{{\"shards\":{shards}{more}{named}{resumable}}}").into_bytes();
+        let seconds = spec.get("seconds").map_or(String::new(), |seconds| format!(",\"seconds\":{seconds}"));
+        let spec = format!("{{\"shards\":{shards}{more}{named}{resumable}{seconds}}}").into_bytes();
         Ok(CheckedSpec { spec, inputs: input.into_iter().collect() })
     }
 
@@ -105,8 +110,10 @@ impl Adapter for Fake {
         Ok(Plan { shard_count: shards.max(1), body: vec![seen], last })
     }
 
-    fn shard_cost_ns(&self, _: &[u8], _: &Plan) -> u64 {
-        1_000_000_000
+    /// Shards take 1 s unless the spec has `seconds`, which does not change their price.
+    fn shard_cost_ns(&self, spec: &[u8], _: &Plan) -> u64 {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        spec["seconds"].as_u64().unwrap_or(1) * 1_000_000_000
     }
 
     /// In three-stage jobs, the last shard of each stage costs half as much as the others.

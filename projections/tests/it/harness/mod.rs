@@ -231,7 +231,7 @@ impl Hub {
 
     pub fn joined(&self, agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities) -> Fact {
         let epoch = self.leader.agents.get(agent).map_or(0, |a| a.epoch) + 1;
-        AgentJoined { agent, node, epoch, slots, capabilities }.into()
+        AgentJoined { agent, node, epoch, slots, capabilities, crashed: Vec::new() }.into()
     }
 
     /// Returns the position of an agent's last result.

@@ -159,6 +159,10 @@ impl Runner {
                 }
                 fact
             }
+            ["renews"] => {
+                let grants = self.hub.leader.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
+                LeasesRenewed { agent, epoch, grants }.into()
+            }
             ["signs"] => {
                 let last = self.hub.position(agent);
                 self.hub.signed(agent, command.number("upto", last))
@@ -180,16 +184,25 @@ impl Runner {
             mem_bytes: command.number("mem_gib", default.mem_bytes >> 30) << 30,
             region: command.text("region").unwrap_or(default.region),
             software: command.list("software"),
+            kinds: command.list("kinds"),
+            ..default
         };
         let node = command.options.get("node").map_or(NodeId(1), |n| n.parse().unwrap());
-        self.hub.joined(agent, node, command.number("slots", 1) as u32, capabilities)
+        let mut fact = self.hub.joined(agent, node, command.number("slots", 1) as u32, capabilities);
+        if let (Event::AgentJoined(e), Some((job, shards))) =
+            (&mut fact.event, command.options.get("crashed").map(|text| shards(text)))
+        {
+            let (job, attempt) = (self.jobs[job], command.number("attempt", 1) as u16);
+            e.crashed = shards.iter().map(|shard| LeaseId { job, shard, attempt }).collect();
+        }
+        fact
     }
 
     fn submission(&self, command: &Command<'_>) -> Fact {
         let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
         let shards = command.number("shards", 1);
         let mut job = Hub::submission(project, shards);
-        for option in ["stages", "accumulator_mib"] {
+        for option in ["stages", "accumulator_mib", "seconds"] {
             if let Some(value) = command.options.get(option) {
                 job.spec = format!("{{\"shards\":{shards},\"{option}\":{value}}}").into_bytes();
             }
@@ -199,12 +212,17 @@ impl Runner {
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
         }
+        if command.has("serial") {
+            job.adapter_version = fake::SERIAL.version;
+        }
         job.limits.max_credits = command.options.get("max").map(|m| credits(m));
         job.limits.deadline_ms = command.options.get("deadline").map(|d| milliseconds(d));
         job.limits.max_attempts = command.options.get("attempts").map(|n| n.parse().unwrap());
         job.requirements = Requirements {
             cpu_class: command.text("cpu"),
             gpu: command.text("gpu"),
+            cpus: command.number("cpus", 0) as u32,
+            scratch_bytes_min: command.number("scratch_gib", 0) << 30,
             mem_bytes_min: command.number("mem_gib", 0) << 30,
             regions: command.list("regions"),
             software: command.list("software"),

@@ -1,5 +1,6 @@
 //! Tests of verification, scheduling and scale against the hub's rules.
 
 mod attacks;
+mod long_shards;
 mod scale;
 mod scheduling;

@@ -192,7 +192,8 @@ fn plan_stays_small_however_many_segments_there_are() {
     let source = encoding::encode(&index(0, &vec![1; FRAMES as usize - 1], (1, 25)));
     let index = BlobRef { digest: blobs.keep(&source), bytes: source.len() as u64 };
     let spec = spec(json!({"video": {"codec": "ffv1", "cell_frames": 2}}));
-    let (spec, probe) = (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe(SourceSize::default()).encode());
+    let (spec, probe) =
+        (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe(SourceSize::default()).encode());
     let mut probed = Ffmpeg.new_accumulator(&spec, &probe);
     probed.fold(0, &encoding::encode(&ProbeResult { index, frame_count: FRAMES, subtitle_tracks: vec![] }));
     let stages = &[FinishedStage { plan: &probe, shard_count: 1, accumulator: probed.as_ref() }];

@@ -5,7 +5,7 @@ use super::frames::read;
 use forge_agent::capabilities::detect;
 use forge_event::*;
 use forge_network::Identity;
-use forge_protocol::limits::{ATTEMPT_STREAMS_MAX, KEEP_ALIVE_MS};
+use forge_protocol::limits::{KEEP_ALIVE_MS, attempt_streams_max};
 use forge_protocol::*;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -44,7 +44,7 @@ impl TestHub {
         let mut config = key.client_config(ALPN_AGENT, self.address.public_key);
         let mut transport = TransportConfig::default();
         transport
-            .max_concurrent_bidi_streams(ATTEMPT_STREAMS_MAX.into())
+            .max_concurrent_bidi_streams(attempt_streams_max(1).into())
             .keep_alive_interval(Some(Duration::from_millis(KEEP_ALIVE_MS)));
         config.transport_config(Arc::new(transport));
         let endpoint = Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("bind a socket");
@@ -56,7 +56,7 @@ impl TestHub {
             .expect("complete the handshake");
         let mut machine = AgentSession::new(agent, 0, signing::START);
         let (mut control, mut recv) = connection.open_bi().await.expect("open a stream");
-        let hello = AgentToHub::Hello(machine.hello(1, detect("test", None, &[])));
+        let hello = AgentToHub::Hello(machine.hello(1, detect(&forge_agent::AgentConfig::new("."))));
         control.write_all(&frame::encode(&hello)).await.expect("write");
         let HubToAgent::Welcome(welcome) = read(&mut recv, &mut Assembler::new()).await else {
             panic!("expected Welcome")

@@ -1,0 +1,89 @@
+//! Progress within running shards, and the ETA that follows from it.
+
+use forge_event::ShardIndex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// How far an attempt had got at its agent's latest report. The furthest attempt is the greatest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct AttemptProgress {
+    /// From 1 to 999.
+    permille: u16,
+    /// Time from the assignment to the report.
+    elapsed_ms: u64,
+}
+
+impl AttemptProgress {
+    /// Clamps an agent's claim, because only a result completes a shard. Returns `None` if it claims no progress.
+    pub fn claimed(permille: u16, elapsed_ms: u64) -> Option<AttemptProgress> {
+        (permille > 0).then_some(AttemptProgress { permille: permille.min(999), elapsed_ms })
+    }
+
+    pub fn permille(self) -> u16 {
+        self.permille
+    }
+
+    /// Combines two reports of one attempt, in either order. Progress never decreases.
+    pub fn merge(self, other: AttemptProgress) -> AttemptProgress {
+        AttemptProgress {
+            permille: self.permille.max(other.permille),
+            elapsed_ms: self.elapsed_ms.max(other.elapsed_ms),
+        }
+    }
+}
+
+/// The progress of those of a job's running shards that have reported any.
+pub type RunningShards = BTreeMap<ShardIndex, AttemptProgress>;
+
+/// Estimates the time until `left_count` shards have results, if `running_count` of them run at a time.
+///
+/// The `reported` shards continue at their mean speed. Each of the others takes `turnaround_ms` or, before the job's first
+/// result, as long as the reported ones will have taken.
+pub(crate) fn remaining_ms(
+    reported: &RunningShards,
+    running_count: u64,
+    left_count: u64,
+    turnaround_ms: Option<u64>,
+) -> Option<u64> {
+    let elapsed_ms: u128 = reported.values().map(|shard| u128::from(shard.elapsed_ms)).sum();
+    let permille: u128 = reported.values().map(|shard| u128::from(shard.permille)).sum();
+    let projected_ms = (elapsed_ms * 1000).checked_div(permille)?;
+    let shard_ms = turnaround_ms.map_or(projected_ms, u128::from);
+
+    let mut ends: Vec<u128> =
+        reported.values().map(|shard| projected_ms * u128::from(1000 - shard.permille) / 1000).collect();
+    ends.resize(ends.len().max(running_count as usize), shard_ms);
+    ends.sort_unstable();
+    // Queued shards start in waves, each in the slot that is free first.
+    let slots = ends.len() as u64;
+    let last_queued = left_count.checked_sub(slots + 1);
+    let queue_end =
+        last_queued.map_or(0, |last| ends[(last % slots) as usize] + u128::from(last / slots + 1) * shard_ms);
+    u64::try_from(queue_end.max(*ends.last()?)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reported(shards: &[(u16, u64)]) -> RunningShards {
+        (0..).zip(shards.iter().filter_map(|(permille, ms)| AttemptProgress::claimed(*permille, *ms))).collect()
+    }
+
+    #[test]
+    fn queued_shards_run_in_waves() {
+        // Shards of 100 s, with 25 s and 75 s to go.
+        let two = reported(&[(750, 75_000), (250, 25_000)]);
+        let etas = [2, 3, 4, 5].map(|left| remaining_ms(&two, 2, left, None));
+        assert_eq!(etas, [75_000, 125_000, 175_000, 225_000].map(Some));
+        assert_eq!(remaining_ms(&two, 3, 3, None), Some(100_000), "the third shard has only just started");
+        assert_eq!(remaining_ms(&reported(&[(0, 5_000)]), 1, 1, None), None);
+    }
+
+    #[test]
+    fn straggler_is_projected_at_its_own_speed() {
+        let straggler = reported(&[(100, 100_000)]);
+        assert_eq!(remaining_ms(&straggler, 1, 1, Some(10_000)), Some(900_000));
+        assert_eq!(remaining_ms(&straggler, 1, 3, Some(10_000)), Some(920_000));
+    }
+}

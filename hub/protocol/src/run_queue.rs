@@ -1,0 +1,122 @@
+//! The order in which an agent starts its shards.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use forge_event::{LeaseId, Resources};
+
+use crate::message::Assign;
+
+/// An agent's waiting and running shards.
+///
+/// Shards start strictly in order of arrival, so small ones cannot starve a large one. That idles little, because the hub
+/// sends a shard only if nothing but short ones can be in its way.
+///
+/// Invariant: the running shards together never need more than the capacity.
+#[derive(Clone, Debug)]
+pub struct RunQueue {
+    capacity: Resources,
+    free: Resources,
+    waiting: VecDeque<Assign>,
+    running: BTreeMap<LeaseId, Resources>,
+}
+
+/// A shard needs more than the agent has. This happens if the agent restarts with lower limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the shard needs more memory, GPUs or scratch space than this agent offers")]
+pub struct TooLarge;
+
+impl RunQueue {
+    pub fn new(capacity: Resources) -> RunQueue {
+        RunQueue { capacity, free: capacity, waiting: VecDeque::new(), running: BTreeMap::new() }
+    }
+
+    /// Queues a shard. One that asks for more cores than there are gets all of them.
+    ///
+    /// # Errors
+    /// If it could never start.
+    pub fn push(&mut self, mut assign: Assign) -> Result<(), TooLarge> {
+        assign.resources.cores = assign.resources.cores.min(self.capacity.cores).max(1);
+        if !self.capacity.covers(assign.resources) {
+            return Err(TooLarge);
+        }
+        self.waiting.push_back(assign);
+        Ok(())
+    }
+
+    /// Returns the next shard if it can start now. Its resources are taken until [`RunQueue::finish`].
+    pub fn start_next(&mut self) -> Option<Assign> {
+        // A cancelled run of the same lease may still be stopping.
+        let can_start = |next: &mut Assign| self.free.covers(next.resources) && !self.running.contains_key(&next.lease);
+        let assign = self.waiting.pop_front_if(can_start)?;
+        self.free = self.free.minus(assign.resources);
+        self.running.insert(assign.lease, assign.resources);
+        Some(assign)
+    }
+
+    /// Frees the resources of a shard that has stopped running.
+    pub fn finish(&mut self, lease: LeaseId) {
+        self.free = self.free.plus(self.running.remove(&lease).unwrap_or_default());
+    }
+
+    /// Drops a shard if it has not started.
+    pub fn withdraw(&mut self, lease: LeaseId) {
+        self.waiting.retain(|assign| assign.lease != lease);
+    }
+
+    /// Returns the share of the cores that are in use.
+    pub fn load_permille(&self) -> u16 {
+        (1000 - self.free.cores * 1000 / self.capacity.cores.max(1)) as u16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec::Vec;
+    use forge_event::JobId;
+
+    fn lease(shard: u32) -> LeaseId {
+        LeaseId { job: JobId(1), shard, attempt: 1 }
+    }
+
+    fn shard(number: u32, cores: u32, memory_bytes: u64) -> Assign {
+        let resources = Resources { cores, ..Resources::one_core(memory_bytes) };
+        Assign {
+            lease: lease(number),
+            kind: "null".into(),
+            adapter_version: 1,
+            resources,
+            payload: Vec::new(),
+            blobs: None,
+        }
+    }
+
+    fn started(queue: &mut RunQueue) -> Vec<u32> {
+        core::iter::from_fn(|| queue.start_next()).map(|assign| assign.lease.shard).collect()
+    }
+
+    #[test]
+    fn shard_waits_for_memory_and_is_not_overtaken() {
+        let mut queue = RunQueue::new(Resources { cores: 4, ..Resources::one_core(100) });
+        for assign in [shard(0, 1, 90), shard(1, 1, 90), shard(2, 1, 5)] {
+            queue.push(assign).expect("it fits");
+        }
+        assert_eq!(started(&mut queue), [0]);
+        queue.finish(lease(0));
+        assert_eq!((started(&mut queue), queue.load_permille()), ([1, 2].into(), 500));
+        assert_eq!(queue.push(shard(3, 1, 101)), Err(TooLarge));
+    }
+
+    #[test]
+    fn shard_that_asks_for_all_cores_runs_alone() {
+        let mut queue = RunQueue::new(Resources { cores: 2, ..Resources::NONE });
+        for assign in [shard(0, 1, 0), shard(1, u32::MAX, 0), shard(2, 1, 0), shard(3, 1, 0)] {
+            queue.push(assign).expect("it fits");
+        }
+        assert_eq!(started(&mut queue), [0]);
+        queue.finish(lease(0));
+        assert_eq!(started(&mut queue), [1]);
+        queue.withdraw(lease(2));
+        queue.finish(lease(1));
+        assert_eq!(started(&mut queue), [3]);
+    }
+}

@@ -1,0 +1,115 @@
+//! The progress that agents report for running shards. It lives in memory only, and nodes copy it from each other.
+
+use forge_api::running::{AttemptProgress, RunningShards};
+use forge_event::{JobId, LeaseId};
+use forge_projections::World;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// Maximum number of attempts with progress, chosen so that all fit in one peer frame. Further shards count only once
+/// they finish.
+const ATTEMPTS_MAX: usize = 32_768;
+
+type Attempts = BTreeMap<LeaseId, AttemptProgress>;
+
+/// The progress of work attempts in the whole cluster.
+///
+/// Merging is idempotent and commutative, so reports may arrive by any route and in any order.
+#[derive(Debug, Default)]
+pub struct ProgressTable {
+    attempts: Mutex<Attempts>,
+    changed: watch::Sender<()>,
+}
+
+impl ProgressTable {
+    fn attempts(&self) -> MutexGuard<'_, Attempts> {
+        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds reports from an agent or from another node.
+    pub fn merge(&self, reports: Vec<(LeaseId, AttemptProgress)>) {
+        let (mut attempts, mut has_changed) = (self.attempts(), false);
+        for (lease, report) in reports {
+            let known = attempts.get(&lease).copied();
+            if known.is_some() || attempts.len() < ATTEMPTS_MAX {
+                let merged = known.map_or(report, |known| known.merge(report));
+                has_changed |= attempts.insert(lease, merged) != Some(merged);
+            }
+        }
+        drop(attempts);
+        if has_changed {
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Returns all reports, for another node to merge.
+    pub fn reports(&self) -> Vec<(LeaseId, AttemptProgress)> {
+        self.attempts().iter().map(|(lease, progress)| (*lease, *progress)).collect()
+    }
+
+    /// Forgets the attempts that are not running in `world`.
+    pub fn prune(&self, world: &World) {
+        let mut attempts = self.attempts();
+        let mut jobs: Vec<JobId> = attempts.keys().map(|lease| lease.job).collect();
+        jobs.dedup();
+        *attempts = jobs.into_iter().flat_map(|job| running(&attempts, job, world)).collect();
+    }
+
+    /// Returns the progress of a job's shards. Of racing attempts, the furthest counts.
+    pub fn of_job(&self, job: JobId, world: &World) -> RunningShards {
+        let mut shards = RunningShards::new();
+        for (lease, progress) in running(&self.attempts(), job, world) {
+            let best = shards.entry(lease.shard).or_insert(progress);
+            *best = progress.max(*best);
+        }
+        shards
+    }
+
+    /// Watches for new reports, which no event announces.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+}
+
+/// Returns those of a job's attempts that are still running. Spot checks are excluded, since clients must not see them.
+fn running(attempts: &Attempts, job: JobId, world: &World) -> Vec<(LeaseId, AttemptProgress)> {
+    let first = attempts.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
+    if first.is_none_or(|(lease, _)| lease.job != job) {
+        return Vec::new();
+    }
+    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.role.is_work());
+    grants.flat_map(|(_, grant)| grant.leases()).filter_map(|lease| Some((lease, *attempts.get(&lease)?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(shard: u32, permille: u16, elapsed_ms: u64) -> (LeaseId, AttemptProgress) {
+        let lease = LeaseId { job: JobId(u64::MAX), shard: u32::MAX - shard, attempt: u16::MAX };
+        (lease, AttemptProgress::claimed(permille, elapsed_ms).expect("some progress"))
+    }
+
+    #[test]
+    fn stale_report_changes_nothing_and_wakes_nobody() {
+        let table = ProgressTable::default();
+        let mut changes = table.subscribe();
+        table.merge(vec![report(0, 500, 4_000)]);
+        assert!(changes.borrow_and_update().has_changed());
+        table.merge(vec![report(0, 250, 2_000), report(0, 500, 4_000)]);
+        assert!(!changes.borrow_and_update().has_changed());
+        assert_eq!(table.reports(), [report(0, 500, 4_000)]);
+    }
+
+    #[test]
+    fn full_table_fits_in_a_frame_and_still_takes_updates() {
+        let table = ProgressTable::default();
+        table.merge((0..=ATTEMPTS_MAX as u32).map(|shard| report(shard, 500, u64::MAX)).collect());
+        table.merge(vec![report(0, 600, u64::MAX)]);
+        let reports = table.reports();
+        assert_eq!((reports.len(), reports.last()), (ATTEMPTS_MAX, Some(&report(0, 600, u64::MAX))));
+        let frame = postcard::to_stdvec(&reports).expect("reports serialize");
+        assert!(frame.len() < forge_network::FRAME_BYTES_MAX, "{} bytes", frame.len());
+    }
+}

@@ -1,0 +1,81 @@
+//! What a shard demands of the agent that runs it.
+
+use alloc::string::{String, ToString};
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Shards that the cost model puts at no more than this are short.
+const SHORT_SHARD_NS_MAX: u64 = 2_000_000_000;
+
+/// How a shard shares its agent with others.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub enum Sharing {
+    /// The shard is short, so it may be sent ahead and wait in the agent's queue. It reserves nothing until it starts.
+    #[default]
+    Prefetched,
+    /// The shard is assigned only when its resources are free, and they are reserved from then on.
+    Reserved,
+    /// The shard runs alone, because it is suspected of crashing agents.
+    Exclusive,
+}
+
+/// A job's requirements, raised to what the shards of one of its stages need.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct Demand {
+    /// The kind that the agent must accept, or `None` for no such condition.
+    pub kind: Option<String>,
+    pub required: Requirements,
+    pub sharing: Sharing,
+}
+
+impl Demand {
+    /// Returns what is known about a job's shards before any are planned.
+    pub fn of_job(job: &JobSubmitted) -> Demand {
+        Demand { kind: Some(job.kind.clone()), ..job.requirements.clone().into() }
+    }
+
+    /// Returns the demand of shards for which the job's adapter estimates these resources and this run time.
+    pub fn of_stage(job: &JobSubmitted, estimate: Resources, shard_cost_ns: u64) -> Demand {
+        let mut demand = Demand::of_job(job);
+        let required = &mut demand.required;
+        required.cpus = required.cpus.max(estimate.cores);
+        required.mem_bytes_min = required.mem_bytes_min.max(round_up(estimate.memory_bytes));
+        required.scratch_bytes_min = required.scratch_bytes_min.max(round_up(estimate.scratch_bytes));
+        let gpus = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
+        if estimate.gpus > required.resources().gpus {
+            required.gpu = Some(Gpus { count: estimate.gpus, ..gpus }.to_string());
+        }
+        if shard_cost_ns > SHORT_SHARD_NS_MAX || required.gpu.is_some() {
+            demand.sharing = Sharing::Reserved;
+        }
+        demand
+    }
+
+    /// Returns what a shard uses while it runs.
+    pub fn resources(&self) -> Resources {
+        self.required.resources()
+    }
+}
+
+impl From<Requirements> for Demand {
+    fn from(required: Requirements) -> Demand {
+        Demand { required, ..Demand::default() }
+    }
+}
+
+/// Rounds up to three significant bits, so that similar jobs have equal demands and share one queue.
+fn round_up(bytes: u64) -> u64 {
+    let step = 1 << bytes.checked_ilog2().unwrap_or(0).saturating_sub(2);
+    bytes.checked_next_multiple_of(step).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimates_are_rounded_up_by_less_than_a_quarter() {
+        let rounded = [0, 7, 9, 512 << 20, (512 << 20) + 1, u64::MAX - 1].map(round_up);
+        assert_eq!(rounded, [0, 7, 10, 512 << 20, 640 << 20, u64::MAX]);
+    }
+}

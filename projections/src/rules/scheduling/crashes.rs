@@ -1,0 +1,51 @@
+//! Shards that crash their agent.
+//!
+//! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
+//! second crash can be blamed on it.
+
+use super::apply::end_without_result;
+use super::retry::has_other_provider;
+use crate::jobs::Failure;
+use crate::scheduler::{LeaseEnd, Retry};
+use crate::world::{PendingFailure, World};
+use alloc::format;
+use forge_event::*;
+
+/// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
+pub fn reported(world: &mut World, e: &AgentJoined) {
+    let (agent, index) = (e.agent, world.batch.index);
+    for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
+        let retry = world.scheduler.work(job).and_then(|work| work.retry(shard));
+        let is_live = world.scheduler.leases().holds(agent, lease);
+        let was_revoked = retry.is_some_and(|retry| retry.lost.contains(&(agent, attempt)));
+        let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
+        if ran_alone && retry.is_some_and(|retry| is_proven(world, job, retry, agent)) {
+            let detail = format!(
+                "shard {job}.{shard} crashed the agent that ran it, and did so again when it was retried alone; if it \
+                 ran out of memory, reserve more with `requirements.mem_bytes_min`"
+            );
+            let failure = Failure::new(Failure::SHARD_CRASHED, detail);
+            world.batch.pending_failures.push(PendingFailure { job, failure, cause: index });
+        }
+        if is_live {
+            let end = LeaseEnd { agent, job, attempt, shards: &Runs::one(shard), freed_by: index };
+            end_without_result(world, end, RequeueReason::Crashed, None);
+        } else if was_revoked {
+            world.scheduler.record_late_crash(agent, lease);
+        }
+    }
+}
+
+/// Returns whether one more crash, of `agent`, is enough to fail the job. One provider's word is not, unless the agent is
+/// an anchor or there is no other provider.
+fn is_proven(world: &World, job: JobId, retry: &Retry, agent: AgentId) -> bool {
+    retry.is_suspect() && is_witness(world, job, retry, agent)
+}
+
+/// Returns whether a crash of `agent` would settle that a suspect shard is at fault. Only such agents retry it.
+pub fn is_witness(world: &World, job: JobId, retry: &Retry, agent: AgentId) -> bool {
+    let provider = world.agents[agent].provider;
+    world.agents[agent].anchor
+        || retry.crashed.iter().any(|earlier| world.agents[*earlier].provider != provider)
+        || !has_other_provider(world, job, provider)
+}

@@ -1,0 +1,163 @@
+//! How long a lease lasts: its term, its grace period after a disconnect, and the allowance that bounds its renewals.
+//!
+//! All three grow with the size of the shard, which is its expected run time or, if that is more, its age.
+
+use super::{Grant, Scheduler};
+use crate::cluster::{Cluster, Deadline};
+use crate::jobs::{Job, Jobs};
+use crate::rejection::{Admitted, Rejection, ensure};
+use forge_event::*;
+
+/// A term is this multiple of the shard's size, within these bounds in ms.
+const TERM_FACTOR: u64 = 16;
+const TERM_MS: (u64, u64) = (30_000, 1_800_000);
+/// The grace period is the shard's size divided by this.
+const GRACE_DIVISOR: u64 = 4;
+/// A lease is renewed halfway through its term, so an agent that disconnects always has its whole grace period left.
+const _: () = assert!(GRACE_MIN.0 < TERM_MS.0 / 2 && limits::GRACE_MS_MAX < TERM_MS.1 / 2);
+/// The grace period of short shards.
+pub const GRACE_MIN: DurationMs = DurationMs(10_000);
+
+/// An attempt may take this multiple of its expected run time, within these bounds in ms.
+const ALLOWANCE_FACTOR: u64 = 16;
+const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
+/// Spot checks get less, because the job is waiting for them and there are no speculative attempts at them.
+const SPOT_CHECK_FACTOR: u64 = 8;
+const SPOT_CHECK_MS_MIN: u64 = 5_000;
+/// Each unanswered spot check multiplies the next one's allowance by this, in case the shard takes longer than expected.
+const SPOT_CHECK_GROWTH: u64 = 4;
+
+/// How long a new attempt is expected to take, and how long it may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    pub expected: DurationMs,
+    pub allowance: DurationMs,
+}
+
+impl Terms {
+    /// Returns how long the lease lasts before its first renewal.
+    pub fn first_term(self) -> DurationMs {
+        term(self.expected).min(self.allowance)
+    }
+}
+
+fn term(size: DurationMs) -> DurationMs {
+    DurationMs(size.0.saturating_mul(TERM_FACTOR).clamp(TERM_MS.0, TERM_MS.1))
+}
+
+impl Grant {
+    /// Returns whether the leases are past half of their term and can still be extended.
+    pub fn is_renewable(&self, cluster: &Cluster, at: Timestamp) -> bool {
+        self.deadline < self.limit && self.renew_at <= cluster.deadline(at)
+    }
+
+    fn size(&self, at: Timestamp) -> DurationMs {
+        self.expected.max(at.since(self.assigned_at))
+    }
+
+    /// Starts a new term.
+    pub(super) fn renew(&mut self, cluster: &Cluster, at: Timestamp) {
+        let term = term(self.size(at));
+        self.deadline = cluster.deadline(at.after(term)).min(self.limit);
+        self.renew_at = halfway(cluster, at, term);
+    }
+
+    /// Returns how long the agent may stay away from now on without losing this work.
+    pub(crate) fn grace(&self, at: Timestamp) -> DurationMs {
+        DurationMs((self.size(at).0 / GRACE_DIVISOR).clamp(GRACE_MIN.0, limits::GRACE_MS_MAX))
+    }
+
+    /// Cuts the term short to the grace period.
+    pub(super) fn start_grace(&mut self, cluster: &Cluster, at: Timestamp) {
+        self.deadline = self.deadline.min(cluster.deadline(at.after(self.grace(at))));
+    }
+}
+
+pub(super) fn halfway(cluster: &Cluster, start: Timestamp, term: DurationMs) -> Deadline {
+    cluster.deadline(start.after(DurationMs(term.0 / 2)))
+}
+
+impl Scheduler {
+    /// Returns the terms of new leases. `overruns` is the number of earlier attempts at them that ran out of time.
+    pub(crate) fn terms(
+        &self,
+        jobs: &Jobs,
+        (id, shards): (JobId, &Runs),
+        agent: AgentId,
+        role: Role,
+        overruns: u32,
+    ) -> Terms {
+        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
+        // its own spot checks until they expire.
+        let assumed_ms = |job: &Job, shard: ShardIndex| {
+            let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
+            self.expected_ns(job, agent, cost_ns).max(cost_ns) / 1_000_000
+        };
+        let job = &jobs[id];
+        let shard_ms = assumed_ms(job, shards.0[0].first);
+        let expected_ms = job.turnaround_ms().max(shard_ms);
+        let allowance_ms = if role.is_work() {
+            expected_ms
+                .saturating_mul(ALLOWANCE_FACTOR)
+                .max(ALLOWANCE_MS.0)
+                .saturating_mul(2u64.saturating_pow(overruns))
+        } else {
+            // A spot check waits for the prefetched shards ahead of it, and for the rest of its group.
+            let ahead = self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE);
+            let ahead = ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
+            let slots = u64::from(self.workers[agent].slots().unwrap_or(1));
+            let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / slots;
+            let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN);
+            own_ms
+                .saturating_mul(SPOT_CHECK_GROWTH.saturating_pow(overruns))
+                .max(queue_ms.saturating_mul(SPOT_CHECK_FACTOR))
+        };
+        Terms { expected: DurationMs(expected_ms), allowance: DurationMs(allowance_ms.min(ALLOWANCE_MS.1)) }
+    }
+
+    /// Returns the event that renews those of an agent's grants that it is still working on, or `None` if none is due.
+    pub fn renewal(
+        &self,
+        (agent, epoch): (AgentId, Epoch),
+        is_running: impl Fn(&LeaseId) -> bool,
+        cluster: &Cluster,
+        at: Timestamp,
+    ) -> Option<LeasesRenewed> {
+        let running = || self.leases.of(agent).iter().filter(|grant| grant.leases().any(|lease| is_running(&lease)));
+        // Renewing them all keeps their terms in step, so that one event per term is enough.
+        let is_due = running().any(|grant| grant.is_renewable(cluster, at));
+        is_due.then(|| LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
+    }
+
+    /// Admits a renewal only if one is due, so that an agent cannot fill the log. Grants that have just ended are ignored.
+    pub(crate) fn admit_renewal(&self, e: &LeasesRenewed, cluster: &Cluster, at: Timestamp) -> Admitted {
+        ensure(e.grants.is_sorted_by(|a, b| a < b), || Rejection::internal("grants must be sorted and unique"))?;
+        let mut grants = e.grants.iter().filter_map(|assigned| self.leases.granted(e.agent, *assigned));
+        ensure(grants.any(|grant| grant.is_renewable(cluster, at)), || {
+            Rejection::invalid_transition("renew the leases", "none of them is due for renewal")
+        })
+    }
+
+    pub(crate) fn renew(&mut self, e: &LeasesRenewed, cluster: &Cluster, at: Timestamp) {
+        self.leases.retime(e.agent, |grant| {
+            if e.grants.binary_search(&grant.assigned).is_ok() {
+                grant.renew(cluster, at);
+            }
+        });
+    }
+
+    /// Starts a session, in which the agent carries on with its leases.
+    pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
+        self.workers.connect(e, now.index);
+        self.leases.retime(e.agent, |grant| grant.renew(cluster, now.at));
+    }
+
+    /// Ends a session. If the agent `may_return`, it keeps its leases for their grace periods.
+    pub(crate) fn disconnect(&mut self, agent: AgentId, may_return: bool, cluster: &Cluster, at: Timestamp) {
+        self.workers.disconnect(agent);
+        self.leases.retime(agent, |grant| match may_return {
+            true => grant.start_grace(cluster, at),
+            false => grant.deadline = Deadline::default(),
+        });
+    }
+}

@@ -1,0 +1,159 @@
+//! Runs an agent's shards in simulated time, in the order that the production queue allows.
+
+use super::SimAgent;
+use crate::clock::sleep_until;
+use crate::invariants::Observation;
+use crate::trace::Kind;
+use crate::work;
+use forge_agent::session::{Host, ShardEvent};
+use forge_event::{LeaseId, Resources};
+use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Nominal duration of a stalled shard, used to schedule its checkpoint.
+const UNFINISHED_MS: u64 = 200;
+
+/// A shard that is being computed.
+struct Shard {
+    assign: Assign,
+    started: Instant,
+    /// `None` while the shard is stalled.
+    done_at: Option<Instant>,
+    checkpoint_at: Option<Instant>,
+}
+
+pub(super) struct SimHost {
+    pub agent: SimAgent,
+    /// Number of process restarts. Each one loses all in-memory state.
+    start_number: u64,
+    capacity: Resources,
+    queue: RunQueue,
+    running: BTreeMap<LeaseId, Shard>,
+}
+
+fn after_ms(ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(ms)
+}
+
+impl SimHost {
+    pub fn new(agent: SimAgent, capacity: Resources) -> SimHost {
+        SimHost { agent, start_number: 0, capacity, queue: RunQueue::new(capacity), running: BTreeMap::new() }
+    }
+
+    /// Loses all shards, and returns those that were running.
+    pub fn crash(&mut self) -> Vec<LeaseId> {
+        let running: Vec<LeaseId> = self.running.keys().copied().collect();
+        (self.queue, self.start_number) = (RunQueue::new(self.capacity), self.start_number + 1);
+        running.iter().for_each(|lease| drop(self.stop(*lease)));
+        running
+    }
+
+    fn observe(&self, observation: &Observation<'_>) {
+        if !self.agent.is_dishonest {
+            self.agent.oracle.observe(observation);
+        }
+    }
+
+    fn start_waiting(&mut self) {
+        while let Some(assign) = self.queue.start_next() {
+            self.observe(&Observation::Started { agent: self.agent.id, lease: assign.lease });
+            let SimAgent { behaviour, rng, released, long_shards, is_dishonest, .. } = &mut self.agent;
+            let estimate_ms = work::duration_ms(&assign.kind, &assign.payload);
+            let honest_ms = long_shards.map_or(estimate_ms, |long_shards| long_shards.run_time_ms(estimate_ms));
+            let duration_ms = behaviour.duration_ms(honest_ms, *released.borrow(), rng);
+            // A checkpoint is sent halfway through, even for shards that never finish.
+            let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
+            let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
+            let shard = Shard { assign, started: Instant::now(), done_at: duration_ms.map(after_ms), checkpoint_at };
+            self.running.insert(shard.assign.lease, shard);
+        }
+    }
+
+    /// Frees the resources of a shard if it is running.
+    fn stop(&mut self, lease: LeaseId) -> Option<Assign> {
+        let shard = self.running.remove(&lease)?;
+        self.queue.finish(lease);
+        self.observe(&Observation::Stopped { agent: self.agent.id, lease });
+        Some(shard.assign)
+    }
+
+    fn take_due(&mut self) -> Option<ShardEvent> {
+        let now = Instant::now();
+        for (lease, shard) in &mut self.running {
+            if shard.checkpoint_at.take_if(|at| *at <= now).is_some()
+                && let Some((cells, result)) = work::half_result(&shard.assign.kind, &shard.assign.payload)
+            {
+                return Some(ShardEvent::Checkpoint { lease: *lease, cells, result });
+            }
+        }
+        let due = self.running.iter().find(|(_, shard)| shard.done_at.is_some_and(|at| at <= now));
+        let Assign { lease, kind, payload, .. } = self.stop(*due?.0)?;
+        self.start_waiting();
+        let outcome = match work::compute(&kind, &payload) {
+            Some(honest) => AttemptOutcome::of(self.agent.behaviour.result(honest, &mut self.agent.rng)),
+            None => AttemptOutcome::Failed { code: "bad-payload".into(), detail: String::new() },
+        };
+        Some(ShardEvent::Ended(lease, outcome))
+    }
+
+    /// Resumes stalled shards once the faults are over.
+    fn release(&mut self) {
+        for shard in self.running.values_mut().filter(|shard| shard.done_at.is_none()) {
+            shard.done_at = self.agent.behaviour.duration_ms(0, true, &mut self.agent.rng).map(after_ms);
+        }
+    }
+}
+
+impl Host for SimHost {
+    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        let (agent, start_number, lease) = (self.agent.number, self.start_number, assign.lease);
+        self.observe(&Observation::Computed { agent, start_number, lease });
+        self.agent.trace.note(Kind::Computed, agent, lease.job.0, &lease.shard.to_le_bytes());
+        if let Err(error) = self.queue.push(assign) {
+            return Some(AttemptOutcome::Failed { code: "agent-too-small".into(), detail: error.to_string() });
+        }
+        self.start_waiting();
+        None
+    }
+
+    fn cancel(&mut self, lease: LeaseId) {
+        self.queue.withdraw(lease);
+        self.stop(lease);
+        self.start_waiting();
+    }
+
+    async fn next(&mut self) -> ShardEvent {
+        loop {
+            if let Some(event) = self.take_due() {
+                return event;
+            }
+            let next = self.running.values().flat_map(|shard| [shard.done_at, shard.checkpoint_at]).flatten().min();
+            tokio::select! { biased;
+                () = sleep_until(next) => {}
+                Ok(()) = self.agent.released.changed() => self.release(),
+            }
+        }
+    }
+
+    fn load_permille(&self) -> u16 {
+        self.queue.load_permille()
+    }
+
+    fn progress_permille(&self, lease: LeaseId) -> u16 {
+        let Some(Shard { started, done_at, .. }) = self.running.get(&lease) else { return 0 };
+        // A stalled shard claims to be almost done.
+        let permille =
+            |done_at: Instant| started.elapsed().as_millis() * 1000 / (done_at - *started).as_millis().max(1);
+        done_at.map_or(999, permille).min(999) as u16
+    }
+
+    fn connected(&mut self, _: &[HubAddress]) {
+        self.agent.trace.note(Kind::Session, self.agent.number, 0, &[]);
+    }
+
+    fn hubs_changed(&mut self, _: &[HubAddress]) {}
+
+    fn save_chain(&mut self, _: (u64, [u8; 32])) {}
+}

@@ -1,0 +1,37 @@
+//! Leader kills and disconnects of a minute cost a long shard neither its lease nor its result, and its job succeeds.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::*;
+
+#[derive(Default)]
+pub struct LongShardsRunOnce {
+    job: Option<JobId>,
+}
+
+impl Invariant for LongShardsRunOnce {
+    fn name(&self) -> &'static str {
+        "long_shards_run_once"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        match observation {
+            Observation::LongJob(job) => self.job = Some(*job),
+            Observation::Committed { batch, .. } => {
+                for (index, event) in batch.batch.events() {
+                    let job = match event {
+                        // A speculative attempt may start once the first shards are done, and must then lose its race.
+                        Event::LeaseRevoked(e) if e.attempt > 1 => continue,
+                        Event::LeaseRevoked(LeaseRevoked { job, .. })
+                        | Event::LeaseExpired(LeaseExpired { job, .. })
+                        | Event::ShardRequeued(ShardRequeued { job, .. })
+                        | Event::JobFailed(JobFailed { job, .. }) => *job,
+                        _ => continue,
+                    };
+                    ensure(self.job != Some(job), || format!("event {index} is {event:?}"))?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! A run in which every agent computes a long shard and a stream of short ones, while leaders are killed and agents are
+//! cut off for a minute.
+
+use crate::clients::submission;
+use crate::invariants::Observation;
+use crate::node::Cluster;
+use crate::oracle::Oracle;
+use crate::plan::{AGENT_MEMORY_BYTES, AgentKind, Fault, Plan, Target};
+use crate::rng::SimRng;
+use crate::setup;
+use forge_adapters::null::SLEEP_US_MAX;
+use forge_event::{JobId, Verify};
+use serde_json::json;
+use std::time::Duration;
+
+const AGENT_COUNT: u64 = 4;
+const MINUTE_MS: u64 = 60_000;
+/// Longer shards would exceed the allowance of the longest estimate that a `null` job can state.
+const MINUTES_MAX: u64 = 12 * 60;
+/// The estimate of shards that end within the minimum allowance of 10 minutes. With an accurate one their first term
+/// would outlast them, and nothing would have to be renewed.
+const UNDERESTIMATE_MS: u64 = 3_000;
+/// The age from which any shard's grace period covers a disconnect.
+const DISCONNECTS_FROM_MS: u64 = 280_000;
+/// A disconnect starts at least this long before the shards end, so that the hub has their signed results or none.
+const DISCONNECTS_UNTIL_MS: u64 = 20_000;
+/// Each period has two leader kills, and one disconnect per agent. It exceeds the longest term of 30 minutes, because
+/// reconnecting starts a new term too.
+const FAULT_PERIOD_MS: u64 = 120 * MINUTE_MS;
+
+/// The run time of the long shards.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LongShards {
+    duration_ms: u64,
+}
+
+impl LongShards {
+    /// The shortest shards that the hub lets survive a disconnect of a minute.
+    pub const SHORTEST: LongShards = LongShards { duration_ms: 6 * MINUTE_MS };
+
+    /// # Errors
+    /// States the permitted range.
+    pub fn of_minutes(minutes: u64) -> Result<LongShards, String> {
+        let minutes_min = LongShards::SHORTEST.duration_ms / MINUTE_MS;
+        match (minutes_min..=MINUTES_MAX).contains(&minutes) {
+            true => Ok(LongShards { duration_ms: minutes * MINUTE_MS }),
+            false => Err(format!("long shards must take between {minutes_min} and {MINUTES_MAX} minutes")),
+        }
+    }
+
+    fn estimate_ms(self) -> u64 {
+        if self.duration_ms < 10 * MINUTE_MS { UNDERESTIMATE_MS } else { self.duration_ms.min(SLEEP_US_MAX / 1000) }
+    }
+
+    /// Returns how long a shard with this estimate really takes.
+    pub(crate) fn run_time_ms(self, estimate_ms: u64) -> u64 {
+        if estimate_ms == self.estimate_ms() { self.duration_ms } else { estimate_ms }
+    }
+
+    pub(crate) fn plan(self, seed: u64) -> Plan {
+        let rng = &mut SimRng::of(seed, "long shards");
+        let (mut schedule, last_ms) = (Vec::new(), self.duration_ms - DISCONNECTS_UNTIL_MS);
+        for from_ms in (0..last_ms).step_by(FAULT_PERIOD_MS as usize) {
+            let until_ms = last_ms.min(from_ms + FAULT_PERIOD_MS);
+            // The first term of an underestimated shard passes undisturbed, so that only a renewal can extend it.
+            for earliest_ms in [MINUTE_MS, DISCONNECTS_FROM_MS] {
+                let kill = Fault::Crash { target: Target::Leader, down_ms: rng.between(1_000, 20_000) };
+                schedule.push((rng.between(from_ms.max(earliest_ms), until_ms), kill));
+            }
+            for agent in 1..=AGENT_COUNT {
+                // Two disconnects of one agent must not add up.
+                let earliest_ms = from_ms + DISCONNECTS_FROM_MS;
+                if earliest_ms <= until_ms {
+                    schedule
+                        .push((rng.between(earliest_ms, until_ms), Fault::AgentOffline { agent, for_ms: MINUTE_MS }));
+                }
+            }
+        }
+        schedule.sort_by_key(|(at_ms, _)| *at_ms);
+        Plan {
+            agent_kinds: vec![AgentKind::Honest; AGENT_COUNT as usize],
+            clients: 1,
+            jobs_each: 12 + self.duration_ms / (5 * MINUTE_MS),
+            schedule,
+            faults_ms: last_ms + MINUTE_MS,
+            long_shards: Some(self),
+            ..Plan::of(seed)
+        }
+    }
+
+    /// Submits the job, and waits until every agent has one of its shards.
+    pub(crate) async fn start(self, cluster: &Cluster, oracle: &Oracle) -> Result<(), String> {
+        let spec = json!({"shards": AGENT_COUNT, "sleep_us": self.estimate_ms() * 1000});
+        let mut job = submission("null", &spec, None);
+        // An agent has room for only one of them, and so none for a speculative attempt.
+        job.requirements.mem_bytes_min = AGENT_MEMORY_BYTES / 4 * 3;
+        job.verify = Some(Verify::None);
+        let id = JobId::from_event(setup::admin(cluster, "long job", job.into()).await?);
+        oracle.observe(&Observation::LongJob(id));
+        let assigned = async {
+            while oracle.read(|world| world.scheduler.leases().of_job(id).count() as u64) < AGENT_COUNT {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(10), assigned)
+            .await
+            .map_err(|_| "the long shards did not start".into())
+    }
+}

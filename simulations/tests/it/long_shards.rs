@@ -1,0 +1,18 @@
+//! Long shards on a whole cluster, where real sessions have to renew their leases.
+
+use forge_simulations::long_shards::LongShards;
+use forge_simulations::{Options, run_seed};
+
+#[test]
+fn long_shards_survive_leader_kills_and_disconnects() {
+    // Six minutes of Raft heartbeats take half a minute without optimisation.
+    if std::env::var_os("FORGE_FULL").is_none_or(|value| value != "1") {
+        return println!("SKIPPED: set FORGE_FULL=1");
+    }
+    let report = run_seed(1, Options { long_shards: Some(LongShards::SHORTEST), ..Options::default() });
+    assert_eq!(report.failures, vec![], "an invariant failed");
+    let count = |fault| report.faults.get(fault).copied().unwrap_or(0);
+    assert!(report.leader_changes >= 2 && count("agent offline") == 4, "too few faults: {report:?}");
+    assert!((4..=24).contains(&count("leases renewed")), "each agent should renew a few times: {report:?}");
+    assert!(report.succeeded > report.jobs / 2, "too few jobs succeeded: {report:?}");
+}
