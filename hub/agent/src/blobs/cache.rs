@@ -20,8 +20,6 @@ use std::time::SystemTime;
 pub const BLOCK_BYTES: u64 = 1 << 20;
 /// Blobs up to this size are always downloaded whole. It is also the maximum size of a range request.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of blocks that a sequential reader gets beyond those that it asked for.
-const READ_AHEAD_BLOCKS_MAX: usize = 16;
 /// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 const PARTIAL: &str = "part";
@@ -174,9 +172,7 @@ impl Entry {
         if self.bytes <= WHOLE_BYTES_MAX || wanted.len() == is_present.len() && !is_present.contains(&true) {
             return Some(0..self.bytes);
         }
-        // The longer the run of blocks that are present before this one, the more likely the next ones are read too.
-        let ahead = is_present[..first].iter().rev().take(READ_AHEAD_BLOCKS_MAX).take_while(|is| **is).count();
-        let count_max = (wanted.end - first).max(ahead).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
+        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
         let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();
         Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
     }

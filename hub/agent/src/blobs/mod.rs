@@ -1,7 +1,7 @@
 //! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
 //!
-//! A small blob is downloaded whole and checked against its digest. Of a large one, only the blocks that are read are
-//! downloaded, from the hub's nodes and never from an object store, and the digest is checked once all are present.
+//! Invariant: `read` returns only bytes of a blob that was downloaded whole and matches its digest. Unverified ranges
+//! of a large blob are available only through `link`, to executors that verify what they read.
 //!
 //! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
 
@@ -103,6 +103,8 @@ impl ShardBlobs {
 
     /// Downloads `ranges` of a blob, and creates a hard link to its read-only file in the cache. Returns false if the
     /// file system does not support that.
+    ///
+    /// The contents are verified only if a range covers the whole blob.
     pub(crate) fn link(&self, digest: &Digest, ranges: &[Range<u64>], path: &Path) -> Result<bool, Fault> {
         let (entry, file) = self.open(digest)?;
         ranges.iter().try_for_each(|range| self.ensure(&entry, &file, range.clone()))?;
@@ -217,7 +219,8 @@ impl adapter::Blobs for ShardBlobs {
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         self.check_cancelled()?;
         let (entry, file) = self.open(digest)?;
-        self.ensure(&entry, &file, first..first.saturating_add(buffer.len() as u64))?;
+        // Only a whole blob can be verified. A read past its end fails here too.
+        self.ensure(&entry, &file, 0..entry.bytes.max(first.saturating_add(buffer.len() as u64)))?;
         file.read_exact_at(buffer, first).map_err(disk_error)
     }
 

@@ -101,6 +101,18 @@ impl Rig {
         Ok(())
     }
 
+    /// Links a range of a blob in a new shard, and checks its contents.
+    fn link(&self, blob: usize, range: Range<u64>) -> Result<(), Fault> {
+        let (digest, expected) = &self.hub.blobs[blob];
+        let folder = tempfile::tempdir_in(self.data.path()).expect("a directory");
+        let path = folder.path().join("link");
+        assert!(self.shard().link(digest, std::slice::from_ref(&range), &path)?, "hard links are supported");
+        let mut found = vec![0; (range.end - range.start) as usize];
+        File::open(path).and_then(|file| file.read_exact_at(&mut found, range.start)).expect("read the link");
+        assert!(found == expected[range.start as usize..range.end as usize], "wrong contents in {range:?}");
+        Ok(())
+    }
+
     fn downloaded_bytes(&self) -> u64 {
         self.hub.downloads.lock().expect("not poisoned").iter().map(|range| range.len() as u64).sum()
     }
@@ -117,11 +129,18 @@ fn pattern(bytes: u64) -> Vec<u8> {
 }
 
 #[test]
-fn only_the_blocks_that_are_read_are_downloaded() {
+fn reads_never_return_unverified_bytes() {
+    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, AMPLE_CACHE_BYTES);
+    rig.read(0, 0..1).expect("read");
+    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
+}
+
+#[test]
+fn only_the_blocks_that_are_linked_are_downloaded() {
     let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
-    rig.read(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
-    rig.read(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
-    rig.read(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
+    rig.link(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
+    rig.link(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
+    rig.link(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * BLOCK_BYTES / 2, false));
     rig.read(0, 0..LARGE_BYTES).expect("read the rest");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
@@ -134,7 +153,7 @@ fn concurrent_shards_share_downloads() {
     std::thread::scope(|scope| {
         for blob in [0, 1].repeat(4) {
             let rig = &rig;
-            scope.spawn(move || rig.read(blob, 0..2 * BLOCK_BYTES).expect("read"));
+            scope.spawn(move || rig.link(blob, 0..2 * BLOCK_BYTES).expect("link"));
         }
     });
     assert_eq!(rig.downloaded_bytes(), 5 * BLOCK_BYTES);
@@ -143,8 +162,8 @@ fn concurrent_shards_share_downloads() {
 #[test]
 fn corrupt_ranges_fail_the_attempt_and_are_replaced() {
     let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, AMPLE_CACHE_BYTES);
-    rig.read(0, 5..9).expect("the first block cannot be verified alone");
-    assert_eq!(rig.read(0, 0..LARGE_BYTES).map_err(|fault| fault.code), Err("blob-corrupt"));
+    rig.link(0, 5..9).expect("the first block cannot be verified alone");
+    assert_eq!(rig.read(0, 0..1).map_err(|fault| fault.code), Err("blob-corrupt"));
     rig.read(0, 0..LARGE_BYTES).expect("the next attempt reads a verified copy");
 }
 
@@ -170,7 +189,7 @@ fn least_recently_used_blobs_are_evicted_unless_in_use() {
 fn only_verified_blobs_survive_a_restart() {
     let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     for _ in 0..2 {
-        rig.read(0, 0..1).and(rig.read(1, 0..1)).expect("read");
+        rig.read(0, 0..1).and(rig.link(1, 0..1)).expect("read");
         rig.blobs = Arc::new(Blobs::new(rig.data.path(), AMPLE_CACHE_BYTES, rig.blobs.runtime.clone()));
     }
     assert_eq!(rig.downloaded_bytes(), 1000 + 2 * BLOCK_BYTES);

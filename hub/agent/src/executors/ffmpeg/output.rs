@@ -34,7 +34,7 @@ pub fn mux(
     let parts = [video, audio, muxed_directly];
     let count = parts.iter().map(|parts| parts.len() as u64).sum::<u64>();
     for (done, part) in (1..).zip(parts.iter().copied().flatten()) {
-        // The first read of a part downloads it, unless it is large.
+        // The first read of a part downloads it.
         host.read(&part.digest, 0, &mut [0])?;
         host.progress(400 * done / count, 1000)?;
     }
