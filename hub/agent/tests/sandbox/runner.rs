@@ -116,6 +116,13 @@ fn the_network_is_out_of_reach() {
 }
 
 #[test]
+fn the_supervisor_is_out_of_reach() {
+    for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_namespaces()) {
+        assert!(output(sandbox, &scratch(), "trap '' TERM; kill 0").is_some(), "{:?}", sandbox.isolation());
+    }
+}
+
+#[test]
 fn blobs_cannot_be_changed_and_are_not_scratch_space() {
     let blobs = MemoryBlobs::default();
     let digest = blobs.keep(&[7; 1 << 20]);

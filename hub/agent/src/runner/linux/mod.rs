@@ -92,6 +92,10 @@ pub fn confine(isolation: Isolation, readable: &[&Path]) -> io::Result<()> {
     thread::set_no_new_privs(true).context("disable setuid programs")?;
     // A change of user clears the death signal, so it is set afterwards.
     process::set_parent_process_death_signal(Some(Signal::KILL)).context("set the death signal")?;
+    if isolation.has_namespaces() {
+        // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
+        process::setsid().context("start a session")?;
+    }
     if isolation.has_seccomp() {
         seccomp::apply().context("install the seccomp filter")?;
     }
