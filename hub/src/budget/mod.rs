@@ -159,7 +159,7 @@ impl Budget {
             let attempt = move || {
                 let _permit = permit;
                 let outcome = work(&meter);
-                // Whatever the adapter made of being stopped, it is no outcome.
+                // Discard the outcome of work that was stopped for lack of memory.
                 meter.shortfall().map_or(Ok(outcome), Err)
             };
             let outcome = match self.offload {

@@ -45,7 +45,7 @@ impl Class {
         match self {
             Class::Request => 256,
             Class::Replay => 32,
-            // These must not be dropped. The planner limits the one, and the leases of this node's agents the other.
+            // These must not be dropped. The planner bounds effects, and the number of leases bounds checks.
             Class::Effect | Class::Check => Semaphore::MAX_PERMITS,
         }
     }

@@ -179,7 +179,7 @@ impl Scratch {
     /// # Errors
     /// Fails with `scratch-unreadable` unless it is a regular file, as does every method that reads.
     pub fn open(&self, name: &str) -> Result<File, Fault> {
-        // Without `NONBLOCK`, opening a FIFO would wait for ever.
+        // Without `NONBLOCK`, opening a FIFO would block forever.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = rustix::fs::open(self.path(name), flags, Mode::empty()).map_err(|e| unreadable(name, e.into()))?;
         let file = File::from(file);
@@ -202,7 +202,7 @@ impl Scratch {
     pub fn read_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, Fault> {
         let (bytes, limit) = (range.end - range.start, self.read_bytes_max);
         if bytes > limit {
-            let detail = format!("`{name}` has {bytes} bytes, but the shard's memory suffices for only {limit}");
+            let detail = format!("`{name}` is {bytes} bytes long, which exceeds the shard's read limit of {limit}");
             return Err(Fault::new("out-of-memory", detail));
         }
         let mut contents = vec![0; bytes as usize];

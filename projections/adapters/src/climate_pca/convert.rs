@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of blobs per converted member.
 pub const PIECES_MAX: usize = 128;
-/// The largest converted member. The size of its source is no bound, because HDF5 does not store unwritten chunks.
+/// The largest converted member. It can far exceed its source, because HDF5 does not store unwritten chunks.
 pub const UPLOAD_LIMIT: UploadLimit = UploadLimit { bytes: 32 << 30, blobs: PIECES_MAX as u64 };
 /// Target and maximum size of a piece. An agent converts one piece at a time.
 pub const PIECE_BYTES: u64 = 32 << 20;
