@@ -14,6 +14,7 @@ pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
 use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
+use forge_projections::jobs::Failure;
 use queue::{EXPRESS_BYTES, Queue};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -88,7 +89,7 @@ pub enum WorkError {
 }
 
 /// The error code for [`WorkError::TooLarge`], both of a rejected field and of a failed job.
-pub const MEMORY_EXCEEDED: &str = "hub-memory-exceeded";
+pub const MEMORY_EXCEEDED: &str = Failure::HUB_MEMORY;
 
 /// Returns the advice for work that is too large.
 pub fn memory_fix(cause: MemoryCause) -> String {

@@ -7,7 +7,7 @@ use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, UNREADABLE};
 use forge_event::*;
 use forge_projections::World;
-use forge_projections::adapter::{Adapter, Blobs};
+use forge_projections::adapter::{Adapter, Blobs, Fault};
 use forge_projections::jobs::Stage;
 use forge_protocol::{Assign, BlobAccess, BlobGrant};
 use std::borrow::Cow;
@@ -148,13 +148,13 @@ impl BlobChecks {
     /// Runs the checks and adds their bits to `checks`.
     ///
     /// # Errors
-    /// An error code if the checks could not run. This says nothing about whether the result is correct.
+    /// If the checks could not run. This says nothing about whether the result is correct.
     pub async fn run(
         self,
         dispatcher: Arc<Dispatcher>,
         result: Vec<u8>,
         checks: Checks,
-    ) -> Result<(Vec<u8>, Checks), &'static str> {
+    ) -> Result<(Vec<u8>, Checks), Fault> {
         let hub = &dispatcher.hub;
         let BlobChecks { job, id, plan, shard } = self;
         let (spec, project) = (job.submitted.clone(), job.submitted.project);
@@ -162,7 +162,7 @@ impl BlobChecks {
         let kept = || hub.read(|w| named.iter().all(|digest| w.tenants.blobs().is_kept(project, digest, id)));
         // The agent may have uploaded them through another node, so catch up first.
         if !kept() && hub.barrier().await.is_err() {
-            return Err(UNREADABLE);
+            return Err(Fault::new(UNREADABLE, "this node could not catch up with the log"));
         }
         if !kept() {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));

@@ -1,7 +1,7 @@
-//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs that cannot be checked.
+//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs whose checks crash it.
 
 use super::Dispatcher;
-use crate::budget::{Class, Lane, Meter, WorkError};
+use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
 use crate::storage::blobs::View;
 use forge_event::*;
@@ -19,18 +19,18 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Runs `check` on the result with this digest, and returns the bits of the checks that failed.
 ///
 /// # Errors
-/// An error code if the checks could not run. This says nothing about whether the result is correct.
+/// If the checks could not run. This says nothing about whether the result is correct.
 pub async fn run(
     dispatcher: &Arc<Dispatcher>,
     (project, job): (ProjectId, JobId),
     result: Digest,
     check: impl Fn(&dyn Blobs) -> Result<u32, Fault> + Send + Sync + 'static,
-) -> Result<u32, &'static str> {
+) -> Result<u32, Fault> {
     let Dispatcher { hub, budget, crashes, .. } = &**dispatcher;
     let id = (job, result);
     if crashes.is_guilty(id) {
-        fail_job(hub, job, Failure::CRASHED, CRASHED.into()).await;
-        return Err(Failure::CRASHED);
+        fail_job(hub, job).await;
+        return Err(Fault::new(Failure::CRASHED, CRASHED));
     }
     let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
     let work = move |meter: &Meter| {
@@ -44,28 +44,24 @@ pub async fn run(
     };
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
-        () = hub.eventually(|world| world.jobs.open(job).is_none()) => return Err("job-ended"),
+        () = hub.eventually(|world| world.jobs.open(job).is_none()) => {
+            return Err(Fault::new("job-ended", "the job has ended"));
+        }
     };
     crashes.clear(id);
     let (code, detail) = match outcome {
         Ok(Ok(bits)) => return Ok(bits),
         Ok(Err(fault)) => (fault.code, fault.detail),
-        Err(error) => {
-            let (code, detail) = error.failure(ACTIVITY);
-            // Another attempt would need the same memory. A timeout or a panic may be this node's or this agent's fault.
-            if matches!(error, WorkError::TooLarge { .. }) {
-                fail_job(hub, job, code, detail.clone()).await;
-            }
-            (code, detail)
-        }
+        Err(error) => error.failure(ACTIVITY),
     };
     tracing::warn!(%job, code, detail, "failed to validate result");
-    Err(code)
+    Err(Fault { code, detail })
 }
 
-/// Fails a job, and returns whether it has certainly ended.
-async fn fail_job(hub: &Hub, job: JobId, code: &str, detail: String) -> bool {
-    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, code: code.into(), detail };
+/// Fails a job whose check is guilty, and returns whether it has certainly ended.
+async fn fail_job(hub: &Hub, job: JobId) -> bool {
+    let (code, detail) = (Failure::CRASHED.into(), CRASHED.into());
+    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, code, detail };
     matches!(hub.command(Command::Fact(failed.into())).await, Ok(_) | Err(CommandError::Rejected(_)))
 }
 
@@ -74,7 +70,7 @@ pub async fn report_crashes(hub: &Hub, crashes: &super::CheckCrashes) {
     for check @ (job, _) in crashes.suspects() {
         if crashes.is_guilty(check) {
             tracing::error!(%job, "this node died twice while checking the same result; failing its job");
-            while !fail_job(hub, job, Failure::CRASHED, CRASHED.into()).await {
+            while !fail_job(hub, job).await {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             crashes.clear(check);

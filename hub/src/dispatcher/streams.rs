@@ -4,6 +4,7 @@ use forge_api::text;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Checks, Digest, LeaseId};
 use forge_network::{Connection, StreamReceiver, StreamSender};
+use forge_projections::adapter::Fault;
 use forge_protocol::frame::FrameError;
 use forge_protocol::limits::{CODE_BYTES_MAX, DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
 use forge_protocol::{AgentToHub, Assembler};
@@ -31,10 +32,10 @@ pub(super) enum StreamResult<C: Connection> {
         lease: LeaseId,
         bytes: Vec<u8>,
     },
-    /// A validated result, or the code of the error that prevented validation.
+    /// A validated result, or the error that prevented validation.
     Checked {
         lease: LeaseId,
-        outcome: Result<(Vec<u8>, Checks), &'static str>,
+        outcome: Result<(Vec<u8>, Checks), Fault>,
     },
     /// The agent reset the stream or exceeded the size limit.
     Broken {

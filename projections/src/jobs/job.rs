@@ -113,6 +113,7 @@ impl Failure {
     pub const QUOTA: &str = "quota-exceeded";
     pub const NO_PRICE: &str = "no-price";
     pub const CRASHED: &str = "effect-crashed";
+    pub const HUB_MEMORY: &str = "hub-memory-exceeded";
     pub const SHARD_CRASHED: &str = "shard-crashed";
     pub const ACCUMULATOR_TOO_LARGE: &str = "accumulator-budget-exceeded";
     /// Never recorded: the job waits for other jobs to free the memory.

@@ -72,7 +72,7 @@ async fn result_check_that_can_never_fit_fails_its_job() {
     assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
     let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
     assert!(
-        detail.starts_with("/spec/tile: checking a result needs") && detail.contains("256 MiB; set `tile`"),
+        detail.contains("/spec/tile: checking a result needs") && detail.contains("256 MiB; set `tile`"),
         "{detail}"
     );
 }

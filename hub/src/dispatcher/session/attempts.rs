@@ -1,6 +1,7 @@
 //! Attempt streams. Each carries one assignment to the agent and its result back.
 
 use super::Session;
+use crate::budget::MEMORY_EXCEEDED;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
 use forge_event::{Digest, LeaseId};
 use forge_network::{Connection, StreamSender};
@@ -100,7 +101,11 @@ impl<C: Connection> Session<'_, C> {
                 let digest = Digest::of(&bytes);
                 self.machine.handle_result(Delivery { lease, digest, bytes, checks });
             }
-            StreamResult::Checked { lease, outcome: Err(code) } => self.fail(lease, code),
+            // The client needs this message if the failure recurs and ends the job.
+            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == MEMORY_EXCEEDED => {
+                self.machine.handle_failed(lease, fault.code.into(), fault.detail);
+            }
+            StreamResult::Checked { lease, outcome: Err(fault) } => self.fail(lease, fault.code),
             StreamResult::CheckpointDone => self.checkpoint_pending = false,
             StreamResult::Broken { lease } => self.fail(lease, "stream-broken"),
             StreamResult::NothingToDo => {}

@@ -43,7 +43,9 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedF
     let (world, job) = (&*d.world, &d.world.jobs[id]);
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&ReportedFailure| {
-        adapter.is_permanent(&reported.code) && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
+        // An agent chooses the size of its result, so one that the hub cannot check needs corroboration too.
+        let would_recur = adapter.is_permanent(&reported.code) || reported.code == Failure::HUB_MEMORY;
+        would_recur && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
     let is_exhausted = !is_excused(reason)
