@@ -143,7 +143,7 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
     let reputation = &world.verification.trust()[agent];
     // Spot checks that are already under way say nothing about these results.
     let confirmations = reputation.independent_count + u64::from(world.verification.spot_checks().count_of(agent));
-    let (is_frozen, now) = (reputation.is_suspect(), world.now());
+    let (is_frozen, now) = (reputation.is_holdback_frozen(), world.now());
     world.ledger.hold_back(agent, accrual, count, confirmations, is_frozen, now);
 }
 
@@ -220,7 +220,7 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
     let release = |d: &mut Decider<'_>, agent, reason| {
         let reputation = &d.world.verification.trust()[agent];
         let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.at);
-        if let Some(amount) = amount.filter(|_| !reputation.is_suspect()) {
+        if let Some(amount) = amount.filter(|_| !reputation.is_holdback_frozen()) {
             d.emit(CreditPosted { agent, amount, reason });
         }
     };

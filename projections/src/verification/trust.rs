@@ -44,9 +44,14 @@ pub struct TrustLevelChange {
 }
 
 impl Reputation {
-    /// Returns whether the agent is quarantined or removed. Its holdback is then frozen.
+    /// Returns whether the agent is quarantined or removed.
     pub fn is_suspect(&self) -> bool {
         matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
+    }
+
+    /// Returns whether none of its earnings may be released. A removed agent has forfeited them if it was at fault.
+    pub fn is_holdback_frozen(&self) -> bool {
+        self.trust_level == TrustLevel::Quarantined
     }
 
     pub fn is_removed(&self) -> bool {

@@ -53,7 +53,7 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     let change = TrustLevelChange { index: batch.index, at: world.at, reason, note, evidence };
     world.batch.because(cause);
     world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
-    world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_suspect());
+    world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_holdback_frozen());
     sync_lease_limit(world, agent);
 }
 
