@@ -107,6 +107,8 @@ pub struct ShardReportedFailed {
 impl ShardReportedFailed {
     /// Failure code for a full disk. The shard is not at fault and is reassigned.
     pub const DISK_FULL: &str = "agent-disk-full";
+    /// Failure code for an upload that the project's blob quota has no room for.
+    pub const OVER_QUOTA: &str = "blob-quota-exceeded";
     /// Failure code for an agent whose tool build differs from the one that computed the job's other shards.
     pub const OTHER_BUILD: &str = "agent-class-differs";
 }

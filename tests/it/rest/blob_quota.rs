@@ -105,3 +105,17 @@ async fn planning_needs_no_quota_for_a_blob_that_the_project_has() {
     let job = planned.await;
     assert_eq!(job["state"], "queued", "{job}");
 }
+
+#[tokio::test]
+async fn shard_whose_output_exceeds_the_quota_fails_its_job() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let (client, input) = (cluster.client(), npy_matrix(200, 200, |row, column| (row + 2 * column) as f64));
+    set_quota(&client, input.len() + 1000).await;
+    let matrix = Digest::of(&input).to_string();
+    put_blob(&client, &matrix, input).await;
+    let spec = json!({"op": "syrk", "dtype": "f64", "A": matrix});
+    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
+    assert_eq!(job["error"]["code"], "blob-quota-exceeded", "{job}");
+    assert!(job["error"]["detail"].as_str().is_some_and(|detail| detail.contains("cannot upload")), "{job}");
+}

@@ -125,7 +125,7 @@ impl Transfers {
             }
         };
         try_hubs(access, download).await.map_err(|error| match error {
-            FetchError::Failed(reason) => Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest)),
+            FetchError::Failed(reason) | FetchError::Rejected(_, reason) => Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest)),
             FetchError::DiskFull(reason) => {
                 disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
             }
@@ -182,11 +182,23 @@ impl Transfers {
             let url = format!("{base}/v1/blobs/{digest}?{}", access.write_query);
             let request = client.put(&url).timeout(timeout).header(CONTENT_TYPE, "application/octet-stream");
             let request = request.header(CONTENT_LENGTH, bytes).body(contents.body(cancelled.clone()));
-            expect_success(request.send().await.map_err(describe)?).await.map(drop)
+            let response = request.send().await.map_err(describe)?;
+            let code = match response.status() {
+                reqwest::StatusCode::CONFLICT => Some(forge_event::ShardReportedFailed::OVER_QUOTA),
+                reqwest::StatusCode::PAYLOAD_TOO_LARGE => Some("output-too-large"),
+                _ => None,
+            };
+            match (expect_success(response).await, code) {
+                (Err(FetchError::Failed(reason)), Some(code)) => Err(FetchError::Rejected(code, reason)),
+                (outcome, _) => outcome.map(drop),
+            }
         };
         try_hubs(access, upload).await.map_err(|error| {
-            let (FetchError::Failed(reason) | FetchError::DiskFull(reason)) = error;
-            Fault::new("blob-unreachable", format!("cannot upload {bytes} bytes: {reason}"))
+            let (code, reason) = match error {
+                FetchError::Rejected(code, reason) => (code, reason),
+                FetchError::Failed(reason) | FetchError::DiskFull(reason) => ("blob-unreachable", reason),
+            };
+            Fault::new(code, format!("cannot upload {bytes} bytes: {reason}"))
         })
     }
 }
@@ -206,7 +218,7 @@ async fn fetch_range(
     save(response, range, file).await.map(drop)
 }
 
-/// Calls `request` with each hub's base URL until one succeeds or the local disk is full.
+/// Calls `request` with each hub's base URL until one succeeds, or fails in a way that rules out the others.
 async fn try_hubs(
     access: &BlobAccess,
     request: impl AsyncFn(&str) -> Result<(), FetchError>,
@@ -231,6 +243,8 @@ async fn try_hubs(
 enum FetchError {
     /// The local disk is full, so trying another hub will not help.
     DiskFull(String),
+    /// The hub rejected an upload for its size, and so would any other. Has the shard's failure code.
+    Rejected(&'static str, String),
     Failed(String),
 }
 

@@ -34,7 +34,7 @@ pub struct View<'h> {
 /// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-const OVER_QUOTA: &str = "blob-quota-exceeded";
+const OVER_QUOTA: &str = forge_event::ShardReportedFailed::OVER_QUOTA;
 
 fn unwritable(error: &BlobError) -> Fault {
     match error {

@@ -105,7 +105,7 @@ fn assign_retries(d: &mut Decider<'_>) {
                 && work.retry(other).is_some_and(|other| other.has_history_of(retry))
                 && *world.jobs[job].demand(other) == *world.jobs[job].demand(shard)
         };
-        let is_witness = |id| !retry.is_suspect() || crashes::is_witness(world, job, retry, id);
+        let is_witness = |id| !retry.is_suspect() || crashes::is_witness(world, (job, shard), retry, id);
         // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
         // would get the shard back for ever, so the shard waits for any other that could run it.
         let workers = world.scheduler.workers();
@@ -113,7 +113,7 @@ fn assign_retries(d: &mut Decider<'_>) {
             retry.stallers().any(|staller| staller == id) && workers[id].reservation_for(&demand) != Resources::NONE
         };
         let has_alternative = retry.stallers().any(is_staller)
-            && candidates(world, job).any(|id| !is_staller(id) && is_witness(id) && workers.meets(id, &demand));
+            && candidates(world, job, shard).any(|id| !is_staller(id) && is_witness(id));
         let is_suitable = |id| is_witness(id) && !(has_alternative && is_staller(id));
         let is_avoided = |id| world.at < retry.avoids_until() && retry.avoid.contains(&id);
         let Some((agent, room)) = place(d, job, &demand, |id| !is_avoided(id) && is_suitable(id)) else {

@@ -19,7 +19,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
         let is_live = world.scheduler.leases().holds(agent, lease);
         let was_revoked = retry.is_some_and(|retry| retry.lost.contains(&(agent, attempt)));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
-        if ran_alone && retry.is_some_and(|retry| is_proven(world, job, retry, agent)) {
+        if ran_alone && retry.is_some_and(|retry| retry.is_suspect() && is_witness(world, (job, shard), retry, agent)) {
             let detail = format!(
                 "shard {job}.{shard} crashed the agent that ran it, and did so again when it was retried alone; if it \
                  ran out of memory, reserve more with `requirements.mem_bytes_min`"
@@ -36,16 +36,12 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     }
 }
 
-/// Returns whether one more crash, of `agent`, is enough to fail the job. One provider's word is not, unless the agent is
-/// an anchor or there is no other provider.
-fn is_proven(world: &World, job: JobId, retry: &Retry, agent: AgentId) -> bool {
-    retry.is_suspect() && is_witness(world, job, retry, agent)
-}
-
 /// Returns whether a crash of `agent` would settle that a suspect shard is at fault. Only such agents retry it.
-pub fn is_witness(world: &World, job: JobId, retry: &Retry, agent: AgentId) -> bool {
+///
+/// One provider's word is not enough, unless the agent is an anchor or there is no other provider.
+pub fn is_witness(world: &World, (job, shard): (JobId, ShardIndex), retry: &Retry, agent: AgentId) -> bool {
     let provider = world.agents[agent].provider;
     world.agents[agent].anchor
         || retry.crashed.iter().any(|earlier| world.agents[*earlier].provider != provider)
-        || !has_other_provider(world, job, provider)
+        || !has_other_provider(world, job, shard, provider)
 }

@@ -16,6 +16,9 @@ const ATTEMPTS_MAX: u16 = 5;
 pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
 const PERMANENT_ATTEMPTS: u16 = 2;
+/// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
+/// like any other, because an agent chooses the size of its result.
+const OVERSIZED_RESULT: [&str; 2] = [Failure::HUB_MEMORY, ShardReportedFailed::OVER_QUOTA];
 /// Maximum number of agents that are searched for one of another provider.
 const AGENTS_SEEN_MAX: usize = 256;
 /// Maximum number of requeued shards that a job may have at a time.
@@ -43,8 +46,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedF
     let (world, job) = (&*d.world, &d.world.jobs[id]);
     let adapter = job.adapter(d.adapters);
     let is_permanent = |reported: &&ReportedFailure| {
-        // An agent chooses the size of its result, so one that the hub cannot check needs corroboration too.
-        let would_recur = adapter.is_permanent(&reported.code) || reported.code == Failure::HUB_MEMORY;
+        let would_recur = adapter.is_permanent(&reported.code) || OVERSIZED_RESULT.contains(&reported.code.as_str());
         would_recur && attempts >= PERMANENT_ATTEMPTS && is_corroborated(world, id, first)
     };
     let permanent = reported.as_ref().filter(is_permanent);
@@ -101,9 +103,9 @@ fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
     world.scheduler.work(job).and_then(|work| work.retry(shard)).map_or(&[], |retry| &retry.avoid)
 }
 
-/// Returns the connected agents that can be given a job's shards, now or later.
-pub(super) fn candidates(world: &World, job: JobId) -> impl Iterator<Item = AgentId> {
-    let demand = &*world.jobs[job].current_stage().1.demand;
+/// Returns the connected agents that can be given a shard, now or later.
+pub(super) fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
+    let demand = world.jobs[job].demand(shard);
     world.agents.connected().filter(move |id| {
         world.agents[*id].accepts_work()
             && world.scheduler.workers().meets(*id, demand)
@@ -116,12 +118,12 @@ pub(super) fn candidates(world: &World, job: JobId) -> impl Iterator<Item = Agen
 fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let (failed, provider) = (failed_by(world, job, shard), |id: AgentId| world.agents[id].provider);
     let Some(first) = failed.first().map(|id| provider(*id)) else { return true };
-    failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, first)
+    failed.iter().any(|id| provider(*id) != first) || !has_other_provider(world, job, shard, first)
 }
 
-/// Returns whether an agent of another provider could run a job's shards.
-pub(super) fn has_other_provider(world: &World, job: JobId, provider: ProviderId) -> bool {
-    candidates(world, job).take(AGENTS_SEEN_MAX).any(|id| world.agents[id].provider != provider)
+/// Returns whether an agent of another provider could run a shard.
+pub(super) fn has_other_provider(world: &World, job: JobId, shard: ShardIndex, provider: ProviderId) -> bool {
+    candidates(world, job, shard).take(AGENTS_SEEN_MAX).any(|id| world.agents[id].provider != provider)
 }
 
 /// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.
@@ -132,7 +134,7 @@ fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let failed = failed_by(world, job, shard);
     world.jobs[job].submitted.limits.max_attempts.is_some()
         || is_corroborated(world, job, shard)
-            && (failed.len() >= AVOID_COUNT_MAX || candidates(world, job).all(|id| failed.contains(&id)))
+            && (failed.len() >= AVOID_COUNT_MAX || candidates(world, job, shard).all(|id| failed.contains(&id)))
 }
 
 /// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.
