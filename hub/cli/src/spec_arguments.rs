@@ -36,7 +36,10 @@ pub fn spec(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure>
             let detail = format!("`{key}` expects a blob digest, not a path");
             return Err(Failure::usage(detail).with_fix(format!("use `{key}=@{text}` to upload the file")));
         }
-        let value = match value(text) {
+        // The comma in a file name such as `Paris, 2026.mov` is not a list separator.
+        let is_upload = text.strip_prefix('@').is_some_and(|file| Path::new(file).is_file());
+        let parsed = if is_upload { Value::from(text) } else { value(text) };
+        let value = match parsed {
             // The comma in a formula such as `max(z0, 0)` is not a list separator.
             _ if path.last() == Some(&"expression") => text.into(),
             // A single value is accepted where a list is expected.
