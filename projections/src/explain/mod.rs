@@ -179,7 +179,7 @@ fn time_left(now: Timestamp, then: Timestamp) -> String {
 }
 
 /// Formats a size in the largest binary unit that it has at least one of.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
     let tenths = (u128::from(bytes) * 10) >> (10 * power);
     let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];

@@ -298,6 +298,17 @@ impl Workers {
             && (demand.resources() == Resources::one_core(0) || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
 
+    /// Returns the most of each resource that any one agent declared in its current or last session.
+    pub(crate) fn capacity_max(&self) -> Resources {
+        let capacities = self.workers.keys().map(|id| self[*id].capacity);
+        capacities.fold(Resources::default(), |most, capacity| Resources {
+            cores: most.cores.max(capacity.cores),
+            memory_bytes: most.memory_bytes.max(capacity.memory_bytes),
+            gpus: most.gpus.max(capacity.gpus),
+            scratch_bytes: most.scratch_bytes.max(capacity.scratch_bytes),
+        })
+    }
+
     pub(crate) fn any_ready(&self) -> bool {
         !self.ready.is_empty()
     }

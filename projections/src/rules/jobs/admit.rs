@@ -4,6 +4,7 @@
 
 use crate::adapter::Adapters;
 use crate::demand::Demand;
+use crate::explain::size;
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::rules::results::admit::check_inline;
@@ -227,8 +228,20 @@ pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64
 fn check_schedulable(world: &World, e: &JobSubmitted) -> Admitted {
     let workers = world.scheduler.workers();
     ensure(e.allow_wait || workers.classes().next().is_none() || workers.any_meets(&Demand::of_job(e)), || {
-        let detail = "no agent meets the job's requirements";
-        Rejection::Unschedulable { detail: detail.into() }
+        let (need, most) = (e.requirements.resources(), workers.capacity_max());
+        let exceeds = |what: &str, need: String, most: String| {
+            format!("each shard needs {need} {what}, but no agent has more than {most}")
+        };
+        let detail = if need.cores > most.cores.max(1) {
+            exceeds("cores", need.cores.to_string(), most.cores.to_string())
+        } else if need.memory_bytes > most.memory_bytes {
+            exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))
+        } else if need.scratch_bytes > most.scratch_bytes {
+            exceeds("of scratch space", size(need.scratch_bytes), size(most.scratch_bytes))
+        } else {
+            "no agent meets the job's requirements".to_string()
+        };
+        Rejection::Unschedulable { detail }
     })
 }
 
