@@ -39,7 +39,7 @@ pub const PERMANENT: [(&str, &str); 8] = [
     ("crashed", "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again"),
     (
         "netcdf-unreadable",
-        "rewrite the file with deflate or no compression (`ncks -4 -L 1 in.nc out.nc`) and upload it again",
+        "the file is truncated or corrupt, or uses an unsupported filter; if `ncdump` can read it, rewrite it with `nccopy -d 1`",
     ),
     ("not-numeric", "choose a numeric variable"),
     (
