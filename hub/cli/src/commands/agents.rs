@@ -151,7 +151,7 @@ const DETAILS: &[Column<Agent>] = &[
     column("slowdown", relative_latency),
     wide(field!("RTT (ms)", rtt_ms)),
     wide(field!("signed", signed)),
-    wide(field!("software", software)),
+    field!("software", software),
     wide(column("speed", speeds)),
 ];
 
