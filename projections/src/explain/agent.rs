@@ -111,6 +111,7 @@ impl Explainer<'_> {
         if session.draining {
             let headline = match worker.leases {
                 0 => "The agent is drained and can be stopped; restart it to receive work again".into(),
+                1 => "The agent is draining and still holds 1 lease".into(),
                 count => format!("The agent is draining and still holds {count} leases"),
             };
             return Why::new(Reason::Draining, None, headline);
