@@ -35,7 +35,9 @@ pub fn failures(d: &mut Decider<'_>) {
     for pending in d.world.batch.pending_failures.clone() {
         fail(d, pending.job, pending.failure);
     }
-    while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at) {
+    while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at)
+        && !d.is_full()
+    {
         let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms.unwrap_or(0);
         let detail = alloc::format!("the job did not finish within {limit_ms} ms of its submission");
         fail(d, job, Failure::new(Failure::DEADLINE, detail));

@@ -74,10 +74,11 @@ fn group<'w>(
 /// Whatever does not fit into this batch is still due, so it wakes the leader again.
 fn end_leases(d: &mut Decider<'_>, next: impl Fn(&World, &mut u64) -> Option<Groups>) {
     let mut budget = ENDED_LEASES_MAX;
-    while let Some(groups) = next(d.world, &mut budget)
-        && !d.is_full()
-    {
+    while let Some(groups) = next(d.world, &mut budget) {
         for ((agent, job, attempt, _, reason), shards) in groups {
+            if d.is_full() {
+                return;
+            }
             let shards = Runs::unsorted(shards);
             match reason {
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
