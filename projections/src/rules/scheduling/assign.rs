@@ -10,8 +10,9 @@ use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
 use crate::scheduler::{Retry, Terms, UnassignedRun};
 use crate::world::World;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeSet, BinaryHeap};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use forge_event::*;
 
 /// Maximum number of retries that one batch considers.
@@ -24,14 +25,13 @@ const STRAGGLERS_SEEN_MAX: usize = 512;
 /// Spot checks, retries and speculative attempts are assigned before new shards, and would otherwise keep refilling them.
 pub fn withhold_for_new(d: &mut Decider<'_>) -> BTreeSet<AgentId> {
     let world = &*d.world;
-    let mut shapes: Vec<u32> = (0..world.scheduler.shape_count()).collect();
-    while let Some((shape, _, job)) = next_in_line(world, &shapes).filter(|_| world.scheduler.workers().any_ready()) {
+    let mut line = line_of(world, (0..world.scheduler.shape_count()).filter(|_| world.scheduler.workers().any_ready()));
+    while let Some(Reverse((.., job))) = line.pop() {
         let unassigned = &world.scheduler.work(job).expect("a queued job is open").unassigned;
         let demand = world.jobs[job].demand(unassigned[0].next);
         if place(d, job, demand, |_| true).is_some() {
             break;
         }
-        shapes.retain(|other| *other != shape);
         let waiting = unassigned.iter().map(UnassignedRun::count).sum();
         world.scheduler.workers().withhold(&mut d.withheld, demand, waiting, |_| true);
     }
@@ -136,8 +136,10 @@ fn assign_retries(d: &mut Decider<'_>) {
 }
 
 fn assign_new(d: &mut Decider<'_>) {
-    let mut shapes: Vec<u32> = (0..d.world.scheduler.shape_count()).collect();
-    while let Some((shape, project, job)) = next_in_line(d.world, &shapes)
+    let mut line = line_of(d.world, 0..d.world.scheduler.shape_count());
+    // Each assignment advances virtual times, so the line is then formed anew, without the shapes that did not fit.
+    let (shape_count, mut unplaceable) = (d.world.scheduler.shape_count(), BTreeSet::new());
+    while let Some(Reverse((_, project, _, shape, job))) = line.pop()
         && d.may_assign()
     {
         let world = &*d.world;
@@ -145,7 +147,7 @@ fn assign_new(d: &mut Decider<'_>) {
         let (first, waiting) = (unassigned[0].next, unassigned.iter().map(UnassignedRun::count).sum());
         let demand = world.jobs[job].demand(first);
         let Some((agent, room)) = place(d, job, demand, |_| true) else {
-            shapes.retain(|other| *other != shape);
+            unplaceable.insert(shape);
             world.scheduler.workers().withhold(&mut d.withheld, demand, waiting, |_| true);
             continue;
         };
@@ -154,18 +156,22 @@ fn assign_new(d: &mut Decider<'_>) {
         let attempt = world.verification.recalls().attempt_offset(job, first) + 1;
         d.assignable -= count;
         assign(d, job, agent, Runs::span(first, first + (count - 1) as u32), attempt, Role::Work);
+        line = line_of(d.world, (0..shape_count).filter(|shape| !unplaceable.contains(shape)));
     }
 }
 
-/// Returns the job with the lowest virtual time in the project with the lowest virtual time, over some shapes.
-fn next_in_line(world: &World, shapes: &[u32]) -> Option<(u32, ProjectId, JobId)> {
+/// The next job of one shape: its project's virtual time, the project, its own virtual time, the shape and the job.
+type NextJob = (u128, ProjectId, u128, u32, JobId);
+
+/// Returns the next job of each of these shapes, with the one to serve first on top.
+fn line_of(world: &World, shapes: impl Iterator<Item = u32>) -> BinaryHeap<Reverse<NextJob>> {
     let fair_share = world.scheduler.fair_share();
-    let heads = shapes.iter().filter_map(|&shape| {
+    let heads = shapes.filter_map(|shape| {
         let (project_time, project) = fair_share.next_project(shape)?;
         let (job_time, job) = fair_share.jobs((shape, project)).next()?;
-        Some((project_time, project, job_time, shape, job))
+        Some(Reverse((project_time, project, job_time, shape, job)))
     });
-    heads.min().map(|(_, project, _, shape, job)| (shape, project, job))
+    heads.collect()
 }
 
 /// Straggling shards of one grant that have the same history.
