@@ -228,8 +228,8 @@ impl Agents {
         let current = self.require(e.agent)?.epoch;
         ensure(e.epoch == current + 1, || Rejection::StaleEpoch { agent: e.agent, current })?;
         ensure((1..=SLOTS_MAX).contains(&e.slots), || Rejection::out_of_range("/slots", "must be between 1 and 4096"))?;
-        ensure(e.crashed.len() <= SLOTS_MAX as usize && e.crashed.is_sorted_by(|a, b| a < b), || {
-            Rejection::out_of_range("/crashed", "expected at most 4096 leases in ascending order")
+        ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
+            Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
         let Capabilities { cpu_class, gpu, region, software, kinds, .. } = &e.capabilities;
         let names = [cpu_class, region].into_iter().chain(gpu).chain(software).chain(kinds);

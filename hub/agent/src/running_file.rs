@@ -30,7 +30,7 @@ impl RunningFile {
         let mut crashed: Vec<LeaseId> = bytes.chunks_exact(RECORD_BYTES).filter_map(decode).collect();
         crashed.sort_unstable();
         crashed.dedup();
-        crashed.truncate(forge_event::limits::SLOTS_MAX as usize);
+        crashed.truncate(forge_event::limits::CRASHED_SHARDS_MAX);
         (RunningFile { path, file: None, records: Vec::new(), is_enabled: true }, crashed)
     }
 

@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(faults[0].fix.as_deref(), Some("did you mean `jobs:write`?"));
         let faults = super::key(&json!({"label": "ci", "scopes": ["jobs:read", "all"]})).expect_err("unknown scope");
         assert_eq!((faults.len(), faults[0].pointer.as_str()), (1, "/scopes/1"));
-        assert!(faults[0].fix.as_ref().is_some_and(|fix| fix.contains("cluster:admin")));
+        assert!(faults[0].detail.contains("cluster:admin"), "{faults:?}");
         assert!(super::key(&json!({"label": "ci", "scopes": []})).is_err());
     }
 

@@ -19,7 +19,7 @@ pub struct RunQueue {
     running: BTreeMap<LeaseId, Resources>,
 }
 
-/// A shard needs more than the agent has. This happens if the agent restarts with lower limits.
+/// A shard needs more than the agent has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the shard needs more memory, GPUs or scratch space than this agent offers")]
 pub struct TooLarge;

@@ -146,10 +146,16 @@ impl Scheduler {
         });
     }
 
-    /// Starts a session, in which the agent carries on with its leases.
+    /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
+        let before = &self.workers[e.agent];
+        let has_room =
+            e.capabilities.resources(e.slots).covers(Resources { cores: before.capacity.cores, ..before.reserved });
         self.workers.connect(e, now.index);
-        self.leases.retime(e.agent, |grant| grant.renew(cluster, now.at));
+        self.leases.retime(e.agent, |grant| match has_room {
+            true => grant.renew(cluster, now.at),
+            false => grant.deadline = Deadline::default(),
+        });
     }
 
     /// Ends a session. If the agent `may_return`, it keeps its leases for their grace periods.

@@ -176,3 +176,32 @@ fn unused_requirements_and_agent_classes_are_garbage_collected() {
     let scheduler = &fixture.hub.leader.scheduler;
     assert!(scheduler.shape_count() <= 2 && scheduler.workers().classes().count() <= 2, "{scheduler:?}");
 }
+
+#[test]
+fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
+    let mut hub = Hub::new();
+    let project = hub.project(1, None);
+    let limits = Limits { deadline_ms: Some(1_000), ..Limits::default() };
+    let submission = hub.api_fact(JobSubmitted { allow_wait: true, limits, ..Hub::submission(project, 1) });
+    for _ in 0..45 {
+        let first = hub.batch(vec![submission.clone(); 90]).unwrap();
+        let effects = (0..90).map(|offset| hub.effect(JobId(first.0 + offset)).unwrap());
+        let (starts, plans): (Vec<Fact>, Vec<Fact>) = effects.map(|(start, plan)| (start.into(), plan.into())).unzip();
+        hub.batch(starts).unwrap();
+        hub.batch(plans).unwrap();
+    }
+    // The harness checks the size of each batch.
+    hub.advance(1_000, |_| ());
+    assert_eq!(hub.leader.jobs.load(project).open_count, 0);
+}
+
+#[test]
+fn agent_that_returns_with_fewer_slots_loses_its_leases() {
+    let mut fixture = Fixture::new(&[Hub::capabilities()]);
+    fixture.submit(Hub::submission(fixture.project, 4));
+    let agent = fixture.agents[0];
+    assert_eq!(fixture.hub.leases(agent).len(), 4);
+    let joined = fixture.hub.joined(agent, NodeId(1), 1, Hub::capabilities());
+    fixture.hub.batch(vec![joined]).unwrap();
+    assert_eq!(fixture.hub.leases(agent), []);
+}

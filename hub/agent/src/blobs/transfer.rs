@@ -125,7 +125,9 @@ impl Transfers {
             }
         };
         try_hubs(access, download).await.map_err(|error| match error {
-            FetchError::Failed(reason) | FetchError::Rejected(_, reason) => Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest)),
+            FetchError::Failed(reason) | FetchError::Rejected(_, reason) => {
+                Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest))
+            }
             FetchError::DiskFull(reason) => {
                 disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
             }

@@ -37,10 +37,11 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
     let ended = job.ended.map_or_else(String::new, |i| format!(" at index {i}"));
+    let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
     match job.state {
         JobState::Succeeded => {}
         JobState::Failed | JobState::Cancelled => {
-            return Err(Problem::new(Code::NoResult, format!("job {number} {}{ended}", job.state.name())));
+            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{ended}")));
         }
         state => return Err(Problem::new(Code::NotFinished, format!("job {number} is {}", state.name()))),
     }

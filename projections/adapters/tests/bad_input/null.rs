@@ -19,7 +19,7 @@ pub fn add(cases: &mut Cases) {
     of.fields(
         "invalid sleep time or result size",
         [
-            ("/sleep_us", json!(60_000_001), "", "out-of-range"),
+            ("/sleep_us", json!(3_600_000_001u64), "", "out-of-range"),
             ("/payload_bytes", json!(1 << 20), "", "out-of-range"),
             ("/sleep", json!(1), "", "unknown-field"),
         ],

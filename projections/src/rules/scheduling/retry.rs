@@ -60,7 +60,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedF
     if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
         d.emit(ShardSkipped { job: id, shards: e.shards });
     } else if let Some(ReportedFailure { code, .. }) = permanent {
-        let detail = format!("shard {id}.{first} failed {attempts} times: {}{}", adapter.advice(code), log());
+        let detail = format!("shard {id}.{first} failed {attempts} times{}. Hint: {}", log(), adapter.advice(code));
         fail(d, id, Failure::new(code, detail));
     } else if is_exhausted || attempt >= LAST_ATTEMPT {
         let plural = if attempts == 1 { "" } else { "s" };

@@ -191,7 +191,8 @@ fn plan_stays_small_however_many_segments_there_are() {
     let blobs = MemoryBlobs::default();
     let source = encoding::encode(&index(0, &vec![1; FRAMES as usize - 1], (1, 25)));
     let index = BlobRef { digest: blobs.keep(&source), bytes: source.len() as u64 };
-    let spec = spec(json!({"video": {"codec": "ffv1", "cell_frames": 2}}));
+    let input = blobs.keep(b"the planner reads only the size of the source");
+    let spec = spec(json!({"input": input, "video": {"codec": "ffv1", "cell_frames": 2}}));
     let (spec, probe) =
         (Ffmpeg.check_spec(&spec, None).expect("valid spec").spec, Stage::Probe(SourceSize::default()).encode());
     let mut probed = Ffmpeg.new_accumulator(&spec, &probe);
