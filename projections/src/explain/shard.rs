@@ -155,6 +155,13 @@ impl Explainer<'_> {
                 self.why_limited(job.project())
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
+            None if may_be_held_back(&demand) => {
+                let or_unsuitable = if retry.is_some() { ", or may not retry this one" } else { "" };
+                (
+                    Reason::NoFreeSlot,
+                    format!("The agents with room are being kept free for other shards{or_unsuitable}"),
+                )
+            }
             None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
         };
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
@@ -234,6 +241,11 @@ impl Explainer<'_> {
         let waiting = self.scheduler.fair_share().jobs((work.shape, job.project())).map(|(_, job)| job).take(100);
         waiting.filter(move |other| *other != id)
     }
+}
+
+/// Returns whether a shard can be waiting although an agent has room for it, which takes a reservation.
+pub(super) fn may_be_held_back(demand: &Demand) -> bool {
+    demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_core(0)
 }
 
 /// Returns a sentence to append if a shard needs more than a free slot.

@@ -88,6 +88,7 @@ impl WaitingReasons<'_> {
             Some(stop) if stop != Reason::NoFreeSlot => stop,
             _ if retry.is_none() && world.scheduler.fair_share().is_throttled(job.project()) => Reason::ProjectLimit,
             Some(_) => world.served_before(id, job, work, retry.is_some()),
+            None if super::shard::may_be_held_back(required) => Reason::NoFreeSlot,
             None => Reason::NextInLine,
         })
     }

@@ -118,7 +118,7 @@ fn assign_retries(d: &mut Decider<'_>) {
         let is_avoided = |id| world.at < retry.avoids_until() && retry.avoid.contains(&id);
         let Some((agent, room)) = place(d, job, &demand, |id| !is_avoided(id) && is_suitable(id)) else {
             let count = 1 + core::iter::from_fn(|| ready.next_if(is_alike)).count() as u64;
-            workers.withhold(&mut d.withheld, &demand, count, is_suitable);
+            workers.withhold(&mut d.withheld, &demand, count, |id| !is_avoided(id) && is_suitable(id));
             continue;
         };
         let mut shards = Runs::one(shard);

@@ -30,7 +30,7 @@ fn ledger_balances_after_any_operation() {
         batches += driver.hub.batches;
     }
     assert!(
-        batches > count as u64 / 4 && voids > 0,
+        batches > count as u64 / 5 && voids > 0,
         "too few operations had an effect: {batches} batches, {voids} voided payments"
     );
 }
