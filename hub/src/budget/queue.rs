@@ -34,7 +34,9 @@ impl Class {
     /// Returns how much of this work a project may run at once.
     pub(super) fn running_max(self) -> usize {
         match self {
-            Class::Request | Class::Effect | Class::Check => 4,
+            Class::Request | Class::Check => 4,
+            // As many as the planner starts.
+            Class::Effect => 6,
             // The others usually need the first one's checkpoints.
             Class::Replay => 1,
         }

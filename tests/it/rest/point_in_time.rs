@@ -1,4 +1,4 @@
-//! Point-in-time reads: `?at=` reproduces an earlier response byte for byte, subject to current permissions.
+//! Point-in-time reads: `?at=` reproduces an earlier response, except for live progress, subject to current permissions.
 
 use forge_tests::*;
 use futures::future::join_all;
@@ -54,13 +54,33 @@ async fn has_finished(client: &Client, job: &str) -> bool {
     ["succeeded", "failed", "cancelled"].contains(&state.as_str())
 }
 
+/// Removes the fields that include progress within running shards, which is not in the log.
+fn without_live_progress(body: &str) -> Value {
+    fn strip(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(strip),
+            Value::Object(fields) => {
+                fields.retain(|name, _| !["percent", "remaining_ms"].contains(&name.as_str()));
+                fields.values_mut().for_each(strip);
+            }
+            _ => {}
+        }
+    }
+    let mut value = serde_json::from_str(body).unwrap_or_else(|_| body.into());
+    strip(&mut value);
+    value
+}
+
 /// Repeats an evenly spaced sample of the recorded requests with `?at=` and compares the responses.
 async fn check(client: &Client, recorded: &[Recorded]) {
     let step = if is_full() { 1 } else { recorded.len().div_ceil(CHECKED_MAX) };
     for Recorded { path, index, bytes } in recorded.iter().step_by(step) {
         let again = client.get(&at(path, index)).await.is(200);
         let (then, now) = (String::from_utf8_lossy(bytes), String::from_utf8_lossy(&again.bytes));
-        assert!(then == now, "{path} at {index}\nwas {then}\nnow {now}");
+        assert!(
+            without_live_progress(&then) == without_live_progress(&now),
+            "{path} at {index}\nwas {then}\nnow {now}"
+        );
         assert_eq!(again.index(), *index, "{path}");
         let caching = again.header("cache-control");
         assert_eq!(caching, Some("private, max-age=31536000, immutable"), "{path} should be cacheable indefinitely");

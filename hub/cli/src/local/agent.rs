@@ -30,7 +30,7 @@ pub async fn run(config: AgentConfig) -> Result<u8> {
 async fn drain(agent: &forge_agent::AgentHandle) -> Result<u8> {
     let again = signal::shutdown().context("installing signal handlers")?;
     output::err("draining: waiting for running shards to finish; send the signal again to abandon them");
-    let stopped = tokio::select! {
+    let stopped = tokio::select! { biased;
         stopped = agent.drain() => stopped,
         () = again => {
             agent.stop();
