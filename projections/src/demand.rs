@@ -63,6 +63,17 @@ impl From<Requirements> for Demand {
     }
 }
 
+/// Formats a size in the largest binary unit that it has at least one of.
+pub(crate) fn size(bytes: u64) -> String {
+    let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
+    let tenths = (u128::from(bytes) * 10) >> (10 * power);
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];
+    match tenths % 10 {
+        0 => alloc::format!("{} {unit}", tenths / 10),
+        tenth => alloc::format!("{}.{tenth} {unit}", tenths / 10),
+    }
+}
+
 /// Rounds up to three significant bits, so that similar jobs have equal demands and share one queue.
 fn round_up(bytes: u64) -> u64 {
     let step = 1 << bytes.checked_ilog2().unwrap_or(0).saturating_sub(2);

@@ -1,9 +1,9 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free slot".
 
 use super::Explainer;
-use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, size};
+use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
 use crate::agents::Agent;
-use crate::demand::Demand;
+use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

@@ -12,6 +12,7 @@ mod waiting;
 
 pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
+use crate::demand::size;
 use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -175,17 +176,6 @@ fn time_left(now: Timestamp, then: Timestamp) -> String {
         ms @ 10_000..600_000 => alloc::format!("{} s", ms / 1000),
         ms @ 600_000..36_000_000 => alloc::format!("{} min", ms / 60_000),
         ms => alloc::format!("{} h", ms / 3_600_000),
-    }
-}
-
-/// Formats a size in the largest binary unit that it has at least one of.
-pub(crate) fn size(bytes: u64) -> String {
-    let power = (bytes.checked_ilog2().unwrap_or(0) / 10).min(4);
-    let tenths = (u128::from(bytes) * 10) >> (10 * power);
-    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power as usize];
-    match tenths % 10 {
-        0 => alloc::format!("{} {unit}", tenths / 10),
-        tenth => alloc::format!("{}.{tenth} {unit}", tenths / 10),
     }
 }
 

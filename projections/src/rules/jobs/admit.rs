@@ -3,8 +3,7 @@
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
 
 use crate::adapter::Adapters;
-use crate::demand::Demand;
-use crate::explain::size;
+use crate::demand::{Demand, size};
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::rules::results::admit::check_inline;
