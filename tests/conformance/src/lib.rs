@@ -37,7 +37,7 @@ impl<'a> MemoryHost<'a> {
         MemoryHost { blobs, readable: None, resources, stored: RefCell::default(), checkpoints: Vec::new() }
     }
 
-    /// Gives the shard a reservation, which sandboxed tasks are held to.
+    /// Sets the shard's reservation, which limits its sandboxed tasks.
     pub fn with_resources(self, resources: Resources) -> MemoryHost<'a> {
         MemoryHost { resources, ..self }
     }

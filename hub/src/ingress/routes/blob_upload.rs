@@ -69,7 +69,7 @@ pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     Upload::admit(request, None, 0)?.run(body).await
 }
 
-/// Gives a blob that the project already has the name and media type in the request, if they are new.
+/// Updates the name and media type of a blob that the project already has, if the request has new ones.
 async fn rename(request: &BlobRequest, digest: Digest, known: &Blob) -> ApiResult {
     let blob = record_of(request, digest, known.bytes);
     let is_new = |new: &Option<String>, old: &Option<Arc<str>>| new.is_some() && new.as_deref() != old.as_deref();
