@@ -106,7 +106,7 @@ impl Process {
     pub async fn exit(mut self) -> Result<ExitStatus> {
         match tokio::time::timeout(WAIT, self.child.wait()).await {
             Ok(status) => status.context("waiting for a process"),
-            Err(_) => bail!("process did not exit within {} s", WAIT.as_secs()),
+            Err(_) => bail!("process did not exit within {} s: {}", WAIT.as_secs(), self.stderr().trim()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Links over QUIC: one outgoing connection per peer, and one stream per link.
+//! Links over QUIC: one outgoing connection per peer, and one stream per link. A join link has its own connection.
 
 use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
@@ -149,7 +149,7 @@ impl Dialer {
                 (None, Some(pin), Some(address)) => self.connect(&address, pin).await.inspect(|connection| {
                     present = Some((connection.clone(), pin));
                 }),
-                (None, _, _) => Err(io::Error::new(io::ErrorKind::NotFound, format!("{to} is not in the directory"))),
+                (None, _, _) => Err(not_in_directory(to)),
             };
             if result.is_ok() {
                 pause = BACKOFF_MIN;
@@ -176,12 +176,25 @@ impl Dialer {
 
 impl Transport for QuicTransport {
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
+        if kind == LinkKind::Join {
+            // A node that has removed this one closes the shared connection as soon as Raft uses it.
+            let dialer = self.dialer.clone();
+            return Box::pin(async move {
+                let peer = dialer.directory.address(to).zip(dialer.directory.public_key(to));
+                let (address, pin) = peer.ok_or_else(|| not_in_directory(to))?;
+                open(&dialer.connect(&address, pin).await?, kind).await
+            });
+        }
         let connection = self.connection(to);
         Box::pin(async move {
             let connection = connection?.await.unwrap_or_else(|_| Err(io::ErrorKind::NotConnected.into()))?;
             open(&connection, kind).await
         })
     }
+}
+
+fn not_in_directory(node: NodeId) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("{node} is not in the directory"))
 }
 
 async fn open(connection: &Connection, kind: LinkKind) -> io::Result<Link> {

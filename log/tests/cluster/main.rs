@@ -206,10 +206,14 @@ async fn non_member_may_only_open_join_links() {
     assert_eq!(within(incoming.link.recv()).await.expect("receive").expect("a frame"), &b"token"[..]);
 
     assert!(within(transport.join(&address, [9; 32])).await.is_err(), "connected despite a key mismatch");
+    let mut join = within(transport.open(NodeId(1), LinkKind::Join)).await.expect("open a join link");
     let mut link =
         within(transport.open(NodeId(1), LinkKind::Forward)).await.expect("the link is rejected only after it opens");
     let rejected = within(link.recv()).await;
     assert!(!matches!(rejected, Ok(Some(_))), "the link stays open: {rejected:?}");
+    // This is how a removed node learns of its removal, while its Raft links are being rejected.
+    join.send(b"removed?"[..].into()).await.expect("the join link outlives the rejection");
+    assert_eq!(within(node.links.recv()).await.expect("the hub receives the link").kind, LinkKind::Join);
     node.stop().await;
 }
 
