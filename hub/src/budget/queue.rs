@@ -28,6 +28,8 @@ pub enum Class {
     Check,
     /// Replays of the log, for past states.
     Replay,
+    /// Scans of a long stretch of the log, for attempts, convergence and exports.
+    Scan,
 }
 
 impl Class {
@@ -39,6 +41,8 @@ impl Class {
             Class::Effect => 6,
             // The others usually need the first one's checkpoints.
             Class::Replay => 1,
+            // A node runs two, so another project's can always start.
+            Class::Scan => 1,
         }
     }
 
@@ -49,6 +53,8 @@ impl Class {
             Class::Replay => 32,
             // These must not be dropped. The planner bounds effects, and the number of leases bounds checks.
             Class::Effect | Class::Check => Semaphore::MAX_PERMITS,
+            // The server bounds the number of requests.
+            Class::Scan => Semaphore::MAX_PERMITS,
         }
     }
 }

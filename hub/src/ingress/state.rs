@@ -5,7 +5,7 @@ use super::concurrency::ConcurrencyLimits;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
-use crate::budget::Budget;
+use crate::budget::{Budget, Class, Lane, Permit};
 use crate::cluster::peers::Peers;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;
@@ -15,6 +15,7 @@ use crate::telemetry::activity::Activity;
 use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
 use forge_dashboard::LoginLinks;
+use forge_event::ProjectId;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use serde_json::Value;
 use std::num::NonZeroU32;
@@ -122,9 +123,10 @@ impl RestState {
         }))
     }
 
-    /// Waits for a permit to scan a long stretch of the log.
-    pub async fn permit_long_read(&self) -> OwnedSemaphorePermit {
-        self.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed")
+    /// Waits for a project's turn to scan a long stretch of the log.
+    pub async fn permit_long_read(&self, project: Option<ProjectId>) -> (Permit, OwnedSemaphorePermit) {
+        let turn = self.budget.admit(Lane { project, class: Class::Scan }).await.expect("any number of scans may wait");
+        (turn, self.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Counts a response. `took` is `None` for requests that wait by design.

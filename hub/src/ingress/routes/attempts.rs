@@ -50,7 +50,8 @@ impl Attempts {
             attempts: BTreeMap::new(),
             complete: from == job.0,
         };
-        let _permit = rest.permit_long_read().await;
+        let project = rest.hub.read(|w| w.jobs.get(job).map(|job| job.submitted.project));
+        let _permit = rest.permit_long_read(project).await;
         let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
         while let Some(read) = batches.next().await {
             let batch = read.map_err(|e| history_problem(&e))?.batch;

@@ -62,7 +62,7 @@ async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) 
         received: HashMap::new(),
         estimates: Vec::new(),
     };
-    let _permit = rest.permit_long_read().await;
+    let _permit = rest.permit_long_read(Some(known.submitted.project)).await;
     let end = known.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
     let folded = new(HashSet::new()).read(rest, job, end).await?;
     let folded = if folded.withdrawn.is_empty() { folded } else { new(folded.withdrawn).read(rest, job, end).await? };
