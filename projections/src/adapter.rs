@@ -53,7 +53,7 @@ pub struct PlanHints {
 /// A stage, split into shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// At least 1, at most 2³².
+    /// At least 1, at most 2³² − 1.
     pub shard_count: u64,
     /// Opaque to the hub. Together with the spec, it defines each shard.
     ///

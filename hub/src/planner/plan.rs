@@ -25,7 +25,7 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
 /// Returns the plan's shard range, numbered after the shards of earlier stages.
 fn shards(plan: &Plan, first: u64) -> Result<Run, Fault> {
     let end = first + plan.shard_count;
-    if plan.shard_count == 0 || end >= JOB_SHARDS_MAX {
+    if plan.shard_count == 0 || end > JOB_SHARDS_MAX {
         return Err(fault(
             "plan-too-large",
             format!("the plan has {end} shards; a job must have between 1 and 2^32 - 1"),

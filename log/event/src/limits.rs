@@ -11,7 +11,7 @@ pub const SEGMENT_EVENTS: u64 = 65_536;
 /// Maximum size of a failed attempt's diagnostic output.
 pub const ATTEMPT_LOG_BYTES_MAX: usize = 4096;
 /// Maximum number of shards in a job, across all stages.
-pub const JOB_SHARDS_MAX: u64 = 1 << 32;
+pub const JOB_SHARDS_MAX: u64 = u32::MAX as u64;
 /// Maximum number of checkpoints per attempt. Each must advance by at least 1/16 of the attempt's cells.
 pub const CHECKPOINT_STEPS_MAX: u64 = 16;
 /// Maximum number of slots of an agent, and of cores that a shard may require.
