@@ -6,6 +6,7 @@
 extern crate alloc;
 
 pub mod agent;
+pub mod blocks;
 pub mod close;
 pub mod frame;
 pub mod hub;

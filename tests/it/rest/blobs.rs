@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use forge_event::Digest;
+use forge_protocol::blocks::{BLOCK_BYTES, digest_of};
 use forge_tests::*;
 use futures::StreamExt;
 use reqwest::Method;
@@ -33,6 +34,23 @@ async fn send_signed(
 ) -> Response {
     let path = url.strip_prefix(&client.url).expect("the URL points to the signing node");
     client.with_key("").try_send(method, path, headers, body).await.expect("a response")
+}
+
+#[tokio::test]
+async fn block_hashes_combine_to_the_digest_even_if_their_file_is_damaged() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let digest = upload(&client, &bytes(2 * BLOCK_BYTES as usize + 5, 1)).await;
+    let hex = digest.trim_start_matches("blake3:");
+    let saved = format!("{}/blobs/{}/{hex}.blocks", cluster.data_dir("n1"), &hex[..2]);
+    for _ in 0..2 {
+        let hashes = client.get(&format!("/v1/blobs/{digest}/blocks")).await.is(200).bytes.clone();
+        assert_eq!(digest_of(hashes.as_chunks().0).map(|found| found.to_string()), Some(digest.clone()));
+        assert_eq!(std::fs::read(&saved).expect("the hashes are saved"), hashes);
+        std::fs::write(&saved, [0; 96]).expect("damage the file");
+    }
+    let small = upload(&client, b"one block").await;
+    assert!(client.get(&format!("/v1/blobs/{small}/blocks")).await.is(200).bytes.is_empty());
 }
 
 #[tokio::test]

@@ -1,11 +1,12 @@
 //! The files of downloaded blobs, and which of their blocks are present.
 //!
-//! A verified blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
+//! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
 
 use crate::disk;
 use forge_event::Digest;
 use forge_event::digest::unhex;
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHash};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -16,8 +17,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-/// The unit in which large blobs are downloaded.
-pub const BLOCK_BYTES: u64 = 1 << 20;
 /// Blobs up to this size are always downloaded whole. It is also the maximum size of a range request.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// The cache shrinks to keep at least this much disk space free.
@@ -37,8 +36,8 @@ pub struct Cache {
 pub struct Entry {
     pub digest: Digest,
     pub bytes: u64,
-    /// Held by the shard that is downloading.
-    pub download: tokio::sync::Mutex<()>,
+    /// Held by the shard that is downloading. Has the hashes of the blob's blocks once a range has been requested.
+    pub download: tokio::sync::Mutex<Vec<BlockHash>>,
     /// The path of the complete file.
     path: PathBuf,
     /// `None` once the blob is complete.
@@ -136,7 +135,7 @@ fn remove_files(path: &Path) {
 }
 
 /// Returns the blocks that overlap a range of bytes.
-fn blocks(range: &Range<u64>) -> Range<usize> {
+pub fn blocks(range: &Range<u64>) -> Range<usize> {
     (range.start / BLOCK_BYTES) as usize..range.end.div_ceil(BLOCK_BYTES) as usize
 }
 
@@ -177,30 +176,15 @@ impl Entry {
         Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
     }
 
-    /// Whether everything outside `range` is present.
-    pub fn is_completed_by(&self, range: &Range<u64>) -> bool {
-        let (partial, added) = (self.partial(), blocks(range));
-        partial
-            .iter()
-            .flat_map(|partial| partial.is_present.iter().enumerate())
-            .all(|(at, is)| *is || added.contains(&at))
-    }
-
-    /// Records a finished download.
-    pub fn add(&self, range: &Range<u64>) {
-        self.partial().iter_mut().for_each(|partial| partial.is_present[blocks(range)].fill(true));
-    }
-
-    /// Forgets all downloads.
-    pub fn clear(&self) {
-        self.partial().iter_mut().for_each(|partial| partial.is_present.fill(false));
-    }
-
-    /// Records that the file matches the digest.
-    pub fn complete(&self) -> io::Result<()> {
+    /// Records a verified download.
+    pub fn add(&self, range: &Range<u64>) -> io::Result<()> {
         let mut partial = self.partial();
-        fs::rename(self.path.with_extension(PARTIAL), &self.path)?;
-        *partial = None;
+        let Some(Partial { is_present, .. }) = &mut *partial else { return Ok(()) };
+        is_present[blocks(range)].fill(true);
+        if !is_present.contains(&false) {
+            fs::rename(self.path.with_extension(PARTIAL), &self.path)?;
+            *partial = None;
+        }
         Ok(())
     }
 }

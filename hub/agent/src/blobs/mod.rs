@@ -1,7 +1,7 @@
 //! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
 //!
-//! Invariant: `read` returns only bytes of a blob that was downloaded whole and matches its digest. Unverified ranges
-//! of a large blob are available only through `link`, to executors that verify what they read.
+//! Invariant: every byte has been verified against the blob's digest before a shard reads it. Of a large blob, only the
+//! blocks that are read are downloaded.
 //!
 //! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
 
@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use transfer::{Transfers, Upload};
+use transfer::{Part, Transfers, Upload};
 
 /// The cache directory, relative to the agent's data directory.
 pub const FOLDER: &str = "blobs";
@@ -103,8 +103,6 @@ impl ShardBlobs {
 
     /// Downloads `ranges` of a blob, and creates a hard link to its read-only file in the cache. Returns false if the
     /// file system does not support that.
-    ///
-    /// The contents are verified only if a range covers the whole blob.
     pub(crate) fn link(&self, digest: &Digest, ranges: &[Range<u64>], path: &Path) -> Result<bool, Fault> {
         let (entry, file) = self.open(digest)?;
         ranges.iter().try_for_each(|range| self.ensure(&entry, &file, range.clone()))?;
@@ -160,38 +158,21 @@ impl ShardBlobs {
         self.block_on(async {
             loop {
                 // Whoever waits here finds the blocks that were downloaded in the meantime.
-                let _turn = entry.download.lock().await;
+                let mut hashes = entry.download.lock().await;
                 let Some(next) = entry.next_download(&range) else { return Ok(()) };
-                self.blobs.cache.reserve(entry, &next);
-                transfers.download(&self.access, grant, next.clone(), file).await?;
-                let is_whole = next == (0..entry.bytes);
-                if !entry.is_completed_by(&next) {
-                    entry.add(&next);
-                } else if is_whole || self.digest_of(file, entry.bytes)? == entry.digest {
-                    entry.complete().map_err(disk_error)?;
+                let part = if next == (0..entry.bytes) {
+                    Part::Whole
                 } else {
-                    // A whole download also makes a node find and repair its corrupt copy.
-                    entry.clear();
-                    transfers.download(&self.access, grant, 0..entry.bytes, file).await?;
-                    entry.complete().map_err(disk_error)?;
-                    let detail =
-                        format!("blob {}: checksum mismatch in a range that the shard may have read", grant.digest);
-                    return Err(Fault::new("blob-corrupt", detail));
-                }
+                    if hashes.is_empty() {
+                        *hashes = transfers.block_hashes(&self.access, grant).await?;
+                    }
+                    Part::Blocks { range: next.clone(), hashes: &hashes[cache::blocks(&next)] }
+                };
+                self.blobs.cache.reserve(entry, &next);
+                transfers.download(&self.access, grant, &part, file).await?;
+                entry.add(&next).map_err(disk_error)?;
             }
         })
-    }
-
-    fn digest_of(&self, file: &File, bytes: u64) -> Result<Digest, Fault> {
-        let mut hasher = blake3::Hasher::new();
-        let mut buffer = Vec::new();
-        for part in runner::split(0..bytes) {
-            self.check_cancelled()?;
-            buffer.resize((part.end - part.start) as usize, 0);
-            file.read_exact_at(&mut buffer, part.start).map_err(disk_error)?;
-            hasher.update(&buffer);
-        }
-        Ok(Digest(hasher.finalize().into()))
     }
 
     /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
@@ -219,8 +200,7 @@ impl adapter::Blobs for ShardBlobs {
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         self.check_cancelled()?;
         let (entry, file) = self.open(digest)?;
-        // Only a whole blob can be verified. A read past its end fails here too.
-        self.ensure(&entry, &file, 0..entry.bytes.max(first.saturating_add(buffer.len() as u64)))?;
+        self.ensure(&entry, &file, first..first.saturating_add(buffer.len() as u64))?;
         file.read_exact_at(buffer, first).map_err(disk_error)
     }
 

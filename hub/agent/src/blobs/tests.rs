@@ -1,8 +1,9 @@
 //! Tests of the cache and of streaming transfers, against a minimal HTTP server.
 
-use super::cache::{BLOCK_BYTES, WHOLE_BYTES_MAX};
+use super::cache::WHOLE_BYTES_MAX;
 use super::*;
 use forge_projections::adapter::Blobs as _;
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHasher};
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;
@@ -25,8 +26,10 @@ struct Rig {
 #[derive(Default)]
 struct Hub {
     blobs: Vec<(Digest, Vec<u8>)>,
-    /// Whether the first byte of each range is wrong.
-    corrupts_ranges: bool,
+    /// Whether the first byte of the next download is wrong.
+    corrupts_download: AtomicBool,
+    /// Whether the next block hashes are wrong.
+    corrupts_hashes: AtomicBool,
     /// If set, it receives each connection instead of a response being sent.
     stalled: Option<mpsc::SyncSender<TcpStream>>,
     downloads: Mutex<Vec<Range<usize>>>,
@@ -51,6 +54,14 @@ impl Hub {
             return stream.write_all(b"HTTP/1.1 201 Created\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
         }
         let (_, blob) = self.blobs.iter().find(|(digest, _)| head[0].contains(&digest.to_string())).expect("a blob");
+        if head[0].contains("/blocks?") {
+            let mut hasher = BlockHasher::starting_at(0);
+            hasher.update(blob);
+            let mut body = hasher.finish().into_flattened();
+            body[0] ^= u8::from(self.corrupts_hashes.swap(false, Ordering::Relaxed));
+            write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len())?;
+            return stream.write_all(&body);
+        }
         let asked = header("range: bytes=").and_then(|span| span.split_once('-'));
         let range = asked.map_or(0..blob.len(), |(first, last)| number(first)..number(last) + 1);
         self.downloads.lock().expect("not poisoned").push(range.clone());
@@ -58,7 +69,7 @@ impl Hub {
             format!("206 Partial Content\r\ncontent-range: bytes {first}-{last}/{}", blob.len())
         });
         write!(stream, "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", range.len())?;
-        stream.write_all(&[blob[range.start] ^ u8::from(self.corrupts_ranges && asked.is_some())])?;
+        stream.write_all(&[blob[range.start] ^ u8::from(self.corrupts_download.swap(false, Ordering::Relaxed))])?;
         stream.write_all(&blob[range.start + 1..range.end])
     }
 }
@@ -88,7 +99,7 @@ impl Rig {
             bytes: blob.len() as u64,
             query: String::new(),
         };
-        let (bases, read) = (vec![self.base.clone()], self.hub.blobs.iter().map(grant).collect());
+        let (bases, read) = (vec![self.base.clone(); 2], self.hub.blobs.iter().map(grant).collect());
         ShardBlobs::new(self.blobs.clone(), BlobAccess { bases, ca: None, read, write_query: String::new() })
     }
 
@@ -129,17 +140,21 @@ fn pattern(bytes: u64) -> Vec<u8> {
 }
 
 #[test]
-fn reads_never_return_unverified_bytes() {
-    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, AMPLE_CACHE_BYTES);
-    rig.read(0, 0..1).expect("read");
-    assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (LARGE_BYTES, true));
+fn corrupt_downloads_and_block_hashes_are_fetched_again_from_the_next_hub() {
+    let hub = Hub { corrupts_hashes: true.into(), ..Hub::with([pattern(1000), pattern(LARGE_BYTES)]) };
+    let rig = Rig::new(hub, AMPLE_CACHE_BYTES);
+    for blob in [0, 1] {
+        rig.hub.corrupts_download.store(true, Ordering::Relaxed);
+        rig.read(blob, 0..1).expect("read");
+    }
+    assert_eq!(rig.downloaded_bytes(), 2 * 1000 + 2 * BLOCK_BYTES);
 }
 
 #[test]
-fn only_the_blocks_that_are_linked_are_downloaded() {
+fn only_the_blocks_that_are_read_or_linked_are_downloaded() {
     let rig = Rig::new(Hub::with([pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     rig.link(0, 10 * BLOCK_BYTES - 5..10 * BLOCK_BYTES + 5).expect("read across two blocks");
-    rig.link(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
+    rig.read(0, LARGE_BYTES - 1..LARGE_BYTES).expect("read from the short last block");
     rig.link(0, 9 * BLOCK_BYTES..11 * BLOCK_BYTES).expect("read from the cache");
     assert_eq!((rig.downloaded_bytes(), rig.is_cached(0)), (5 * BLOCK_BYTES / 2, false));
     rig.read(0, 0..LARGE_BYTES).expect("read the rest");
@@ -157,14 +172,6 @@ fn concurrent_shards_share_downloads() {
         }
     });
     assert_eq!(rig.downloaded_bytes(), 5 * BLOCK_BYTES);
-}
-
-#[test]
-fn corrupt_ranges_fail_the_attempt_and_are_replaced() {
-    let rig = Rig::new(Hub { corrupts_ranges: true, ..Hub::with([pattern(LARGE_BYTES)]) }, AMPLE_CACHE_BYTES);
-    rig.link(0, 5..9).expect("the first block cannot be verified alone");
-    assert_eq!(rig.read(0, 0..1).map_err(|fault| fault.code), Err("blob-corrupt"));
-    rig.read(0, 0..LARGE_BYTES).expect("the next attempt reads a verified copy");
 }
 
 #[test]
@@ -186,7 +193,7 @@ fn least_recently_used_blobs_are_evicted_unless_in_use() {
 }
 
 #[test]
-fn only_verified_blobs_survive_a_restart() {
+fn only_complete_blobs_survive_a_restart() {
     let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     for _ in 0..2 {
         rig.read(0, 0..1).and(rig.link(1, 0..1)).expect("read");

@@ -1,14 +1,15 @@
 //! The HTTP requests that move blobs between an agent and the hub's nodes.
 //!
-//! A hub may redirect a whole download to its object store. If that is unreachable, the agent falls back to the hub.
+//! A hub may redirect a download to its object store. If that is unreachable, the agent falls back to the hub.
 
 use crate::{disk, runner};
 use bytes::Bytes;
 use forge_event::Digest;
 use forge_projections::adapter::Fault;
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use futures::StreamExt;
-use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
+use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -42,6 +43,16 @@ enum Trust {
     System,
     /// Only the cluster's CA, for hubs.
     Cluster(Option<String>),
+}
+
+/// What to download of a blob.
+pub enum Part<'h> {
+    Whole,
+    /// Whole blocks, and their verified hashes.
+    Blocks {
+        range: Range<u64>,
+        hashes: &'h [BlockHash],
+    },
 }
 
 /// The contents of a blob to upload.
@@ -107,52 +118,63 @@ impl Transfers {
         Ok(client)
     }
 
-    /// Writes a range of a blob to the same offset in `file`. The whole blob is checked against its digest.
+    /// Downloads the hashes of a blob's blocks, and verifies them against its digest.
+    pub async fn block_hashes(&self, access: &BlobAccess, grant: &BlobGrant) -> Result<Vec<BlockHash>, Fault> {
+        let client = self.client(Trust::Cluster(access.ca.clone()))?;
+        let download = async |base: &str| {
+            let url = format!("{base}/v1/blobs/{}/blocks?{}", grant.digest, grant.query);
+            let response = expect_success(next_part(client.get(url).send()).await?).await?;
+            let (mut body, count) = (Vec::new(), grant.bytes.div_ceil(BLOCK_BYTES));
+            let append = |_, chunk: &[u8]| {
+                body.extend_from_slice(chunk);
+                Ok(())
+            };
+            receive(response, 0..count * size_of::<BlockHash>() as u64, append).await?;
+            let hashes = body.as_chunks().0;
+            verify(digest_of(hashes) == Some(grant.digest)).map(|()| hashes.to_vec())
+        };
+        try_hubs(access, download).await.map_err(|error| download_fault(grant, error))
+    }
+
+    /// Writes a part of a blob to the same offset in `file`, and verifies it.
     pub async fn download(
         &self,
         access: &BlobAccess,
         grant: &BlobGrant,
-        range: Range<u64>,
+        part: &Part<'_>,
         file: &File,
     ) -> Result<(), Fault> {
         let client = self.client(Trust::Cluster(access.ca.clone()))?;
         let download = async |base: &str| {
             let url = format!("{base}/v1/blobs/{}?{}", grant.digest, grant.query);
-            if range == (0..grant.bytes) {
-                self.fetch_whole(&client, &url, grant, file).await
-            } else {
-                fetch_range(&client, &url, grant, &range, file).await
-            }
+            self.fetch(&client, &url, grant, part, file).await
         };
-        try_hubs(access, download).await.map_err(|error| match error {
-            FetchError::Failed(reason) | FetchError::Rejected(_, reason) => {
-                Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest))
-            }
-            FetchError::DiskFull(reason) => {
-                disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
-            }
-        })
+        try_hubs(access, download).await.map_err(|error| download_fault(grant, error))
     }
 
-    /// Downloads a blob from a hub, following its redirect if there is one.
-    async fn fetch_whole(
+    /// Downloads from one hub, following its redirect if there is one.
+    async fn fetch(
         &self,
         hub: &reqwest::Client,
         url: &str,
         grant: &BlobGrant,
+        part: &Part<'_>,
         file: &File,
     ) -> Result<(), FetchError> {
-        let save = async |response| {
-            let found = save(expect_success(response).await?, &(0..grant.bytes), file).await?;
-            if found == grant.digest { Ok(()) } else { Err(FetchError::Failed("checksum mismatch".into())) }
+        let get = |client: &reqwest::Client, url: &str| match part {
+            Part::Whole => client.get(url),
+            Part::Blocks { range, .. } => {
+                client.get(url).header(RANGE, format!("bytes={}-{}", range.start, range.end - 1))
+            }
         };
-        let response = next_part(hub.get(url).header(ACCEPTS_REDIRECT, "1").send()).await?;
+        let save = async |response| save(expect_success(response).await?, grant, part, file).await;
+        let response = next_part(get(hub, url).header(ACCEPTS_REDIRECT, "1").send()).await?;
         let location = response.headers().get("location").filter(|_| response.status().is_redirection());
         let Some(location) = location else { return save(response).await };
         let from_store = async {
             let location = location.to_str().map_err(|e| e.to_string())?;
             let store = self.client(Trust::System).map_err(|fault| fault.detail)?;
-            let response = next_part(store.get(location).send()).await?;
+            let response = next_part(get(&store, location).send()).await?;
             // Do not report the body, which may echo parts of the URL's signature.
             if !response.status().is_success() {
                 return Err(FetchError::Failed(response.status().to_string()));
@@ -164,7 +186,7 @@ impl Transfers {
             done => return done,
         };
         tracing::debug!(digest = %grant.digest, reason, "object store download failed; falling back to the hub");
-        let response = next_part(hub.get(url).send()).await?;
+        let response = next_part(get(hub, url).send()).await?;
         save(response).await.map_err(|error| match error {
             FetchError::Failed(error) => FetchError::Failed(format!("{error} (object store: {reason})")),
             disk_full => disk_full,
@@ -205,26 +227,22 @@ impl Transfers {
     }
 }
 
-async fn fetch_range(
-    hub: &reqwest::Client,
-    url: &str,
-    grant: &BlobGrant,
-    range: &Range<u64>,
-    file: &File,
-) -> Result<(), FetchError> {
-    let span = format!("{}-{}", range.start, range.end - 1);
-    let response = expect_success(next_part(hub.get(url).header(RANGE, format!("bytes={span}")).send()).await?).await?;
-    if response.headers().get(CONTENT_RANGE).is_none_or(|found| *found != format!("bytes {span}/{}", grant.bytes)) {
-        return Err(FetchError::Failed(format!("the response does not contain bytes {span}")));
+fn download_fault(grant: &BlobGrant, error: FetchError) -> Fault {
+    match error {
+        FetchError::Failed(reason) | FetchError::Rejected(_, reason) => {
+            Fault::new("blob-unreachable", format!("blob {}: {reason}", grant.digest))
+        }
+        FetchError::DiskFull(reason) => {
+            disk::full_fault(&format!("blob {} of {} bytes: {reason}", grant.digest, grant.bytes))
+        }
     }
-    save(response, range, file).await.map(drop)
 }
 
 /// Calls `request` with each hub's base URL until one succeeds, or fails in a way that rules out the others.
-async fn try_hubs(
+async fn try_hubs<T>(
     access: &BlobAccess,
-    request: impl AsyncFn(&str) -> Result<(), FetchError>,
-) -> Result<(), FetchError> {
+    request: impl AsyncFn(&str) -> Result<T, FetchError>,
+) -> Result<T, FetchError> {
     let mut reason = String::from("no hub address is known");
     for round in 0..ATTEMPTS {
         if round > 0 {
@@ -299,20 +317,50 @@ async fn expect_success(response: reqwest::Response) -> Result<reqwest::Response
     Err(FetchError::Failed(format!("{status}: {}", next_part(response.text()).await.unwrap_or_default())))
 }
 
-/// Writes a response body to `range` of a file, which it must fill exactly, and returns its digest.
-async fn save(mut response: reqwest::Response, range: &Range<u64>, file: &File) -> Result<Digest, FetchError> {
+/// Writes a response body to its place in `file`, and verifies it.
+async fn save(response: reqwest::Response, grant: &BlobGrant, part: &Part<'_>, file: &File) -> Result<(), FetchError> {
+    match part {
+        Part::Whole => {
+            let mut hasher = blake3::Hasher::new();
+            let write = |at, chunk: &[u8]| {
+                hasher.update(chunk);
+                file.write_all_at(chunk, at)
+            };
+            receive(response, 0..grant.bytes, write).await?;
+            verify(hasher.finalize() == grant.digest.0)
+        }
+        Part::Blocks { range, hashes } => {
+            let mut hasher = BlockHasher::starting_at(range.start);
+            let write = |at, chunk: &[u8]| {
+                hasher.update(chunk);
+                file.write_all_at(chunk, at)
+            };
+            receive(response, range.clone(), write).await?;
+            verify(hasher.finish() == *hashes)
+        }
+    }
+}
+
+fn verify(matches: bool) -> Result<(), FetchError> {
+    if matches { Ok(()) } else { Err(FetchError::Failed("checksum mismatch".into())) }
+}
+
+/// Passes each chunk of a response body and its offset to `write`. The body must fill `range` exactly.
+async fn receive(
+    mut response: reqwest::Response,
+    range: Range<u64>,
+    mut write: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> Result<(), FetchError> {
     let wrong_length = || FetchError::Failed(format!("the response is not {} bytes long", range.end - range.start));
-    let mut hasher = blake3::Hasher::new();
     let mut at = range.start;
     while let Some(chunk) = next_part(response.chunk()).await? {
         if chunk.len() as u64 > range.end - at {
             return Err(wrong_length());
         }
-        hasher.update(&chunk);
-        file.write_all_at(&chunk, at)?;
+        write(at, &chunk)?;
         at += chunk.len() as u64;
     }
-    if at == range.end { Ok(Digest(hasher.finalize().into())) } else { Err(wrong_length()) }
+    if at == range.end { Ok(()) } else { Err(wrong_length()) }
 }
 
 #[cfg(test)]
@@ -361,7 +409,7 @@ mod tests {
         let fetch = |hub: SocketAddr| {
             let url = format!("http://{hub}/v1/blobs/{}?sig=secret", grant.digest);
             let file = tempfile::tempfile().expect("create a temporary file");
-            let fetched = runtime.block_on(transfers.fetch_whole(&client, &url, &grant, &file));
+            let fetched = runtime.block_on(transfers.fetch(&client, &url, &grant, &Part::Whole, &file));
             fetched.map(|()| io::read_to_string(file).expect("read the download"))
         };
         let closed = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("find a closed port");

@@ -12,6 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_api::{Code, Problem, file};
 use forge_event::Digest;
 use forge_projections::tenants::Blob;
+use forge_protocol::blocks::BLOCK_BYTES;
 use futures::StreamExt;
 use std::io;
 use std::time::Duration;
@@ -101,6 +102,27 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
     }
     Ok(with_cache_headers(response, &etag))
+}
+
+/// Returns the hashes with which ranges of a blob can be verified.
+///
+/// The body has 32 bytes for each block of 4 MiB: the BLAKE3 chaining value of its subtree. It is empty for a blob of
+/// at most one block, which is verified by its digest.
+#[utoipa::path(get, path = "/v1/blobs/{digest}/blocks", operation_id = "getBlobBlockHashes", tag = "blobs",
+    params(("digest" = String, Path)),
+    responses((status = 200, description = "The hashes of the blob's blocks", content_type = "application/octet-stream")),
+    security(("key" = ["blobs"])))]
+pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
+    let digest = digest_in(&digest)?;
+    if request.grant.as_ref().is_some_and(|grant| grant.operation != Operation::Get || grant.range.is_some()) {
+        return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
+    }
+    let blob = request.blob(&digest).await?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
+    let hashes = match blob.bytes > BLOCK_BYTES {
+        true => request.blobs.block_hashes(digest).await.map_err(blob_error)?,
+        false => Vec::new(),
+    };
+    Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::from(hashes)))
 }
 
 /// Blobs are content-addressed, so clients can cache them indefinitely.

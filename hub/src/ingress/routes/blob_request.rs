@@ -43,7 +43,7 @@ impl FromRequestParts<RestState> for BlobRequest {
             let (project, origin) = (request.project()?, by_key(request.key));
             return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
         }
-        let digest = digest_in(parts.uri.path().rsplit('/').next().unwrap_or_default())?;
+        let digest = digest_in(parts.uri.path().split('/').nth(3).unwrap_or_default())?;
         let granted = blobs.verify_signed_query(&query, method.as_str(), &digest);
         let grant = granted.map_err(|bad| Problem::new(Code::BadSignature, bad))?;
         let origin = match grant.holder {

@@ -103,6 +103,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(blobs::sign))
         .routes(routes!(blob_upload::create))
         .routes(routes!(blob_upload::put, blob_download::get))
+        .routes(routes!(blob_download::block_hashes))
         .routes(routes!(ledger::accounts))
         .routes(routes!(ledger::trial_balance))
         .routes(routes!(statements::entries))

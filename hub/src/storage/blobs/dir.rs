@@ -72,6 +72,10 @@ impl BlobDir {
         self.root.join(&hex[..2]).join(hex)
     }
 
+    pub(super) fn block_hashes_path(&self, digest: &Digest) -> PathBuf {
+        self.path(digest).with_extension("blocks")
+    }
+
     fn upload_path(&self, owner: &str, digest: &Digest) -> PathBuf {
         self.root.join("incoming").join(format!("{owner}-{}.part", digest.hex()))
     }
@@ -261,6 +265,7 @@ impl BlobDir {
     /// Fails on I/O errors.
     pub fn remove(&self, digest: &Digest) -> io::Result<()> {
         self.lost().remove(digest);
+        if_exists(fs::remove_file(self.block_hashes_path(digest)))?;
         if_exists(fs::remove_file(self.path(digest)))?;
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
     }

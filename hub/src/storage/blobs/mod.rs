@@ -6,6 +6,7 @@
 //!
 //! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
+mod block_hashes;
 mod bucket;
 mod bucket_upkeep;
 mod claims;

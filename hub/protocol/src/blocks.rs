@@ -1,0 +1,103 @@
+//! Block hashes, with which a range of a blob is verified against the blob's digest.
+//!
+//! BLAKE3 is a Merkle tree. The hash of a block is the chaining value of its subtree, so the hashes of all blocks
+//! combine to the digest, and need not come from a trusted source (BLAKE3 specification, sections 2.1 and 6.4).
+
+use alloc::vec::Vec;
+use blake3::hazmat::{HasherExt, Mode, merge_subtrees_non_root, merge_subtrees_root};
+use forge_event::Digest;
+
+/// The size of every block of a blob but the last.
+pub const BLOCK_BYTES: u64 = 4 << 20;
+
+pub type BlockHash = [u8; 32];
+
+/// Hashes consecutive blocks of a blob.
+///
+/// # Examples
+/// ```
+/// use forge_protocol::blocks::{BLOCK_BYTES, BlockHasher, digest_of};
+///
+/// let blob = vec![7; BLOCK_BYTES as usize + 1];
+/// let mut hasher = BlockHasher::starting_at(0);
+/// hasher.update(&blob);
+/// assert_eq!(digest_of(&hasher.finish()), Some(forge_event::Digest::of(&blob)));
+/// ```
+#[derive(Debug)]
+pub struct BlockHasher {
+    offset: u64,
+    block: blake3::Hasher,
+    hashes: Vec<BlockHash>,
+}
+
+impl BlockHasher {
+    /// # Panics
+    /// If `offset` is not a multiple of [`BLOCK_BYTES`].
+    pub fn starting_at(offset: u64) -> BlockHasher {
+        assert!(offset.is_multiple_of(BLOCK_BYTES), "hashing starts at a block boundary");
+        BlockHasher { offset, block: blake3::Hasher::new(), hashes: Vec::new() }
+    }
+
+    pub fn update(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let filled = self.offset % BLOCK_BYTES;
+            if filled == 0 {
+                self.block.set_input_offset(self.offset);
+            }
+            let (part, rest) = bytes.split_at(bytes.len().min((BLOCK_BYTES - filled) as usize));
+            self.block.update(part);
+            (self.offset, bytes) = (self.offset + part.len() as u64, rest);
+            if self.offset.is_multiple_of(BLOCK_BYTES) {
+                self.hashes.push(core::mem::take(&mut self.block).finalize_non_root());
+            }
+        }
+    }
+
+    /// Returns the hashes of the blocks, including a short last one.
+    pub fn finish(mut self) -> Vec<BlockHash> {
+        if !self.offset.is_multiple_of(BLOCK_BYTES) {
+            self.hashes.push(self.block.finalize_non_root());
+        }
+        self.hashes
+    }
+}
+
+/// Returns the digest of the blob with these blocks, or `None` if there are fewer than two. Such a blob is downloaded
+/// whole.
+pub fn digest_of(hashes: &[BlockHash]) -> Option<Digest> {
+    let (left, right) = children(hashes)?;
+    Some(Digest(merge_subtrees_root(&left, &right, Mode::Hash).into()))
+}
+
+/// Returns the chaining values of both subtrees. The left one is the largest power of two that leaves a right one.
+fn children(hashes: &[BlockHash]) -> Option<(BlockHash, BlockHash)> {
+    let subtree = |hashes: &[BlockHash]| match children(hashes) {
+        Some((left, right)) => merge_subtrees_non_root(&left, &right, Mode::Hash),
+        None => hashes[0],
+    };
+    let (left, right) = (hashes.len() > 1).then(|| hashes.split_at(hashes.len().next_power_of_two() / 2))?;
+    Some((subtree(left), subtree(right)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_hashes_combine_to_the_digest_and_do_not_depend_on_where_hashing_starts() {
+        let block = BLOCK_BYTES as usize;
+        let mut contents = alloc::vec![0; 7 * block];
+        blake3::Hasher::new().finalize_xof().fill(&mut contents);
+        for bytes in [block + 1, 2 * block, 3 * block - 1, 4 * block, 4 * block + 1025, 7 * block] {
+            let blob = &contents[..bytes];
+            let hash_from = |first: usize| {
+                let mut hasher = BlockHasher::starting_at(first as u64);
+                blob[first..].chunks(1_000_003).for_each(|part| hasher.update(part));
+                hasher.finish()
+            };
+            let hashes = hash_from(0);
+            assert_eq!(digest_of(&hashes), Some(Digest::of(blob)), "{bytes} bytes");
+            assert_eq!(hash_from(block), hashes[1..]);
+        }
+    }
+}
