@@ -35,7 +35,7 @@ pub async fn run(
     let (shared, runtime) = (dispatcher.clone(), tokio::runtime::Handle::current());
     let work = move |meter: &Meter| {
         let _running = shared.crashes.mark(id);
-        let view = View { store: &shared.blobs, runtime: runtime.clone(), stop: meter.stop(), job: None };
+        let view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
         check(&meter.watch(&view))
     };
     let checked = async {

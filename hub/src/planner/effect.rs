@@ -29,8 +29,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     // Effects on blocking threads use this runtime for network I/O. Others have no blobs.
     let runtime = budget.has_threads().then(Handle::current);
     let work = move |meter: &Meter| {
-        let job = Some((project, effect.job()));
-        let view = runtime.clone().map(|runtime| View { store: &store, runtime, stop: meter.stop(), job });
+        let view = runtime.clone().map(|runtime| View::new(&store, runtime, meter.stop(), project, Some(effect.job())));
         let blobs = meter.watch(view.as_ref().map_or(&NoBlobs as &dyn Blobs, |view| view));
         let context = Context { hub: &hub, meter, blobs: &blobs };
         match effect {

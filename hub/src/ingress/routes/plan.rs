@@ -82,7 +82,7 @@ async fn with_adapter<T: Send + 'static>(
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
-        let view = View { store: &store, runtime: runtime.clone(), stop: meter.stop(), job: None };
+        let view = View::new(&store, runtime.clone(), meter.stop(), fact.project, None);
         let blobs = DryRun::new(&view);
         call(adapter, &fact, &meter.watch(&blobs))
     };

@@ -6,7 +6,11 @@ use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::{CommandError, Rejection};
 use futures::TryStreamExt;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -19,16 +23,20 @@ pub const UNREADABLE: &str = "blob-unreadable";
 /// attempted twice.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// A blocking view of a [`BlobStore`] that implements [`Blobs`].
+/// Maximum number of blobs that a view keeps open.
+const OPEN_MAX: usize = 8;
+
+/// A blocking view of one project's blobs that implements [`Blobs`].
 pub struct View<'h> {
-    pub store: &'h BlobStore,
+    store: &'h BlobStore,
     /// The runtime used for network I/O.
-    pub runtime: Handle,
+    runtime: Handle,
     /// Ends the retries.
-    pub stop: &'h CancellationToken,
-    /// The job that owns any blobs the adapter writes. They are deleted when it finishes, unless its result references
-    /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried.
-    pub job: Option<(ProjectId, JobId)>,
+    stop: &'h CancellationToken,
+    project: ProjectId,
+    job: Option<JobId>,
+    /// The blobs that were opened last, oldest first.
+    open: RefCell<VecDeque<(Digest, File)>>,
 }
 
 /// Delay between retries.
@@ -49,7 +57,37 @@ fn unwritable(error: &BlobError) -> Fault {
 const LARGE_BYTES_MIN: u64 = 64 << 20;
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
-impl View<'_> {
+impl<'h> View<'h> {
+    /// `job` owns any blobs that the adapter writes. They are deleted when it finishes, unless its result references
+    /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried.
+    pub fn new(
+        store: &'h BlobStore,
+        runtime: Handle,
+        stop: &'h CancellationToken,
+        project: ProjectId,
+        job: Option<JobId>,
+    ) -> View<'h> {
+        View { store, runtime, stop, project, job, open: RefCell::default() }
+    }
+
+    /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
+    fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        let bytes = self.store.hub.read(|w| w.tenants.blobs().get(self.project, digest).map(|blob| blob.bytes));
+        bytes.ok_or_else(|| Fault::new("blob-missing", format!("the project has no blob {digest}")))
+    }
+
+    fn open_file(&self, digest: &Digest) -> Result<File, Fault> {
+        let dir = self.store.dir().map_err(|e| Fault::new("blob-missing", e.to_string()))?;
+        loop {
+            self.fetch(digest)?;
+            match File::open(dir.path(digest)) {
+                // The file has just been evicted from the cache.
+                Err(error) if error.kind() == io::ErrorKind::NotFound && self.store.bucket().is_some() => {}
+                file => return file.map_err(|e| Fault::new(UNREADABLE, e.to_string())),
+            }
+        }
+    }
+
     /// Runs a blob operation, retrying transient errors as long as this node is the leader. A new leader redoes the
     /// work anyway.
     fn retry<T>(&self, mut operation: impl AsyncFnMut() -> Result<T, BlobError>) -> Result<T, BlobError> {
@@ -153,29 +191,31 @@ impl View<'_> {
 
 impl Blobs for View<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        match self.recorded_bytes(digest).filter(|bytes| *bytes >= LARGE_BYTES_MIN && self.store.bucket().is_some()) {
-            Some(bytes) => Ok(bytes),
-            None => self.fetch(digest),
-        }
+        let bytes = self.owned_bytes(digest)?;
+        if bytes >= LARGE_BYTES_MIN && self.store.bucket().is_some() { Ok(bytes) } else { self.fetch(digest) }
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
-        let dir = self.store.dir().map_err(|e| Fault::new("blob-missing", e.to_string()))?;
-        if self.read_head(digest, first, buffer).map_err(|e| Fault::new(UNREADABLE, e.to_string()))? {
-            return Ok(());
-        }
-        loop {
-            self.fetch(digest)?;
-            match dir.read(digest, first, buffer) {
-                // The file has just been evicted from the cache.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && self.store.bucket().is_some() => {}
-                read => return read.map_err(|e| Fault::new(UNREADABLE, e.to_string())),
+        let mut open = self.open.borrow_mut();
+        let at = match open.iter().rposition(|(known, _)| known == digest) {
+            Some(at) => at,
+            None => {
+                self.owned_bytes(digest)?;
+                if self.read_head(digest, first, buffer).map_err(|e| Fault::new(UNREADABLE, e.to_string()))? {
+                    return Ok(());
+                }
+                if open.len() == OPEN_MAX {
+                    open.pop_front();
+                }
+                open.push_back((*digest, self.open_file(digest)?));
+                open.len() - 1
             }
-        }
+        };
+        open[at].1.read_exact_at(buffer, first).map_err(|e| Fault::new(UNREADABLE, e.to_string()))
     }
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        let Some((project, job)) = self.job else {
+        let (project, Some(job)) = (self.project, self.job) else {
             let (mut hasher, mut bytes) = (blake3::Hasher::new(), 0);
             for part in parts {
                 let part = part?;
@@ -195,7 +235,7 @@ impl Blobs for View<'_> {
 
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {
         let missing = || Fault::new("blob-missing", format!("output `{name}` is not a blob of the job"));
-        let (project, job) = self.job.ok_or_else(missing)?;
+        let (project, job) = (self.project, self.job.ok_or_else(missing)?);
         let is_kept = self.store.hub.read(|w| w.tenants.blobs().is_kept(project, digest, job));
         let bytes = self.recorded_bytes(digest).filter(|_| is_kept).ok_or_else(missing)?;
         let name = forge_api::file::sanitize(name).ok_or_else(missing)?;
