@@ -10,12 +10,15 @@ use reqwest::{Method, Response, StatusCode};
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
+use tokio_util::io::ReaderStream;
 
 /// Timeout for a whole upload, or for a download to start (the node may have to fetch the blob first). Matches the
 /// hub's own limit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// Timeout between two chunks of a download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+/// Size of each read from a file that is uploaded. The default of 4 KiB costs both sides several times the CPU time.
+const READ_BYTES: usize = 1 << 20;
 
 /// What the hub knows about a blob.
 #[derive(serde::Serialize)]
@@ -61,7 +64,7 @@ impl Client {
             .header("content-disposition", content_disposition(name.as_deref()))
             .header("content-length", length - from)
             .header("upload-offset", from)
-            .body(open);
+            .body(reqwest::Body::wrap_stream(ReaderStream::with_capacity(open, READ_BYTES)));
         let response = self.within(RESPONSE_TIMEOUT, request.send()).await?;
         error_for_status(response).await.map(drop)
     }

@@ -88,14 +88,17 @@ impl BlobDir {
         Ok(if_exists(fs::metadata(self.path(digest)))?.map(|meta| meta.len()))
     }
 
-    /// Fills `buffer`, starting at byte offset `first`.
+    /// Reads `count` bytes, starting at offset `first`.
     ///
     /// # Errors
     /// `NotFound` if the blob is not stored locally, or `UnexpectedEof` if it is too short.
-    pub fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> io::Result<()> {
+    pub fn read(&self, digest: &Digest, first: u64, count: usize) -> io::Result<Vec<u8>> {
         let mut file = File::open(self.path(digest))?;
         file.seek(SeekFrom::Start(first))?;
-        file.read_exact(buffer)
+        // Unlike `read_exact`, this does not zero the buffer first.
+        let mut buffer = Vec::with_capacity(count);
+        file.take(count as u64).read_to_end(&mut buffer)?;
+        if buffer.len() == count { Ok(buffer) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
     /// Returns how many uploads `owner` has in progress.
@@ -419,8 +422,7 @@ mod tests {
         let mut rest = dir.upload("p3", digest, 1_000_001).expect("resume upload");
         rest.append(&bytes[1_000_001..]).expect("append");
         assert_eq!(rest.finish().expect("blob is intact"), 3_000_000);
-        let mut read = vec![0; 10];
-        dir.read(&digest, 2_999_990, &mut read).expect("read blob");
+        let read = dir.read(&digest, 2_999_990, 10).expect("read blob");
         assert_eq!((read.as_slice(), dir.is_intact(&digest).expect("disk I/O")), (&bytes[2_999_990..], Some(true)));
         let _ = fs::remove_dir_all(&dir.root);
     }

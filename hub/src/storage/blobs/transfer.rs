@@ -13,8 +13,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Maximum number of chunks queued for the disk.
-const WAITING_PARTS_MAX: usize = 8;
+/// An upload arrives in chunks of a few KiB. They are collected up to this size, because handing each one to the disk
+/// thread would cost more than hashing and writing it.
+const BATCH_BYTES: usize = 256 << 10;
+/// How long a partial batch waits for the next chunk.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Limits concurrent uploads per node. An upload that times out waiting for a permit can be resumed later.
 static UPLOADS: Semaphore = Semaphore::const_new(256);
 const UPLOAD_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,8 +32,7 @@ pub(super) async fn read(
 ) -> io::Result<(Bytes, Option<blake3::Hasher>)> {
     let dir = dir.clone();
     let work = move || {
-        let mut buffer = vec![0; count];
-        dir.read(&digest, at, &mut buffer)?;
+        let buffer = dir.read(&digest, at, count)?;
         if let Some(hasher) = &mut hasher {
             hasher.update(&buffer);
         }
@@ -83,7 +85,7 @@ async fn write<T: Send + 'static>(
     // Each upload occupies a blocking thread, and the rest of the node needs those too.
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
-    let (to_disk, mut queue) = mpsc::channel::<Option<Bytes>>(WAITING_PARTS_MAX);
+    let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
     let (dir, owner) = (dir.clone(), owner.to_owned());
     let writing = spawn_blocking(move || {
         let mut upload = dir.upload(&owner, digest, from)?;
@@ -96,24 +98,47 @@ async fn write<T: Send + 'static>(
         Err(UploadError::Cut)
     });
     let mut parts = pin!(parts);
-    let mut failure = UploadError::Cut;
-    loop {
-        match parts.next().await.transpose() {
-            Ok(part) => {
-                let is_last = part.is_none();
-                if to_disk.send(part).await.is_err() || is_last {
-                    break;
-                }
-            }
-            Err(error) => {
-                failure = error;
-                break;
+    let failure = loop {
+        let (batch, end) = next_batch(&mut parts).await;
+        if to_disk.send(Some(batch)).await.is_err() {
+            break UploadError::Cut;
+        }
+        match end {
+            None => {}
+            Some(Err(error)) => break error,
+            Some(Ok(())) => {
+                // If the writer has failed, its error is returned below.
+                let _ = to_disk.send(None).await;
+                break UploadError::Cut;
             }
         }
-    }
+    };
     drop(to_disk);
     match writing.await.map_err(io::Error::other)? {
         Err(UploadError::Cut) => Err(failure),
         written => written,
+    }
+}
+
+/// Collects the next chunks. Also returns how the stream ended, if it has.
+async fn next_batch(
+    parts: &mut (impl Stream<Item = Result<Bytes, UploadError>> + Unpin),
+) -> (Vec<u8>, Option<Result<(), UploadError>>) {
+    let mut batch = Vec::new();
+    let mut next = parts.next().await;
+    loop {
+        match next {
+            None => return (batch, Some(Ok(()))),
+            Some(Err(error)) => return (batch, Some(Err(error))),
+            Some(Ok(chunk)) => {
+                batch.reserve_exact(BATCH_BYTES.saturating_sub(batch.len()).max(chunk.len()));
+                batch.extend_from_slice(&chunk);
+            }
+        }
+        if batch.len() >= BATCH_BYTES {
+            return (batch, None);
+        }
+        let Ok(more) = timeout(BATCH_DELAY, parts.next()).await else { return (batch, None) };
+        next = more;
     }
 }
