@@ -32,6 +32,8 @@ use transfer::{Part, Transfers, Upload};
 pub const FOLDER: &str = "blobs";
 /// Maximum number of blobs that a shard keeps open, which protects them from eviction.
 const OPEN_MAX: usize = 32;
+/// Uploads up to this size stay in the cache, because the job's next stage often reads them on the same agent.
+const KEPT_BYTES_MAX: u64 = 256 << 20;
 /// How often a transfer checks whether its shard has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -175,6 +177,19 @@ impl ShardBlobs {
         })
     }
 
+    /// Copies an upload into the cache, unless it is there already or being downloaded.
+    fn keep(&self, digest: Digest, upload: &Upload) -> io::Result<()> {
+        let (entry, file) = self.blobs.cache.entry(digest, upload.bytes())?;
+        let whole = 0..entry.bytes;
+        let turn = entry.download.try_lock();
+        if turn.is_err() || entry.next_download(&whole).is_none() {
+            return Ok(());
+        }
+        self.blobs.cache.reserve(&entry, &whole);
+        upload.copy_to(&file)?;
+        entry.add(&whole)
+    }
+
     /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
     fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
         let unwritable = |error: io::Error| disk::fault("scratch-unwritable", "the scratch directory", &error);
@@ -212,6 +227,11 @@ impl adapter::Blobs for ShardBlobs {
             Some(second) => self.spool([Ok(first), second].into_iter().chain(parts))?,
         };
         self.block_on(self.blobs.transfers.upload(&self.access, &digest, &upload, &self.cancelled))?;
+        if upload.bytes() <= KEPT_BYTES_MAX {
+            // Without the copy, the blob is downloaded when it is needed.
+            let _ = self.keep(digest, &upload);
+            self.blobs.cache.evict(0);
+        }
         Ok((digest, upload.bytes()))
     }
 }

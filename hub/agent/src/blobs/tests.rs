@@ -216,6 +216,16 @@ fn parts_are_uploaded_as_one_blob() {
 }
 
 #[test]
+fn uploads_are_read_back_without_a_download() {
+    let rig = Rig::new(Hub::with([pattern(1000), pattern(3_000_000)]), AMPLE_CACHE_BYTES);
+    for (at, (_, blob)) in rig.hub.blobs.iter().enumerate() {
+        rig.shard().put(&mut blob.chunks(700_001).map(|part| Ok(part.to_vec()))).expect("upload");
+        rig.read(at, 0..blob.len() as u64).expect("read");
+    }
+    assert_eq!(rig.downloaded_bytes(), 0);
+}
+
+#[test]
 fn cancelling_a_shard_stops_its_transfers() {
     let (stalled, connections) = mpsc::sync_channel(0);
     let rig = Rig::new(Hub { stalled: Some(stalled), ..Hub::with([pattern(10)]) }, AMPLE_CACHE_BYTES);

@@ -69,6 +69,21 @@ impl Upload {
         }
     }
 
+    /// Writes the contents to the start of `target`.
+    pub fn copy_to(&self, target: &File) -> io::Result<()> {
+        match self {
+            Upload::Memory(bytes) => target.write_all_at(bytes, 0),
+            Upload::File { file, bytes } => {
+                let mut buffer = Vec::new();
+                runner::split(0..*bytes).try_for_each(|part| {
+                    buffer.resize((part.end - part.start) as usize, 0);
+                    file.read_exact_at(&mut buffer, part.start)?;
+                    target.write_all_at(&buffer, part.start)
+                })
+            }
+        }
+    }
+
     /// Returns a request body. It is sent by the connection's task, which may outlive the request, so it checks
     /// `cancelled` itself.
     fn body(&self, cancelled: Arc<AtomicBool>) -> reqwest::Body {
