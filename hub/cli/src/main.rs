@@ -8,11 +8,13 @@ mod body;
 mod client;
 mod commands;
 mod contexts;
+mod corrections;
 mod fail;
 mod failed_attempts;
 mod idempotency;
 mod ids;
 mod journal;
+mod kind_help;
 mod local;
 mod output;
 mod results;
@@ -24,12 +26,22 @@ mod top;
 mod wait_all;
 mod watch;
 
-use args::Cli;
+use args::{Cli, Command};
 use clap::Parser;
+use commands::job::Verb;
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Returns the help for a job kind if the command line, without its help flag, submits or plans a job of that kind.
+fn help_of_kind() -> Option<String> {
+    let cli = Cli::try_parse_from(std::env::args_os().filter(|word| word != "--help" && word != "-h")).ok()?;
+    let (Command::Submit(request) | Command::Job(Verb::Submit(request) | Verb::Plan(request))) = cli.command else {
+        return None;
+    };
+    Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))
+}
 
 fn main() -> ExitCode {
     forge_agent::runner::init();
@@ -38,6 +50,12 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
+            if error.kind() == clap::error::ErrorKind::DisplayHelp
+                && let Some(help) = help_of_kind()
+            {
+                output::out(&help);
+                return ExitCode::SUCCESS;
+            }
             let code = if error.use_stderr() { fail::USAGE } else { 0 };
             // A closed stdout is not an error.
             let _ = error.print();

@@ -2,7 +2,7 @@
 
 use crate::fail::Failure;
 use crate::output::shell_word;
-use forge_adapters::fields::{Field, Kind, Presence, Type};
+use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
 use forge_api::arguments::value;
 use forge_api::readable::digest;
 use forge_event::Digest;
@@ -12,6 +12,16 @@ use std::path::Path;
 /// Builds a spec from `key=value` pairs. Nested fields use dots (`params.spot=100`); model parameters can omit the
 /// prefix (`spot=100`).
 pub fn spec(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure> {
+    let mut spec = given(kind, pairs)?;
+    // If parameters are given, a missing model is a mistake, which the hub will report.
+    if kind == "monte_carlo" && !spec.contains_key("params") {
+        spec.entry("model").or_insert_with(|| "pi".into());
+    }
+    Ok(spec)
+}
+
+/// Like [`spec`], but with only the fields that `pairs` set.
+pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure> {
     let mut spec = Map::new();
     let described = describe(kind);
     // Top-level fields, plus the fields of variant objects such as `params`.
@@ -48,17 +58,15 @@ pub fn spec(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure>
         };
         insert(&mut spec, &path, value).map_err(|()| Failure::usage(format!("`{key}` is set more than once")))?;
     }
-    if kind == "monte_carlo" {
-        // If parameters are given, a missing model is a mistake, which the hub will report.
-        if !spec.contains_key("params") {
-            spec.entry("model").or_insert_with(|| "pi".into());
-        }
-        spec.entry("seed").or_insert_with(|| 0.into());
-    }
     Ok(spec)
 }
 
-fn describe(kind: &str) -> Option<Kind> {
+/// Returns the variant that a spec selects.
+pub fn variant<'k>(kind: &'k Kind, spec: &Value) -> Option<&'k Variant> {
+    kind.variants.iter().find(|variant| spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value))
+}
+
+pub fn describe(kind: &str) -> Option<Kind> {
     forge_adapters::descriptions().into_iter().find(|described| described.name == kind)
 }
 
@@ -120,64 +128,58 @@ fn add_pairs(
     }
 }
 
-/// Returns the arguments that supply the missing field at `pointer`, such as `strike=NUMBER option=call|put`.
-pub fn usage(kind: &str, spec: &Value, pointer: &str) -> Option<String> {
-    let kind = describe(kind)?;
-    let variant = kind.variants.iter().find(|v| spec.pointer(v.selector).and_then(Value::as_str) == Some(v.value));
-    let mut arguments = Vec::new();
-    add_usage(&kind.fields, ("", ""), pointer, &mut arguments);
-    if let Some(variant) = variant {
-        add_usage(&variant.fields, (variant.object, ""), pointer, &mut arguments);
-    }
-    (!arguments.is_empty()).then(|| arguments.join(" "))
+/// Formats an example spec as a command line.
+pub fn example(kind: &str, spec: &Value) -> String {
+    let pairs = with_files(spec).as_object().map(|spec| pairs(kind, spec)).unwrap_or_default();
+    format!("forge submit {kind} {}", pairs.join(" "))
 }
 
-/// Appends an argument for the field at `missing`, or for each required field below it.
-fn add_usage(fields: &[Field], (at, prefix): (&str, &str), missing: &str, arguments: &mut Vec<String>) {
-    for field in fields {
-        let (pointer, key) = (format!("{at}/{}", field.name), format!("{prefix}{}", field.name));
-        let is_needed = pointer == missing || (at.starts_with(missing) && matches!(field.presence, Presence::Required));
-        match &field.value {
-            Type::Object(inner) => add_usage(inner, (&pointer, &format!("{key}.")), missing, arguments),
-            Type::Variants => {}
-            value if is_needed => arguments.push(format!("{key}={}", placeholder(value))),
-            _ => {}
-        }
+/// Replaces the digests in an example with `@FILE`.
+pub fn with_files(example: &Value) -> Value {
+    match example {
+        Value::String(text) if text.parse::<Digest>().is_ok() => "@FILE".into(),
+        Value::Array(items) => items.iter().map(with_files).collect(),
+        Value::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), with_files(value))).collect(),
+        other => other.clone(),
     }
 }
 
-fn placeholder(value: &Type) -> String {
+pub fn placeholder(value: &Type) -> String {
     match value {
-        Type::Enum(names) => names.join("|"),
-        Type::List(item, _) => format!("{},…", placeholder(item)),
+        Type::List(item, _) if matches!(**item, Type::Object(_) | Type::Choice(_) | Type::List(..)) => "JSON".into(),
+        Type::List(item, _) => format!("{},...", placeholder(item)),
         Type::Blob => "@FILE".into(),
         Type::Integer(_) | Type::Seed => "INTEGER".into(),
         Type::Number { .. } => "NUMBER".into(),
+        Type::Boolean => "true|false".into(),
         _ => "VALUE".into(),
     }
 }
 
-/// Formats `key=value`, shell-quoted if necessary.
-fn argument(key: &str, value: &Value) -> String {
+/// Formats a value as it is written after `=`.
+pub fn value_text(value: &Value) -> String {
     match value {
-        Value::String(text) => match digest(text) {
-            Some(short) => format!("{key}={short}"),
-            None => shell_word(&format!("{key}={text}")).into_owned(),
-        },
+        Value::String(text) => digest(text).unwrap_or_else(|| text.clone()),
         Value::Number(number) => match number.as_u64().or_else(|| whole(number)) {
             // Write large round numbers in scientific notation: `1e8`.
             Some(whole) if whole >= 100_000 && whole % (10u64.pow(whole.ilog10() - 1)) == 0 => {
-                format!("{key}={:e}", whole as f64)
+                format!("{:e}", whole as f64)
             }
-            Some(whole) => format!("{key}={whole}"),
-            None => format!("{key}={number}"),
+            Some(whole) => whole.to_string(),
+            None => number.to_string(),
         },
         Value::Array(items) if !items.is_empty() && items.iter().all(|item| item.is_number() || item.is_string()) => {
-            let items = items.iter().map(|item| argument("", item)[1..].to_owned()).collect::<Vec<_>>();
-            format!("{key}={}", items.join(","))
+            items.iter().map(value_text).collect::<Vec<_>>().join(",")
         }
-        other => shell_word(&format!("{key}={other}")).into_owned(),
+        other => other.to_string(),
     }
+}
+
+/// Formats `key=value`, shell-quoted if necessary.
+pub fn argument(key: &str, value: &Value) -> String {
+    let pair = format!("{key}={}", value_text(value));
+    // An abbreviated digest is only for display.
+    if shell_word(&pair.replace('…', "")).starts_with('\'') { shell_word(&pair).into_owned() } else { pair }
 }
 
 /// Returns the integer value of a float such as `100.0`.
@@ -202,6 +204,7 @@ fn insert(map: &mut Map<String, Value>, path: &[&str], value: Value) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use forge_projections::adapter::Adapters;
     use serde_json::json;
 
     #[test]
@@ -210,7 +213,7 @@ mod tests {
         let spec = spec("monte_carlo", &pairs).expect("valid arguments");
         assert_eq!(
             Value::Object(spec),
-            json!({"model": "european", "params": {"spot": 100, "strike": 100}, "samples": 1_000_000, "seed": 0})
+            json!({"model": "european", "params": {"spot": 100, "strike": 100}, "samples": 1_000_000})
         );
     }
 
@@ -263,11 +266,20 @@ mod tests {
     }
 
     #[test]
-    fn missing_fields_are_described_as_arguments() {
-        let usage = |pointer| usage("monte_carlo", &json!({"model": "european"}), pointer).unwrap_or_default();
-        assert_eq!(usage("/params/option"), "option=call|put");
-        assert_eq!(usage("/hist"), "hist.edges=NUMBER,…");
-        assert!(usage("/params").contains("spot=NUMBER strike=NUMBER"), "{}", usage("/params"));
+    fn every_example_is_a_valid_command_line() {
+        let blob = format!("blake3:{}", "ab".repeat(32));
+        for kind in forge_adapters::descriptions() {
+            let adapter = forge_adapters::Registry.newest(kind.name).expect("a built-in kind");
+            for written in kind.variants.iter().map(|variant| &variant.example).chain([&kind.example]) {
+                let line = example(kind.name, written);
+                let script = line.replace(&format!("forge submit {}", kind.name), r"printf '%s\n'");
+                let words = std::process::Command::new("sh").args(["-c", &script]).output().expect("a shell").stdout;
+                let pairs: Vec<String> = String::from_utf8_lossy(&words).lines().map(String::from).collect();
+                let read = Value::Object(spec(kind.name, &pairs).expect(&line)).to_string().replace("@FILE", &blob);
+                let checked = adapter.check_spec(&serde_json::from_str(&read).expect("JSON"), None);
+                assert_eq!(checked.err(), None, "{line}");
+            }
+        }
     }
 
     #[test]

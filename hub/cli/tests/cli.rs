@@ -449,6 +449,16 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
 }
 
 #[test]
+fn help_of_a_kind_lists_its_fields_without_a_hub() {
+    let home = Home::new();
+    for command in [&["submit", "ffmpeg", "--help"][..], &["job", "plan", "-h", "ffmpeg"]] {
+        let help = home.run(command).with(0).stdout;
+        assert!(help.contains("  input=@FILE") && help.contains("forge submit ffmpeg input=@FILE"), "{help}");
+    }
+    assert!(home.run(&["submit", "--help"]).with(0).stdout.contains("--priority"));
+}
+
+#[test]
 fn files_keep_their_names() {
     let home = Home::new();
     let data = home.path("dev");

@@ -6,6 +6,7 @@ mod change;
 pub mod cluster;
 pub mod context;
 mod explain;
+mod input_files;
 pub mod job;
 mod job_filters;
 pub mod job_output;

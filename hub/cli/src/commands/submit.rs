@@ -1,19 +1,18 @@
 //! Builds a job submission from the arguments of `forge submit`.
 
-use super::{Session, blob};
+use super::{Session, input_files};
 use crate::body::to_json;
 use crate::fail::Failure;
-use crate::spec_arguments;
+use crate::{corrections, spec_arguments};
 use anyhow::Context as _;
 use bytesize::ByteSize;
 use clap::Args;
-use forge_api::problem::FieldError;
 use forge_api::submit::{JobRequest, LimitsRequest, RequirementsRequest, VerifyRequest};
 use forge_api::{Code, Problem};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Args)]
@@ -21,13 +20,16 @@ use std::time::Duration;
   forge job submit monte_carlo model=pi samples=1e8 --wait
   forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
       volatility=0.2 maturity=1 option=call samples=1e7
-  forge job submit blas op=gemm dtype=f64 A=@a.npy B=@b.npy    uploads both files
+  forge job submit blas A=@a.npy B=@b.npy           uploads both files
+  forge job submit climate_pca 'members=@sst/*.nc'  uploads all matching files
   forge job submit null shards=1000 --priority 9 --label team=ocean
-  forge job submit --spec job.json")]
+  forge job submit --spec job.json
+
+For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {
     /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
     pub kind: Option<String>,
-    /// Spec fields, e.g. samples=1e8 or params.spot=100; a value of the form @FILE uploads that file
+    /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN
     #[arg(value_name = "KEY=VALUE")]
     pub pairs: Vec<String>,
     /// Read the spec, or the whole request, from a JSON file (`-` for stdin)
@@ -97,12 +99,8 @@ impl Submit {
     pub async fn upload(&self, session: &Session) -> Result<Value, Failure> {
         let mut body = self.body()?;
         // A spec file may be untrusted, so it must not be able to upload local files.
-        if self.spec.is_none() {
-            for value in strings(&mut body["spec"]) {
-                let Some(file) = value.as_str().and_then(|text| text.strip_prefix('@')) else { continue };
-                let (digest, _) = blob::upload(session, Path::new(file)).await?;
-                *value = digest.to_string().into();
-            }
+        if let (None, Some(kind)) = (&self.spec, &self.kind) {
+            input_files::upload(session, kind, &mut body["spec"]).await?;
         }
         Ok(body)
     }
@@ -112,13 +110,16 @@ impl Submit {
         if problem.code == Code::Unschedulable {
             return vec!["pass `--allow-wait` to wait for a matching agent".into()];
         }
-        let kind = self.kind.as_deref().unwrap_or_default();
-        let spec = Value::Object(spec_arguments::spec(kind, &self.pairs).unwrap_or_default());
-        let fix = |error: &FieldError| {
-            let pointer = error.pointer.strip_prefix("#/spec").filter(|_| error.code == "missing-field")?;
-            Some(format!("add {}", spec_arguments::usage(kind, &spec, pointer)?))
+        let kind = self.kind.as_deref().and_then(spec_arguments::describe);
+        let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));
+        let Some(kind) = kind.filter(|_| is_about_spec) else { return Vec::new() };
+        let fixes = match corrections::corrected(&kind, &self.pairs, &problem.errors) {
+            Some(pairs) => vec![format!("for example: forge submit {} {}", kind.name, pairs.join(" "))],
+            // The hub writes a missing field as JSON.
+            None if problem.errors.iter().any(|error| error.code == "missing-field") => Vec::new(),
+            None => problem.fix.clone(),
         };
-        problem.errors.iter().map(fix).collect::<Option<_>>().unwrap_or_default()
+        [fixes, vec![format!("for all fields, run `forge submit {} --help`", kind.name)]].concat()
     }
 
     /// Builds the request body, leaving `@FILE` values as they are. A spec file is passed through untouched, so that
@@ -164,16 +165,6 @@ impl Submit {
             body.extend(options.into_iter().filter(|(name, _)| name != "kind"));
         }
         Ok(body)
-    }
-}
-
-/// Collects all strings nested in `value`.
-fn strings(value: &mut Value) -> Vec<&mut Value> {
-    match value {
-        Value::String(_) => vec![value],
-        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
-        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
-        _ => Vec::new(),
     }
 }
 

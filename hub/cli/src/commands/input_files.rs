@@ -1,0 +1,154 @@
+//! Uploads the files that a spec names with `@`: one file, a directory or a pattern.
+
+use super::{Session, blob};
+use crate::fail::Failure;
+use crate::spec_arguments;
+use forge_adapters::fields::{Kind, Type};
+use forge_event::Digest;
+use futures::{StreamExt, TryStreamExt};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// The field that takes the place of a list of files that is too long for a spec.
+const MANIFEST: &str = "manifest";
+/// Number of concurrent uploads, which hides the latency of many small files.
+const UPLOADS_MAX: usize = 4;
+
+/// Replaces every `@FILE` in `spec` with the digest of that file, and uploads it.
+///
+/// In a list, `@DIRECTORY` and `@PATTERN` stand for their files in name order.
+pub async fn upload(session: &Session, kind: &str, spec: &mut Value) -> Result<(), Failure> {
+    expand(spec)?;
+    let manifest = spec_arguments::describe(kind).and_then(|kind| take_long_list(&kind, spec));
+    let named = strings(spec).into_iter().filter_map(|value| file_of(value).map(Path::to_owned));
+    let files: BTreeSet<PathBuf> = named.chain(manifest.iter().flatten().cloned()).collect();
+    let digests = upload_all(session, files).await?;
+    for value in strings(spec) {
+        if let Some(file) = file_of(value) {
+            *value = digests[file].to_string().into();
+        }
+    }
+    if let Some(files) = manifest {
+        let failure = |error| Failure::from(anyhow::Error::new(error).context("writing the manifest"));
+        let directory = tempfile::tempdir().map_err(failure)?;
+        let path = directory.path().join("manifest.txt");
+        write_manifest(&path, &files, &digests).map_err(failure)?;
+        spec[MANIFEST] = blob::upload(session, &path).await?.0.to_string().into();
+    }
+    Ok(())
+}
+
+async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {
+    let hashed = files.into_iter().map(|file| blob::hash(&file).map(|digest| (file, digest)));
+    let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
+    // The hub rejects concurrent uploads of the same contents.
+    let distinct: BTreeMap<&Digest, &PathBuf> = digests.iter().map(|(file, digest)| (digest, file)).collect();
+    let put = async |(digest, file): (&Digest, &PathBuf)| session.client.put_blob(&digest.to_string(), file).await;
+    futures::stream::iter(distinct).map(put).buffer_unordered(UPLOADS_MAX).try_collect::<Vec<u64>>().await?;
+    Ok(digests)
+}
+
+fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Digest>) -> std::io::Result<()> {
+    let mut manifest = Vec::new();
+    for file in files {
+        let name = file.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, " ");
+        writeln!(manifest, "{} {name}", digests[file])?;
+    }
+    std::fs::write(path, manifest)
+}
+
+fn file_of(value: &Value) -> Option<&Path> {
+    value.as_str()?.strip_prefix('@').map(Path::new)
+}
+
+/// Collects all strings nested in `value`.
+fn strings(value: &mut Value) -> Vec<&mut Value> {
+    match value {
+        Value::String(_) => vec![value],
+        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
+        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Expands the directories and patterns in every list.
+fn expand(value: &mut Value) -> Result<(), Failure> {
+    match value {
+        Value::Object(fields) => fields.values_mut().try_for_each(expand),
+        Value::Array(items) => {
+            for mut item in std::mem::take(items) {
+                expand(&mut item)?;
+                match file_of(&item).filter(|path| !path.is_file()) {
+                    Some(pattern) => items.extend(matches(pattern)?.iter().map(|file| format!("@{file}").into())),
+                    None => items.push(item),
+                }
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the files in a directory or those that match a pattern, in name order and without hidden files.
+fn matches(path: &Path) -> Result<Vec<String>, Failure> {
+    let text = path.to_string_lossy();
+    let pattern = if path.is_dir() { format!("{}/*", glob::Pattern::escape(&text)) } else { text.to_string() };
+    let failure = |reason: &dyn std::fmt::Display| Failure::usage(format!("`@{text}`: {reason}"));
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    let mut files = Vec::new();
+    for found in glob::glob_with(&pattern, options).map_err(|error| failure(&error))? {
+        let found = found.map_err(|error| failure(&error))?;
+        if found.is_file() {
+            files.push(found.into_os_string().into_string().map_err(|_| failure(&"a file name is not valid UTF-8"))?);
+        }
+    }
+    if files.is_empty() { Err(failure(&"no such file, and no file matches")) } else { Ok(files) }
+}
+
+/// Removes a list of files that exceeds its field's limit from `spec`, if the kind accepts a manifest instead.
+fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
+    kind.fields.iter().find(|field| field.name == MANIFEST).filter(|_| spec.get(MANIFEST).is_none())?;
+    let (name, files) = kind.fields.iter().find_map(|field| {
+        let Type::List(_, count) = &field.value else { return None };
+        let items = spec.get(field.name)?.as_array().filter(|items| items.len() > *count.end())?;
+        Some((field.name, items.iter().map(|item| file_of(item).map(Path::to_owned)).collect::<Option<_>>()?))
+    })?;
+    spec.as_object_mut()?.remove(name);
+    Some(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::fields::{list, optional};
+    use serde_json::json;
+
+    #[test]
+    fn directories_and_patterns_expand_in_name_order() {
+        let directory = tempfile::Builder::new().prefix("[1]").tempdir().expect("a directory");
+        for name in ["b.nc", "a.nc", ".hidden.nc", "c.txt"] {
+            std::fs::write(directory.path().join(name), name).expect("a file");
+        }
+        let root = directory.path().to_str().expect("UTF-8");
+        let expanded = |item: String| {
+            let mut spec = json!({"members": [item]});
+            expand(&mut spec).map(|()| spec["members"].to_string().replace(&format!("@{root}/"), ""))
+        };
+        assert_eq!(expanded(format!("@{root}")).expect("files"), r#"["a.nc","b.nc","c.txt"]"#);
+        let escaped = glob::Pattern::escape(root);
+        assert_eq!(expanded(format!("@{escaped}/*.nc")).expect("files"), r#"["a.nc","b.nc"]"#);
+        assert!(expanded(format!("@{escaped}/*.grib")).is_err());
+    }
+
+    #[test]
+    fn only_a_list_over_its_limit_becomes_a_manifest() {
+        let fields = vec![optional("members", list(Type::Blob, 1..=2), ""), optional(MANIFEST, Type::Blob, "")];
+        let kind = Kind { name: "", summary: "", fields, variants: Vec::new(), example: Value::Null };
+        assert_eq!(take_long_list(&kind, &mut json!({"members": ["@a", "@b"]})), None);
+        let mut spec = json!({"members": ["@b", "@a", "@b"]});
+        assert_eq!(take_long_list(&kind, &mut spec), Some(["b", "a", "b"].map(PathBuf::from).into()));
+        assert_eq!(spec, json!({}));
+    }
+}
