@@ -26,5 +26,6 @@ pub mod blas;
 pub mod cat_model;
 pub mod climate_pca;
 pub mod host;
+pub mod math;
 pub mod monte_carlo;
 pub mod mp4_track;
