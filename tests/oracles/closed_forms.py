@@ -1,4 +1,4 @@
-"""Closed-form values: pi, Black-Scholes, and the discretely averaged geometric Asian option."""
+"""Closed-form values: pi, Black-Scholes, the discretely averaged geometric Asian option, and continuous barriers."""
 
 import json
 
@@ -25,6 +25,11 @@ def lognormal(option, mean, variance, strike, discount):
 def price(model, p):
     s, k, r, q, v, t = (mpf(p[f]) for f in ("spot", "strike", "rate", "dividend_yield", "volatility", "maturity"))
     drift = r - q - v * v / 2
+    if model == "barrier":
+        # Merton's down-and-in call, for a barrier below the strike.
+        h = mpf(p["barrier"])
+        knocked_in = (h / s) ** (2 * drift / v**2) * price("european", p | {"spot": h * h / s})
+        return knocked_in if p["knock"] == "in" else price("european", p) - knocked_in
     if model == "european":
         mean, variance = log(s) + drift * t, v * v * t
     else:
@@ -44,6 +49,8 @@ jobs = [
     ("european", market(option="put", dividend_yield=0.02, strike=110, volatility=0.35, maturity=0.5)),
     ("asian", market(steps=12, averaging="geometric")),
     ("asian", market(steps=4, averaging="geometric", option="put", strike=105, volatility=0.4)),
+    ("barrier", market(barrier=95, knock="out")),
+    ("barrier", market(barrier=92, knock="in", dividend_yield=0.02, volatility=0.3)),
 ]
 rows = [{"model": "pi", "params": {}, "price": float(pi)}]
 rows += [{"model": model, "params": p, "price": float(price(model, p))} for model, p in jobs]

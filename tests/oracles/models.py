@@ -1,4 +1,4 @@
-"""Expressions, integrals, Heston, portfolios and the bootstrap, computed sample by sample in pure Python from NumPy's streams.
+"""Expressions, integrals, Heston, portfolios and the bootstrap, computed sample by sample in pure Python.
 
 Each expression is written twice: in the spec's expression language, and in Python.
 """
@@ -8,14 +8,11 @@ import math
 
 import numpy
 
-from oracle import bits, cos, exp, ln, normal, power, publish, sin, tanh, uniform, words
+import draws
+from oracle import bits, cos, exp, ln, power, publish, sin, tanh
 from sums import statistics
 
 SAMPLES = 97
-
-
-def draws(spec, index, count):
-    return [uniform(w) for w in words(int(spec["seed"]), int(spec.get("stream", 0)), index, count)]
 
 
 def mirrored(spec, value, *parts):
@@ -28,9 +25,7 @@ def mirrored(spec, value, *parts):
 
 
 def formula(spec, index, value, uniforms, normals):
-    """`u` takes the first words, `z` those that follow."""
-    drawn = draws(spec, index, uniforms + normals)
-    return mirrored(spec, value, ("u", drawn[:uniforms]), ("z", [normal(x) for x in drawn[uniforms:]]))
+    return mirrored(spec, value, ("u", draws.uniforms(spec, index, uniforms)), ("z", draws.normals(spec, index, normals)))
 
 
 def integral(spec, index, value):
@@ -42,76 +37,57 @@ def integral(spec, index, value):
     def at(u):
         return volume * value([low + (high - low) * x for low, high, x in zip(lower, upper, u)])
 
-    return mirrored(spec, at, ("u", draws(spec, index, len(lower))))
+    return mirrored(spec, at, ("u", draws.uniforms(spec, index, len(lower))))
 
 
 def heston(spec, index):
+    """Andersen (2008), sections 3.2.4, 4.2 and 4.3, in the paper's notation."""
     p = spec["params"]
+    kappa, theta, xi, rho, dt = p["kappa"], p["theta"], p["xi"], p["rho"], p["maturity"] / p["steps"]
+    k1, k2 = (dt / 2 * (kappa * rho / xi - 0.5) + sign * rho / xi for sign in (-1, 1))
+    k3 = k4 = dt / 2 * (1 - rho * rho)
+    big_a, e = k2 + k4 / 2, exp(-kappa * dt)
 
-    def value(z):
-        dt = p["maturity"] / p["steps"]
-        root, free = math.sqrt(dt), math.sqrt(1 - p["rho"] * p["rho"])
-        x, v = 0.0, float(p["v0"])
+    def value(u, z):
+        x, v = 0.0, p["v0"]
         for i in range(p["steps"]):
-            a, b = z[2 * i], z[2 * i + 1]
-            plus = max(v, 0.0)
-            s = math.sqrt(plus) * root
-            x = x + ((p["rate"] - p["dividend_yield"] - 0.5 * plus) * dt + s * (p["rho"] * a + free * b))
-            v = v + (p["kappa"] * (p["theta"] - plus) * dt + p["xi"] * s * a)
+            m = theta + (v - theta) * e
+            psi = (v * xi * xi * e / kappa * (1 - e) + theta * xi * xi / (2 * kappa) * (1 - e) * (1 - e)) / (m * m)
+            if psi <= 1.5:
+                b2 = 2 / psi - 1 + math.sqrt(2 / psi) * math.sqrt(2 / psi - 1)
+                a = m / (1 + b2)
+                after = a * (math.sqrt(b2) + z[2 * i]) * (math.sqrt(b2) + z[2 * i])
+                k0 = -big_a * b2 * a / (1 - 2 * big_a * a) + ln(1 - 2 * big_a * a) / 2
+            else:
+                mass = (psi - 1) / (psi + 1)
+                beta, big_u = (1 - mass) / m, 1 - u[i]
+                after = 0.0 if big_u <= mass else ln((1 - mass) / (1 - big_u)) / beta
+                k0 = -ln(mass + beta * (1 - mass) / (beta - big_a))
+            k0 -= (k1 + k3 / 2) * v
+            x += (p["rate"] - p["dividend_yield"]) * dt + k0 + k1 * v + k2 * after + math.sqrt(k3 * v + k4 * after) * z[2 * i + 1]
+            v = after
         price = p["spot"] * exp(x)
         gain = max(price - p["strike"], 0.0) if p["option"] == "call" else max(p["strike"] - price, 0.0)
         return exp(-p["rate"] * p["maturity"]) * gain
 
-    return mirrored(spec, value, ("z", [normal(u) for u in draws(spec, index, 2 * p["steps"])]))
-
-
-def cholesky(matrix):
-    """Textbook row-by-row Cholesky factorization. A zero pivot yields a zero column."""
-    n = len(matrix)
-    low = [[0.0] * n for _ in range(n)]
-    for i in range(n):
-        for j in range(i + 1):
-            rest = float(matrix[i][j])
-            for k in range(j):
-                rest = rest - low[i][k] * low[j][k]
-            if i == j:
-                low[i][i] = math.sqrt(rest) if rest > n * 2.0**-50 * matrix[i][i] else 0.0
-            else:
-                low[i][j] = rest / low[j][j] if low[j][j] else 0.0
-    return low
+    return mirrored(spec, value, ("u", draws.uniforms(spec, index, p["steps"])), ("z", draws.normals(spec, index, 2 * p["steps"])))
 
 
 def portfolio(spec, index):
     p = spec["params"]
-    low = cholesky(p["covariance"])
-
-    def value(z):
-        total = 0.0
-        for i, (weight, mean) in enumerate(zip(p["weights"], p["mean"])):
-            move = 0.0
-            for k in range(i + 1):
-                move = move + low[i][k] * z[k]
-            total = total + weight * (mean + move)
-        return total
-
-    return mirrored(spec, value, ("z", [normal(u) for u in draws(spec, index, len(p["weights"]))]))
+    w = p["weights"]
+    variance = math.fsum(w[i] * entry * w[j] for i, row in enumerate(p["covariance"]) for j, entry in enumerate(row))
+    return math.fsum(a * b for a, b in zip(w, p["mean"])) + math.sqrt(variance) * draws.normals(spec, index, 1)[0]
 
 
 def bootstrap(spec, index, column):
-    """Lemire's method: the high half of word times n, unless the low half is below 2^64 mod n."""
+    """Lemire's method: the high half of word times n, unless the low half is below 2^32 mod n."""
     n = len(column)
-    stream = iter(words(spec["seed"], spec.get("stream", 0), index, n + 8, purpose=1))
-    drawn = []
-    while len(drawn) < n:
-        product = next(stream) * n
-        if product % 2**64 >= 2**64 % n:
-            drawn.append(column[product >> 64])
+    products = [word * n for j in range(n) for word in draws.block(spec, 2**24 * index + j)]
+    indices = [product >> 32 for product in products if product % 2**32 >= 2**32 % n][:n]
     if spec["params"]["statistic"] == "median":
-        return float(numpy.median(drawn))
-    total = 0.0
-    for value in drawn:
-        total = total + value
-    return total / n
+        return float(numpy.median(numpy.sort(column)[indices]))
+    return math.fsum(column[i] for i in indices) / n
 
 
 def market(**more):
@@ -204,8 +180,8 @@ def main():
             row(spec, lambda spec, i: integral(spec, i, value))
         for seed, params in enumerate(HESTONS):
             row(seeded("heston", params, seed, antithetic), heston)
-        for seed, params in enumerate(PORTFOLIOS):
-            row(seeded("portfolio_var", params, seed, antithetic), portfolio)
+    for seed, params in enumerate(PORTFOLIOS):
+        row(seeded("portfolio_var", params, seed, False), portfolio)
     for seed, (statistic, column) in enumerate(COLUMNS):
         spec = seeded("bootstrap", {"statistic": statistic}, seed, False)
         row(spec, lambda spec, i: bootstrap(spec, i, column), column=" ".join(bits(x) for x in column))

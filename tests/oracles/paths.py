@@ -1,11 +1,12 @@
-"""Option samples and their statistics, computed in pure Python from NumPy's random streams."""
+"""Option samples and their statistics, computed in pure Python."""
 
 import json
 import math
 
 import numpy
 
-from oracle import bits, exp, ln, normal, publish, uniform, words
+import draws
+from oracle import bits, exp, ln, publish
 from sums import statistics
 
 
@@ -38,7 +39,10 @@ def option(model, p, normals):
         gain = payoff(p, exp(mean) if p["averaging"] == "geometric" else mean)
     else:
         hit = any(s >= p["barrier"] if p["direction"] == "up" else s <= p["barrier"] for s in prices)
-        gain = payoff(p, prices[-1]) if hit == (p["knock"] == "in") else 0.0
+        if not hit and "steps" not in p:
+            # The probability that a Brownian bridge hits the barrier.
+            hit = exp(-2 * ln(p["barrier"] / p["spot"]) * ln(p["barrier"] / prices[-1]) / (p["volatility"] * p["volatility"] * p["maturity"]))
+        gain = payoff(p, prices[-1]) * (hit if p["knock"] == "in" else 1 - hit)
     return exp(-p["rate"] * p["maturity"]) * gain
 
 
@@ -48,14 +52,22 @@ def quarter(x, y):
 
 def sample(spec, index):
     model, p, anti = spec["model"], spec.get("params", {}), spec.get("antithetic", False)
-    count = 2 if model == "pi" else p.get("steps", 1)
-    u = [uniform(w) for w in words(int(spec["seed"]), int(spec.get("stream", 0)), index, count)]
     if model == "pi":
+        u = draws.uniforms(spec, index, 2)
         value = quarter(*u)
         return (value + quarter(1 - u[0], 1 - u[1])) / 2 if anti else value
-    z = [normal(x) for x in u]
+    z = draws.normals(spec, index, p.get("steps", 1))
     value = option(model, p, z)
     return (value + option(model, p, [-x for x in z])) / 2 if anti else value
+
+
+def shortfall(values, q):
+    """The mean of a tail, as the minimum of Rockafellar and Uryasev (2000)."""
+    sign, share = (1, 1 - q) if q > 0.5 else (-1, q)
+    losses = [sign * value for value in values]
+    if share == 0:
+        return sign * max(losses) + 0.0
+    return sign * min(c + math.fsum(max(x - c, 0) for x in losses) / (share * len(losses)) for c in losses) + 0.0
 
 
 def market(**more):
@@ -85,6 +97,7 @@ jobs = [
     {"model": "barrier", "params": barrier(knock="in", steps=9), "seed": 8, "antithetic": True},
     {"model": "barrier", "params": barrier(direction="down", barrier=90, option="put"), "seed": 10},
     {"model": "barrier", "params": barrier(direction="down", barrier=80.5, knock="in", option="put", maturity=2.5), "seed": 11},
+    {"model": "barrier", "params": market(barrier=140, direction="up", knock="out"), "seed": 12},
 ]
 
 rows = []
@@ -107,6 +120,7 @@ for job in jobs:
         "under": sum(v < edges[0] for v in values),
         "over": sum(v > edges[-1] for v in values),
         "quantiles": [bits(x) for x in lower],
+        "shortfalls": [bits(shortfall(values, q)) for q in quantiles],
     }
     rows.append(json.dumps({"spec": spec, "expected": expected}))
 publish("paths.json", "[\n" + ",\n".join(rows) + "\n]\n")

@@ -95,6 +95,26 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
 }
 
 #[test]
+fn defaults_depend_on_the_model() {
+    let filled = |spec: Value| serde_json::from_str::<Value>(&check(&spec, None).expect("valid spec")).expect("JSON");
+    let pi = filled(json!({"model": "pi"}));
+    assert_eq!([&pi["samples"], &pi["seed"]], [1_000_000, 0]);
+    let bootstrap = filled(json!({"model": "bootstrap", "params": {"column": format!("blake3:{}", "7".repeat(64))}}));
+    assert_eq!((&bootstrap["samples"], &bootstrap["quantiles"]), (&json!(10_000), &json!([0.025, 0.975])));
+    let mut barrier = good("european");
+    (barrier["model"], barrier["params"]["barrier"]) = (json!("barrier"), json!(90));
+    barrier["params"]["knock"] = json!("out");
+    let barrier = filled(barrier);
+    assert_eq!([&barrier["params"]["direction"], &barrier["params"]["monitoring"]], ["down", "continuous"]);
+    let heston = filled(json!({"model": "heston", "params": {"spot": 100, "strike": 100, "rate": 0, "maturity": 10,
+        "option": "call", "v0": 0.25, "kappa": 0.5, "theta": 0.25, "xi": 1, "rho": -0.9}}));
+    assert_eq!(heston["params"]["steps"], 160);
+    for spec in [pi, bootstrap, barrier, heston] {
+        assert_eq!(filled(spec.clone()), spec, "a filled spec is valid and complete");
+    }
+}
+
+#[test]
 fn seed_may_be_a_decimal_string() {
     let mut text = good("european");
     text["seed"] = json!("42");
@@ -125,12 +145,12 @@ fn specs_up_to_the_size_limit_are_accepted() {
     assert!(check(&spec, None).is_ok());
     let mut spec = good("european");
     spec["samples"] = json!(1u64 << 40);
-    assert!(check(&spec, Some(256)).is_ok() && check(&spec, None).is_ok());
+    assert!(check(&spec, Some(257)).is_ok() && check(&spec, None).is_ok());
 }
 
 #[test]
 fn missing_fields_are_named_with_an_example() {
-    for at in ["/model", "/params", "/samples", "/seed", "/params/strike", "/params/option"] {
+    for at in ["/model", "/params", "/params/strike", "/params/option"] {
         let fix = fault("european", at, json!("REMOVE"), "missing-field");
         assert!(fix.starts_with("add \""), "{fix}");
     }
@@ -149,5 +169,5 @@ fn outputs_need_their_parameters() {
 fn all_faults_are_found_at_once() {
     let spec = json!({"model": "european", "params": {"spot": -1}, "samples": 0, "sede": 1, "outputs": ["x"]});
     let faults = check(&spec, None).expect_err("invalid spec");
-    assert!(faults.len() >= 9, "{faults:?}");
+    assert!(faults.len() >= 8, "{faults:?}");
 }

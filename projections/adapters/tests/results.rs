@@ -48,7 +48,7 @@ fn statistics(report: &Report) -> String {
 }
 
 fn monte_carlo_report(hist: Value, spec: Value) -> Report {
-    let quantile = json!({"q": float(0.01), "value": float(-2.3456), "rule": "lower", "exact": false, "relative_error": float(0.004)});
+    let quantile = json!({"q": float(0.01), "value": float(-2.3456), "expected_shortfall": float(-2.7), "rule": "lower", "exact": false, "relative_error": float(0.004)});
     let document = json!({"samples": 10_000, "nan": 0, "inf": 2, "mean": float(10.4), "variance": null,
         "stderr": float(0.15), "min": float(0.0), "max": float(300.0), "hist": hist, "quantiles": [quantile],
         "warnings": ["odd input"]});
@@ -63,9 +63,9 @@ fn monte_carlo_reports_its_interval_var_and_density() {
     let report = monte_carlo_report(hist, spec);
     assert_eq!(
         statistics(&report),
-        "Mean: 10.40 ± 0.15; 95% CI: 10.11 to 10.69; Min: 0; Max: 300; p1: −2.35; 99% VaR: 2.35; Samples: 10,000; "
+        "Mean: 10.40 ± 0.15; 95% CI: 10.11 to 10.69; Min: 0; Max: 300; p1: −2.35; 99% VaR: 2.35; 99% ES: 2.7; Samples: 10,000; "
     );
-    assert_eq!(report.warnings, ["infinite samples: 2", "odd input"]);
+    assert_eq!(report.warnings, ["odd input"]);
     let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
     assert_eq!(chart.bars, [[0.0, 1.0, 0.5], [1.0, 5.0, 0.1]]);
     assert_eq!(table.rows[2], ["above 5", "1,000", "10.0%"]);

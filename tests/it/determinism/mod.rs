@@ -84,7 +84,7 @@ async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(3, 1).await;
     let client = cluster.client();
-    let (samples, members): (u64, u64) = if is_full() { (400_000_000, 200_000) } else { (8_000_000, 8_000) };
+    let (samples, members): (u64, u64) = if is_full() { (400_000_000, 200_000) } else { (40_000_000, 8_000) };
     let cases = [(monte_carlo_job(samples), samples), (storms(&client, members).await, members + 1)];
     let mut jobs = Vec::new();
     for (body, cells) in &cases {

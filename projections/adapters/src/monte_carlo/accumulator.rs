@@ -1,9 +1,10 @@
 //! Merges shard summaries into the job's accumulator.
 
 use super::document;
+use super::fine_sketch;
 use super::hist::Histogram;
 use super::plan;
-use super::sketch::{KEYS, Sketch};
+use super::sketch::{self, Sketch};
 use super::spec::{Output, Spec};
 use super::summary::{FORMAT, Summary};
 use super::tail::{self, TailValue};
@@ -38,8 +39,8 @@ const FIXED_BYTES: usize = 2008;
 /// Returns an upper bound on [`Accumulator::bytes`].
 pub(super) fn bytes_max(spec: &Spec) -> u64 {
     let hist = spec.edges().map_or(0, |edges| 8 * edges.len() as u64);
-    let keys = if spec.model().is_payoff() { 1 } else { 2 } * u64::from(KEYS);
-    let sketch = if spec.wants(Output::Quantiles) { 16 * keys.min(spec.samples) } else { 0 };
+    let buckets = [sketch::BUCKETS_MAX, fine_sketch::BUCKETS_MAX].map(|most| spec.samples.min(most as u64));
+    let sketch = if spec.wants(Output::Quantiles) { 16 * (buckets[0] + buckets[1]) } else { 0 };
     let tail = plan::keep(spec).map_or(0, |keep| 24 * keep);
     FIXED_BYTES as u64 + hist + sketch + tail
 }

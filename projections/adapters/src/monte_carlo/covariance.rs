@@ -89,8 +89,7 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
     let share = count as f64 * (1.0 / (1u64 << 50) as f64);
     let mut l = covariance.to_vec();
     let rest = |l: &[f64], i: usize, j: usize| {
-        (0..j)
-            .fold(covariance[triangle_index(i, j)], |rest, k| rest - l[triangle_index(i, k)] * l[triangle_index(j, k)])
+        covariance[triangle_index(i, j)] - dot(&l[triangle_index(i, 0)..][..j], &l[triangle_index(j, 0)..][..j])
     };
     for j in 0..count {
         let variance = covariance[triangle_index(j, j)];
@@ -113,6 +112,16 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
         }
     }
     Ok(l)
+}
+
+/// Returns a dot product, summed in four interleaved parts so that the additions overlap. Every shard factors the matrix.
+fn dot(a: &[f64], b: &[f64]) -> f64 {
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<4>(), b.as_chunks::<4>());
+    let mut sums = [0.0; 4];
+    for (a, b) in a.iter().zip(b) {
+        sums = [sums[0] + a[0] * b[0], sums[1] + a[1] * b[1], sums[2] + a[2] * b[2], sums[3] + a[3] * b[3]];
+    }
+    a_rest.iter().zip(b_rest).fold((sums[0] + sums[1]) + (sums[2] + sums[3]), |sum, (a, b)| sum + a * b)
 }
 
 /// Validates an inline covariance, corrects rounding errors, and expands a lower triangle to the full matrix.
@@ -171,6 +180,12 @@ mod tests {
 
     fn triangle(matrix: &[[f64; 2]; 2]) -> Result<Vec<f64>, Invalid> {
         lower_triangle(2, |i, j| matrix[i][j])
+    }
+
+    #[test]
+    fn factor_of_brownian_motion_is_all_ones() {
+        let covariance: Vec<f64> = (1..=11).flat_map(|i| (1..=i).map(f64::from)).collect();
+        assert_eq!(factor(&covariance, 11), Ok(vec![1.0; 66]));
     }
 
     #[test]

@@ -1,23 +1,24 @@
 //! Computes the result document from the summary of all samples.
 
-use super::plan;
-use super::result::{Histogram, MonteCarloResult, Quantile};
-use super::sketch::RELATIVE_ERROR;
+use super::quantiles::quantiles;
+use super::result::{Histogram, MonteCarloResult};
 use super::spec::{Output, Spec};
 use super::summary::Summary;
+use super::warnings;
 use crate::exact_sum::{SQUARE_UNIT, rounded_quotient};
 use crate::results::Float;
-use alloc::vec::Vec;
+use alloc::format;
 use dashu_int::UBig;
 
 /// Builds the document, which depends only on the spec and the samples.
 pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
-    let variance = variance(summary);
+    let (mean, variance) = (mean(summary), variance(summary));
+    let of_spec = warnings::of_spec(spec).into_iter().map(|warning| format!("{}; {}", warning.detail, warning.fix));
     MonteCarloResult {
         samples: summary.count,
         nan: summary.nan,
         inf: summary.positive_infinite + summary.negative_infinite,
-        mean: Float(mean(summary)),
+        mean: Float(mean),
         variance: variance.filter(|_| spec.wants(Output::Variance)).map(Float),
         stderr: variance.filter(|_| spec.wants(Output::Stderr)).map(|v| Float(standard_error(v, summary.count))),
         min: Float(summary.min.value()),
@@ -30,22 +31,8 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
             nan: summary.nan,
         }),
         quantiles: spec.wants(Output::Quantiles).then(|| quantiles(spec, summary)),
-        warnings: spec.warnings().texts(),
+        warnings: of_spec.chain(warnings::of_samples(spec, summary, mean, variance)).collect(),
     }
-}
-
-fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
-    // A sketched quantile must not exceed the lowest exact one, which has a higher rank.
-    let ceiling = spec.quantiles().iter().filter_map(|q| in_tail(spec, summary, *q)).fold(f64::INFINITY, f64::min);
-    let quantile = |&q: &f64| {
-        let (value, error) = in_tail(spec, summary, q).map(|value| (value, 0.0)).unwrap_or_else(|| {
-            let (value, error) = sketched(summary, q);
-            (if value > ceiling { ceiling } else { value }, error)
-        });
-        let (rule, exact) = ("lower".into(), error == 0.0);
-        Quantile { q: Float(q), value: Float(value), rule, exact, relative_error: Float(error) }
-    };
-    spec.quantiles().iter().map(quantile).collect()
 }
 
 /// The mean of all samples, rounded once. NaN and infinite samples propagate.
@@ -76,38 +63,4 @@ pub fn variance(summary: &Summary) -> Option<f64> {
 /// The standard error `sqrt(variance / n)`. It uses the rounded variance so that readers can reproduce it.
 pub fn standard_error(variance: f64, count: u64) -> f64 {
     libm::sqrt(variance / count as f64)
-}
-
-/// The zero-based rank of quantile `q` and the number of non-NaN samples; `None` if there are none.
-fn rank(summary: &Summary, q: f64) -> Option<(u64, u64)> {
-    let count = summary.count - summary.nan;
-    (count > 0).then(|| (plan::rank(q, count), count))
-}
-
-/// The exact order statistic at `q`, if it is in the tail.
-fn in_tail(spec: &Spec, summary: &Summary, q: f64) -> Option<f64> {
-    let tail = summary.tail.as_ref().filter(|_| spec.exact_tail && q > 0.5)?;
-    let (rank, count) = rank(summary, q)?;
-    let from_top = usize::try_from(count - 1 - rank).ok()?;
-    tail.get(from_top).map(|kept| kept.value())
-}
-
-/// The approximate order statistic at `q`, and a bound on its relative error.
-fn sketched(summary: &Summary, q: f64) -> (f64, f64) {
-    let Some((rank, _)) = rank(summary, q) else { return (f64::NAN, RELATIVE_ERROR) };
-    if rank < summary.negative_infinite {
-        return (f64::NEG_INFINITY, RELATIVE_ERROR);
-    }
-    let rank = rank - summary.negative_infinite;
-    let (min, max) = (summary.min.value(), summary.max.value());
-    let sketch = summary.sketch.as_ref().expect("a job with quantiles has a sketch");
-    let (found, error) = match &summary.fine_sketch {
-        Some(fine) => (fine.at_rank(rank), fine.relative_error()),
-        None => (sketch.at_rank(rank), RELATIVE_ERROR),
-    };
-    match found {
-        // A bucket's midpoint can lie outside the range of the samples.
-        Some(value) => (value.max(min).min(max), error),
-        None => (f64::INFINITY, RELATIVE_ERROR),
-    }
 }

@@ -28,7 +28,7 @@ pub fn describe() -> Kind {
         }
         params
     };
-    let heston = json!({"spot": 100, "strike": 100, "rate": 0.05, "maturity": 1, "option": "call", "steps": 252,
+    let heston = json!({"spot": 100, "strike": 100, "rate": 0.05, "maturity": 1, "option": "call", "steps": 32,
         "v0": 0.04, "kappa": 2, "theta": 0.04, "xi": 0.3, "rho": -0.7});
     let bounds = || list(number(), 1..=VARIABLES_MAX as usize);
     let assets = || list(number(), 1..=ASSETS_MAX);
@@ -50,21 +50,30 @@ pub fn describe() -> Kind {
             "asian",
             "Asian option on the average price over equally spaced fixings.",
             gbm(vec![
-                steps(),
+                required("steps", steps(), "Number of fixings. The last is at maturity, and the spot is not one."),
                 with_default("averaging", Type::Enum(&["arithmetic", "geometric"]), "arithmetic", "Averaging method."),
             ]),
             with(json!({"steps": 252})),
         ),
         model(
             "barrier",
-            "Discretely monitored knock-in or knock-out barrier option.",
+            "Knock-in or knock-out barrier option, monitored continuously or on equally spaced dates.",
             gbm(vec![
-                steps(),
-                required("barrier", above(0.0), "Barrier level, monitored at the end of each step."),
-                required(
+                optional(
+                    "steps",
+                    steps(),
+                    "Number of monitoring dates. Ignored for continuous monitoring, which is exact.",
+                ),
+                required("barrier", above(0.0), "Barrier level."),
+                optional(
+                    "monitoring",
+                    Type::Enum(&["continuous", "discrete"]),
+                    "When the barrier is monitored. Defaults to `discrete` if `steps` is set, and to `continuous` otherwise.",
+                ),
+                optional(
                     "direction",
                     Type::Enum(&["up", "down"]),
-                    "Whether the barrier is hit from below (`up`) or from above (`down`).",
+                    "Whether the barrier is hit from below (`up`) or from above (`down`). Defaults to the side that the spot is on.",
                 ),
                 required(
                     "knock",
@@ -72,7 +81,7 @@ pub fn describe() -> Kind {
                     "Whether hitting the barrier activates (`in`) or cancels (`out`) the option.",
                 ),
             ]),
-            with(json!({"steps": 252, "barrier": 120, "direction": "up", "knock": "out"})),
+            with(json!({"steps": 252, "monitoring": "discrete", "barrier": 120, "direction": "up", "knock": "out"})),
         ),
         model(
             "integral",
@@ -101,10 +110,16 @@ pub fn describe() -> Kind {
             ],
             json!({"expression": "exp(s * z0)", "constants": {"s": 0.2}}),
         ),
-        model("heston", "European option under the Heston stochastic volatility model.", heston_fields(), heston),
+        model(
+            "heston",
+            "European option under the Heston stochastic volatility model, simulated with Andersen's QE scheme.",
+            heston_fields(),
+            heston,
+        ),
         model(
             "portfolio_var",
-            "Return of a portfolio with jointly normal asset returns. The 99% value at risk (VaR) is the negated 0.01 quantile.",
+            "Return of a portfolio with jointly normal asset returns. The 99% value at risk (VaR) and \
+             expected shortfall are the negated `value` and `expected_shortfall` of the 0.01 quantile.",
             vec![
                 required("weights", assets(), "Weight of each asset."),
                 optional("mean", assets(), "Expected return of each asset. Defaults to 0."),
@@ -118,7 +133,8 @@ pub fn describe() -> Kind {
         ),
         model(
             "bootstrap",
-            "Bootstrap distribution of a statistic.",
+            "Bootstrap distribution of a statistic. Its standard error is the square root of `variance`, \
+             whereas `stderr` is only the Monte Carlo error.",
             vec![
                 required("column", Type::Blob, "The data, as a 1-D `.npy` blob."),
                 with_default(
@@ -134,28 +150,29 @@ pub fn describe() -> Kind {
     const { assert!(CONSTANTS_MAX == 256 && TAIL_LENGTH_MAX == 1_000_000, "update the limits in the descriptions") };
     Kind {
         name: "monte_carlo",
-        summary: "Monte Carlo estimates of a model's mean, variance, histogram and quantiles.",
+        summary: "Monte Carlo estimates of a model's mean, variance, histogram, quantiles and expected shortfall.",
         fields: vec![
             required("model", Type::Enum(&MODELS), "The model to sample."),
             optional("params", Type::Variants, "Model parameters. Required for every model except `pi`."),
-            required(
+            optional(
                 "samples",
                 Type::Integer(1..=SAMPLES_MAX),
-                "Number of samples, or of pairs if `antithetic` is set.",
+                "Number of samples, or of pairs if `antithetic` is set. Defaults to 1,000,000, or to 10,000 for `bootstrap`.",
             ),
-            required("seed", Type::Seed, "Random seed. The same seed reproduces the same result."),
+            with_default("seed", Type::Seed, 0, "Random seed. The same seed reproduces the same result."),
             with_default("stream", Type::Seed, 0, "Selects an independent random stream for the same seed."),
             with_default(
                 "antithetic",
                 Type::Boolean,
                 false,
                 "Use antithetic variates to reduce the standard error of the mean. \
-                 The variance, histogram and quantiles then describe the pair averages. Not valid for `bootstrap`.",
+                 The variance, histogram and quantiles then describe the pair averages. Not valid for `portfolio_var` and `bootstrap`.",
             ),
             optional(
                 "outputs",
                 list(Type::Enum(&OUTPUTS), 0..=OUTPUTS.len()),
-                "Statistics to compute. Defaults to `mean` and `stderr`, plus `hist` and `quantiles` if those fields are set.",
+                "Statistics to compute. Defaults to `mean` and `stderr`, \
+                 plus `hist` and `quantiles` if those fields are set, and `variance` for `bootstrap`.",
             ),
             optional(
                 "hist",
@@ -169,16 +186,17 @@ pub fn describe() -> Kind {
             optional(
                 "quantiles",
                 list(between(0.0, 1.0), 0..=QUANTILES_MAX),
-                "Quantiles to compute, such as 0.99 for p99.",
+                "Quantiles to compute, such as 0.99 for p99, each with its expected shortfall. \
+                 Defaults to 0.01, 0.025 and 0.05 for `portfolio_var`, and to 0.025 and 0.975 for `bootstrap`.",
             ),
             with_default(
                 "exact_tail",
                 Type::Boolean,
                 false,
                 "Compute quantiles above 0.5 exactly if fewer than a million samples lie above them. \
-                 Other quantiles have a relative error of at most 2⁻⁸.",
+                 Other quantiles have a relative error of at most 2⁻⁸, unless the samples span dozens of orders of magnitude.",
             ),
-            with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
+            with_default("strict", Type::Boolean, false, "Treat warnings about the spec as errors."),
         ],
         variants,
         example: json!({"model": "european", "params": option, "samples": 1_000_000, "seed": 42}),
@@ -190,15 +208,16 @@ fn model(value: &'static str, summary: &'static str, fields: Vec<Field>, params:
     Variant { object: "/params", selector: "/model", value, summary, fields, example }
 }
 
-fn steps() -> Field {
-    required("steps", Type::Integer(1..=STEPS_MAX), "Number of time steps.")
+fn steps() -> Type {
+    Type::Integer(1..=STEPS_MAX)
 }
 
 fn market() -> Vec<Field> {
     vec![
         required("spot", above(0.0), "Spot price of the underlying."),
         required("strike", above(0.0), "Strike price."),
-        required("rate", number(), "Risk-free interest rate, continuously compounded.").unit("1/year"),
+        required("rate", number(), "Risk-free interest rate, continuously compounded, such as 0.05 for 5%.")
+            .unit("1/year"),
         with_default("dividend_yield", number(), 0.0, "Continuous dividend yield.").unit("1/year"),
         required("maturity", above(0.0), "Time to maturity.").unit("years"),
         required("option", Type::Enum(&["call", "put"]), "Option type."),
@@ -207,7 +226,11 @@ fn market() -> Vec<Field> {
 
 fn gbm(more: Vec<Field>) -> Vec<Field> {
     let mut fields = market();
-    fields.insert(4, required("volatility", between(0.0, f64::INFINITY), "Annualized volatility.").unit("1/√year"));
+    fields.insert(
+        4,
+        required("volatility", between(0.0, f64::INFINITY), "Annualized volatility, such as 0.2 for 20%.")
+            .unit("1/√year"),
+    );
     fields.extend(more);
     fields
 }
@@ -216,8 +239,12 @@ fn heston_fields() -> Vec<Field> {
     let positive = || between(0.0, f64::INFINITY);
     let mut fields = market();
     fields.extend([
-        steps(),
-        required("v0", positive(), "Initial variance.").unit("1/year"),
+        optional(
+            "steps",
+            steps(),
+            "Number of time steps. The default is at least 32, and grows with `maturity`, `kappa` and `xi`.",
+        ),
+        required("v0", positive(), "Initial variance, such as 0.04 for a volatility of 20%.").unit("1/year"),
         required("kappa", positive(), "Mean-reversion speed of the variance.").unit("1/year"),
         required("theta", positive(), "Long-run variance.").unit("1/year"),
         required("xi", positive(), "Volatility of the variance (vol of vol)."),

@@ -62,8 +62,20 @@ impl FineSketch {
     }
 
     /// Adds finite values. Returns `None` if they are too far apart.
-    pub fn with_values(self, values: &[f64]) -> Option<FineSketch> {
-        let buckets = values.iter().map(|value| (value.to_bits() >> FINEST, 1)).collect();
+    #[inline]
+    pub fn with_values(mut self, values: &[f64]) -> Option<FineSketch> {
+        // Nearly every value falls into an existing bucket, which this cache finds without sorting or searching.
+        const SLOTS: usize = 4 * BUCKETS_MAX;
+        let mut places = [0u16; SLOTS];
+        (0..).zip(&self.buckets).for_each(|(place, (key, _))| places[*key as usize % SLOTS] = place);
+        let mut buckets = Vec::new();
+        for value in values {
+            let key = value.to_bits() >> self.shift;
+            match self.buckets.get_mut(usize::from(places[key as usize % SLOTS])) {
+                Some((cached, count)) if *cached == key => *count += 1,
+                _ => buckets.push((value.to_bits() >> FINEST, 1)),
+            }
+        }
         self.merged(&FineSketch { shift: FINEST, buckets })
     }
 
@@ -89,22 +101,15 @@ impl FineSketch {
         last - first < SPAN && is_normal(first << COARSE)
     }
 
-    /// Returns the midpoint of the bucket that contains the value of zero-based `rank`.
-    pub fn at_rank(&self, rank: u64) -> Option<f64> {
-        let half = 1 << (self.shift - 1);
-        let mut left = rank;
-        let mut holds = |(key, count): &&(u64, u64)| {
-            let found = left < *count;
-            left = left.saturating_sub(*count);
-            found.then_some(f64::from_bits(key << self.shift | half))
-        };
+    /// Returns the midpoint and count of each bucket, in ascending order.
+    pub fn buckets(&self) -> Vec<(f64, u64)> {
+        let midpoint = |key: u64| f64::from_bits(key << self.shift | 1 << (self.shift - 1));
+        let mut buckets: Vec<_> = self.buckets.iter().map(|(key, count)| (midpoint(*key), *count)).collect();
         // Negative numbers sort in the reverse order of their bit patterns.
-        let negative = self.buckets.first().is_some_and(|(key, _)| key >> (63 - self.shift) == 1);
-        if negative {
-            self.buckets.iter().rev().find_map(|b| holds(&b))
-        } else {
-            self.buckets.iter().find_map(|b| holds(&b))
+        if buckets.first().is_some_and(|(value, _)| *value < 0.0) {
+            buckets.reverse();
         }
+        buckets
     }
 
     /// Returns a bound on the relative error of a bucket's midpoint.

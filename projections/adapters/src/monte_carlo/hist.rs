@@ -21,6 +21,7 @@ impl Histogram {
     }
 
     /// Counts `values`, ignoring NaN.
+    #[inline]
     pub fn add(&mut self, edges: &[f64], values: &[f64]) {
         let last = edges[edges.len() - 1];
         for value in values {

@@ -1,4 +1,4 @@
-//! The `monte_carlo` kind: mean, variance, histogram and quantiles of a sampled model.
+//! The `monte_carlo` kind: mean, variance, histogram, quantiles and expected shortfall of a sampled model.
 //!
 //! A sample's value depends only on the spec and the sample's index, so the result is independent of sharding.
 
@@ -15,12 +15,14 @@ mod order;
 mod params;
 pub mod payload;
 pub mod plan;
+mod quantiles;
 pub mod result;
 pub mod sketch;
 pub mod spec;
 pub mod summary;
 pub mod tail;
 pub mod verify;
+mod warnings;
 
 use crate::canonical::parse_checked;
 use crate::faults::Faults;
@@ -66,8 +68,9 @@ impl Adapter for MonteCarlo {
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
                 faults.add("/spec/params/covariance", "too-large-inline", detail, fix);
             }
-            for fault in read.warnings().faults().filter(|_| read.strict) {
-                faults.add("/spec/params/barrier", fault.code, fault.detail, "change the barrier, or disable `strict`");
+            for warning in if read.strict { warnings::of_spec(read) } else { Vec::new() } {
+                let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);
+                faults.add(format!("/spec{}", warning.field), warning.code, warning.detail, &fix);
             }
         }
         let read = faults.finish(read)?;
@@ -99,17 +102,17 @@ impl Adapter for MonteCarlo {
     fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
         let spec = parse_checked::<Spec>(spec);
         let ShardLayout { cells, values, .. } = layout(&plan.body);
-        plan::cell_cost_ns(&spec.model(), spec.antithetic, values).saturating_mul(cells)
+        plan::sample_cost_ns(&spec, values).saturating_mul(cells)
     }
 
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         let spec = parse_checked::<Spec>(spec);
         let ShardLayout { cells, values, .. } = layout(&plan.body);
-        ShardCosts::even(spec.samples, cells, plan::cell_cost_ns(&spec.model(), spec.antithetic, values))
+        ShardCosts::even(spec.samples, cells, plan::sample_cost_ns(&spec, values))
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        // The bootstrap column grows by doubling while it is read, and is then resampled into a second one. The limits
+        // The bootstrap column grows by doubling while it is read, and the median needs a count per value. The limits
         // of a spec keep the buffers of every other model, and the statistics, within a few megabytes.
         const VALUE_BYTES: u64 = 3 * 8;
         crate::memory::shard_resources(layout(&plan.body).values.saturating_mul(VALUE_BYTES))

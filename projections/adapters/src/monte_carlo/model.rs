@@ -41,6 +41,8 @@ pub struct Heston {
     /// In years.
     pub maturity: f64,
     pub option: Right,
+    /// Never 0 after validation.
+    #[serde(default)]
     pub steps: u32,
     /// Initial variance. All variances are annualized.
     pub v0: f64,
@@ -60,6 +62,57 @@ impl Heston {
         let Heston { spot, strike, rate, dividend_yield, maturity, option, .. } = *self;
         Gbm { spot, strike, rate, dividend_yield, volatility: 0.0, maturity, option }
     }
+
+    /// Returns whether the variance gets close enough to zero for the QE scheme to need its exponential branch.
+    pub fn can_reach_zero(&self) -> bool {
+        self.xi * self.xi >= 3.0 * self.kappa * self.theta
+    }
+
+    /// Returns the number of steps below which the QE scheme's bias can exceed about 0.5% of an at-the-money price.
+    ///
+    /// A step must be short compared with the time in which the variance reverts to its mean or diffuses to zero.
+    pub fn accurate_steps_min(&self) -> u32 {
+        let variance = (self.v0 + self.theta * (self.kappa * self.maturity).min(1.0)) / 2.0;
+        let diffusion = if variance > 0.0 { self.xi / libm::sqrt(variance) } else { 0.0 };
+        libm::ceil(2.0 * self.maturity * (2.0 * self.kappa).max(diffusion).max(self.xi)).max(8.0) as u32
+    }
+
+    /// Returns the number of steps for a spec that does not set it.
+    pub fn default_steps(&self) -> u32 {
+        self.accurate_steps_min().saturating_mul(4).min(STEPS_MAX as u32)
+    }
+}
+
+/// When a barrier is compared with the price.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Monitoring {
+    Continuous,
+    /// On this many equally spaced dates, the last of which is the maturity.
+    Discrete(u32),
+}
+
+/// The barrier of a knock-in or knock-out option.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Barrier {
+    pub level: f64,
+    /// Whether it is hit from below.
+    pub up: bool,
+    pub knock_in: bool,
+    pub monitoring: Monitoring,
+}
+
+impl Barrier {
+    pub fn is_hit_at(&self, price: f64) -> bool {
+        if self.up { price >= self.level } else { price <= self.level }
+    }
+
+    /// Returns the number of time steps to simulate.
+    pub fn steps(&self) -> u32 {
+        match self.monitoring {
+            Monitoring::Continuous => 1,
+            Monitoring::Discrete(dates) => dates,
+        }
+    }
 }
 
 /// A model with its parameters.
@@ -74,10 +127,7 @@ pub enum Model {
     },
     Barrier {
         gbm: Gbm,
-        steps: u32,
-        barrier: f64,
-        up: bool,
-        knock_in: bool,
+        barrier: Barrier,
     },
     /// The integral of an expression over a box.
     Integral {
@@ -114,7 +164,8 @@ impl Model {
     /// Returns the number of time steps per path, or 1 for models without paths.
     pub fn steps(&self) -> u32 {
         match self {
-            Model::Asian { steps, .. } | Model::Barrier { steps, .. } => *steps,
+            Model::Asian { steps, .. } => *steps,
+            Model::Barrier { barrier, .. } => barrier.steps(),
             Model::Heston(heston) => heston.steps,
             _ => 1,
         }
@@ -144,32 +195,6 @@ impl Model {
             Model::Bootstrap { column: blob, .. } | Model::PortfolioVarBlob { covariance: blob, .. } => Some(blob),
             _ => None,
         }
-    }
-
-    /// Returns whether the spot has already breached the barrier at time zero.
-    pub fn is_breached(&self) -> bool {
-        match self {
-            Model::Barrier { gbm, barrier, up, .. } => {
-                if *up {
-                    gbm.spot >= *barrier
-                } else {
-                    gbm.spot <= *barrier
-                }
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns the model to send to agents. Kernels monitor a barrier only at the end of each step, so one that is
-    /// already breached is moved to a level that every price breaches.
-    pub fn monitored(&self) -> Model {
-        let mut model = self.clone();
-        if let Model::Barrier { barrier, up, .. } = &mut model
-            && self.is_breached()
-        {
-            *barrier = if *up { 0.0 } else { f64::INFINITY };
-        }
-        model
     }
 
     /// Returns whether the model's values are always non-negative.

@@ -2,7 +2,8 @@
 
 use super::covariance::{self, ASSETS_MAX};
 use super::expr::{self, Names, Program};
-use super::model::{Gbm, Heston, Model, volume};
+use super::model::{Barrier, Gbm, Heston, Model, Monitoring, volume};
+use super::spec::STEPS_MAX;
 use crate::faults::{Faults, excerpt, lengths_agree};
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -28,10 +29,15 @@ pub enum Params {
     Barrier {
         #[serde(flatten)]
         gbm: Gbm,
-        steps: u32,
+        /// `None` for continuous monitoring.
+        steps: Option<u32>,
         barrier: f64,
+        /// Never empty after validation.
+        #[serde(default)]
         direction: String,
         knock: String,
+        /// `None` after validation if discrete monitoring was only implied by `steps`.
+        monitoring: Option<String>,
     },
     Integral {
         expression: String,
@@ -74,8 +80,10 @@ impl Params {
             Params::Pi {} => Model::Pi,
             Params::European(gbm) => Model::European(gbm),
             Params::Asian { gbm, steps, averaging } => Model::Asian { gbm, steps, geometric: averaging == "geometric" },
-            Params::Barrier { gbm, steps, barrier, direction, knock } => {
-                Model::Barrier { gbm, steps, barrier, up: direction == "up", knock_in: knock == "in" }
+            Params::Barrier { gbm, steps, barrier, direction, knock, .. } => {
+                let monitoring = steps.map_or(Monitoring::Continuous, Monitoring::Discrete);
+                let barrier = Barrier { level: barrier, up: direction == "up", knock_in: knock == "in", monitoring };
+                Model::Barrier { gbm, barrier }
             }
             Params::Integral { expression, lower, upper } => Model::Integral { expression, lower, upper },
             Params::Expr { expression, constants } => {
@@ -106,6 +114,20 @@ impl Params {
     /// Checks the rules that span several parameters and fills in dependent defaults.
     pub fn check(&mut self, faults: &mut Faults) {
         match self {
+            Params::Barrier { gbm, steps, barrier, direction, monitoring, .. } => {
+                if direction.is_empty() {
+                    *direction = if *barrier >= gbm.spot { "up" } else { "down" }.into();
+                }
+                match (monitoring.as_deref(), *steps) {
+                    (Some("continuous"), _) | (None, None) => (*monitoring, *steps) = (Some("continuous".into()), None),
+                    (Some(_), None) => {
+                        let detail = "discrete monitoring requires the number of monitoring dates";
+                        faults.add("/spec/params/steps", "missing-field", detail, "add `params.steps=252`");
+                    }
+                    (_, Some(_)) => {}
+                }
+            }
+            Params::Heston(heston) => check_heston(heston, faults),
             Params::Integral { expression, lower, upper } => check_integral(expression, lower, upper, faults),
             Params::Expr { expression, constants } => check_expression(expression, constants, faults),
             Params::PortfolioVar { weights, mean, covariance } => {
@@ -123,6 +145,21 @@ impl Params {
             }
             _ => {}
         }
+    }
+}
+
+fn check_heston(heston: &mut Heston, faults: &mut Faults) {
+    if heston.steps == 0 {
+        heston.steps = heston.default_steps();
+    }
+    // With longer steps, the expectation in the martingale correction can be infinite.
+    if f64::from(heston.steps) < heston.rho * heston.xi * heston.maturity {
+        let detail = format!("the QE scheme requires at least `rho` × `xi` × `maturity` steps, got {}", heston.steps);
+        let fix = match heston.accurate_steps_min() <= STEPS_MAX as u32 {
+            true => format!("use `params.steps={}`", heston.default_steps()),
+            false => "check `xi`, which is a fraction, and `maturity`, which is in years".into(),
+        };
+        faults.add("/spec/params/steps", "too-few-steps", detail, &fix);
     }
 }
 

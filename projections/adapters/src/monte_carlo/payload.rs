@@ -38,7 +38,8 @@ impl Payload {
         let edges = payload.edges.as_ref().is_none_or(|e| e.len() >= 2 && e.is_sorted_by(|a, b| a < b));
         let counts = payload.count >= 1 && payload.first.checked_add(payload.count).is_some();
         let keep = payload.keep.is_none_or(|k| (1..=super::tail::TAIL_LENGTH_MAX).contains(&k));
-        (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && payload.model.is_valid())
+        let pairs = !(payload.antithetic && matches!(payload.model, Model::Bootstrap { .. }));
+        (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && pairs && payload.model.is_valid())
             .then_some(payload)
     }
 }

@@ -1,10 +1,10 @@
 //! Splits samples into shards whose results are small enough to store inline.
 
-use super::covariance::triangle_index;
 use super::expr::Variable;
-use super::model::{Gbm, Model, Right};
+use super::fine_sketch;
+use super::model::Model;
 use super::payload::{self, Payload};
-use super::sketch::KEYS;
+use super::sketch::{BUCKETS_MAX, KEYS};
 use super::spec::{Output, Spec};
 use super::tail::TAIL_LENGTH_MAX;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS};
@@ -20,30 +20,41 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of shards when the planner chooses the shard size.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
 
-/// Returns the estimated run time per sample, at least 1 ns. `values` is the length of the bootstrap column.
+/// Returns the estimated time per sample for the model and its moments, at least 1 ns.
+///
+/// `values` is the length of the bootstrap column.
 pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
-    // Measured on one 2.8 GHz core. A draw costs Philox plus AS241; a step costs an exp, and sometimes a log.
-    let signs = if antithetic { 2 } else { 1 };
+    // In tenths of a nanosecond, on a core with AVX-512 on which NumPy prices a European call in 20 ns per sample. An
+    // antithetic pair shares its draws.
+    const STATISTICS: u64 = 18;
+    const UNIFORM: u64 = 13;
+    const NORMAL: u64 = 30;
+    const EXP: u64 = 22;
     let steps = u64::from(model.steps());
-    match model {
-        Model::Pi => 35,
-        Model::European(_) | Model::Barrier { .. } => 20 + steps * (16 + signs * 8),
-        Model::Asian { geometric, .. } => 20 + steps * (16 + signs * if *geometric { 14 } else { 8 }),
-        Model::Heston(_) => 30 + steps * (32 + signs * 4),
+    let (draws, arithmetic) = match model {
+        Model::Pi => (2 * UNIFORM, 2),
+        Model::European(_) => (NORMAL, EXP),
+        Model::Barrier { .. } | Model::Asian { geometric: true, .. } => (steps * NORMAL, steps * 5 + 2 * EXP),
+        Model::Asian { .. } => (steps * NORMAL, (steps + 1) * EXP),
+        Model::Heston(heston) if heston.can_reach_zero() => (steps * (2 * NORMAL + UNIFORM), steps * 110 + EXP),
+        Model::Heston(_) => (steps * 2 * NORMAL, steps * 75 + EXP),
         Model::Integral { .. } | Model::Expr { .. } => {
             let program = model.program().expect("the model has been validated");
-            let draw = |v: &Variable| if matches!(v, Variable::Normal(_)) { 16 } else { 5 };
-            20 + program.variables().iter().map(draw).sum::<u64>() + signs * program.cost_ns()
+            let draw = |v: &Variable| if matches!(v, Variable::Normal(_)) { NORMAL } else { UNIFORM };
+            (program.variables().iter().map(draw).sum(), 10 * program.cost_ns())
         }
-        Model::PortfolioVar { weights, covariance, .. } => {
-            20 + 16 * weights.len() as u64 + signs * (2 * covariance.len() as u64).div_ceil(5)
-        }
-        Model::PortfolioVarBlob { weights, .. } => {
-            let (assets, entries) = (weights.len() as u64, triangle_index(weights.len(), 0) as u64);
-            20 + 16 * assets + signs * (2 * entries).div_ceil(5)
-        }
-        Model::Bootstrap { median, .. } => 20 + values * if *median { 14 } else { 8 },
-    }
+        Model::PortfolioVar { .. } | Model::PortfolioVarBlob { .. } => (NORMAL, 2),
+        // A longer column no longer fits in the core's cache.
+        Model::Bootstrap { .. } => (300 + values * if values <= 1 << 18 { 25 } else { 130 }, 0),
+    };
+    (STATISTICS + draws + if antithetic { 2 } else { 1 } * arithmetic).div_ceil(10)
+}
+
+/// Returns the estimated run time per sample, including the requested outputs.
+pub fn sample_cost_ns(spec: &Spec, values: u64) -> u64 {
+    let hist = spec.edges().map_or(0, |edges| 1 + u64::from(edges.len().ilog2()));
+    let quantiles = if spec.wants(Output::Quantiles) { 4 + u64::from(spec.exact_tail) } else { 0 };
+    cell_cost_ns(&spec.model(), spec.antithetic, values) + hist + quantiles
 }
 
 /// The body of a plan: how samples map to shards.
@@ -87,7 +98,7 @@ pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
 }
 
 fn choose_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
-    let cost = cell_cost_ns(&spec.model(), spec.antithetic, values);
+    let cost = sample_cost_ns(spec, values);
     let cells = cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(SHARDS_PLANNED_MAX));
     cells.min(cells_max(spec).expect("a checked spec fits inline"))
 }
@@ -97,7 +108,7 @@ pub fn payload(spec: &Spec, layout: ShardLayout, shard: ShardIndex) -> Payload {
     let (first, count) = layout.range(spec.samples, shard).expect("the shard is in the plan");
     Payload {
         format: payload::FORMAT,
-        model: spec.model().monitored(),
+        model: spec.model(),
         seed: spec.seed,
         stream: spec.stream,
         antithetic: spec.antithetic,
@@ -142,9 +153,9 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
     let most = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
     let Some(most) = most else {
         let (pointer, fix) = match (keep(spec), spec.edges()) {
-            (Some(_), _) => ("/spec/exact_tail", "disable `exact_tail`, or request quantiles closer to 1"),
+            (Some(_), _) => ("/spec/exact_tail", "use `exact_tail=false`, or request quantiles closer to 1"),
             (None, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
-            (None, None) => ("/spec/quantiles", "use fewer samples or a lower volatility, or omit `quantiles`"),
+            (None, None) => ("/spec/quantiles", "use fewer samples, or omit `quantiles`"),
         };
         let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
         faults.add(pointer, "too-large-inline", detail, fix);
@@ -172,8 +183,8 @@ pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
 }
 
 fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
-    let keys = keys_max(model);
-    let buckets = keys.min(cells);
+    let keys = if model.is_payoff() { 1 } else { 2 } * u64::from(KEYS);
+    let buckets = cells.min(if *model == Model::Pi { 2 } else { BUCKETS_MAX as u64 });
     // A key delta takes one byte below 128, two below 16384, and three otherwise.
     let gaps = buckets + (keys / 128).min(buckets) + (keys / 16_384).min(buckets);
     // The counts sum to `cells`. In the worst case, as many as possible need an extra varint byte.
@@ -185,41 +196,9 @@ fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
         counts += longer;
         left -= longer * price;
     }
-    16 + gaps + counts
-}
-
-/// Number of sketch buckets between the smallest and the largest value of a model.
-fn keys_max(model: &Model) -> u64 {
-    let Some(gbm) = model.gbm() else {
-        return match model {
-            Model::Pi => 3,
-            Model::Heston(_) => u64::from(KEYS),
-            // Values of any sign and magnitude.
-            _ => 2 * u64::from(KEYS),
-        };
-    };
-    let (low, high) = octaves(gbm, model.steps());
-    let octaves = (high - low + 1.0).max(1.0);
-    ((octaves * 128.0) as u64 + 1).min(u64::from(KEYS))
-}
-
-/// Returns base-2 exponents that bound the nonzero payoffs, with a safety margin.
-fn octaves(gbm: &Gbm, steps: u32) -> (f64, f64) {
-    const LOG2_E: f64 = core::f64::consts::LOG2_E;
-    // No normal variate exceeds 8.3. The rest is a margin for rounding.
-    const NORMAL_MAX: f64 = 8.5;
-    let log2 = |x: f64| core_math::log(x) * LOG2_E;
-    let (n, v) = (f64::from(steps), gbm.volatility);
-    let drift = (gbm.rate - gbm.dividend_yield - 0.5 * v * v).max(0.0) * gbm.maturity * LOG2_E;
-    let spread = NORMAL_MAX * v * libm::sqrt(gbm.maturity * n) * LOG2_E;
-    let discount = -gbm.rate * gbm.maturity * LOG2_E;
-    let highest = if gbm.option == Right::Call { log2(gbm.spot) + drift + spread } else { log2(gbm.strike) };
-    // A positive payoff is at least one ulp of the strike, or half that for an antithetic pair.
-    let lowest = log2(gbm.strike) - 54.0;
-    let clamp = |octave: f64| if octave.is_nan() { 1024.0 } else { octave.clamp(-1075.0, 1024.0) };
-    let high = clamp(highest + discount + 3.0);
-    let low = clamp(lowest + discount - 3.0);
-    if (lowest + discount).is_nan() { (-1075.0, 1024.0) } else { (low, high.max(low)) }
+    // Clustered values have few of these buckets, but a fine sketch, whose key deltas take up to six bytes.
+    let clustered = cells.min(fine_sketch::BUCKETS_MAX as u64 + fine_sketch::SPAN) * (6 + number_bytes(cells));
+    32 + clustered.max(gaps + counts)
 }
 
 /// Returns the size of a postcard varint that can hold values up to `most`.
@@ -251,7 +230,7 @@ mod tests {
         let count = plan(&large, 0, hints(8)).shard_count;
         let seconds = 10_000_000_000 * cell_cost_ns(&large.model(), false, 0) / 1_000_000_000;
         assert!((seconds..=seconds + 1).contains(&count), "{count} shards for {seconds} s");
-        assert_eq!(plan(&spec(0.2, json!({"samples": 20_000_000})), 0, hints(4)).shard_count, 16);
+        assert_eq!(plan(&spec(0.2, json!({"samples": 100_000_000})), 0, hints(4)).shard_count, 16);
         assert_eq!(plan(&spec(0.2, json!({"samples": 1000})), 0, hints(64)).shard_count, 1);
         let most = spec(0.2, json!({"samples": 1u64 << 40}));
         assert!(plan(&most, 0, hints(1_000_000)).shard_count <= SHARDS_PLANNED_MAX);

@@ -4,7 +4,7 @@ use super::model::{Gbm, Right};
 use super::params::Params;
 use crate::fields::{Field, Type, optional, required};
 use crate::results::format::{counted, estimate, grouped, percent, round_step, rounded, rounded_to};
-use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95, non_finite_warnings};
+use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
 use crate::results::{Document, Float, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -45,6 +45,7 @@ pub struct Histogram {
 pub struct Quantile {
     pub q: Float,
     pub value: Float,
+    pub expected_shortfall: Float,
     pub rule: String,
     pub exact: bool,
     pub relative_error: Float,
@@ -66,9 +67,20 @@ impl Document for MonteCarloResult {
         let quantile = vec![
             required("q", float(), "The probability."),
             required("value", float(), "The quantile."),
+            required(
+                "expected_shortfall",
+                float(),
+                "Mean of the tail beyond the quantile (CVaR): the lowest fraction `q` of the samples if `q` is at most \
+                 0.5, and the highest fraction 1 − `q` otherwise. Like `value`, it is negative for a portfolio's loss.",
+            ),
             required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
             required("exact", Type::Boolean, "Whether `value` is an exact order statistic or comes from a sketch."),
-            required("relative_error", float(), "Bound on the relative error of `value`."),
+            required(
+                "relative_error",
+                float(),
+                "Bound on the relative error of `value`, and of each sample in `expected_shortfall`. \
+                 It does not include the sampling error.",
+            ),
         ];
         vec![
             required("samples", unsigned(), "Number of samples."),
@@ -98,22 +110,33 @@ impl Document for MonteCarloResult {
         if let Some(error) = summary.standard_error {
             report.caption += " (± one standard error)";
             let [low, high] = [-Z_95, Z_95].map(|z| estimate(self.mean.0 + z * error, error));
-            report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit));
+            match params {
+                // The uncertainty of the statistic is the spread of the resamples, not the error of their mean.
+                Some(Params::Bootstrap { .. }) => {
+                    report
+                        .statistic("Bootstrap standard error", rounded_to(error * libm::sqrt(self.samples as f64), 3));
+                }
+                _ => report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit)),
+            }
         }
         for (label, value) in [("Variance", self.variance), ("Min", Some(self.min)), ("Max", Some(self.max))] {
             report.statistics.extend(value.map(|value| (label.into(), rounded(value.0))));
         }
-        for Quantile { q, value, exact, .. } in self.quantiles.iter().flatten() {
-            // A sketched quantile is accurate to 0.4%.
-            let digits = if *exact { 6 } else { 3 };
+        for Quantile { q, value, expected_shortfall, relative_error, .. } in self.quantiles.iter().flatten() {
+            // A sketched quantile is accurate to 0.4%, or better if the samples are clustered.
+            let digits = 3 + [1e-3, 1e-4, 1e-5].iter().filter(|bound| relative_error.0 < **bound).count() as i32;
             let label = if q.0 == 0.5 { "Median".into() } else { format!("p{}", rounded(q.0 * 100.0)) };
             report.statistic(label, rounded_to(value.0, digits));
             if matches!(params, Some(Params::PortfolioVar { .. })) && q.0 <= 0.1 {
-                report.statistic(format!("{}% VaR", rounded(100.0 - q.0 * 100.0)), rounded_to(-value.0, digits));
+                let level = rounded(100.0 - q.0 * 100.0);
+                report.statistic(format!("{level}% VaR"), rounded_to(-value.0, digits));
+                report.statistic(format!("{level}% ES"), rounded_to(-expected_shortfall.0, digits));
+            } else if matches!(params, Some(Params::Expr { .. })) && (q.0 <= 0.1 || q.0 >= 0.9) {
+                report.statistic(format!("ES at p{}", rounded(q.0 * 100.0)), rounded_to(expected_shortfall.0, digits));
             }
         }
         report.statistic("Samples", grouped(self.samples));
-        report.warnings.extend(non_finite_warnings("samples", self.nan, self.inf).chain(self.warnings.clone()));
+        report.warnings.clone_from(&self.warnings);
         report.plot_hint = Some("submit the job with `hist.edges=[…]` to get a histogram");
         match &self.hist {
             Some(hist) => report.section("Histogram", self.histogram(hist)),
@@ -190,6 +213,6 @@ fn quantity(params: &Params) -> String {
         Params::Integral { expression, .. } => format!("Integral of {expression}"),
         Params::Expr { expression, .. } => format!("Expected value of {expression}"),
         Params::PortfolioVar { .. } => "Mean portfolio return".into(),
-        Params::Bootstrap { statistic, .. } => format!("Bootstrap estimate of the {statistic}"),
+        Params::Bootstrap { statistic, .. } => format!("Average of the resampled {statistic}s"),
     }
 }

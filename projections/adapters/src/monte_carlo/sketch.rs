@@ -1,7 +1,8 @@
 //! A mergeable quantile sketch with exact counts. Bucket keys come from a double's bit pattern, without logarithms.
 //!
 //! Each octave (power of two) has 128 buckets, so a bucket's midpoint has a relative error of at most 2⁻⁸. This also
-//! holds for subnormals.
+//! holds for subnormals. If the values fill more than [`BUCKETS_MAX`] buckets, which takes some 30 orders of magnitude,
+//! all buckets are widened, as in UDDSketch (Epicoco et al., 2020). The width depends only on the set of values.
 
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -10,13 +11,18 @@ use serde::{Deserialize, Serialize};
 pub(super) const FRACTION_BITS: u32 = 7;
 pub const BUCKETS_PER_OCTAVE: usize = 1 << FRACTION_BITS;
 /// Number of octaves spanned by finite doubles, starting at 2⁻¹⁰⁷⁴.
-pub const OCTAVES: usize = 1074 + 1024;
+const OCTAVES: usize = 1074 + 1024;
 /// Offset from a normal double's exponent field to its octave.
 const OCTAVE_OF_FIELD: u32 = 1074 - 1023;
 /// Number of possible keys.
 pub const KEYS: u32 = (OCTAVES * BUCKETS_PER_OCTAVE) as u32;
-/// Bound on the relative error of a bucket's midpoint.
-pub const RELATIVE_ERROR: f64 = 1.0 / 256.0;
+/// Maximum number of buckets, which keeps the result of a shard of any size small.
+pub const BUCKETS_MAX: usize = 12_288;
+/// The shift at which all possible keys fit in [`BUCKETS_MAX`] buckets.
+const SHIFT_MAX: u8 = 6;
+const _: () = assert!((2 * KEYS as usize) >> SHIFT_MAX <= BUCKETS_MAX);
+/// Bound on the relative error of the midpoint of a bucket that was not widened.
+const RELATIVE_ERROR: f64 = 1.0 / 256.0;
 
 /// Returns whether a bit pattern is neither zero nor subnormal.
 pub(super) fn is_normal(bits: u64) -> bool {
@@ -56,6 +62,8 @@ pub fn midpoint(key: u32) -> f64 {
 /// Counts per bucket. Keys ascend and counts are nonzero.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sketch {
+    /// Number of low bits that are cleared in every key: the smallest that yields at most [`BUCKETS_MAX`] buckets.
+    pub shift: u8,
     pub zero: u64,
     /// Key and count of each positive bucket.
     pub positive: Vec<(u32, u64)>,
@@ -69,6 +77,43 @@ impl Sketch {
         self.zero += other.zero;
         merge_side(&mut self.positive, &other.positive);
         merge_side(&mut self.negative, &other.negative);
+        if self.shift != other.shift {
+            self.coarsen(self.shift.max(other.shift));
+        }
+        self.shrink_to_limit();
+    }
+
+    /// Merges adjacent buckets pairwise until at most [`BUCKETS_MAX`] remain.
+    pub fn shrink_to_limit(&mut self) {
+        while self.len() > BUCKETS_MAX {
+            self.coarsen(self.shift + 1);
+        }
+    }
+
+    fn coarsen(&mut self, shift: u8) {
+        self.shift = shift;
+        for side in [&mut self.positive, &mut self.negative] {
+            side.iter_mut().for_each(|(key, _)| *key = *key >> shift << shift);
+            side.dedup_by(|next, kept| {
+                kept.1 += if next.0 == kept.0 { next.1 } else { 0 };
+                next.0 == kept.0
+            });
+        }
+    }
+
+    /// Returns whether the number of buckets is within the limit, and large enough to explain their width.
+    pub fn has_valid_width(&self) -> bool {
+        self.len() <= BUCKETS_MAX && (self.shift == 0 || self.len() > BUCKETS_MAX / 2)
+    }
+
+    /// Returns the key of the bucket that contains a finite, nonzero value.
+    pub fn key_of(&self, value: f64) -> u32 {
+        key(value) >> self.shift << self.shift
+    }
+
+    /// Returns a bound on the relative error of the values of [`Sketch::buckets`].
+    pub fn relative_error(&self) -> f64 {
+        f64::from(1u32 << self.shift | 1) * RELATIVE_ERROR
     }
 
     /// Returns the total count, or `None` on overflow.
@@ -77,18 +122,12 @@ impl Sketch {
         counts.into_iter().try_fold(self.zero, u64::checked_add)
     }
 
-    /// Returns the midpoint of the bucket that contains the value of zero-based `rank`.
-    pub fn at_rank(&self, rank: u64) -> Option<f64> {
-        let negative = self.negative.iter().rev().map(|(key, count)| (-midpoint(*key), *count));
-        let positive = self.positive.iter().map(|(key, count)| (midpoint(*key), *count));
-        let mut passed = 0;
-        for (value, count) in negative.chain(core::iter::once((0.0, self.zero))).chain(positive) {
-            passed += count;
-            if rank < passed {
-                return Some(value);
-            }
-        }
-        None
+    /// Returns the midpoint and count of each bucket, in ascending order.
+    pub fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
+        let half = 1 << self.shift >> 1;
+        let negative = self.negative.iter().rev().map(move |(key, count)| (-midpoint(key | half), *count));
+        let positive = self.positive.iter().map(move |(key, count)| (midpoint(key | half), *count));
+        negative.chain([(0.0, self.zero)]).chain(positive)
     }
 
     /// Number of buckets, excluding the zero bucket.
@@ -121,6 +160,7 @@ fn merge_side(into: &mut Vec<(u32, u64)>, other: &[(u32, u64)]) {
 /// The wire format. Keys are delta-encoded, so any input decodes to ascending keys.
 #[derive(Serialize, Deserialize)]
 struct Stored {
+    shift: u8,
     zero: u64,
     positive: Vec<(u32, u64)>,
     negative: Vec<(u32, u64)>,
@@ -137,7 +177,8 @@ impl Serialize for Sketch {
             };
             side.iter().map(gap).collect()
         };
-        Stored { zero: self.zero, positive: gaps(&self.positive), negative: gaps(&self.negative) }.serialize(serializer)
+        let (positive, negative) = (gaps(&self.positive), gaps(&self.negative));
+        Stored { shift: self.shift, zero: self.zero, positive, negative }.serialize(serializer)
     }
 }
 
@@ -149,14 +190,14 @@ impl<'de> Deserialize<'de> for Sketch {
             let mut buckets = Vec::with_capacity(side.len());
             for (gap, count) in side {
                 let key = next.checked_add(gap).filter(|key| *key < KEYS && count > 0)?;
-                buckets.push((key, count));
+                buckets.push((key.trailing_zeros() >= stored.shift.into()).then_some((key, count))?);
                 next = key + 1;
             }
             Some(buckets)
         };
-        let sides = keys(stored.positive).zip(keys(stored.negative));
+        let sides = keys(stored.positive).zip(keys(stored.negative)).filter(|_| stored.shift <= SHIFT_MAX);
         let (positive, negative) = sides.ok_or_else(|| serde::de::Error::custom("invalid bucket"))?;
-        Ok(Sketch { zero: stored.zero, positive, negative })
+        Ok(Sketch { shift: stored.shift, zero: stored.zero, positive, negative })
     }
 }
 

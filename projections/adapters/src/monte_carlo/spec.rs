@@ -5,8 +5,8 @@ use super::model::Model;
 use super::params::Params;
 use crate::canonical::canonical;
 use crate::faults::Faults;
-use crate::warnings::Warnings;
 use alloc::format;
+use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,9 @@ use serde_json::Value;
 
 /// Maximum number of samples per job.
 pub const SAMPLES_MAX: u64 = 1 << 40;
+/// Number of samples if a spec does not set it. A bootstrap sample resamples a whole column, so fewer are usual.
+const SAMPLES_DEFAULT: u64 = 1_000_000;
+const RESAMPLES_DEFAULT: u64 = 10_000;
 /// Maximum number of time steps per path.
 pub const STEPS_MAX: u64 = 65_536;
 
@@ -40,7 +43,8 @@ pub struct Bins {
 pub struct Spec {
     #[serde(flatten)]
     pub params: Params,
-    /// Number of samples, or of pairs if `antithetic` is set.
+    /// Number of samples, or of pairs if `antithetic` is set. Never 0 after validation.
+    #[serde(default)]
     pub samples: u64,
     pub seed: u64,
     pub stream: u64,
@@ -87,20 +91,47 @@ impl Spec {
         }
         let mut spec: Spec = read?;
         spec.params.check(faults);
-        if spec.antithetic && matches!(spec.params, Params::Bootstrap { .. }) {
-            let (detail, fix) = ("antithetic sampling does not apply to the bootstrap", "remove `antithetic`");
-            faults.add("/spec/antithetic", "out-of-range", detail, fix);
+        if spec.samples == 0 {
+            spec.samples = if spec.is_bootstrap() { RESAMPLES_DEFAULT } else { SAMPLES_DEFAULT };
         }
+        spec.check_antithetic(faults);
         spec.fill_outputs(faults);
         spec.check_edges(faults);
         spec.check_quantiles(faults);
         Some(spec)
     }
 
+    fn is_bootstrap(&self) -> bool {
+        matches!(self.params, Params::Bootstrap { .. })
+    }
+
+    fn check_antithetic(&self, faults: &mut Faults) {
+        let detail = match self.params {
+            Params::Bootstrap { .. } => "antithetic sampling does not apply to the bootstrap",
+            Params::PortfolioVar { .. } => {
+                "antithetic sampling does not apply to `portfolio_var`: every pair would average to the mean return"
+            }
+            _ => return,
+        };
+        if self.antithetic {
+            faults.add("/spec/antithetic", "out-of-range", detail, "use `antithetic=false`");
+        }
+    }
+
     /// Defaults `outputs` to the mean and standard error, plus the histogram and quantiles if they are configured.
+    /// A portfolio also gets its value at risk, and a bootstrap its variance and 95% percentile interval.
     fn fill_outputs(&mut self, faults: &mut Faults) {
-        let described =
-            [(Output::Hist, self.hist.is_some()), (Output::Quantiles, !self.quantiles().is_empty())].into_iter();
+        self.quantiles = self.quantiles.take().or_else(|| match self.params {
+            Params::PortfolioVar { .. } => Some(vec![0.01, 0.025, 0.05]),
+            Params::Bootstrap { .. } => Some(vec![0.025, 0.975]),
+            _ => None,
+        });
+        let described = [
+            (Output::Variance, self.is_bootstrap()),
+            (Output::Hist, self.hist.is_some()),
+            (Output::Quantiles, !self.quantiles().is_empty()),
+        ]
+        .into_iter();
         let usual = || {
             let described = described.filter(|(_, is_described)| *is_described).map(|(output, _)| output);
             [Output::Mean, Output::Stderr].into_iter().chain(described).collect()
@@ -118,7 +149,7 @@ impl Spec {
         match self.edges() {
             None if self.wants(Output::Hist) => {
                 let detail = "`hist` is required when `outputs` includes `hist`";
-                faults.add("/spec/hist", "missing-field", detail, "add \"hist\": {\"edges\": [0.0, 10.0, 20.0]}");
+                faults.add("/spec/hist", "missing-field", detail, "add `hist.edges=0,10,20`");
             }
             Some(edges) if edges.len() < 2 => {
                 let detail = format!("a histogram needs at least 2 edges, got {}", edges.len());
@@ -136,30 +167,12 @@ impl Spec {
         let is_wanted = self.wants(Output::Quantiles);
         if is_wanted && self.quantiles().is_empty() {
             let detail = "`quantiles` must not be empty when `outputs` includes `quantiles`";
-            faults.add("/spec/quantiles", "missing-field", detail, "add \"quantiles\": [0.01, 0.99]");
+            faults.add("/spec/quantiles", "missing-field", detail, "add `quantiles=0.01,0.99`");
         }
         let quantiles = self.quantiles.take().filter(|_| is_wanted).unwrap_or_default();
         // `+ 0.0` turns -0 into 0.
         self.quantiles = Some(quantiles.into_iter().map(|quantile| quantile + 0.0).collect());
         self.exact_tail &= is_wanted;
-    }
-
-    /// Returns the warnings to include in the result.
-    pub fn warnings(&self) -> Warnings {
-        let mut warnings = Warnings::default();
-        let model = self.model();
-        if let Model::Barrier { gbm, barrier, knock_in, .. } = &model
-            && model.is_breached()
-        {
-            let worth = if *knock_in {
-                "the option is knocked in and priced as a vanilla option"
-            } else {
-                "the option is knocked out and worthless"
-            };
-            let text = format!("the spot {:?} already breaches the barrier {barrier:?}: {worth}", gbm.spot);
-            warnings.add("barrier-breached", text);
-        }
-        warnings
     }
 
     /// Returns the canonical JSON, keeping only the lower triangle of a covariance that would not fit otherwise.

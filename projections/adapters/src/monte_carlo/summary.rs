@@ -128,16 +128,15 @@ impl Default for MinMax {
 
 impl MinMax {
     /// Adds values, ignoring NaN.
-    #[inline]
+    #[inline(always)]
     pub fn add(&mut self, values: &[f64]) {
+        let MinMax { mut min, mut max } = *self;
         for value in values {
             let key = order::key(value.to_bits());
-            // In the total order, NaNs sort beyond the infinities.
-            if (LOWEST..=HIGHEST).contains(&key) {
-                self.min = self.min.min(key);
-                self.max = self.max.max(key);
-            }
+            min = min.min(if value.is_nan() { i64::MAX } else { key });
+            max = max.max(if value.is_nan() { i64::MIN } else { key });
         }
+        *self = MinMax { min, max };
     }
 
     /// Returns the minimum, or NaN if no value was added.
@@ -159,11 +158,6 @@ impl MinMax {
     }
 }
 
-/// Key of +∞ in the total order.
-const HIGHEST: i64 = 0x7ff0_0000_0000_0000;
-/// Key of −∞ in the total order.
-const LOWEST: i64 = !HIGHEST;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -176,6 +170,5 @@ mod tests {
         assert_eq!((range.min().value(), range.max().value()), (-1.0, 2.0));
         range.add(&[f64::INFINITY, f64::NEG_INFINITY]);
         assert_eq!((range.min().value(), range.max().value()), (f64::NEG_INFINITY, f64::INFINITY));
-        assert_eq!((LOWEST, HIGHEST), (order::key(f64::NEG_INFINITY.to_bits()), order::key(f64::INFINITY.to_bits())));
     }
 }

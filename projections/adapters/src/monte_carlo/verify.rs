@@ -4,7 +4,7 @@ use super::fine_sketch::FineSketch;
 use super::model::Model;
 use super::order;
 use super::plan::{self, ShardLayout};
-use super::sketch::{self, Sketch};
+use super::sketch::Sketch;
 use super::spec::{Output, Spec};
 use super::summary::Summary;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, integer_of};
@@ -78,7 +78,10 @@ fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     match &summary.sketch {
         None => !spec.wants(Output::Quantiles) && summary.fine_sketch.is_none(),
         Some(sketch) => {
-            spec.wants(Output::Quantiles) && sketch.total() == Some(finite) && FineSketch::fits(summary, sketch)
+            spec.wants(Output::Quantiles)
+                && sketch.total() == Some(finite)
+                && sketch.has_valid_width()
+                && FineSketch::fits(summary, sketch)
         }
     }
 }
@@ -115,7 +118,7 @@ fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
             (None, 0, Some((key, _))) => Some((!lowest, *key)),
             _ => None,
         };
-        let own = (value != 0.0).then(|| (value < 0.0, sketch::key(value)));
+        let own = (value != 0.0).then(|| (value < 0.0, sketch.key_of(value)));
         own == outermost
     };
     fits(min, true) && fits(max, false)

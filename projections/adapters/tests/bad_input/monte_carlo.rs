@@ -38,7 +38,6 @@ fn options(cases: &mut Cases) {
             ("/samples", json!(-5), "", "out-of-range"),
             ("/samples", json!(1.5), "", "wrong-type"),
             ("/samples", json!("100"), "", "wrong-type"),
-            ("/samples", json!(null), "", "missing-field"),
         ],
     );
     of.fields(
@@ -58,7 +57,6 @@ fn options(cases: &mut Cases) {
             ("/seed", json!(-1), "", "out-of-range"),
             ("/seed", json!("18446744073709551616"), "", "out-of-range"),
             ("/seed", json!(1.5), "", "out-of-range"),
-            ("/seed", json!(null), "", "missing-field"),
             ("/stream", json!("0x10"), "", "out-of-range"),
         ],
     );
@@ -84,6 +82,8 @@ fn options(cases: &mut Cases) {
     of.shard_cells(0, "out-of-range");
     of.accepted("a whole number with an exponent", "/samples", json!(1e5));
     of.accepted("no dividends", "/params/dividend_yield", json!(null));
+    let strict = with(&with(&european, "/strict", json!(true)), "/params/volatility", json!(20));
+    of.spec("a volatility in percent", strict, "/params/volatility", "implausible-unit");
     let many = with(&european, "/samples", json!(1u64 << 40));
     cases.of(KIND, &many).shard_cells(255, "out-of-range");
     let asian = spec("asian", option(json!({"steps": 12, "averaging": "arithmetic"})));
@@ -112,9 +112,13 @@ fn options(cases: &mut Cases) {
         "/params/barrier",
         "barrier-breached",
     );
+    let undated = with(&with(&barrier, "/params/steps", json!(null)), "/params/monitoring", json!("discrete"));
+    of.spec("discrete monitoring without dates", undated, "/params/steps", "missing-field");
     let mut market = option(json!({"steps": 5, "v0": 0.04, "kappa": 2, "theta": 0.05, "xi": 0.6, "rho": -0.7}));
     market.as_object_mut().expect("an object").remove("volatility");
     let heston = spec("heston", market);
+    let coarse = with(&with(&heston, "/params/rho", json!(0.9)), "/params/maturity", json!(10));
+    cases.of(KIND, &heston).spec("steps too long for the QE scheme", coarse, "/params/steps", "too-few-steps");
     cases.of(KIND, &heston).fields(
         "|rho| > 1, variances below 0",
         [
@@ -224,6 +228,7 @@ fn portfolios(cases: &mut Cases) {
     let identity = json!([[1, 0, 0], [0, 1, 0], [0, 0, 1]]);
     let good = json!({"weights": [100, -50, 25], "mean": [0.01, 0.02, 0], "covariance": identity});
     let mut of = cases.of(KIND, &spec("portfolio_var", good));
+    of.fields("antithetic pairs that cancel", [("/antithetic", json!(true), "", "out-of-range")]);
     let apart = json!([[1, -0.9, -0.9], [-0.9, 1, -0.9], [-0.9, -0.9, 1]]);
     of.fields(
         "correlation not PSD",

@@ -1,57 +1,109 @@
 //! The `bootstrap` model: the mean or median of a column resampled with replacement.
 //!
-//! Each sample draws n indices from its own Philox stream with purpose 1, using Lemire's rejection method to avoid bias.
-//! The mean uses naive summation in draw order, which is deterministic, and whose rounding error is far below the
-//! sampling error. The median of an even number of values is the mean of the middle two.
+//! Sample i draws n indices from the Philox blocks from position 2²⁴·i on. Each block yields four, lowest bits
+//! first, by Lemire's unbiased method ("Fast random integer generation in an interval", ACM TOMACS 29, 2019).
+//!
+//! The mean is summed in draw order, with a rounding error far below the sampling error. For the median, the indices
+//! refer to the sorted column, so counting them is enough. The median of an even number of values is the mean of the
+//! middle two.
 
 use super::draws::Draws;
-use super::evaluator::Engine;
-use super::philox::{PURPOSE_RESAMPLE, Words};
+use super::evaluator::{Engine, vectorized};
+use alloc::vec;
 use alloc::vec::Vec;
+
+/// Number of Philox blocks generated at a time.
+const BLOCKS_MAX: usize = 64;
+/// Sixteen times as many as the longest column needs.
+const POSITIONS_PER_SAMPLE: u64 = 1 << 24;
 
 /// Resamples a column.
 #[derive(Debug)]
 pub struct Resample {
     column: Vec<f64>,
-    median: bool,
-    drawn: Vec<f64>,
+    /// For the median, how often each value was drawn.
+    counts: Option<Vec<u32>>,
 }
 
 impl Resample {
     /// `column` must not be empty.
-    pub fn new(column: Vec<f64>, median: bool) -> Resample {
+    pub fn new(mut column: Vec<f64>, median: bool) -> Resample {
         assert!(!column.is_empty(), "the column is not empty");
-        Resample { drawn: Vec::with_capacity(column.len()), column, median }
+        if median {
+            column.sort_unstable_by(f64::total_cmp);
+        }
+        Resample { counts: median.then(|| vec![0; column.len()]), column }
     }
 }
 
 impl Engine for Resample {
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        let count = self.column.len() as u64;
+        let count = u32::try_from(self.column.len()).expect("a column's length is limited");
         for (i, value) in values.iter_mut().enumerate() {
-            let mut words = Words::new(&draws.key, [draws.first.wrapping_add(i as u64), 0, PURPOSE_RESAMPLE]);
-            let drawn = (0..count).map(|_| self.column[words.below(count) as usize]);
-            *value = if self.median {
-                self.drawn.clear();
-                self.drawn.extend(drawn);
-                median(&mut self.drawn)
+            let sample = draws.first + i as u64;
+            *value = if let Some(counts) = &mut self.counts {
+                counts.fill(0);
+                draw_indices(draws, sample, count, |indices| {
+                    indices.iter().for_each(|index| counts[*index as usize] += 1);
+                });
+                median(&self.column, counts)
             } else {
-                drawn.fold(0.0, |sum, value| sum + value) / count as f64
+                let mut sum = 0.0;
+                draw_indices(draws, sample, count, |indices| {
+                    sum = indices.iter().fold(sum, |sum, index| sum + self.column[*index as usize]);
+                });
+                sum / f64::from(count)
             };
         }
     }
 }
 
-/// Returns the median of a non-empty slice, reordering it.
-fn median(values: &mut [f64]) -> f64 {
-    let midpoint = values.len() / 2;
-    let even = values.len().is_multiple_of(2);
-    let (below, upper, _) = values.select_nth_unstable_by(midpoint, f64::total_cmp);
-    let upper = *upper;
-    match below.iter().copied().max_by(f64::total_cmp).filter(|_| even) {
-        Some(lower) => (lower + upper) / 2.0,
-        None => upper,
+/// Draws `count` indices below `count`, and passes them to `visit` in chunks so that their cache misses overlap.
+fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[u32])) {
+    let rejected_below = count.wrapping_neg() % count;
+    let (mut low, mut high, mut indices) = ([0; BLOCKS_MAX], [0; BLOCKS_MAX], [[0; 4]; BLOCKS_MAX]);
+    let (mut left, mut position) = (count as usize, sample.wrapping_mul(POSITIONS_PER_SAMPLE));
+    while left > 0 {
+        let blocks = left.div_ceil(4).next_multiple_of(8).min(BLOCKS_MAX);
+        draws.generator.fill(draws.simd, position, &mut low[..blocks], &mut high);
+        position = position.wrapping_add(blocks as u64);
+        let product = |half: u64| (half & 0xffff_ffff).wrapping_mul(count.into());
+        let products =
+            |(low, high): (&u64, &u64)| [product(*low), product(low >> 32), product(*high), product(high >> 32)];
+        let words = || low[..blocks].iter().zip(&high);
+        let mut least = u32::MAX;
+        vectorized!(draws.simd, {
+            for (indices, words) in indices.iter_mut().zip(words()) {
+                let [a, b, c, d] = products(words);
+                *indices = [(a >> 32) as u32, (b >> 32) as u32, (c >> 32) as u32, (d >> 32) as u32];
+                least = least.min((a as u32).min(b as u32).min(c as u32).min(d as u32));
+            }
+        });
+        let (indices, mut accepted) = (indices.as_flattened_mut(), 4 * blocks);
+        if least < rejected_below {
+            accepted = 0;
+            for product in words().flat_map(products).filter(|product| *product as u32 >= rejected_below) {
+                indices[accepted] = (product >> 32) as u32;
+                accepted += 1;
+            }
+        }
+        let used = accepted.min(left);
+        visit(&indices[..used]);
+        left -= used;
     }
+}
+
+/// Returns the median of a resample that contains `sorted[i]` `counts[i]` times.
+fn median(sorted: &[f64], counts: &[u32]) -> f64 {
+    let (mut next, mut passed) = (0, 0);
+    let [lower, upper] = [(sorted.len() - 1) / 2, sorted.len() / 2].map(|rank| {
+        while passed <= rank {
+            passed += counts[next] as usize;
+            next += 1;
+        }
+        sorted[next - 1]
+    });
+    lower.midpoint(upper)
 }
 
 #[cfg(test)]
@@ -60,11 +112,22 @@ mod tests {
 
     #[test]
     fn median_handles_odd_and_even_lengths() {
-        assert_eq!(median(&mut [3.0]), 3.0);
-        assert_eq!(median(&mut [3.0, 1.0]), 2.0);
-        assert_eq!(median(&mut [9.0, 1.0, 4.0]), 4.0);
-        assert_eq!(median(&mut [9.0, 1.0, 4.0, 2.0]), 3.0);
-        assert_eq!(median(&mut [-0.0, 0.0, -0.0]).to_bits(), (-0.0f64).to_bits());
-        assert_eq!(median(&mut [1.0, f64::INFINITY, f64::NEG_INFINITY]), 1.0);
+        assert_eq!(median(&[3.0], &[1]), 3.0);
+        assert_eq!(median(&[1.0, 3.0], &[1, 1]), 2.0);
+        assert_eq!(median(&[1.0, 4.0, 9.0], &[1, 0, 2]), 9.0);
+        assert_eq!(median(&[1.0, 2.0, 4.0, 9.0], &[2, 0, 0, 2]), 5.0);
+    }
+
+    #[test]
+    fn rejected_indices_are_drawn_again() {
+        // For this count, about one index in 2,200 is rejected.
+        let (draws, count) = (Draws::new(1, 2, crate::math::Simd::detect()), 3_000_000);
+        let (mut drawn, mut short_chunks) = (0, 0);
+        draw_indices(&draws, 5, count, |indices| {
+            assert!(indices.iter().all(|index| *index < count));
+            drawn += indices.len();
+            short_chunks += usize::from(indices.len() < 4 * BLOCKS_MAX);
+        });
+        assert!(drawn == count as usize && short_chunks > 100, "{drawn} {short_chunks}");
     }
 }

@@ -1,48 +1,85 @@
-//! Uniform and normal variates for a batch of samples, addressed by position in each sample's random stream.
+//! Uniform and normal variates for a batch of samples.
+//!
+//! Samples 2j and 2j + 1 share one Philox block per random variable, so no word is wasted. Its position is
+//! `2⁴⁰·2k + j` for uniform k, and `2⁴⁰·(2k + 1) + j` for normal k. The block's two words give uniforms u and v, which
+//! are the two samples' values. For normals, the Box–Muller transform turns them into `sqrt(−2 ln u)·cos 2πv` and
+//! `sqrt(−2 ln u)·sin 2πv`, which are independent. Unlike an inverse CDF or a ziggurat, it has no branches.
 
-use super::as241;
-use super::evaluator::{LANES, Lanes};
-use super::philox::{Key, fill, uniform};
+use super::evaluator::{LANES, vectorized};
+use super::philox32::Generator;
+use crate::math::{Simd, ln_positive, sin_cos_turns, sqrt};
+use forge_adapters::monte_carlo::spec::SAMPLES_MAX;
 
-/// The random words of a batch, generated one four-word block at a time.
+/// A batch may start and end inside a block.
+const BLOCKS_MAX: usize = LANES / 2 + 1;
+
+/// The random variables of a batch.
+///
+/// With antithetic sampling, a batch has two lanes per sample, and its second half mirrors the first.
 #[derive(Debug)]
 pub struct Draws {
-    pub key: Key,
-    /// Whether the antithetic variates are evaluated as well.
-    pub antithetic: bool,
+    pub generator: Generator,
+    pub simd: Simd,
     /// The first sample of the batch.
     pub first: u64,
-    count: usize,
-    /// Index of the block cached in `words`.
-    block: Option<u64>,
-    words: [[u64; LANES]; 4],
+    /// Number of samples in the batch.
+    pub count: usize,
+    words: [[u64; BLOCKS_MAX]; 2],
+    pairs: [[f64; 2]; BLOCKS_MAX],
+}
+
+/// Maps a word to (0, 1), as the midpoint of one of 2⁵² equal subintervals. `1 − u` is another such midpoint.
+#[inline(always)]
+fn uniform(word: u64) -> f64 {
+    f64::from_bits(1f64.to_bits() | word >> 12) - (1.0 - f64::EPSILON / 2.0)
 }
 
 impl Draws {
-    pub fn new(seed: u64, stream: u64, antithetic: bool) -> Draws {
-        Draws { key: Key::new(seed, stream), antithetic, first: 0, count: 0, block: None, words: [[0; LANES]; 4] }
+    pub fn new(seed: u64, stream: u64, simd: Simd) -> Draws {
+        let (words, pairs) = ([[0; BLOCKS_MAX]; 2], [[0.0; 2]; BLOCKS_MAX]);
+        Draws { generator: Generator::new(seed, stream), simd, first: 0, count: 0, words, pairs }
     }
 
-    /// Starts a batch of `count` samples beginning at `first`. `count` is at most [`LANES`].
-    pub fn start_batch(&mut self, first: u64, count: usize) {
-        (self.first, self.count, self.block) = (first, count, None);
+    /// Writes uniform number `variable` of every lane.
+    pub fn uniforms(&mut self, variable: u64, lanes: &mut [f64]) {
+        self.draw::<false>(variable, lanes);
     }
 
-    /// Writes each sample's word `word` as a uniform variate. Fastest when words are requested in ascending order.
-    pub fn uniforms(&mut self, word: u64, out: &mut Lanes) {
-        let block = word / 4;
-        if self.block != Some(block) {
-            fill(&self.key, self.first, block, self.count, &mut self.words);
-            self.block = Some(block);
-        }
-        for (out, word) in out[..self.count].iter_mut().zip(&self.words[(word % 4) as usize]) {
-            *out = uniform(*word);
-        }
+    /// Writes standard normal number `variable` of every lane.
+    pub fn normals(&mut self, variable: u64, lanes: &mut [f64]) {
+        self.draw::<true>(variable, lanes);
     }
 
-    /// Writes each sample's word `word` as a standard normal variate.
-    pub fn normals(&mut self, word: u64, out: &mut Lanes) {
-        self.uniforms(word, out);
-        as241::normals(&mut out[..self.count]);
+    fn draw<const NORMAL: bool>(&mut self, variable: u64, lanes: &mut [f64]) {
+        let offset = (self.first % 2) as usize;
+        let blocks = (offset + self.count).div_ceil(2);
+        let [low, high] = &mut self.words;
+        let position = SAMPLES_MAX * (2 * variable + u64::from(NORMAL)) + self.first / 2;
+        self.generator.fill(self.simd, position, &mut low[..blocks], high);
+        let (plain, mirrored) = lanes.split_at_mut(self.count);
+        vectorized!(self.simd, {
+            for ((pair, low), high) in self.pairs[..blocks].iter_mut().zip(low.iter()).zip(high.iter()) {
+                *pair = [uniform(*low), uniform(*high)];
+                if NORMAL {
+                    let (radius, (sin, cos)) = (sqrt(-2.0 * ln_positive(pair[0])), sin_cos_turns(pair[1]));
+                    *pair = [radius * cos, radius * sin];
+                }
+            }
+            plain.copy_from_slice(&self.pairs.as_flattened()[offset..][..plain.len()]);
+            for (mirrored, value) in mirrored.iter_mut().zip(plain) {
+                *mirrored = if NORMAL { -*value } else { 1.0 - *value };
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uniform_is_symmetric_and_never_zero_or_one() {
+        assert_eq!([uniform(0), uniform(u64::MAX)], [f64::EPSILON / 2.0, 1.0 - f64::EPSILON / 2.0]);
+        assert_eq!(1.0 - uniform(0x1234_5678_9abc_def0), uniform(!0x1234_5678_9abc_def0));
     }
 }

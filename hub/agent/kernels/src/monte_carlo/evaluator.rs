@@ -1,14 +1,15 @@
 //! Evaluates the model for batches of samples.
 //!
-//! A sample's value depends only on the model, seed, stream and index. Each model has a fixed order of operations,
-//! documented in its module, so results do not depend on batching.
+//! A sample's value depends only on the model, seed, stream and index. Loops are vectorized across samples, never across
+//! the terms of a sum, so results depend neither on batching nor on the CPU.
 
 use super::bootstrap::Resample;
 use super::draws::Draws;
 use super::formula::Formula;
 use super::heston::HestonPaths;
-use super::paths::Paths;
+use super::paths::{Asian, Barrier, European, Pi};
 use super::portfolio::Portfolio;
+use crate::math::Simd;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt::Debug;
@@ -20,27 +21,28 @@ pub const LANES: usize = 256;
 /// One value per sample in a batch.
 pub type Lanes = [f64; LANES];
 
+/// Evaluates an expression inside [`Simd::run`].
+macro_rules! vectorized {
+    ($simd:expr, $work:expr) => {
+        $simd.run(
+            #[inline(always)]
+            || $work,
+        )
+    };
+}
+pub(super) use vectorized;
+
 /// A model prepared for evaluation.
 pub trait Engine: Debug {
-    /// Evaluates a batch. With antithetic draws, each value is the average of an antithetic pair.
+    /// Writes the value of every lane of the batch that `draws` describes.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]);
-}
-
-/// Calls `once(false, …)` and, if `antithetic`, averages the result with `once(true, …)` for the antithetic variates.
-pub fn averaged(antithetic: bool, values: &mut [f64], mut once: impl FnMut(bool, &mut [f64])) {
-    once(false, values);
-    if antithetic {
-        let mut mirrored = [0.0; LANES];
-        let mirrored = &mut mirrored[..values.len()];
-        once(true, mirrored);
-        values.iter_mut().zip(mirrored).for_each(|(value, other)| *value = (*value + *other) / 2.0);
-    }
 }
 
 #[derive(Debug)]
 pub struct Evaluator {
     engine: Box<dyn Engine>,
     draws: Draws,
+    antithetic: bool,
 }
 
 impl Evaluator {
@@ -48,27 +50,46 @@ impl Evaluator {
     ///
     /// # Panics
     /// If the model is invalid, its column is empty, or its covariance blob has not been loaded.
-    pub fn new(column: Vec<f64>, model: Model, seed: u64, stream: u64, antithetic: bool) -> Self {
-        let engine: Box<dyn Engine> = match &model {
+    pub fn new(column: Vec<f64>, model: &Model, draws: Draws, antithetic: bool) -> Self {
+        let engine: Box<dyn Engine> = match model {
+            Model::Pi => Box::new(Pi),
+            Model::European(gbm) => Box::new(European::new(gbm)),
+            Model::Asian { gbm, steps, geometric } => Box::new(Asian::new(gbm, *steps, *geometric)),
+            Model::Barrier { gbm, barrier } => Box::new(Barrier::new(gbm, *barrier)),
             Model::Integral { .. } | Model::Expr { .. } => {
-                Box::new(Formula::new(&model).expect("a valid model's expression compiles"))
+                Box::new(Formula::new(model).expect("a valid model's expression compiles"))
             }
-            Model::Heston(heston) => Box::new(HestonPaths::new(*heston)),
+            Model::Heston(heston) => Box::new(HestonPaths::new(heston)),
             Model::PortfolioVar { weights, mean, covariance } => {
                 let portfolio = Portfolio::new(weights, mean, covariance);
                 Box::new(portfolio.expect("a valid model's covariance can be factored"))
             }
             Model::PortfolioVarBlob { .. } => panic!("the covariance blob has not been loaded"),
             Model::Bootstrap { median, .. } => Box::new(Resample::new(column, *median)),
-            _ => Box::new(Paths::new(model)),
         };
-        Evaluator { engine, draws: Draws::new(seed, stream, antithetic) }
+        Evaluator { engine, draws, antithetic }
     }
 
-    /// Evaluates up to [`LANES`] consecutive samples, starting at `first`.
+    pub fn simd(&self) -> Simd {
+        self.draws.simd
+    }
+
+    /// Evaluates up to [`LANES`] consecutive samples, starting at `first`. With antithetic sampling, each value is the
+    /// average of a pair.
     pub fn evaluate(&mut self, first: u64, values: &mut [f64]) {
         assert!(values.len() <= LANES, "batch is too large");
-        self.draws.start_batch(first, values.len());
-        self.engine.evaluate(&mut self.draws, values);
+        if !self.antithetic {
+            (self.draws.first, self.draws.count) = (first, values.len());
+            return self.engine.evaluate(&mut self.draws, values);
+        }
+        let mut lanes = [0.0; LANES];
+        for (i, values) in values.chunks_mut(LANES / 2).enumerate() {
+            let count = values.len();
+            (self.draws.first, self.draws.count) = (first + (i * LANES / 2) as u64, count);
+            self.engine.evaluate(&mut self.draws, &mut lanes[..2 * count]);
+            for ((value, plain), mirrored) in values.iter_mut().zip(&lanes).zip(&lanes[count..]) {
+                *value = (plain + mirrored) / 2.0;
+            }
+        }
     }
 }

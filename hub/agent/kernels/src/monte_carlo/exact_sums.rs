@@ -1,8 +1,11 @@
 //! A fast front end to the superaccumulators, for summing many doubles exactly.
 //!
-//! Doubles with the same exponent are integer multiples of the same unit, so each exponent gets a slot that sums values
-//! and squares in 128 bits, at about 3 ns per value. The slots are periodically flushed to the superaccumulators.
+//! A batch whose values are within a factor of about 10⁹ of each other, or zero, is converted to fixed point and summed
+//! with vectorized integer arithmetic. In any other batch, each exponent gets a slot that sums values and squares in 128
+//! bits, and the slots are periodically flushed to the superaccumulators. Both ways are exact, so they agree.
 
+use super::evaluator::{LANES, vectorized};
+use crate::math::Simd;
 use alloc::boxed::Box;
 use alloc::vec;
 use forge_adapters::exact_sum::{SquareSum, Sum, decompose};
@@ -15,6 +18,59 @@ const SLOTS: usize = 2046;
 struct Slot {
     sum: i128,
     squares: u128,
+}
+
+/// Bits per signed limb. A product of two limbs is at most 2⁵⁴, so the sum over a batch fits in an `i64`.
+const LIMB_BITS: u32 = 28;
+
+/// The sums of a batch whose values are all multiples of 2^`bit` units of a [`Sum`], in terms of that multiple.
+struct FixedPoint {
+    bit: u32,
+    sum: i128,
+    /// The sum of squares is `squares[0] + squares[1]·2⁵⁶`.
+    squares: [i128; 2],
+}
+
+impl FixedPoint {
+    /// Returns `None` if a value is huge or not finite, or does not fit in three limbs scaled to the largest value.
+    #[inline(always)]
+    fn of(values: &[f64]) -> Option<FixedPoint> {
+        const { assert!(LANES <= 1 << (62 - 2 * (LIMB_BITS - 1)), "sums of products must not overflow") };
+        let largest = values.iter().fold(0, |largest, value| largest.max(value.abs().to_bits() as i64));
+        // The largest value is below 2^(exponent + 52) units, and three signed limbs hold 83 bits.
+        let bit = ((largest >> 52) as u32).saturating_sub(3 * LIMB_BITS - 1 - 52);
+        if bit + 2 * LIMB_BITS + 1 > 2046 {
+            return None;
+        }
+        // Adding 1.5·2⁵² times a limb's unit rounds to a multiple of that unit, and leaves the limb in the low bits.
+        let rounder = |limb: u32| f64::from_bits(u64::from(bit + limb * LIMB_BITS + 1) << 52 | 1 << 51);
+        let split = |value: f64, rounder: f64| {
+            let rounded = value + rounder;
+            (i64::from(rounded.to_bits() as i32), value - (rounded - rounder))
+        };
+        let (high, middle, low) = (rounder(2), rounder(1), rounder(0));
+        let (mut sums, mut lost) = ([0i64; 9], 0);
+        for value in values {
+            let (a, rest) = split(*value, high);
+            let (b, rest) = split(rest, middle);
+            let (c, rest) = split(rest, low);
+            lost |= rest.abs().to_bits();
+            let add = |sum: &mut i64, x: i64, y: i64| *sum = sum.wrapping_add(x.wrapping_mul(y));
+            add(&mut sums[0], a, 1);
+            add(&mut sums[1], b, 1);
+            add(&mut sums[2], c, 1);
+            add(&mut sums[3], a, a);
+            add(&mut sums[4], a, b);
+            add(&mut sums[5], a, c);
+            add(&mut sums[6], b, b);
+            add(&mut sums[7], b, c);
+            add(&mut sums[8], c, c);
+        }
+        let [a, b, c, aa, ab, ac, bb, bc, cc] = sums.map(i128::from);
+        let join = |high: i128, middle: i128, low: i128| (high << (2 * LIMB_BITS)) + (middle << LIMB_BITS) + low;
+        let squares = [join(0, 2 * bc, cc), join(aa, 2 * ab, 2 * ac + bb)];
+        (lost == 0).then_some(FixedPoint { bit, sum: join(a, b, c), squares })
+    }
 }
 
 /// The exact sum and sum of squares of the finite values, and counts of the non-finite ones.
@@ -44,11 +100,20 @@ impl Default for ExactSums {
 }
 
 impl ExactSums {
-    /// Adds up to 2²⁰ values.
-    #[inline]
-    pub fn add(&mut self, values: &[f64]) {
+    /// Adds up to [`LANES`] values.
+    pub fn add(&mut self, simd: Simd, values: &[f64]) {
+        assert!(values.len() <= LANES, "batch is too large");
+        let Some(FixedPoint { bit, sum, squares }) = vectorized!(simd, FixedPoint::of(values)) else {
+            return self.add_by_exponent(values);
+        };
+        self.sum.add_scaled(sum < 0, sum.unsigned_abs(), bit);
+        for (part, shift) in squares.into_iter().zip([0, 2 * LIMB_BITS]) {
+            self.squares.add_scaled(part < 0, part.unsigned_abs(), 2 * bit + shift);
+        }
+    }
+
+    fn add_by_exponent(&mut self, values: &[f64]) {
         let count = values.len() as u32;
-        assert!(count <= VALUES_MAX, "batch is too large");
         if self.pending + count > VALUES_MAX {
             self.flush();
         }
@@ -95,24 +160,38 @@ mod tests {
 
     #[test]
     fn batched_sums_match_the_superaccumulator() {
-        let values: [f64; 8] = [1.5, -2.25, 5e-324, -1e308, 0.0, -0.0, 3.7e-310, 1e308];
-        let mut sums = ExactSums::default();
-        let (mut sum, mut squares) = (Sum::default(), SquareSum::default());
-        for value in values {
-            sum.add(value);
-            squares.add_product(value, value);
+        let wave = |scale: f64| core::array::from_fn::<_, LANES, _>(|i| scale * core_math::sin(i as f64));
+        let batches: [(&[f64], bool); 9] = [
+            (&wave(1.0), true),
+            (&wave(1e299), true),
+            (&wave(1e-310), true),
+            (&[2.0 - f64::EPSILON; LANES], true),
+            (&[0.0, -0.0], true),
+            (&[1.0, (1.0 + f64::EPSILON) / (1u64 << 30) as f64], true),
+            (&[1.0, (1.0 + f64::EPSILON) / (1u64 << 31) as f64], false),
+            (&wave(1e308), false),
+            (&[1.5, -2.25, 5e-324, -1e308, 0.0, -0.0, 3.7e-310, 1e308], false),
+        ];
+        for simd in [Simd::BASELINE, Simd::detect()] {
+            let mut sums = ExactSums::default();
+            let (mut sum, mut squares) = (Sum::default(), SquareSum::default());
+            for (i, (values, is_fixed_point)) in batches.into_iter().enumerate() {
+                assert_eq!(FixedPoint::of(values).is_some(), is_fixed_point, "batch {i}");
+                for value in values {
+                    sum.add(*value);
+                    squares.add_product(*value, *value);
+                }
+                sums.add(simd, values);
+                let (s, q) = sums.sums();
+                assert_eq!((s.canonical(), q.canonical()), (sum.canonical(), squares.canonical()), "batch {i}");
+            }
         }
-        sums.add(&values[..3]);
-        sums.flush();
-        sums.add(&values[3..]);
-        let (s, q) = sums.sums();
-        assert_eq!((s.canonical(), q.canonical()), (sum.canonical(), squares.canonical()));
     }
 
     #[test]
     fn nan_and_infinities_are_counted() {
         let mut sums = ExactSums::default();
-        sums.add(&[f64::NAN, -f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::INFINITY, 1.0]);
+        sums.add(Simd::detect(), &[f64::NAN, -f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::INFINITY, 1.0]);
         assert_eq!((sums.nan, sums.positive_infinite, sums.negative_infinite), (2, 2, 1));
     }
 }

@@ -1,9 +1,14 @@
 //! A stack machine that evaluates an expression for a whole batch of samples at once.
 
-use super::evaluator::{LANES, Lanes};
+use super::evaluator::{LANES, Lanes, vectorized};
+use super::functions;
+use crate::math::{Simd, exp, ln, sqrt};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::{Op, Program};
+
+/// The second operand of a function that has only one.
+const UNUSED: Lanes = [0.0; LANES];
 
 /// A program and its stack.
 #[derive(Debug)]
@@ -18,48 +23,81 @@ impl Machine {
     }
 
     /// Evaluates a batch of up to [`LANES`] samples. `inputs` holds the values of each of the program's variables.
-    pub fn run(&mut self, inputs: &[Lanes], values: &mut [f64]) {
+    pub fn run(&mut self, simd: Simd, inputs: &[Lanes], values: &mut [f64]) {
         let count = values.len();
         let mut height = 0;
         for op in self.program.ops() {
             // The result replaces the first operand.
             let place = height - op.arity();
             let (low, high) = self.stack.split_at_mut(place + 1);
-            step(*op, &mut low[place][..count], high, inputs);
+            vectorized!(simd, step(*op, &mut low[place][..count], high, inputs));
             height = place + 1;
         }
         values.copy_from_slice(&self.stack[0][..count]);
     }
 }
 
+/// Replaces every `$x` of `$lanes` by `$value`. Unlike a closure, this is certain to be inlined and vectorized.
+macro_rules! update {
+    ($lanes:expr, |$x:ident| $value:expr) => {
+        for lane in $lanes.iter_mut() {
+            let $x = *lane;
+            *lane = $value;
+        }
+    };
+    ($lanes:expr, $others:expr, |$x:ident, $y:ident| $value:expr) => {
+        for (lane, other) in $lanes.iter_mut().zip($others.iter()) {
+            let ($x, $y) = (*lane, *other);
+            *lane = $value;
+        }
+    };
+}
+
+/// Applies one of [`functions`], and then the correctly rounded `exact` wherever that returned NaN.
+macro_rules! approximate {
+    ($lanes:expr, $others:expr, |$x:ident, $y:ident| $fast:expr, $exact:expr) => {{
+        let mut arguments = [0.0; LANES];
+        arguments[..$lanes.len()].copy_from_slice($lanes);
+        update!($lanes, $others, |$x, $y| $fast);
+        if $lanes.iter().fold(false, |any, lane| any | lane.is_nan()) {
+            for ((lane, $x), &$y) in $lanes.iter_mut().zip(arguments).zip($others.iter()) {
+                if lane.is_nan() {
+                    *lane = $exact;
+                }
+            }
+        }
+    }};
+}
+
+#[inline(always)]
 fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
     match op {
         Op::Constant(number) => first.fill(number),
         Op::Variable(place) => first.copy_from_slice(&inputs[usize::from(place)][..first.len()]),
-        Op::Negate => unary(first, |x| -x),
-        Op::Abs => unary(first, f64::abs),
-        Op::Exp => unary(first, core_math::exp),
-        Op::Ln => unary(first, core_math::log),
-        Op::Sqrt => unary(first, libm::sqrt),
-        Op::Sin => unary(first, core_math::sin),
-        Op::Cos => unary(first, core_math::cos),
-        Op::Tanh => unary(first, core_math::tanh),
-        Op::Power(exponent) => unary(first, |x| power(x, exponent)),
-        Op::Add => binary(first, more, |a, b| a + b),
-        Op::Subtract => binary(first, more, |a, b| a - b),
-        Op::Multiply => binary(first, more, |a, b| a * b),
-        Op::Divide => binary(first, more, |a, b| a / b),
-        Op::Pow => binary(first, more, core_math::pow),
-        Op::Min => binary(first, more, minimum),
-        Op::Max => binary(first, more, |a, b| -minimum(-a, -b)),
-        Op::Less => binary(first, more, |a, b| indicator(a < b)),
-        Op::LessOrEqual => binary(first, more, |a, b| indicator(a <= b)),
-        Op::Greater => binary(first, more, |a, b| indicator(a > b)),
-        Op::GreaterOrEqual => binary(first, more, |a, b| indicator(a >= b)),
-        Op::Equal => binary(first, more, |a, b| indicator(a == b)),
-        Op::NotEqual => binary(first, more, |a, b| indicator(a != b)),
-        Op::And => binary(first, more, |a, b| a * b),
-        Op::Or => binary(first, more, or),
+        Op::Negate => update!(first, |x| -x),
+        Op::Abs => update!(first, |x| x.abs()),
+        Op::Exp => update!(first, |x| exp(x)),
+        Op::Ln => update!(first, |x| ln(x)),
+        Op::Sqrt => update!(first, |x| sqrt(x)),
+        Op::Sin => approximate!(first, UNUSED, |x, _y| functions::sin(x), core_math::sin(x)),
+        Op::Cos => approximate!(first, UNUSED, |x, _y| functions::cos(x), core_math::cos(x)),
+        Op::Tanh => update!(first, |x| functions::tanh(x)),
+        Op::Power(exponent) => raise(first, exponent),
+        Op::Add => update!(first, more[0], |a, b| a + b),
+        Op::Subtract => update!(first, more[0], |a, b| a - b),
+        Op::Multiply => update!(first, more[0], |a, b| a * b),
+        Op::Divide => update!(first, more[0], |a, b| a / b),
+        Op::Pow => approximate!(first, more[0], |x, y| functions::pow(x, y), core_math::pow(x, y)),
+        Op::Min => update!(first, more[0], |a, b| minimum(a, b)),
+        Op::Max => update!(first, more[0], |a, b| -minimum(-a, -b)),
+        Op::Less => update!(first, more[0], |a, b| indicator(a < b)),
+        Op::LessOrEqual => update!(first, more[0], |a, b| indicator(a <= b)),
+        Op::Greater => update!(first, more[0], |a, b| indicator(a > b)),
+        Op::GreaterOrEqual => update!(first, more[0], |a, b| indicator(a >= b)),
+        Op::Equal => update!(first, more[0], |a, b| indicator(a == b)),
+        Op::NotEqual => update!(first, more[0], |a, b| indicator(a != b)),
+        Op::And => update!(first, more[0], |a, b| a * b),
+        Op::Or => update!(first, more[0], |a, b| if a != 0.0 { a } else { b }),
         Op::If => {
             for ((c, a), b) in first.iter_mut().zip(&more[0]).zip(&more[1]) {
                 *c = if *c != 0.0 { *a } else { *b };
@@ -68,54 +106,36 @@ fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
     }
 }
 
-#[inline]
-fn unary(lanes: &mut [f64], f: impl Fn(f64) -> f64) {
-    for x in lanes {
-        *x = f(*x);
-    }
-}
-
-#[inline]
-fn binary(first: &mut [f64], more: &[Lanes], f: impl Fn(f64, f64) -> f64) {
-    for (a, b) in first.iter_mut().zip(&more[0]) {
-        *a = f(*a, *b);
-    }
-}
-
-#[inline]
+#[inline(always)]
 fn indicator(holds: bool) -> f64 {
     if holds { 1.0 } else { 0.0 }
 }
 
-/// Logical OR of two booleans represented as 0 and 1.
-#[inline]
-fn or(a: f64, b: f64) -> f64 {
-    if a != 0.0 { a } else { b }
-}
-
 /// The IEEE 754 `minimum`: propagates NaN and orders -0 below +0.
-#[inline]
+#[inline(always)]
 fn minimum(a: f64, b: f64) -> f64 {
-    if a.is_nan() || b.is_nan() {
-        return f64::NAN;
-    }
-    if a < b || (a == b && a.is_sign_negative()) { a } else { b }
+    let least = if (a < b) | ((a == b) & a.is_sign_negative()) { a } else { b };
+    if a.is_nan() { a } else { least }
 }
 
-/// Computes an integer power by right-to-left binary exponentiation, taking the reciprocal at the end if the exponent is
+/// Computes integer powers by right-to-left binary exponentiation, taking the reciprocal at the end if the exponent is
 /// negative. `x^0` is 1 for every x.
-#[inline]
-pub fn power(base: f64, exponent: i32) -> f64 {
+#[inline(always)]
+fn raise(lanes: &mut [f64], exponent: i32) {
+    let squares = &mut [0.0; LANES][..lanes.len()];
+    squares.copy_from_slice(lanes);
+    lanes.fill(1.0);
     let mut left = exponent.unsigned_abs();
-    let (mut result, mut square) = (1.0, base);
     while left > 0 {
         if left & 1 == 1 {
-            result *= square;
+            update!(lanes, squares, |power, square| power * square);
         }
         left >>= 1;
         if left > 0 {
-            square *= square;
+            update!(squares, |x| x * x);
         }
     }
-    if exponent < 0 { 1.0 / result } else { result }
+    if exponent < 0 {
+        update!(lanes, |power| 1.0 / power);
+    }
 }

@@ -58,6 +58,10 @@ mod tests {
         builder.finish()
     }
 
+    fn values_of(fine: &FineSketch) -> Vec<f64> {
+        fine.buckets().into_iter().flat_map(|(value, count)| (0..count).map(move |_| value)).collect()
+    }
+
     /// `count` evenly spaced values in `midpoint` ± `spread`, shuffled.
     fn cluster(midpoint: f64, spread: f64, count: usize) -> Vec<f64> {
         (0..count).map(|i| midpoint + spread * ((i * 7919 % count) as f64 / count as f64 * 2.0 - 1.0)).collect()
@@ -69,22 +73,22 @@ mod tests {
             let mut values = cluster(midpoint, spread, 30_000);
             let fine = filled(&values).expect("clustered values");
             values.sort_by(f64::total_cmp);
-            let mut last = f64::NEG_INFINITY;
+            let (sketched, mut last) = (values_of(&fine), f64::NEG_INFINITY);
             for rank in (0..30_000).step_by(997) {
-                let (found, exact) = (fine.at_rank(rank as u64).expect("a rank"), values[rank]);
+                let (found, exact) = (sketched[rank], values[rank]);
                 let error = (found - exact).abs();
                 assert!(error <= fine.relative_error() * exact.abs() && error <= 0.01 * spread, "{found} {exact}");
                 assert!(found >= last);
                 last = found;
             }
-            assert_eq!(fine.at_rank(30_000), None);
+            assert_eq!(sketched.len(), 30_000);
         }
     }
 
     #[test]
     fn dispersed_or_identical_values_have_no_fine_sketch() {
         let fine = filled(&[7.25, 7.0, 7.5, f64::NAN]).expect("clustered values");
-        assert!((fine.at_rank(1).expect("a rank") - 7.25).abs() < 1e-11);
+        assert!((values_of(&fine)[1] - 7.25).abs() < 1e-11);
         for values in [
             &[1.0, 2.0][..],
             &[-1.0, 1.0],

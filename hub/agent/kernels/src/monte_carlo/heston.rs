@@ -1,79 +1,120 @@
-//! The `heston` model, discretized with the full truncation Euler scheme.
+//! The `heston` model, discretized with Andersen's quadratic-exponential (QE) scheme with martingale correction.
 //!
-//! Step i uses word 2i for the variance's normal `a`, and word 2i + 1 for the price's independent normal `b`. With
-//! `dt = T/steps`, `root = sqrt(dt)` and `free = sqrt(1 − rho·rho)`, and starting from `x = 0` and `v = v0`, each step is:
-//! `p = v` if positive, else 0; `s = sqrt(p)·root`; `x += (r − q − 0.5·p)·dt + s·(rho·a + free·b)`;
-//! `v += kappa·(theta − p)·dt + xi·s·a`. The value is `exp(−r·T)·payoff(spot·exp(x))`.
+//! The next variance matches the mean m and the variance s² of its exact distribution. It is a scaled noncentral
+//! chi-square variate if ψ = s²/m² is at most 1.5, and otherwise either zero or an exponential variate. Unlike an Euler
+//! scheme, this stays accurate if the Feller condition 2κθ ≥ ξ² is violated. Step i uses normal 2i or uniform i for the
+//! variance, and normal 2i + 1 for the price.
 //!
-//! Source: R. Lord, R. Koekkoek, D. van Dijk, "A comparison of biased simulation schemes for stochastic volatility
-//! models", Quantitative Finance 10 (2010) 177-194.
+//! Source: L. Andersen, "Simple and efficient simulation of the Heston stochastic volatility model", Journal of
+//! Computational Finance 11 (2008) 1-42, with γ₁ = γ₂ = ½.
 
 use super::draws::Draws;
-use super::evaluator::{Engine, LANES, Lanes, averaged};
-use super::paths::{discount, payoff};
-use forge_adapters::monte_carlo::model::{Gbm, Heston};
+use super::evaluator::{Engine, LANES, vectorized};
+use super::paths::Payoff;
+use crate::math::{exp, ln, sqrt};
+use forge_adapters::monte_carlo::model::Heston;
 
-/// The state of a batch of paths, or of their antithetic counterparts.
-#[derive(Debug)]
-struct Paths {
-    x: Lanes,
-    v: Lanes,
+/// The value of ψ at which the scheme switches from the quadratic to the exponential branch.
+const PSI_CRITICAL: f64 = 1.5;
+/// The scheme divides by ξ, so a smaller ξ is raised to this value, which changes prices by about as much.
+const XI_MIN: f64 = 1e-7;
+
+/// The coefficients of one time step.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    /// m and s², as intercept and slope in the current variance.
+    mean: [f64; 2],
+    variance: [f64; 2],
+    drift: f64,
+    /// Andersen's K₂, and K₃ = K₄.
+    k2: f64,
+    k3: f64,
 }
 
-#[derive(Debug)]
+impl Step {
+    fn new(heston: &Heston) -> Step {
+        let Heston { kappa, theta, rho, .. } = *heston;
+        let (dt, xi) = (heston.maturity / f64::from(heston.steps), heston.xi.max(XI_MIN));
+        let (decay, reverted) = (exp(-kappa * dt), -core_math::expm1(-kappa * dt));
+        let spread = xi * xi * if reverted > f64::EPSILON { reverted / kappa } else { dt };
+        Step {
+            mean: [theta * reverted, decay],
+            variance: [0.5 * theta * reverted * spread, decay * spread],
+            drift: (heston.rate - heston.dividend_yield) * dt,
+            k2: 0.5 * dt * (kappa * rho / xi - 0.5) + rho / xi,
+            k3: 0.5 * dt * (1.0 - rho * rho),
+        }
+    }
+
+    /// Returns the next variance and the log return. The branches share their divisions and one logarithm.
+    #[inline(always)]
+    fn advance<const EXPONENTIAL: bool>(&self, v: f64, [z_variance, z_price, u]: [f64; 3]) -> (f64, f64) {
+        let (m, s2) = (self.mean[0] + self.mean[1] * v, self.variance[0] + self.variance[1] * v);
+        let is_quadratic = !EXPONENTIAL || s2 <= PSI_CRITICAL * m * m;
+        let select = |quadratic: f64, exponential: f64| if is_quadratic { quadratic } else { exponential };
+        // In Andersen's notation, `centre` is ab² or m, and `scale` is a or 1/β.
+        let centre = select(sqrt((m * m - 0.5 * s2).abs()), m);
+        let scale = select(0.5 * s2, s2 + m * m) / (m + centre + f64::MIN_POSITIVE);
+        let root = sqrt(centre) + sqrt(scale) * z_variance;
+        let mut next = root * root;
+        if EXPONENTIAL {
+            let excess = ln(m / (scale * u));
+            next = select(next, if excess > 0.0 { scale * excess } else { 0.0 });
+        }
+        // ln E[exp(A·next)], which is finite because the adapter requires ρξΔt ≤ 1.
+        let a = self.k2 + 0.5 * self.k3;
+        let rest = 1.0 - select(2.0 * a, a) * scale;
+        let ratio = a * centre / rest;
+        let log = ln(select(rest, 1.0 + ratio));
+        let correction = select(ratio - 0.5 * log, log) + 0.5 * self.k3 * v;
+        (next, self.drift + (self.k2 * next - correction) + sqrt(self.k3 * (v + next)) * z_price)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
 pub struct HestonPaths {
-    heston: Heston,
-    option: Gbm,
-    discount: f64,
-    normals: [Lanes; 2],
-    paths: [Paths; 2],
+    payoff: Payoff,
+    step: Step,
+    steps: u32,
+    v0: f64,
+    /// Whether ψ, which is at most ξ²/(2κθ), can exceed [`PSI_CRITICAL`].
+    needs_exponential: bool,
 }
 
 impl HestonPaths {
-    pub fn new(heston: Heston) -> HestonPaths {
-        let paths = || Paths { x: [0.0; LANES], v: [0.0; LANES] };
-        let option = heston.option();
-        HestonPaths {
-            heston,
-            option,
-            discount: discount(&option),
-            normals: [[0.0; LANES]; 2],
-            paths: [paths(), paths()],
-        }
+    pub fn new(heston: &Heston) -> HestonPaths {
+        let (payoff, step) = (Payoff::new(&heston.option()), Step::new(heston));
+        HestonPaths { payoff, step, steps: heston.steps, v0: heston.v0, needs_exponential: heston.can_reach_zero() }
+    }
+
+    fn walk<const EXPONENTIAL: bool>(&self, draws: &mut Draws, returns: &mut [f64]) {
+        let count = returns.len();
+        returns.fill(0.0);
+        vectorized!(draws.simd, {
+            let HestonPaths { payoff, step, steps, v0, .. } = *self;
+            let mut variances = [v0; LANES];
+            let [mut z_variance, mut z_price, mut u] = [[0.0; LANES]; 3];
+            for i in 0..u64::from(steps) {
+                draws.normals(2 * i, &mut z_variance[..count]);
+                draws.normals(2 * i + 1, &mut z_price[..count]);
+                if EXPONENTIAL {
+                    draws.uniforms(i, &mut u[..count]);
+                }
+                let drawn = z_variance.iter().zip(&z_price).zip(&u);
+                for ((x, v), ((z_variance, z_price), u)) in returns.iter_mut().zip(&mut variances).zip(drawn) {
+                    let (next, log_return) = step.advance::<EXPONENTIAL>(*v, [*z_variance, *z_price, *u]);
+                    (*v, *x) = (next, *x + log_return);
+                }
+            }
+            for x in returns {
+                *x = payoff.at(exp(*x));
+            }
+        });
     }
 }
 
 impl Engine for HestonPaths {
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        let Heston { rate, dividend_yield, steps, kappa, theta, xi, rho, .. } = self.heston;
-        let count = values.len();
-        let dt = self.heston.maturity / f64::from(steps);
-        let (root, free) = (libm::sqrt(dt), libm::sqrt(1.0 - rho * rho));
-        let signs: &[f64] = if draws.antithetic { &[1.0, -1.0] } else { &[1.0] };
-        for paths in &mut self.paths {
-            paths.x[..count].fill(0.0);
-            paths.v[..count].fill(self.heston.v0);
-        }
-        let [a, b] = &mut self.normals;
-        for step in 0..u64::from(steps) {
-            draws.normals(2 * step, a);
-            draws.normals(2 * step + 1, b);
-            for (paths, sign) in self.paths.iter_mut().zip(signs) {
-                let lanes = paths.x[..count].iter_mut().zip(&mut paths.v);
-                for ((x, v), (a, b)) in lanes.zip(a.iter().zip(b.iter())) {
-                    let (a, b) = (sign * a, sign * b);
-                    // `max` would swallow NaN.
-                    let p = if *v <= 0.0 { 0.0 } else { *v };
-                    let s = libm::sqrt(p) * root;
-                    *x += (rate - dividend_yield - 0.5 * p) * dt + s * (rho * a + free * b);
-                    *v += kappa * (theta - p) * dt + xi * s * a;
-                }
-            }
-        }
-        let value = |x: &f64| self.discount * payoff(&self.option, self.option.spot * core_math::exp(*x));
-        averaged(draws.antithetic, values, |mirrored, values| {
-            let paths = &self.paths[usize::from(mirrored)];
-            values.iter_mut().zip(&paths.x).for_each(|(out, x)| *out = value(x));
-        });
+        if self.needs_exponential { self.walk::<true>(draws, values) } else { self.walk::<false>(draws, values) }
     }
 }

@@ -8,17 +8,21 @@ pub mod exact_sums;
 pub mod expression;
 mod fine_sketch;
 mod formula;
+pub mod functions;
 mod heston;
 mod paths;
 pub mod philox;
+pub mod philox32;
 mod portfolio;
 mod sketch;
 mod tail;
 
 use crate::host::{Host, Stop};
+use crate::math::Simd;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use evaluator::{Evaluator, LANES};
+use draws::Draws;
+use evaluator::{Evaluator, LANES, vectorized};
 use exact_sums::ExactSums;
 use fine_sketch::FineSketchBuilder;
 use forge_adapters::monte_carlo::bootstrap as column;
@@ -33,6 +37,9 @@ use tail::TailBuilder;
 
 /// Time between progress reports, according to the cost model.
 const BATCH_NS: u64 = 2_000_000;
+/// Bounds on the samples between progress reports. Fewer would not fill the vector registers.
+const BATCH_SAMPLES_MIN: u64 = 32;
+const BATCH_SAMPLES_MAX: u64 = 1 << 16;
 
 /// A running shard.
 #[derive(Debug)]
@@ -57,6 +64,11 @@ impl ShardRun {
     /// # Errors
     /// [`Stop::BadPayload`] if the payload is invalid, or [`Stop::Failed`] if the blob cannot be read.
     pub fn new(payload: &[u8], host: &mut dyn Host) -> Result<ShardRun, Stop> {
+        ShardRun::with_simd(payload, host, Simd::detect())
+    }
+
+    /// Like [`ShardRun::new`], on the given instruction set.
+    pub fn with_simd(payload: &[u8], host: &mut dyn Host, simd: Simd) -> Result<ShardRun, Stop> {
         let mut payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let mut column = Vec::new();
         match &payload.model {
@@ -73,11 +85,13 @@ impl ShardRun {
         }
         let cost = plan::cell_cost_ns(&payload.model, payload.antithetic, column.len() as u64);
         let keep = |k: u64| k.min(payload.count) as usize;
-        let Payload { seed, stream, antithetic, .. } = payload;
+        // The bootstrap computes one sample at a time.
+        let step = if column.is_empty() { BATCH_SAMPLES_MIN } else { 1 };
+        let draws = Draws::new(payload.seed, payload.stream, simd);
         Ok(ShardRun {
-            batch: (BATCH_NS / cost).max(1),
+            batch: (BATCH_NS / cost).clamp(1, BATCH_SAMPLES_MAX).next_multiple_of(step),
             done: 0,
-            evaluator: Box::new(Evaluator::new(column, payload.model.clone(), seed, stream, antithetic)),
+            evaluator: Box::new(Evaluator::new(column, &payload.model, draws, payload.antithetic)),
             sums: ExactSums::default(),
             range: MinMax::default(),
             hist: payload.edges.as_ref().map(|edges| Histogram::new(edges.len())),
@@ -103,8 +117,9 @@ impl ShardRun {
 
     fn run_batch(&mut self, first: u64, values: &mut [f64]) {
         self.evaluator.evaluate(first, values);
-        self.sums.add(values);
-        self.range.add(values);
+        let simd = self.evaluator.simd();
+        self.sums.add(simd, values);
+        vectorized!(simd, self.range.add(values));
         if let (Some(hist), Some(edges)) = (&mut self.hist, &self.payload.edges) {
             hist.add(edges, values);
         }

@@ -1,178 +1,189 @@
 //! The `pi`, `european`, `asian` and `barrier` models.
 //!
-//! Prices follow geometric Brownian motion, simulated exactly with one normal variate per step.
+//! Prices follow geometric Brownian motion, simulated exactly. The state of a path is its log return `ln(price/spot)`,
+//! and step i uses normal i.
 
 use super::draws::Draws;
-use super::evaluator::{Engine, LANES, Lanes, averaged};
-use forge_adapters::monte_carlo::model::{Gbm, Model, Right};
+use super::evaluator::{Engine, LANES, vectorized};
+use crate::math::{exp, ln, sqrt};
+use forge_adapters::monte_carlo::model::{self, Gbm, Monitoring, Right};
 
-/// Returns the discount factor to maturity.
-pub(super) fn discount(gbm: &Gbm) -> f64 {
-    core_math::exp(-gbm.rate * gbm.maturity)
+/// The discounted payoff of a vanilla option.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Payoff {
+    spot: f64,
+    strike: f64,
+    /// 1 for a call, −1 for a put.
+    sign: f64,
+    discount: f64,
 }
 
-/// Returns the vanilla payoff at maturity.
-#[inline]
-pub(super) fn payoff(gbm: &Gbm, price: f64) -> f64 {
-    let gain = if gbm.option == Right::Call { price - gbm.strike } else { gbm.strike - price };
-    // `max` would swallow NaN and could return -0.
-    if gain <= 0.0 { 0.0 } else { gain }
+impl Payoff {
+    pub(super) fn new(gbm: &Gbm) -> Payoff {
+        let sign = if gbm.option == Right::Call { 1.0 } else { -1.0 };
+        Payoff { spot: gbm.spot, strike: gbm.strike, sign, discount: exp(-gbm.rate * gbm.maturity) }
+    }
+
+    /// Returns the value if the underlying ends at `growth` times the spot.
+    #[inline(always)]
+    pub(super) fn at(self, growth: f64) -> f64 {
+        let gain = self.sign * (self.spot * growth - self.strike);
+        // `max` would swallow NaN and could return -0.
+        self.discount * if gain <= 0.0 { 0.0 } else { gain }
+    }
 }
 
-/// Drift and volatility per step.
+/// The mean and standard deviation of the log return over one step.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     drift: f64,
-    vol: f64,
+    deviation: f64,
 }
 
 impl Step {
     fn new(gbm: &Gbm, steps: u32) -> Step {
         let (r, q, v) = (gbm.rate, gbm.dividend_yield, gbm.volatility);
         let dt = gbm.maturity / f64::from(steps);
-        Step { drift: (r - q - 0.5 * v * v) * dt, vol: v * libm::sqrt(dt) }
+        Step { drift: (r - q - 0.5 * v * v) * dt, deviation: v * sqrt(dt) }
     }
-}
 
-/// The state of a batch of paths, or of their antithetic counterparts.
-#[derive(Debug)]
-struct Batch {
-    price: Lanes,
-    /// Sum of the prices, or of their logarithms.
-    sum: Lanes,
-    hit: [bool; LANES],
+    #[inline(always)]
+    fn log_return(self, z: f64) -> f64 {
+        self.drift + self.deviation * z
+    }
 }
 
 #[derive(Debug)]
-pub struct Paths {
-    model: Model,
-    step: Step,
-    discount: f64,
-    /// Variates for the current step.
-    drawn: [Lanes; 2],
-    paths: [Batch; 2],
-}
+pub struct Pi;
 
-impl Paths {
-    /// `model` must be one of the models of this module.
-    pub fn new(model: Model) -> Self {
-        let (step, discount) = match model.gbm() {
-            Some(gbm) => (Step::new(gbm, model.steps()), discount(gbm)),
-            None => (Step { drift: 0.0, vol: 0.0 }, 1.0),
-        };
-        let paths = || Batch { price: [0.0; LANES], sum: [0.0; LANES], hit: [false; LANES] };
-        Paths { model, step, discount, drawn: [[0.0; LANES]; 2], paths: [paths(), paths()] }
-    }
-
-    fn pi(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        let [xs, ys] = &mut self.drawn;
-        draws.uniforms(0, xs);
-        draws.uniforms(1, ys);
-        averaged(draws.antithetic, values, |mirrored, values| {
-            for ((out, x), y) in values.iter_mut().zip(xs.iter()).zip(ys.iter()) {
-                let (x, y) = if mirrored { (1.0 - x, 1.0 - y) } else { (*x, *y) };
-                *out = if x * x + y * y <= 1.0 { 4.0 } else { 0.0 };
-            }
-        });
-    }
-
-    fn european(&mut self, gbm: Gbm, draws: &mut Draws, values: &mut [f64]) {
-        let Step { drift, vol } = self.step;
-        let normals = &mut self.drawn[0];
-        draws.normals(0, normals);
-        averaged(draws.antithetic, values, |mirrored, values| {
-            let sign = if mirrored { -1.0 } else { 1.0 };
-            for (out, z) in values.iter_mut().zip(normals.iter()) {
-                *out = self.discount * payoff(&gbm, gbm.spot * core_math::exp(drift + vol * (sign * z)));
-            }
-        });
-    }
-
-    fn asian(&mut self, gbm: Gbm, steps: u32, geometric: bool, draws: &mut Draws, values: &mut [f64]) {
-        let count = values.len();
-        for paths in &mut self.paths {
-            paths.price[..count].fill(gbm.spot);
-            paths.sum[..count].fill(0.0);
-        }
-        self.walk(steps, draws, count, |paths| {
-            for (sum, price) in paths.sum[..count].iter_mut().zip(&paths.price) {
-                *sum += if geometric { core_math::log(*price) } else { *price };
-            }
-            true
-        });
-        self.settle(draws.antithetic, values, |paths, i| {
-            let mean = paths.sum[i] / f64::from(steps);
-            payoff(&gbm, if geometric { core_math::exp(mean) } else { mean })
-        });
-    }
-
-    fn barrier(
-        &mut self,
-        gbm: Gbm,
-        steps: u32,
-        knock_in: bool,
-        is_hit: impl Fn(f64) -> bool,
-        draws: &mut Draws,
-        values: &mut [f64],
-    ) {
-        let count = values.len();
-        for paths in &mut self.paths {
-            paths.price[..count].fill(gbm.spot);
-            paths.hit[..count].fill(false);
-        }
-        self.walk(steps, draws, count, |paths| {
-            let mut all_hit = true;
-            for (hit, price) in paths.hit[..count].iter_mut().zip(&paths.price) {
-                *hit |= is_hit(*price);
-                all_hit &= *hit;
-            }
-            // Once every path has knocked out, all payoffs are 0.
-            knock_in || !all_hit
-        });
-        self.settle(draws.antithetic, values, |paths, i| {
-            if paths.hit[i] == knock_in { payoff(&gbm, paths.price[i]) } else { 0.0 }
-        });
-    }
-
-    /// Advances all paths, calling `visit` after each step. `visit` returns `false` if the remaining steps are irrelevant.
-    fn walk(&mut self, steps: u32, draws: &mut Draws, count: usize, mut visit: impl FnMut(&mut Batch) -> bool) {
-        let Step { drift, vol } = self.step;
-        let signs: &[f64] = if draws.antithetic { &[1.0, -1.0] } else { &[1.0] };
-        let normals = &mut self.drawn[0];
-        for step in 0..u64::from(steps) {
-            draws.normals(step, normals);
-            let mut is_live = false;
-            for (paths, sign) in self.paths.iter_mut().zip(signs) {
-                for (price, z) in paths.price[..count].iter_mut().zip(normals.iter()) {
-                    *price *= core_math::exp(drift + vol * (sign * z));
-                }
-                is_live |= visit(paths);
-            }
-            if !is_live {
-                return;
-            }
-        }
-    }
-
-    /// Writes the discounted payoffs.
-    fn settle(&self, antithetic: bool, values: &mut [f64], payoff: impl Fn(&Batch, usize) -> f64) {
-        averaged(antithetic, values, |mirrored, values| {
-            let paths = &self.paths[usize::from(mirrored)];
-            values.iter_mut().enumerate().for_each(|(i, out)| *out = self.discount * payoff(paths, i));
-        });
-    }
-}
-
-impl Engine for Paths {
+impl Engine for Pi {
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        match self.model {
-            Model::European(gbm) => self.european(gbm, draws, values),
-            Model::Asian { gbm, steps, geometric } => self.asian(gbm, steps, geometric, draws, values),
-            Model::Barrier { gbm, steps, barrier, up, knock_in } => {
-                let hit = move |price: f64| if up { price >= barrier } else { price <= barrier };
-                self.barrier(gbm, steps, knock_in, hit, draws, values);
+        let ys = &mut [0.0; LANES][..values.len()];
+        draws.uniforms(0, values);
+        draws.uniforms(1, ys);
+        vectorized!(draws.simd, {
+            for (x, y) in values.iter_mut().zip(ys) {
+                *x = if *x * *x + *y * *y <= 1.0 { 4.0 } else { 0.0 };
             }
-            _ => self.pi(draws, values),
-        }
+        });
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct European {
+    payoff: Payoff,
+    step: Step,
+}
+
+impl European {
+    pub fn new(gbm: &Gbm) -> European {
+        European { payoff: Payoff::new(gbm), step: Step::new(gbm, 1) }
+    }
+}
+
+impl Engine for European {
+    fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
+        draws.normals(0, values);
+        vectorized!(draws.simd, {
+            let European { payoff, step } = *self;
+            for value in values {
+                *value = payoff.at(exp(step.log_return(*value)));
+            }
+        });
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Asian {
+    payoff: Payoff,
+    step: Step,
+    steps: u32,
+    geometric: bool,
+}
+
+impl Asian {
+    pub fn new(gbm: &Gbm, steps: u32, geometric: bool) -> Asian {
+        Asian { payoff: Payoff::new(gbm), step: Step::new(gbm, steps), steps, geometric }
+    }
+}
+
+impl Engine for Asian {
+    fn evaluate(&mut self, draws: &mut Draws, sums: &mut [f64]) {
+        let (normals, returns) = (&mut [0.0; LANES][..sums.len()], &mut [0.0; LANES]);
+        sums.fill(0.0);
+        vectorized!(draws.simd, {
+            let Asian { payoff, step, steps, geometric } = *self;
+            for i in 0..u64::from(steps) {
+                draws.normals(i, normals);
+                let paths = sums.iter_mut().zip(returns.iter_mut()).zip(normals.iter());
+                if geometric {
+                    for ((sum, x), z) in paths {
+                        *x += step.log_return(*z);
+                        *sum += *x;
+                    }
+                } else {
+                    for ((sum, x), z) in paths {
+                        *x += step.log_return(*z);
+                        *sum += exp(*x);
+                    }
+                }
+            }
+            for sum in sums {
+                let mean = *sum / f64::from(steps);
+                *sum = payoff.at(if geometric { exp(mean) } else { mean });
+            }
+        });
+    }
+}
+
+/// Weights the payoff with the probability that the path has, or has not, hit the barrier.
+///
+/// With discrete monitoring, that probability is 0 or 1. With continuous monitoring, a single step is exact: a Brownian
+/// bridge whose ends are at distances a and b from the barrier hits it with probability `exp(−2ab/(σ²T))`.
+/// Source: P. Glasserman, "Monte Carlo Methods in Financial Engineering" (2004), §6.4.
+#[derive(Clone, Copy, Debug)]
+pub struct Barrier {
+    payoff: Payoff,
+    step: Step,
+    terms: model::Barrier,
+    /// The log return at which the barrier is hit.
+    level: f64,
+    is_breached: bool,
+}
+
+impl Barrier {
+    pub fn new(gbm: &Gbm, terms: model::Barrier) -> Barrier {
+        let (payoff, step) = (Payoff::new(gbm), Step::new(gbm, terms.steps()));
+        Barrier { payoff, step, terms, level: ln(terms.level / gbm.spot), is_breached: terms.is_hit_at(gbm.spot) }
+    }
+}
+
+impl Engine for Barrier {
+    fn evaluate(&mut self, draws: &mut Draws, survivals: &mut [f64]) {
+        let (normals, returns) = (&mut [0.0; LANES][..survivals.len()], &mut [0.0; LANES]);
+        survivals.fill(if self.is_breached { 0.0 } else { 1.0 });
+        vectorized!(draws.simd, {
+            let Barrier { payoff, step, terms, level, .. } = *self;
+            let side = if terms.up { 1.0 } else { -1.0 };
+            for i in 0..u64::from(terms.steps()) {
+                draws.normals(i, normals);
+                for ((survival, x), z) in survivals.iter_mut().zip(returns.iter_mut()).zip(normals.iter()) {
+                    *x += step.log_return(*z);
+                    *survival = if side * (level - *x) <= 0.0 { 0.0 } else { *survival };
+                }
+            }
+            if terms.monitoring == Monitoring::Continuous {
+                let slope = -2.0 * level / (step.deviation * step.deviation);
+                for (survival, x) in survivals.iter_mut().zip(returns.iter()) {
+                    let stays_clear = 1.0 - exp(slope * (level - x));
+                    *survival = if *survival == 0.0 { 0.0 } else { stays_clear };
+                }
+            }
+            for (value, x) in survivals.iter_mut().zip(returns.iter()) {
+                let weight = if terms.knock_in { 1.0 - *value } else { *value };
+                let weighted = weight * payoff.at(exp(*x));
+                *value = if weight == 0.0 { 0.0 } else { weighted };
+            }
+        });
     }
 }

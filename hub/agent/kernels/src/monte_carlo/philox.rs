@@ -6,11 +6,6 @@ const MULTIPLIERS: [u64; 2] = [0xD2E7_470E_E14C_6C93, 0xCA5A_8263_9512_1157];
 const WEYL: [u64; 2] = [0x9E37_79B9_7F4A_7C15, 0xBB67_AE85_84CA_A73B];
 const ROUNDS: usize = 10;
 
-/// The counter's last word for a model's variates.
-pub const PURPOSE_MODEL: u64 = 0;
-/// The counter's last word for bootstrap indices.
-pub const PURPOSE_RESAMPLE: u64 = 1;
-
 /// The round keys.
 #[derive(Clone, Copy, Debug)]
 pub struct Key([[u64; 2]; ROUNDS]);
@@ -43,22 +38,6 @@ pub fn block(key: &Key, counter: [u64; 4]) -> [u64; 4] {
 fn wide_product(a: u64, b: u64) -> (u64, u64) {
     let product = u128::from(a).wrapping_mul(u128::from(b));
     ((product >> 64) as u64, product as u64)
-}
-
-/// Returns words `4·number .. 4·number + 4` of a sample's stream. The counter starts at 1, as in NumPy.
-#[inline]
-pub fn sample_block(key: &Key, sample: u64, number: u64) -> [u64; 4] {
-    block(key, [number.wrapping_add(1), sample, 0, PURPOSE_MODEL])
-}
-
-/// Generates block `number` for `count` samples starting at `first`, with one output array per word.
-pub fn fill<const N: usize>(key: &Key, first: u64, number: u64, count: usize, words: &mut [[u64; N]; 4]) {
-    for i in 0..count {
-        let block = sample_block(key, first.wrapping_add(i as u64), number);
-        for (list, word) in words.iter_mut().zip(block) {
-            list[i] = word;
-        }
-    }
 }
 
 /// Maps a word to the open interval (0, 1), as the midpoint of one of 2⁵³ equal subintervals.
@@ -101,21 +80,6 @@ impl<'a> Words<'a> {
     pub fn uniform(&mut self) -> f64 {
         uniform(self.word())
     }
-
-    /// Returns an unbiased integer in `0..bound` by rejection sampling. `bound` must not be 0.
-    ///
-    /// Source: D. Lemire, "Fast random integer generation in an interval", ACM TOMACS 29 (2019), algorithm 5.
-    #[inline]
-    pub fn below(&mut self, bound: u64) -> u64 {
-        loop {
-            let product = u128::from(self.word()) * u128::from(bound);
-            let low = product as u64;
-            // The first test almost always avoids the division.
-            if low >= bound || low >= bound.wrapping_neg() % bound {
-                return (product >> 64) as u64;
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -145,26 +109,5 @@ mod tests {
         assert_eq!(uniform(0), 0.5 / 9007199254740992.0);
         assert_eq!(uniform(u64::MAX), 1.0 - f64::EPSILON / 2.0);
         assert_eq!(uniform(1 << 63), 0.5 + 0.5 / 9007199254740992.0);
-    }
-
-    #[test]
-    fn indices_are_below_their_bound_and_reach_every_value() {
-        let key = Key::new(1, 2);
-        for bound in [1, 2, 3, 7, 1000, (1 << 63) + 1] {
-            let mut words = Words::new(&key, [5, 0, PURPOSE_RESAMPLE]);
-            let mut seen = [false; 7];
-            for _ in 0..200 {
-                let index = words.below(bound);
-                assert!(index < bound);
-                if let Some(seen) = seen.get_mut(index as usize) {
-                    *seen = true;
-                }
-            }
-            assert!(bound > 7 || seen[..bound as usize].iter().all(|seen| *seen));
-        }
-        // A bound just above half the range rejects nearly half of all words.
-        let mut words = Words::new(&key, [5, 0, PURPOSE_RESAMPLE]);
-        (0..200).for_each(|_| assert!(words.below((1 << 63) + 1) <= 1 << 63));
-        assert!(words.counter[0] > 75, "{}", words.counter[0]);
     }
 }

@@ -1,92 +1,123 @@
 //! Builds a shard's quantile sketch.
 
 use alloc::boxed::Box;
-use alloc::vec;
 use alloc::vec::Vec;
-use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, OCTAVES, Sketch, key};
+use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, Sketch, key};
 
-/// Builds a sketch, with one lazily allocated page of counters per octave.
+/// Number of combinations of a double's sign and exponent.
+const PLACES: usize = 1 << 12;
+/// Number of low bits that a bucket ignores.
+const IGNORED_BITS: u32 = 52 - BUCKETS_PER_OCTAVE.ilog2();
+/// Subnormals are counted in octaves of their own, after being multiplied by this power of two.
+const SUBNORMAL_SCALE: f64 = (1u64 << 52) as f64;
+
+/// Counts values by their leading bits, with one lazily allocated page of counters per sign and exponent.
 #[derive(Debug)]
-pub struct SketchBuilder {
-    zero: u64,
-    /// Each octave's page index plus one, or 0 if it has no page. Positive octaves come first.
-    places: Box<[u32]>,
+struct Counters {
+    /// Each page's index plus one, or 0 if it does not exist.
+    places: Box<[u16; PLACES]>,
     pages: Vec<[u64; BUCKETS_PER_OCTAVE]>,
 }
 
-impl Default for SketchBuilder {
+impl Default for Counters {
     fn default() -> Self {
-        SketchBuilder { zero: 0, places: vec![0; 2 * OCTAVES].into_boxed_slice(), pages: Vec::new() }
+        Counters { places: Box::new([0; PLACES]), pages: Vec::new() }
     }
 }
 
+impl Counters {
+    #[inline(always)]
+    fn add(&mut self, value: f64) {
+        let place = &mut self.places[(value.to_bits() >> 52) as usize];
+        if *place == 0 {
+            self.pages.push([0; BUCKETS_PER_OCTAVE]);
+            *place = self.pages.len() as u16;
+        }
+        let bucket = (value.to_bits() >> IGNORED_BITS) as usize % BUCKETS_PER_OCTAVE;
+        self.pages[usize::from(*place) - 1][bucket] += 1;
+    }
+
+    /// Returns the value of least magnitude and the count of each nonempty bucket, in the order of their bit patterns.
+    fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
+        (0u64..).zip(self.places.iter()).filter(|(_, place)| **place != 0).flat_map(|(leading, place)| {
+            let counts = (0u64..).zip(self.pages[usize::from(*place) - 1]).filter(|(_, count)| *count > 0);
+            counts.map(move |(bucket, count)| (f64::from_bits(leading << 52 | bucket << IGNORED_BITS), count))
+        })
+    }
+}
+
+/// Builds a sketch. Zeros and signs take no branches, because those would be mispredicted for half of all payoffs.
+#[derive(Debug, Default)]
+pub struct SketchBuilder {
+    subnormal: Counters,
+    other: Counters,
+}
+
 impl SketchBuilder {
-    /// Adds values, ignoring NaN and infinities.
+    /// Adds values. NaN and infinities are left out of the sketch.
     pub fn add(&mut self, values: &[f64]) {
-        for value in values.iter().filter(|v| v.is_finite()) {
-            if *value == 0.0 {
-                self.zero += 1;
-                continue;
+        for value in values {
+            if value.abs().to_bits().wrapping_sub(1) < f64::MIN_POSITIVE.to_bits() - 1 {
+                self.subnormal.add(value * SUBNORMAL_SCALE);
+            } else {
+                self.other.add(*value);
             }
-            let key = key(*value) as usize;
-            let side = if *value < 0.0 { OCTAVES } else { 0 };
-            let place = &mut self.places[side + key / BUCKETS_PER_OCTAVE];
-            if *place == 0 {
-                self.pages.push([0; BUCKETS_PER_OCTAVE]);
-                *place = self.pages.len() as u32;
-            }
-            self.pages[*place as usize - 1][key % BUCKETS_PER_OCTAVE] += 1;
         }
     }
 
     pub fn sketch(&self) -> Sketch {
-        let side = |from: usize| {
-            let mut buckets = Vec::new();
-            for (octave, place) in self.places[from..from + OCTAVES].iter().enumerate().filter(|(_, p)| **p != 0) {
-                for (i, count) in self.pages[*place as usize - 1].iter().enumerate().filter(|(_, c)| **c != 0) {
-                    buckets.push(((octave * BUCKETS_PER_OCTAVE + i) as u32, *count));
-                }
+        let mut sketch = Sketch::default();
+        let subnormal = self.subnormal.buckets().map(|(value, count)| (value / SUBNORMAL_SCALE, count));
+        for (value, count) in subnormal.chain(self.other.buckets()).filter(|(value, _)| value.is_finite()) {
+            if value == 0.0 {
+                sketch.zero += count;
+            } else {
+                let side = if value < 0.0 { &mut sketch.negative } else { &mut sketch.positive };
+                side.push((key(value), count));
             }
-            buckets
-        };
-        Sketch { zero: self.zero, positive: side(0), negative: side(OCTAVES) }
+        }
+        sketch.shrink_to_limit();
+        sketch
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::monte_carlo::sketch::RELATIVE_ERROR;
+    use forge_adapters::monte_carlo::sketch::BUCKETS_MAX;
 
-    #[test]
-    fn ranks_start_at_the_lowest_value() {
+    fn of(values: &[f64]) -> Sketch {
         let mut builder = SketchBuilder::default();
-        builder.add(&[-8.0, -1.0, 0.0, -0.0, 1.0, 8.0, f64::NAN, f64::INFINITY]);
-        let sketch = builder.sketch();
-        assert_eq!(sketch.total(), Some(6));
-        let near = |rank: u64, value: f64| {
-            let found = sketch.at_rank(rank).expect("the rank exists");
-            assert!((found - value).abs() <= value.abs() * RELATIVE_ERROR, "{rank}: {found}");
-        };
-        for (rank, value) in [-8.0, -1.0, 0.0, 0.0, 1.0, 8.0].into_iter().enumerate() {
-            near(rank as u64, value);
+        builder.add(values);
+        builder.sketch()
+    }
+
+    fn assert_accurate(sketch: &Sketch, sorted: &[f64]) {
+        let found: Vec<f64> = sketch.buckets().flat_map(|(value, count)| (0..count).map(move |_| value)).collect();
+        assert_eq!(found.len(), sorted.len());
+        for (found, value) in found.iter().zip(sorted) {
+            assert!((found - value).abs() <= value.abs() * sketch.relative_error(), "{found:e} for {value:e}");
         }
-        assert_eq!(sketch.at_rank(6), None);
     }
 
     #[test]
-    fn merged_sketches_equal_the_sketch_of_the_union() {
-        let of = |values: &[f64]| {
-            let mut builder = SketchBuilder::default();
-            builder.add(values);
-            builder.sketch()
-        };
-        let (a, b) = ([1.0, 3.0, -2.0, 0.0, 1e9], [2.0, 1.0, 7e-5, -2.0]);
-        let mut merged = of(&a);
-        merged.merge(&of(&b));
-        let mut other_way = of(&b);
-        other_way.merge(&of(&a));
-        let whole: Vec<f64> = a.into_iter().chain(b).collect();
-        assert_eq!((&merged, &other_way), (&of(&whole), &of(&whole)));
+    fn buckets_ascend_and_leave_out_non_finite_values() {
+        let finite = [-8.0, -1.0, -3e-320, 0.0, -0.0, 5e-324, 1e-310, 1.0, 8.0, f64::MAX];
+        let sketch = of(&[&finite[..], &[f64::NAN, f64::INFINITY]].concat());
+        assert_eq!(sketch.relative_error(), 1.0 / 256.0);
+        assert_accurate(&sketch, &finite);
+    }
+
+    #[test]
+    fn merged_sketches_equal_the_sketch_of_the_union_even_if_it_is_coarser() {
+        let values: Vec<f64> = (0..30_000).map(|i| core_math::exp(f64::from(i - 15_000) / 100.0)).collect();
+        let whole = of(&values);
+        assert!(whole.len() <= BUCKETS_MAX && whole.shift == 3, "{} {}", whole.len(), whole.shift);
+        assert_accurate(&whole, &values);
+        for size in [5_000, 14_000] {
+            let mut merged = Sketch::default();
+            values.chunks(size).rev().for_each(|part| merged.merge(&of(part)));
+            assert!(merged == whole, "{size}");
+        }
     }
 }

@@ -98,7 +98,10 @@ fn barrier_breached_at_inception_counts_as_hit() {
         serde_json::from_slice::<Value>(&document).expect("JSON")
     };
     let barrier = |barrier: f64, direction: &str, knock: &str| {
-        of("barrier", json!({"steps": 1, "barrier": barrier, "direction": direction, "knock": knock}))
+        of(
+            "barrier",
+            json!({"steps": 1, "barrier": barrier, "direction": direction, "knock": knock, "monitoring": "discrete"}),
+        )
     };
     let plain = of("european", json!({}));
     assert_eq!(plain["warnings"], Value::Null);

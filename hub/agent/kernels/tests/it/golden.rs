@@ -44,59 +44,51 @@ fn encodings_on(
     ]
 }
 
-fn check(name: &str, found: [String; 5], golden: &str) {
-    let found = found.join("\n") + "\n";
-    assert_eq!(found, golden, "{name}: output differs from the golden file; found:\n{found}");
+/// Compares encodings with a golden file, which `UPDATE_GOLDEN=1` regenerates.
+fn check(name: &str, found: [String; 5]) {
+    let (found, path) = (found.join("\n") + "\n", format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")));
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(&path, &found).expect("write the golden file");
+    }
+    let golden = std::fs::read_to_string(&path).expect("read the golden file");
+    assert_eq!(found, golden, "{name}: output differs from the golden file; regenerate it with UPDATE_GOLDEN=1");
 }
 
 #[test]
 fn null_matches_golden_file() {
     let found = encodings("null", json!({"shards": 3, "sleep_us": 7, "payload_bytes": 2}), None, |_| vec![0, 0]);
-    check("null", found, include_str!("../golden/null.txt"));
+    check("null", found);
 }
 
 #[test]
 fn pi_and_barrier_match_golden_files() {
     let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
     let pi = json!({"model": "pi", "samples": 10, "seed": 1});
-    check("pi", encodings("monte_carlo", pi, Some(4), run), include_str!("../golden/pi.txt"));
+    check("pi", encodings("monte_carlo", pi, Some(4), run));
     let barrier = json!({"model": "barrier", "samples": 40, "seed": 2, "stream": 3, "antithetic": true,
         "params": {"spot": 100, "strike": 95, "rate": 0.03, "dividend_yield": 0.01, "volatility": 0.25, "maturity": 0.5,
             "option": "call", "steps": 3, "barrier": 90, "direction": "down", "knock": "out"},
         "outputs": ["mean", "variance", "stderr", "hist", "quantiles"], "hist": {"edges": [0, 5, 10]},
         "quantiles": [0.25, 0.9], "exact_tail": true});
-    check("barrier", encodings("monte_carlo", barrier, Some(16), run), include_str!("../golden/barrier.txt"));
+    check("barrier", encodings("monte_carlo", barrier, Some(16), run));
 }
 
 #[test]
 fn other_models_match_golden_files() {
     let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
-    for (model, golden, params) in [
-        (
-            "integral",
-            include_str!("../golden/integral.txt"),
-            json!({"expression": "if(x0 < x1, 1, x1^2)", "lower": [0, -1], "upper": [1, 1.5]}),
-        ),
-        (
-            "expr",
-            include_str!("../golden/expr.txt"),
-            json!({"expression": "tanh(a*z0) + u1^b", "constants": {"b": 3, "a": 0.5}}),
-        ),
+    for (model, params) in [
+        ("integral", json!({"expression": "if(x0 < x1, 1, x1^2)", "lower": [0, -1], "upper": [1, 1.5]})),
+        ("expr", json!({"expression": "tanh(a*z0) + u1^b", "constants": {"b": 3, "a": 0.5}})),
         (
             "heston",
-            include_str!("../golden/heston.txt"),
             json!({"spot": 100, "strike": 95, "rate": 0.03, "dividend_yield": 0.01, "maturity": 0.5, "option": "put", "steps": 3,
                 "v0": 0.04, "kappa": 1.5, "theta": 0.06, "xi": 0.9, "rho": -0.6}),
         ),
-        (
-            "portfolio_var",
-            include_str!("../golden/portfolio_var.txt"),
-            json!({"weights": [10, -4], "mean": [0.01, 0], "covariance": [[0.04, 0.01], [0.01, 0.09]]}),
-        ),
+        ("portfolio_var", json!({"weights": [10, -4], "mean": [0.01, 0], "covariance": [[0.04, 0.01], [0.01, 0.09]]})),
     ] {
-        let spec = json!({"model": model, "samples": 12, "seed": 2, "stream": 3, "antithetic": true, "params": params,
+        let spec = json!({"model": model, "samples": 12, "seed": 2, "stream": 3, "antithetic": model != "portfolio_var", "params": params,
             "outputs": ["mean", "variance", "stderr", "quantiles"], "quantiles": [0.25, 0.9], "exact_tail": true});
-        check(model, encodings("monte_carlo", spec, Some(5), run), golden);
+        check(model, encodings("monte_carlo", spec, Some(5), run));
     }
 }
 
@@ -109,5 +101,5 @@ fn bootstrap_matches_golden_file() {
         "params": {"column": blobs.keep(&file).to_string(), "statistic": "median"}});
     let run = |payload: &[u8]| kernel::run(payload, &mut MemoryHost::new(&blobs)).expect("valid payload");
     let found = encodings_on(&blobs, "monte_carlo", spec, Some(5), &run);
-    check("bootstrap", found, include_str!("../golden/bootstrap.txt"));
+    check("bootstrap", found);
 }

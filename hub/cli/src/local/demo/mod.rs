@@ -36,7 +36,7 @@ pub struct DemoOptions {
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Number of simulated price paths
-    #[arg(long, default_value_t = 60_000_000)]
+    #[arg(long, default_value_t = 400_000_000)]
     pub samples: u64,
     /// Inject a fault, to show that the demo detects it
     #[arg(long = "break", value_enum)]

@@ -4,9 +4,9 @@
 //! left-associative except `^`: `-2^2` is −4, `2^3^2` is 512 and `2^-1` is 0.5. Numbers and booleans are distinct types,
 //! so `a < b < c` is an error. Both branches of an `if` are evaluated.
 //!
-//! `+ - * /` and `sqrt` follow IEEE 754, and `exp ln sin cos tanh pow` are correctly rounded. `min` and `max` propagate
-//! NaN and order −0 below +0. `^` uses repeated squaring if its exponent is an integer constant below 2³¹, and `pow`
-//! otherwise. The choice is made at compile time so that all samples round the same way.
+//! `+ - * /` and `sqrt` follow IEEE 754, and `exp ln sin cos tanh pow` have a relative error below 10⁻¹⁴. `min` and
+//! `max` propagate NaN and order −0 below +0. `^` uses repeated squaring if its exponent is an integer constant below
+//! 2³¹, and `pow` otherwise. The choice is made at compile time so that all samples round the same way.
 
 mod lexer;
 mod parser;
@@ -121,16 +121,12 @@ impl Op {
     /// Estimated time per value, in tenths of a nanosecond.
     fn cost(self) -> u64 {
         match self {
-            Op::Exp => 65,
-            Op::Ln => 75,
-            Op::Sin | Op::Cos => 185,
-            Op::Tanh => 260,
-            Op::Pow => 380,
-            Op::Sqrt => 32,
-            Op::Power(n) => 10 + 6 * u64::from(32 - n.unsigned_abs().leading_zeros()),
-            Op::Min | Op::Max => 15,
-            Op::Divide => 9,
-            _ => 3,
+            Op::Sqrt => 12,
+            Op::Exp | Op::Ln | Op::Sin | Op::Cos | Op::Tanh => 22,
+            Op::Pow => 50,
+            Op::Power(n) => 4 + 2 * u64::from(32 - n.unsigned_abs().leading_zeros()),
+            Op::Divide => 8,
+            _ => 2,
         }
     }
 }

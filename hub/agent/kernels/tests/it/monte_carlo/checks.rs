@@ -54,6 +54,7 @@ fn each_manipulation_sets_its_bit() {
     assert_eq!(manipulated(|t| t.hist.iter_mut().for_each(|h| h.over = u64::MAX)), CHECK_HIST);
     assert_eq!(manipulated(|t| t.hist = None), CHECK_HIST);
     assert_eq!(manipulated(|t| t.sketch.iter_mut().for_each(|s| s.zero += 1)), CHECK_SKETCH);
+    assert_ne!(manipulated(|t| t.sketch.iter_mut().for_each(|s| s.shift = 1)), 0);
     assert_eq!(manipulated(|t| t.sketch = None), CHECK_SKETCH);
     assert_eq!(manipulated(|t| t.min = FloatBits::new(0.5)), CHECK_RANGE);
     assert_ne!(manipulated(|t| t.max = FloatBits::new(1e6)) & CHECK_RANGE, 0);

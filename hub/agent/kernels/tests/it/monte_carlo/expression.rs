@@ -1,8 +1,10 @@
 //! Tests the expression language against an independent evaluator and with random input.
 
 use forge_adapters::monte_carlo::expr::{DEPTH_MAX, ExprFault, Names, OPS_MAX, Program, TEXT_BYTES_MAX, Variable};
+use forge_kernels::math::{self, Simd};
 use forge_kernels::monte_carlo::evaluator::LANES;
 use forge_kernels::monte_carlo::expression::Machine;
+use forge_kernels::monte_carlo::functions::{self, tanh};
 use proptest::prelude::*;
 
 /// Values of the variables and constants.
@@ -10,6 +12,24 @@ const UNIFORM: f64 = 0.3;
 const NORMAL: f64 = -1.7;
 const HALF: f64 = 0.5;
 const FOUR: f64 = 4.0;
+
+fn sin(x: f64) -> f64 {
+    or_exact(functions::sin(x), core_math::sin(x))
+}
+
+fn cos(x: f64) -> f64 {
+    or_exact(functions::cos(x), core_math::cos(x))
+}
+
+fn pow(x: f64, y: f64) -> f64 {
+    or_exact(functions::pow(x, y), core_math::pow(x, y))
+}
+
+/// Returns a fast function's value, after checking it against the correctly rounded one, or that one if it declined.
+fn or_exact(fast: f64, exact: f64) -> f64 {
+    assert!(fast.is_nan() || (fast - exact).abs() <= 1e-14 * exact.abs().max(1e-300), "{fast:e} for {exact:e}");
+    if fast.is_nan() { exact } else { fast }
+}
 
 fn compile(text: &str) -> Result<Program, ExprFault> {
     Program::compile(text, Names::Draws(&[("half".into(), HALF), ("four".into(), FOUR)]))
@@ -24,7 +44,7 @@ fn value(text: &str) -> f64 {
     };
     let inputs: Vec<[f64; LANES]> = program.variables().iter().map(|v| [number(v); LANES]).collect();
     let mut values = [0.0; 3];
-    Machine::new(program).run(&inputs, &mut values);
+    Machine::new(program).run(Simd::detect(), &inputs, &mut values);
     assert!(values.iter().all(|v| v.to_bits() == values[0].to_bits()), "lanes differ: {text}");
     values[0]
 }
@@ -53,10 +73,10 @@ fn precedence_is_as_documented() {
         (" 1.5e1\n+ .5 + 2. ", 17.5),
         ("four^half", 2.0),
         ("half^four", 0.0625),
-        ("pow(2, 0.5)^2", core_math::pow(core_math::pow(2.0, 0.5), 2.0)),
+        ("pow(2, 0.5)^2", pow(pow(2.0, 0.5), 2.0)),
         ("max(min(3, 4), 2) + abs(-1)", 4.0),
-        ("sqrt(2) + exp(1) * ln(10)", 2f64.sqrt() + core_math::exp(1.0) * core_math::log(10.0)),
-        ("sin(1) - cos(1) / tanh(1)", core_math::sin(1.0) - core_math::cos(1.0) / core_math::tanh(1.0)),
+        ("sqrt(2) + exp(1) * ln(10)", 2f64.sqrt() + math::exp(1.0) * math::ln(10.0)),
+        ("sin(1) - cos(1) / tanh(1)", sin(1.0) - cos(1.0) / tanh(1.0)),
         ("u0 + u7 * z1", UNIFORM + (UNIFORM + 7.0) * (NORMAL + 1.0)),
     ] {
         assert_eq!(value(text).to_bits(), expected.to_bits(), "{text}: {}", value(text));
@@ -85,9 +105,9 @@ fn only_constant_integer_exponents_use_repeated_squaring() {
     assert_eq!(value("(1 + u0/3)^5"), (1.0 * x) * (squared * squared));
     assert_eq!(value("(1 + u0/3)^-2"), 1.0 / squared);
     assert_eq!(value("(1 + u0/3)^four"), squared * squared);
-    assert_eq!(value("(1 + u0/3)^(2 + 3)"), core_math::pow(x, 5.0));
-    assert_eq!(value("pow(1 + u0/3, 5)"), core_math::pow(x, 5.0));
-    assert_eq!(value("(1 + u0/3)^2147483648"), core_math::pow(x, 2147483648.0));
+    assert_eq!(value("(1 + u0/3)^(2 + 3)"), pow(x, 5.0));
+    assert_eq!(value("pow(1 + u0/3, 5)"), pow(x, 5.0));
+    assert_eq!(value("(1 + u0/3)^2147483648"), pow(x, 2147483648.0));
 }
 
 #[test]
@@ -224,13 +244,13 @@ fn evaluate(tree: &Tree) -> f64 {
                     }
                 }
                 "abs" => a[0].abs(),
-                "exp" => core_math::exp(a[0]),
-                "ln" => core_math::log(a[0]),
+                "exp" => math::exp(a[0]),
+                "ln" => math::ln(a[0]),
                 "sqrt" => a[0].sqrt(),
-                "sin" => core_math::sin(a[0]),
-                "cos" => core_math::cos(a[0]),
-                "tanh" => core_math::tanh(a[0]),
-                _ => core_math::pow(a[0], a[1]),
+                "sin" => sin(a[0]),
+                "cos" => cos(a[0]),
+                "tanh" => tanh(a[0]),
+                _ => pow(a[0], a[1]),
             }
         }
         Tree::Infix("^", base, exponent) => {
@@ -240,7 +260,7 @@ fn evaluate(tree: &Tree) -> f64 {
             };
             let (x, y) = (evaluate(base), evaluate(exponent));
             if !written || y.trunc() != y || y.abs() > 2147483647.0 {
-                return core_math::pow(x, y);
+                return pow(x, y);
             }
             // Compute all squares first, then multiply those selected by the exponent's bits.
             let squares = (0..32).scan(x, |square, _| {

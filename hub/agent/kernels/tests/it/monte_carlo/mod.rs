@@ -7,12 +7,15 @@ mod oracle_models;
 mod oracle_numbers;
 mod oracle_paths;
 mod properties;
+mod warnings;
 
 use forge_adapters::Registry;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::summary::Summary;
 use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo as kernel;
+use forge_kernels::monte_carlo::draws::Draws;
 use forge_kernels::monte_carlo::evaluator::Evaluator;
 use forge_projections::adapter::{Adapter, Adapters, JobProgress, PlanHints};
 use serde_json::Value;
@@ -41,16 +44,42 @@ fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, S
     (document, summary, Payload::decode(&payload(0)).expect("valid payload"))
 }
 
-/// Evaluates the first samples in batches of the given sizes, and formats them as the oracles do.
-fn evaluated(mut evaluator: Evaluator, batches: &[usize]) -> String {
-    let mut values = vec![0.0; batches.iter().sum()];
-    let mut first = 0;
-    for count in batches {
-        evaluator.evaluate(first as u64, &mut values[first..first + count]);
-        first += count;
+/// Evaluates a payload's first samples in batches of the given sizes, and asserts that SIMD does not change a bit.
+fn evaluated(payload: &Payload, column: &[f64], batches: &[usize]) -> Vec<f64> {
+    let [baseline, detected] = [Simd::BASELINE, Simd::detect()].map(|simd| {
+        let draws = Draws::new(payload.seed, payload.stream, simd);
+        let mut evaluator = Evaluator::new(column.to_vec(), &payload.model, draws, payload.antithetic);
+        let mut values = vec![0.0; batches.iter().sum()];
+        let mut first = 0;
+        for count in batches {
+            evaluator.evaluate(first as u64, &mut values[first..first + count]);
+            first += count;
+        }
+        values
+    });
+    assert!(baseline.iter().zip(&detected).all(|(a, b)| a.to_bits() == b.to_bits()), "{payload:?}");
+    detected
+}
+
+/// Asserts that samples and their statistics match an oracle, whose elementary functions round differently.
+fn assert_matches(values: &[f64], document: &Value, expected: &Value, spec: &Value) {
+    let wanted = doubles(&expected["values"]);
+    assert_eq!(values.len(), wanted.len());
+    for (i, (value, wanted)) in values.iter().zip(wanted).enumerate() {
+        assert!(is_close(*value, wanted), "sample {i} is {value}, not {wanted}: {spec}");
     }
-    let values: Vec<String> = values.iter().map(|value| format!("{:016x}", value.to_bits())).collect();
-    values.join(" ")
+    for field in ["mean", "variance", "stderr", "min", "max"] {
+        let (found, wanted) = (double(hex(&document[field])), doubles(&expected[field])[0]);
+        assert!(is_close(found, wanted), "{field} is {found}, not {wanted}: {spec}");
+    }
+}
+
+fn is_close(found: f64, expected: f64) -> bool {
+    (found - expected).abs() <= 1e-12 * expected.abs().max(1.0)
+}
+
+fn doubles(text: &Value) -> Vec<f64> {
+    text.as_str().expect("the oracle writes hex").split(' ').map(double).collect()
 }
 
 /// Returns the bit pattern of a float in a result document, in hex.

@@ -1,13 +1,13 @@
 //! Conformance, errors and edge cases of the `integral`, `expr`, `heston`, `portfolio_var` and `bootstrap` models.
 
-use super::adapter;
-use forge_adapters::monte_carlo::model::Model;
+use super::{adapter, evaluated, run};
+
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_kernels::host::{Bare, Stop};
-use forge_kernels::monte_carlo::evaluator::{Evaluator, LANES};
+use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::{self as kernel, ShardRun};
 use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
 use proptest::prelude::*;
@@ -74,12 +74,27 @@ fn every_model_conforms() {
     for model in ["integral", "expr", "heston", "portfolio_var"] {
         for antithetic in [false, true] {
             let mut spec = good(model);
-            spec["antithetic"] = json!(antithetic);
+            spec["antithetic"] = json!(antithetic && model != "portfolio_var");
             spec["exact_tail"] = json!(antithetic);
             let document = conforming(spec, &MemoryBlobs::default());
             assert_eq!([&document["nan"], &document["inf"]], [0, 0], "{model}");
             assert!(document["variance"]["value"].as_f64() > Some(0.0), "{model}: {document}");
         }
+    }
+}
+
+#[test]
+fn simd_and_baseline_give_the_same_result() {
+    for model in ["integral", "expr", "heston", "portfolio_var"] {
+        let mut spec = good(model);
+        spec["samples"] = json!(5_000);
+        let (_, _, payload) = run(&spec, Some(5_000), &MemoryBlobs::default());
+        let [baseline, detected] = [Simd::BASELINE, Simd::detect()].map(|simd| {
+            let mut shard = ShardRun::with_simd(&payload.encode(), &mut Bare, simd).expect("valid payload");
+            shard.advance(payload.count);
+            shard.result()
+        });
+        assert_eq!(baseline, detected, "{model}");
     }
 }
 
@@ -118,7 +133,8 @@ fn results_fit_inline_for_any_distribution() {
     let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
     let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
     assert_eq!(adapter().check_result(&spec, &plan.body, 0, &result), 0);
-    assert!(result.len() <= INLINE_BYTES_MAX && result.len() > INLINE_BYTES_MAX / 3, "{}", result.len());
+    assert!(result.len() <= INLINE_BYTES_MAX && result.len() > INLINE_BYTES_MAX / 4, "{}", result.len());
+    assert!(plan.shard_count <= 4, "the size of a result does not force small shards: {}", plan.shard_count);
 }
 
 #[test]
@@ -256,15 +272,12 @@ const LEVELS: [f64; 7] = [0.001, 0.01, 0.25, 0.5, 0.5001, 0.99, 0.999];
 
 #[test]
 fn quantiles_of_clustered_values_are_ordered_and_within_their_error_bound() {
-    let model = Model::Expr { expression: "z0".into(), constants: Vec::new() };
-    let mut evaluator = Evaluator::new(Vec::new(), model, 1, 0, false);
-    let mut normals = vec![0.0; 20_000];
-    for (i, batch) in normals.chunks_mut(LANES).enumerate() {
-        evaluator.evaluate((i * LANES) as u64, batch);
-    }
+    let spec = json!({"model": "expr", "params": {"expression": "z0"}, "samples": 1, "seed": 1});
+    let mut normals = evaluated(&run(&spec, None, &MemoryBlobs::default()).2, &[], &[250; 80]);
     normals.sort_by(f64::total_cmp);
     for (middle, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 1.0), (100.0, 20.0)] {
-        for exact_tail in [false, true] {
+        // A long exact tail is slow in a debug build, so it is only combined with the negative cluster.
+        for exact_tail in [false, true].into_iter().filter(|exact_tail| !exact_tail || middle < 0.0) {
             let (values, errors) = quantiles(middle, spread, exact_tail);
             assert!(values.is_sorted(), "{middle} {exact_tail}: {values:?}");
             for ((q, value), error) in LEVELS.iter().zip(&values).zip(&errors) {
@@ -286,7 +299,7 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
     let hints = PlanHints { shard_cells: None, slots: 1 };
     let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the inputs exist");
-    assert!((100_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
+    assert!((50_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
     let known = adapter().metadata(&spec, &[&plan.body]);
     assert_eq!((&known["model"], &known["column_values"]), (&json!("bootstrap"), &json!(1000)));
     assert!(known["shard_cells"].as_u64() > Some(0) && known["samples"].is_u64(), "{known:?}");

@@ -1,14 +1,10 @@
-//! Compares `expr`, `integral`, `heston`, `portfolio_var` and `bootstrap` with Python, bit for bit, and with closed forms.
+//! Compares `expr`, `integral`, `heston`, `portfolio_var` and `bootstrap` with Python, and with closed forms.
 
-use super::{double, evaluated, hex, rows, run};
+use super::{assert_matches, double, doubles, evaluated, hex, is_close, rows, run};
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::MemoryBlobs;
-use forge_kernels::monte_carlo::evaluator::Evaluator;
-use serde_json::{Value, json};
 
-fn doubles(text: &Value) -> Vec<f64> {
-    text.as_str().expect("the oracle writes hex").split(' ').map(double).collect()
-}
+use serde_json::{Value, json};
 
 /// Stores a column as a blob and puts its digest in the spec.
 fn store_column(spec: &mut Value, column: &[f64], blobs: &MemoryBlobs) {
@@ -18,7 +14,7 @@ fn store_column(spec: &mut Value, column: &[f64], blobs: &MemoryBlobs) {
 }
 
 #[test]
-fn every_value_equals_an_independent_recomputation_bit_for_bit() {
+fn every_sample_matches_an_independent_recomputation() {
     for row in rows(include_str!("../../../../../../tests/oracles/data/models.json")) {
         let (mut spec, expected, blobs) = (row["spec"].clone(), &row["expected"], MemoryBlobs::default());
         let column = row["column"].as_str().map_or(Vec::new(), |_| doubles(&row["column"]));
@@ -29,17 +25,10 @@ fn every_value_equals_an_independent_recomputation_bit_for_bit() {
         let (whole, _, payload) = run(&spec, Some(97), &blobs);
         assert_eq!(document, whole, "the sharding does not matter");
 
-        let evaluator = Evaluator::new(column, payload.model, payload.seed, payload.stream, payload.antithetic);
-        let values = evaluated(evaluator, &[3, 64, 1, 29]);
-        assert_eq!(values, expected["values"].as_str().expect("hex"), "{spec}");
-        for field in ["mean", "variance", "stderr", "min", "max"] {
-            assert_eq!(hex(&document[field]), expected[field], "{field} of {spec}");
-        }
+        assert_matches(&evaluated(&payload, &column, &[3, 64, 1, 29]), &document, expected, &spec);
         for (i, quantile) in document["quantiles"].as_array().expect("quantiles were requested").iter().enumerate() {
-            assert_eq!(
-                (hex(&quantile["value"]), &quantile["exact"]),
-                (expected["quantiles"][i].as_str().expect("hex"), &json!(true))
-            );
+            let (found, wanted) = (double(hex(&quantile["value"])), doubles(&expected["quantiles"][i])[0]);
+            assert!(is_close(found, wanted) && quantile["exact"] == true, "{quantile} for {wanted}: {spec}");
         }
     }
 }
@@ -60,6 +49,7 @@ fn means_are_within_four_standard_errors_of_closed_forms() {
         let (document, _, _) = run(&spec, None, &MemoryBlobs::default());
         let (mean, stderr) = (number(&document["mean"]["value"]), number(&document["stderr"]["value"]));
         let expected = number(&row["value"]);
+        assert_eq!(document["warnings"], Value::Null, "{spec}");
         assert!(stderr > 0.0 && stderr < 0.01 * expected, "{spec}");
         assert!((mean - expected).abs() <= 4.0 * stderr, "{mean} ± {stderr} for {expected}: {spec}");
     }
@@ -70,27 +60,23 @@ fn value_at_risk_and_expected_shortfall_match_the_normal_distribution() {
     let losses = &forms()["losses"];
     let samples = 200_000f64;
     let levels = losses["levels"].as_array().expect("levels");
-    let quantiles: Vec<f64> = levels.iter().map(|level| number(&level["q"])).collect();
     let spec = json!({"model": "portfolio_var", "params": losses["params"], "samples": samples as u64, "seed": 7,
-        "outputs": ["mean", "variance", "stderr", "quantiles"], "quantiles": quantiles, "exact_tail": true});
-    let (document, summary, _) = run(&spec, None, &MemoryBlobs::default());
+        "outputs": ["mean", "variance", "stderr", "quantiles"]});
+    let (document, ..) = run(&spec, None, &MemoryBlobs::default());
+    assert_eq!(document["warnings"], Value::Null);
     let value = |field: &str| number(&document[field]["value"]);
     assert!((value("mean") - number(&losses["mean"])).abs() <= 4.0 * value("stderr"));
     // The sample variance of normal variates has a relative standard error of sqrt(2/n).
     let variance = number(&losses["variance"]);
     assert!((value("variance") / variance - 1.0).abs() <= 4.0 * (2.0 / samples).sqrt());
-    let tail: Vec<f64> = summary.tail.expect("an exact tail was requested").iter().map(|kept| kept.value()).collect();
-    for (level, found) in levels.iter().zip(document["quantiles"].as_array().expect("quantiles")) {
-        let (at_risk, error) = (number(&level["value_at_risk"]), number(&level["error_of_one"]) / samples.sqrt());
-        let found = number(&found["value"]["value"]);
-        assert!((found - at_risk).abs() <= 4.0 * error, "{found} ± {error} for {at_risk}");
-        // The error of the expected shortfall is at most the quantile's error plus that of the tail mean.
-        let beyond: Vec<f64> = tail.iter().copied().filter(|loss| *loss > found).collect();
-        let shortfall = beyond.iter().sum::<f64>() / beyond.len() as f64;
-        let expected = number(&level["expected_shortfall"]);
-        let error = error + (variance / beyond.len() as f64).sqrt();
-        assert!((shortfall - expected).abs() <= 4.0 * error, "{shortfall} ± {error} for {expected}");
-        assert!(shortfall > found && expected > at_risk);
+    for (i, level) in levels.iter().enumerate() {
+        let found = &document["quantiles"][i];
+        assert_eq!(found["q"]["value"], level["q"], "the default quantiles");
+        for field in ["value", "expected_shortfall"] {
+            let (expected, error) = (number(&level[field][0]), number(&level[field][1]) / samples.sqrt());
+            let found = number(&found[field]["value"]);
+            assert!((found - expected).abs() <= 4.0 * error, "{field}: {found} ± {error} for {expected}");
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{bits, double, rows};
 use forge_adapters::monte_carlo::document::{mean, standard_error, variance};
 use forge_adapters::monte_carlo::summary::{FORMAT, Summary};
+use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::exact_sums::ExactSums;
 use forge_kernels::monte_carlo::{as241, philox};
 use serde_json::Value;
@@ -18,7 +19,7 @@ fn streams_match_numpy_philox() {
         let (key, sample) =
             (philox::Key::new(number("seed"), number("stream")), row["sample"].as_u64().expect("a u64"));
         for (w, word) in row["words"].as_array().expect("words").iter().enumerate() {
-            let block = philox::sample_block(&key, sample, w as u64 / 4);
+            let block = philox::block(&key, [w as u64 / 4 + 1, sample, 0, 0]);
             assert_eq!(block[w % 4], bits(word.as_str().expect("hex")), "word {w} of {row}");
         }
     }
@@ -75,7 +76,7 @@ fn sin_cos_tanh_and_pow_are_correctly_rounded() {
 fn summary(values: &[f64]) -> Summary {
     let mut gather = ExactSums::default();
     // Add the values in several odd-sized batches.
-    values.chunks(7).for_each(|piece| gather.add(piece));
+    values.chunks(7).for_each(|piece| gather.add(Simd::detect(), piece));
     let (sum, squares) = gather.sums();
     let (sum, squares) = (sum.canonical(), squares.canonical());
     Summary { format: FORMAT, count: values.len() as u64, sum, squares, ..Summary::default() }

@@ -1,12 +1,12 @@
-//! Compares option prices with Python, bit for bit, and with closed forms.
+//! Compares option prices with Python, sample by sample, and with closed forms.
 
-use super::{double, evaluated, hex, rows, run};
+use super::{assert_matches, double, doubles, evaluated, hex, is_close, rows, run};
 use forge_conformance::MemoryBlobs;
-use forge_kernels::monte_carlo::evaluator::{Evaluator, LANES};
+use forge_kernels::monte_carlo::evaluator::LANES;
 use serde_json::json;
 
 #[test]
-fn every_model_equals_an_independent_recomputation_bit_for_bit() {
+fn every_sample_matches_an_independent_recomputation() {
     for row in rows(include_str!("../../../../../../tests/oracles/data/paths.json")) {
         let (spec, expected) = (&row["spec"], &row["expected"]);
         let blobs = MemoryBlobs::default();
@@ -15,25 +15,24 @@ fn every_model_equals_an_independent_recomputation_bit_for_bit() {
         assert_eq!(document, whole, "the sharding does not matter");
         assert_ne!(payload, whole_payload);
 
-        let evaluator = Evaluator::new(Vec::new(), payload.model, payload.seed, payload.stream, payload.antithetic);
-        let values = evaluated(evaluator, &[3, LANES, 1, 331 - 4 - LANES]);
-        assert_eq!(values, expected["values"].as_str().expect("hex"), "{spec}");
-        for field in ["mean", "variance", "stderr", "min", "max"] {
-            assert_eq!(hex(&document[field]), expected[field], "{field} of {spec}");
-        }
+        let values = evaluated(&payload, &[], &[3, LANES, 1, 331 - 4 - LANES]);
+        assert_matches(&values, &document, expected, spec);
         let hist = &document["hist"];
         for field in ["counts", "under", "over"] {
             assert_eq!(hist[field], expected[field], "{field} of {spec}");
         }
         let quantiles = document["quantiles"].as_array().expect("quantiles were requested");
-        for (found, expected) in quantiles.iter().zip(expected["quantiles"].as_array().expect("hex")) {
-            let expected = double(expected.as_str().expect("hex"));
-            let value = double(hex(&found["value"]));
+        assert_eq!(quantiles.len(), 7);
+        for (i, found) in quantiles.iter().enumerate() {
             let q = found["q"]["value"].as_f64().expect("a number");
             assert_eq!(found["exact"], q > 0.5, "the upper tail is exact");
             let allowed = found["relative_error"]["value"].as_f64().expect("a number");
             assert!(allowed <= 1.0 / 256.0 && (allowed == 0.0) == (q > 0.5));
-            assert!((value - expected).abs() <= allowed * expected.abs(), "q {q}: {value} for {expected} in {spec}");
+            for (field, list) in [("value", "quantiles"), ("expected_shortfall", "shortfalls")] {
+                let (value, wanted) = (double(hex(&found[field])), doubles(&expected[list][i])[0]);
+                let is_within_bound = (value - wanted).abs() <= allowed * wanted.abs();
+                assert!(is_within_bound || is_close(value, wanted), "{field} at {q}: {value} for {wanted} in {spec}");
+            }
         }
     }
 }

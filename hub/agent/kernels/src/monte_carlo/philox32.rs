@@ -1,0 +1,70 @@
+//! Philox4x32-10, a counter-based random number generator whose 32-bit multiplications vectorize across counters.
+//!
+//! The key is the seed. The counter's high half is the stream, and its low half a position that the caller assigns.
+//! Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC11, §3.3 and the Random123 known-answer tests.
+
+use super::evaluator::vectorized;
+use crate::math::Simd;
+
+const MULTIPLIERS: [u64; 2] = [0xD251_1F53, 0xCD9E_8D57];
+const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
+const ROUNDS: usize = 10;
+const LOW: u64 = 0xffff_ffff;
+
+/// The random words of one seed and stream.
+#[derive(Clone, Copy, Debug)]
+pub struct Generator {
+    round_keys: [[u64; 2]; ROUNDS],
+    stream: u64,
+}
+
+impl Generator {
+    pub fn new(seed: u64, stream: u64) -> Generator {
+        let key = |half: usize, round: usize| {
+            WEYL[half].wrapping_mul(round as u32).wrapping_add((seed >> (32 * half)) as u32)
+        };
+        Generator { round_keys: core::array::from_fn(|round| [key(0, round).into(), key(1, round).into()]), stream }
+    }
+
+    /// Returns the 128 bits at `position`, low word first.
+    #[inline(always)]
+    fn block(&self, position: u64) -> [u64; 2] {
+        // Each 32-bit value is the low half of a 64-bit lane, whose high half is ignored.
+        let mut c = [position, position >> 32, self.stream, self.stream >> 32];
+        for [k0, k1] in &self.round_keys {
+            let (p0, p1) = (MULTIPLIERS[0].wrapping_mul(c[0] & LOW), MULTIPLIERS[1].wrapping_mul(c[2] & LOW));
+            c = [(p1 >> 32) ^ c[1] ^ k0, p1, (p0 >> 32) ^ c[3] ^ k1, p0];
+        }
+        [c[0] & LOW | c[1] << 32, c[2] & LOW | c[3] << 32]
+    }
+
+    /// Writes the low and the high words of consecutive positions, starting at `first`.
+    pub fn fill(&self, simd: Simd, first: u64, low: &mut [u64], high: &mut [u64]) {
+        vectorized!(simd, {
+            let (generator, mut position) = (*self, first);
+            for (low, high) in low.iter_mut().zip(high) {
+                [*low, *high] = generator.block(position);
+                position = position.wrapping_add(1);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_matches_random123_known_answers() {
+        let pi = [0x299f31d0_a4093822, 0x03707344_13198a2e, 0x85a308d3_243f6a88];
+        for ([seed, stream, position], answer) in [
+            ([0; 3], [0xe169c58d_6627e8d5, 0x9b00dbd8_bc57ac4c]),
+            ([u64::MAX; 3], [0x41c83b0e_408f276d, 0x6d5451fd_a20bc7c6]),
+            (pi, [0x94fdcceb_d16cfe09, 0x24126ea1_5001e420]),
+        ] {
+            let (mut low, mut high) = ([0; 64], [0; 64]);
+            Generator::new(seed, stream).fill(Simd::detect(), position.wrapping_sub(5), &mut low, &mut high);
+            assert_eq!([low[5], high[5]], answer, "seed {seed:x}");
+        }
+    }
+}

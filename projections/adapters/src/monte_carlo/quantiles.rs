@@ -1,0 +1,107 @@
+//! Computes quantiles and expected shortfalls from the sketches and the exact tail.
+
+use super::plan;
+use super::result::Quantile;
+use super::spec::Spec;
+use super::summary::Summary;
+use crate::results::Float;
+use alloc::vec::Vec;
+
+/// Returns the requested quantiles of the samples that are not NaN.
+pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
+    let count = summary.count - summary.nan;
+    let (buckets, sketch_error) = sketched(summary);
+    let tail = summary.tail.iter().flatten().map(|kept| (kept.value(), 1));
+    let (lowest, highest, exact) =
+        (Side::new(buckets.iter().copied()), Side::new(buckets.iter().rev().copied()), Side::new(tail));
+    let from_top = |q: f64| count.saturating_sub(1 + plan::rank(q, count));
+    let in_tail = |q: f64| exact.at(from_top(q)).filter(|_| q > 0.5);
+    // A sketched quantile must not exceed the lowest exact one, which has a higher rank.
+    let ceiling = spec.quantiles().iter().filter_map(|q| in_tail(*q)).fold(f64::INFINITY, f64::min);
+    let quantile = |&q: &f64| {
+        let (value, error, shortfall) = match in_tail(q) {
+            Some(value) => (value, 0.0, exact.mean((1.0 - q) * count as f64)),
+            None => {
+                let value = lowest.at(plan::rank(q, count)).map_or(f64::NAN, |value| value.min(ceiling));
+                let (side, share) = if q > 0.5 { (&highest, 1.0 - q) } else { (&lowest, q) };
+                (value, sketch_error, side.mean(share * count as f64))
+            }
+        };
+        Quantile {
+            q: Float(q),
+            value: Float(value),
+            expected_shortfall: Float(shortfall),
+            rule: "lower".into(),
+            exact: error == 0.0,
+            relative_error: Float(error),
+        }
+    };
+    spec.quantiles().iter().map(quantile).collect()
+}
+
+/// Returns the approximate value and count of all samples in ascending order, and a bound on their relative error.
+fn sketched(summary: &Summary) -> (Vec<(f64, u64)>, f64) {
+    let sketch = summary.sketch.as_ref().expect("a job with quantiles has a sketch");
+    let (mut buckets, error): (Vec<_>, _) = match &summary.fine_sketch {
+        Some(fine) => (fine.buckets(), fine.relative_error()),
+        None => (sketch.buckets().collect(), sketch.relative_error()),
+    };
+    // A bucket's midpoint can lie outside the range of the samples.
+    buckets.iter_mut().for_each(|(value, _)| *value = value.max(summary.min.value()).min(summary.max.value()));
+    buckets.insert(0, (f64::NEG_INFINITY, summary.negative_infinite));
+    buckets.push((f64::INFINITY, summary.positive_infinite));
+    (buckets, error)
+}
+
+/// Samples in order from one extreme inwards.
+struct Side(Vec<Run>);
+
+/// Samples of equal value.
+struct Run {
+    value: f64,
+    /// The count and the sum of all samples before these.
+    start: u64,
+    sum_before: f64,
+    end: u64,
+}
+
+impl Side {
+    fn new(values: impl Iterator<Item = (f64, u64)>) -> Side {
+        let (mut end, mut sum) = (0u64, 0.0);
+        let run = |(value, count): (f64, u64)| {
+            let (start, sum_before) = (end, sum);
+            (end, sum) = (end + count, sum + value * count as f64);
+            Run { value, start, sum_before, end }
+        };
+        Side(values.filter(|(_, count)| *count > 0).map(run).collect())
+    }
+
+    /// Returns the value of zero-based `rank`.
+    fn at(&self, rank: u64) -> Option<f64> {
+        self.0.get(self.0.partition_point(|run| run.end <= rank)).map(|run| run.value)
+    }
+
+    /// Returns the mean of the first `count` samples, of which the last may count in part, or NaN if there are none.
+    ///
+    /// This is the expected shortfall of the empirical distribution, which is coherent even if values are tied. Source:
+    /// C. Acerbi and D. Tasche, "On the coherence of expected shortfall", Journal of Banking & Finance 26 (2002).
+    fn mean(&self, count: f64) -> f64 {
+        match self.0.get(self.0.partition_point(|run| (run.end as f64) < count)).or(self.0.last()) {
+            None => f64::NAN,
+            Some(run) if run.start == 0 => run.value,
+            Some(run) => (run.sum_before + run.value * (count - run.start as f64)) / count,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortfall_counts_tied_and_partial_samples() {
+        let side = Side::new([(f64::INFINITY, 0), (10.0, 1), (4.0, 3), (0.0, 96)].into_iter());
+        assert_eq!([0.0, 1.0, 1.5, 4.0, 10.0].map(|count| side.mean(count)), [10.0, 10.0, 8.0, 5.5, 2.2]);
+        assert_eq!([0, 1, 3, 4, 100].map(|rank| side.at(rank)), [Some(10.0), Some(4.0), Some(4.0), Some(0.0), None]);
+    }
+}

@@ -1,0 +1,245 @@
+//! Detects jobs whose result is probably not what the user wants, or less accurate than its standard error suggests.
+//!
+//! [`of_spec`] needs only the spec, so `strict` turns its warnings into errors before any credit is spent. [`of_samples`]
+//! judges the finished job.
+
+use super::model::{Gbm, Heston, Model, Right};
+use super::params::{Covariance, Params};
+use super::plan;
+use super::spec::{Output, Spec};
+use super::summary::Summary;
+use crate::results::format::{counted, grouped, percent, rounded, rounded_to};
+use crate::results::report::non_finite_warnings;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Above these values, a parameter was probably given in percent.
+const VOLATILITY_PLAUSIBLE_MAX: f64 = 2.0;
+const RATE_PLAUSIBLE_MAX: f64 = 0.25;
+const VARIANCE_PLAUSIBLE_MAX: f64 = 1.0;
+const XI_PLAUSIBLE_MAX: f64 = 10.0;
+/// From this value on, a maturity was probably given in days or months.
+const MATURITY_IMPLAUSIBLE_MIN: f64 = 30.0;
+/// With fewer samples, the standard error is itself too uncertain.
+const SAMPLES_RELIABLE_MIN: u64 = 100;
+/// With fewer samples beyond a quantile, the probability that it stands for has a relative error of more than 20%.
+const TAIL_SAMPLES_RELIABLE_MIN: f64 = 25.0;
+/// If one sample has a larger share of the variance, the central limit theorem does not apply yet.
+const VARIANCE_SHARE_MAX: f64 = 0.05;
+
+/// A problem with a spec.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Warning {
+    /// JSON pointer to the field, relative to the spec.
+    pub field: String,
+    /// The error code under `strict`.
+    pub code: &'static str,
+    pub detail: String,
+    pub fix: String,
+}
+
+#[derive(Default)]
+struct Found(Vec<Warning>);
+
+/// Returns the warnings that follow from a valid spec.
+pub fn of_spec(spec: &Spec) -> Vec<Warning> {
+    let (mut found, model) = (Found::default(), spec.model());
+    if let Some(gbm) = model.gbm() {
+        found.market(gbm);
+    }
+    match &spec.params {
+        Params::Heston(heston) => found.heston(heston),
+        Params::Barrier { monitoring, .. } => found.barrier(&model, monitoring.is_some()),
+        Params::PortfolioVar { covariance, .. } => found.portfolio(covariance, spec.quantiles()),
+        _ => {}
+    }
+    found.outputs(spec);
+    found.0
+}
+
+impl Found {
+    fn add(&mut self, field: &str, code: &'static str, detail: impl Into<String>, fix: impl Into<String>) {
+        self.0.push(Warning { field: field.into(), code, detail: detail.into(), fix: fix.into() });
+    }
+
+    fn percentage(&mut self, name: &str, value: f64, plausible_max: f64) {
+        if value.abs() > plausible_max {
+            let detail = format!("`{name}` is a fraction, so {} means {}%", rounded(value), rounded(100.0 * value));
+            let fix = format!("for {}%, use `params.{name}={}`", rounded(value), argument(value / 100.0));
+            self.add(&format!("/params/{name}"), "implausible-unit", detail, fix);
+        }
+    }
+
+    fn market(&mut self, gbm: &Gbm) {
+        self.percentage("volatility", gbm.volatility, VOLATILITY_PLAUSIBLE_MAX);
+        self.percentage("rate", gbm.rate, RATE_PLAUSIBLE_MAX);
+        self.percentage("dividend_yield", gbm.dividend_yield, RATE_PLAUSIBLE_MAX);
+        if gbm.maturity >= MATURITY_IMPLAUSIBLE_MIN {
+            let (given, years) = (rounded(gbm.maturity), argument(gbm.maturity / 365.0));
+            let detail = format!("`maturity` is in years, so the option expires in {given} years");
+            let fix = format!("for {given} days, use `params.maturity={years}`");
+            self.add("/params/maturity", "implausible-unit", detail, fix);
+        }
+    }
+
+    fn heston(&mut self, heston: &Heston) {
+        self.market(&heston.option());
+        self.percentage("xi", heston.xi, XI_PLAUSIBLE_MAX);
+        for (name, variance) in [("v0", heston.v0), ("theta", heston.theta)] {
+            if variance > VARIANCE_PLAUSIBLE_MAX {
+                let (given, volatility) = (rounded(variance), percent(libm::sqrt(variance)));
+                let detail = format!("`{name}` is a variance, so {given} means a volatility of {volatility}");
+                let fix = format!("for a volatility of 20%, use `params.{name}=0.04`");
+                self.add(&format!("/params/{name}"), "implausible-unit", detail, fix);
+            }
+        }
+        let steps = heston.default_steps();
+        if heston.steps < heston.accurate_steps_min() {
+            let detail = format!(
+                "with {}, the discretization bias may be significant, and the standard error does not include it",
+                counted(heston.steps.into(), "time step")
+            );
+            let fix = match heston.steps < steps {
+                true => format!("use `params.steps={steps}`"),
+                false => "check `kappa`, `xi` and `maturity`".into(),
+            };
+            self.add("/params/steps", "too-few-steps", detail, fix);
+        }
+        let explosion = second_moment_explosion(heston);
+        if heston.option == Right::Call && heston.maturity >= explosion {
+            let detail = format!(
+                "the call's payoff has infinite variance beyond {} years (moment explosion), so the price converges \
+                 slowly and its standard error is unreliable",
+                rounded_to(explosion, 3)
+            );
+            let fix = "use `params.option=put` and put-call parity";
+            self.add("/params/option", "infinite-variance", detail, fix);
+        }
+    }
+
+    fn barrier(&mut self, model: &Model, is_monitoring_explicit: bool) {
+        let Model::Barrier { gbm, barrier } = model else { return };
+        if barrier.is_hit_at(gbm.spot) {
+            let worth = match barrier.knock_in {
+                true => "the option is knocked in and priced as a vanilla option",
+                false => "the option is knocked out and worthless",
+            };
+            let detail = format!("the spot {:?} already breaches the barrier {:?}: {worth}", gbm.spot, barrier.level);
+            self.add("/params/barrier", "barrier-breached", detail, "check `barrier` and `direction`");
+        } else if !is_monitoring_explicit {
+            let detail = format!(
+                "the barrier is monitored on only {}, so the price differs from that of a continuously monitored barrier",
+                counted(barrier.steps().into(), "date")
+            );
+            let fix = "use `params.monitoring=continuous`, or confirm with `params.monitoring=discrete`";
+            self.add("/params/monitoring", "discrete-monitoring", detail, fix);
+        }
+    }
+
+    fn portfolio(&mut self, covariance: &Covariance, quantiles: &[f64]) {
+        if let Covariance::Rows(rows) = covariance
+            && rows.len() > 1
+            && rows.iter().enumerate().all(|(i, row)| (row[i] - 1.0).abs() < 1e-6)
+        {
+            let detail = "every variance is 1, so `covariance` looks like a correlation matrix";
+            let fix = "multiply entry (i, j) by the volatilities of assets i and j";
+            self.add("/params/covariance", "correlation-matrix", detail, fix);
+        }
+        if let Some(q) = quantiles.first().filter(|_| quantiles.iter().all(|q| *q > 0.5)) {
+            let detail = "the samples are returns, so quantiles above 0.5 describe gains rather than losses";
+            let fix = format!("for the {}% VaR, use `quantiles={}`", rounded(100.0 * q), argument(1.0 - q));
+            self.add("/quantiles", "upper-tail", detail, fix);
+        }
+    }
+
+    fn outputs(&mut self, spec: &Spec) {
+        let describes_spread = [Output::Variance, Output::Hist, Output::Quantiles].iter().any(|o| spec.wants(*o));
+        if spec.antithetic && describes_spread {
+            let detail = "with antithetic sampling, the variance, histogram and quantiles describe the averages of \
+                          pairs, which are less spread out than the model's values";
+            self.add("/antithetic", "antithetic-distribution", detail, "use `antithetic=false`");
+        }
+        if spec.exact_tail && plan::keep(spec).is_none() {
+            let detail = "`exact_tail` has no effect: it applies to quantiles above 0.5 with fewer than a million \
+                          samples above them";
+            self.add("/exact_tail", "no-exact-tail", detail, "use `exact_tail=false`");
+        }
+        let tail = |q: &f64| q.min(1.0 - q);
+        let extreme = spec.quantiles().iter().filter(|q| tail(q) > 0.0).min_by(|a, b| tail(a).total_cmp(&tail(b)));
+        let needed = extreme.map_or(0, |q| libm::round(TAIL_SAMPLES_RELIABLE_MIN / tail(q)) as u64);
+        if spec.samples < needed.max(SAMPLES_RELIABLE_MIN) {
+            let subject = match extreme {
+                Some(q) if needed > SAMPLES_RELIABLE_MIN => format!("quantile {q} and its expected shortfall are"),
+                _ => "the estimate and its standard error are".into(),
+            };
+            let detail = format!("with only {}, {subject} unreliable", counted(spec.samples, "sample"));
+            let fix = format!("use at least `samples={}`", needed.max(SAMPLES_RELIABLE_MIN));
+            self.add("/samples", "too-few-samples", detail, fix);
+        }
+    }
+}
+
+/// Formats a number for a command line, with six significant digits.
+fn argument(value: f64) -> String {
+    format!("{:?}", format!("{value:.5e}").parse().unwrap_or(value))
+}
+
+/// Returns the time from which the squared price has infinite expectation.
+///
+/// Source: L. Andersen and V. Piterbarg, "Moment explosions in stochastic volatility models", Finance and Stochastics 11
+/// (2007) 29-50, proposition 3.1.
+fn second_moment_explosion(heston: &Heston) -> f64 {
+    let b = 2.0 * heston.rho * heston.xi - heston.kappa;
+    let discriminant = b * b - 2.0 * heston.xi * heston.xi;
+    let root = libm::sqrt(discriminant.abs());
+    if discriminant < 0.0 {
+        2.0 * core_math::atan2(root, b) / root
+    } else if b > 0.0 {
+        core_math::log((b + root) / (b - root)) / root
+    } else {
+        f64::INFINITY
+    }
+}
+
+/// Returns the warnings about a finished job, given the mean and variance of its samples.
+pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f64>) -> Vec<String> {
+    let infinite = summary.positive_infinite + summary.negative_infinite;
+    if summary.nan + infinite > 0 {
+        return non_finite_warnings("samples", summary.nan, infinite).collect();
+    }
+    let Some(variance) = variance else { return Vec::new() };
+    let (min, max, count) = (summary.min.value(), summary.max.value(), summary.count as f64);
+    let distance = (max - mean).max(mean - min);
+    let share = distance / variance * distance / (count - 1.0);
+    let warning = if min == max {
+        is_random(&spec.model()).then(|| {
+            format!(
+                "all {} samples equal {}, so the standard error of 0 says nothing about outcomes too rare to have been \
+                 sampled; check the parameters, or use more samples",
+                grouped(summary.count),
+                rounded(min)
+            )
+        })
+    } else if !(variance / count).is_normal() {
+        Some("the variance of the samples underflows or overflows a double, so the standard error is wrong".into())
+    } else {
+        // In a small job, even the largest of some well-behaved samples has a large share.
+        (share > VARIANCE_SHARE_MAX.max(SAMPLES_RELIABLE_MIN as f64 / count)).then(|| {
+            format!(
+                "a single sample accounts for {} of the variance: the result depends on rare events or a heavy tail, so \
+                 the mean and its standard error are unreliable; use more samples, and check that the variance is finite",
+                percent(share)
+            )
+        })
+    };
+    Vec::from_iter(warning)
+}
+
+/// Returns `false` if all samples are known to be equal.
+fn is_random(model: &Model) -> bool {
+    match model {
+        Model::Barrier { gbm, barrier } if barrier.is_hit_at(gbm.spot) && !barrier.knock_in => false,
+        _ => model.gbm().is_none_or(|gbm| gbm.volatility > 0.0),
+    }
+}
