@@ -67,6 +67,8 @@ fn dependencies(name: &str) -> Vec<(String, String, String)> {
     let output = Command::new(env!("CARGO"))
         .current_dir(root())
         .args(["tree", "--offline", "--locked", "-p", name, "-e", "normal,no-proc-macro"])
+        // `pulp` needs the standard library to detect the CPU, which affects speed but never results.
+        .args((name == "forge-kernels").then_some("--prune=pulp"))
         .args(["--prefix", "none", "--no-dedupe", "-f", "{p} |{f}"])
         .output()
         .expect("run cargo");

@@ -2,6 +2,7 @@
 
 use forge_adapters::Registry;
 use forge_event::Rate;
+use forge_event::limits::JOB_SHARDS_MAX;
 use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
 use forge_projections::ledger::Price;
 use proptest::prelude::*;
@@ -30,8 +31,7 @@ proptest! {
         let spec = json!({"model": "asian", "params": params, "samples": samples, "seed": 1});
         let price = Price(Rate { num, den });
         let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), slots }, price);
-        // At most 2^32 shards.
-        let cells = cells.map(|cells| cells.max(samples.div_ceil(1 << 32)));
+        let cells = cells.map(|cells| cells.max(samples.div_ceil(JOB_SHARDS_MAX)));
         let cut = charge("monte_carlo", &spec, PlanHints { shard_cells: cells, slots }, price);
         prop_assert_eq!(whole.1, 1);
         prop_assert!(whole.0 <= cut.0 + 1 && cut.0 <= whole.0 + u128::from(cut.1), "{:?} {:?}", whole, cut);

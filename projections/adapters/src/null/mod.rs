@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn defaults_are_filled_in_fixed_order() {
         assert_eq!(check(r#"{"shards":7}"#), Ok(r#"{"shards":7,"sleep_us":0,"payload_bytes":0}"#.into()));
-        assert!(check(r#"{"shards":4294967296,"sleep_us":60000000,"payload_bytes":65536}"#).is_ok());
+        assert!(check(r#"{"shards":4294967295,"sleep_us":60000000,"payload_bytes":65536}"#).is_ok());
         assert_eq!(check(r#"{"shards":1e3,"sleep_us":5.0}"#), check(r#"{"shards":1000,"sleep_us":5}"#));
     }
 
