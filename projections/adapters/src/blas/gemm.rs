@@ -5,14 +5,16 @@ use core::ops::Range;
 
 /// Matrix multiplication, `acc += a·b`.
 ///
-/// Implementations must compute `acc[r][c] = RN(acc[r][c] + RN(a[r][l]·b[l][c]))` for ascending `l`, without fused
-/// multiply-add. The result is then bit-identical regardless of blocking and SIMD width.
+/// Implementations must compute `acc[r][c] = RN(acc[r][c] + a[r][l]·b[l][c])` for ascending `l`, with one fused
+/// multiply-add per term. The result is then bit-identical regardless of blocking and SIMD width.
 pub trait Gemm {
     /// `shape` is `[rows, inner, cols]`. `a` is rows × inner, `b` is inner × cols and `acc` is rows × cols, all
     /// row-major.
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]);
     /// See [`Gemm::f64`].
-    fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]);
+    fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]) {
+        naive(shape, a, b, acc, libm::fmaf);
+    }
 }
 
 /// The naive triple loop. Optimized implementations must match it bit for bit.
@@ -21,22 +23,18 @@ pub struct ReferenceGemm;
 
 impl Gemm for ReferenceGemm {
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]) {
-        naive(shape, a, b, acc);
-    }
-
-    fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]) {
-        naive(shape, a, b, acc);
+        naive(shape, a, b, acc, libm::fma);
     }
 }
 
-fn naive<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T]) {
+fn naive<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T], fma: impl Fn(T, T, T) -> T) {
     if inner == 0 || cols == 0 {
         return;
     }
     for (a, acc) in a.chunks_exact(inner).zip(acc.chunks_exact_mut(cols)) {
         for (factor, b) in a.iter().zip(b.chunks_exact(cols)) {
             for (sum, entry) in acc.iter_mut().zip(b) {
-                *sum = *sum + *factor * *entry;
+                *sum = fma(*factor, *entry, *sum);
             }
         }
     }

@@ -1,6 +1,9 @@
 //! The `blas` kernel: reads panels of the operands, multiplies them and stores the tile.
 
 mod factor;
+mod simd;
+
+pub use simd::SimdGemm;
 
 use crate::host::{Host, Stop};
 use alloc::vec;

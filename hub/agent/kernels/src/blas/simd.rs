@@ -1,0 +1,216 @@
+//! A SIMD matrix multiplication that is bit-identical to the reference.
+//!
+//! It vectorizes across columns, never across the terms of a sum, and IEEE 754 defines the result of a fused
+//! multiply-add. BLAS libraries and the `gemm` and `matrixmultiply` crates reorder sums depending on the CPU, so agents
+//! using them would disagree.
+//!
+//! Source: K. Goto and R. van de Geijn, *Anatomy of High-Performance Matrix Multiplication*, 2008.
+
+use alloc::vec;
+use core::ops::Range;
+use forge_adapters::blas::gemm::Gemm;
+use pulp::{Arch, Simd, WithSimd};
+
+/// Depth of the packed panels, such that a panel of A stays in the L1 cache.
+const DEPTH: usize = 256;
+/// Rows of A packed at a time. A multiple of every register block's height.
+const ROWS: usize = 1056;
+/// Panels of B packed at a time, such that they stay in the L2 cache.
+const PANELS: usize = 10;
+/// Entries in a cache line.
+const LINE: usize = 8;
+
+/// A [`Gemm`] that uses the widest SIMD instructions available. It is very slow on a CPU without fused multiply-add.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimdGemm(Arch);
+
+impl Gemm for SimdGemm {
+    fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]) {
+        self.0.dispatch(Product { shape, a, b, acc });
+    }
+}
+
+/// `acc += a·b`, see [`Gemm`].
+struct Product<'a> {
+    shape: [usize; 3],
+    a: &'a [f64],
+    b: &'a [f64],
+    acc: &'a mut [f64],
+}
+
+impl WithSimd for Product<'_> {
+    type Output = ();
+
+    // Everything below is inlined into the function that is compiled for each instruction set.
+    #[inline(always)]
+    fn with_simd<S: Simd>(self, simd: S) {
+        // The sums, a row of B and an entry of A must fit in the registers.
+        if S::REGISTER_COUNT >= 32 { self.run::<S, 8, 3>(simd) } else { self.run::<S, 6, 2>(simd) }
+    }
+}
+
+impl Product<'_> {
+    /// Multiplies in register blocks of `HEIGHT` rows of `VECTORS` vectors.
+    #[inline(always)]
+    fn run<S: Simd, const HEIGHT: usize, const VECTORS: usize>(mut self, simd: S) {
+        let [rows, inner, cols] = self.shape;
+        let (width, depth) = (VECTORS * S::F64_LANES, DEPTH.min(inner));
+        let a_entries = ROWS.min(rows.next_multiple_of(HEIGHT)) * depth;
+        let b_entries = (PANELS * width).min(cols.next_multiple_of(width)) * depth;
+        let mut buffer = vec![0.0; LINE + b_entries + HEIGHT * width + a_entries];
+        let misalignment = buffer.as_ptr().addr() / size_of::<f64>() % LINE;
+        let (b_panels, rest) = buffer[LINE - misalignment..].split_at_mut(b_entries);
+        let (edge, a_panels) = rest.split_at_mut(HEIGHT * width);
+        for down in pieces(0..rows, ROWS) {
+            // The order must be ascending, because each block continues the sums of the previous one.
+            for along in pieces(0..inner, DEPTH) {
+                self.pack_a::<HEIGHT>(a_panels, down.clone(), along.clone());
+                for across in pieces(0..cols, PANELS * width) {
+                    self.pack_b(b_panels, along.clone(), across.clone(), width);
+                    for (rows, a) in pieces(down.clone(), HEIGHT).zip(a_panels.chunks_exact(along.len() * HEIGHT)) {
+                        for (cols, b) in pieces(across.clone(), width).zip(b_panels.chunks_exact(along.len() * width)) {
+                            self.block::<S, HEIGHT, VECTORS>(simd, a, b, rows.clone(), cols, edge);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Packs `HEIGHT` rows at a time, column by column. The last row is repeated as padding.
+    #[inline(always)]
+    fn pack_a<const HEIGHT: usize>(&self, panels: &mut [f64], down: Range<usize>, along: Range<usize>) {
+        for (rows, panel) in pieces(down, HEIGHT).zip(panels.chunks_exact_mut(along.len() * HEIGHT)) {
+            let mut lines = [self.a; HEIGHT];
+            for (row, line) in (rows.start..).zip(&mut lines) {
+                *line = &self.a[row.min(rows.end - 1) * self.shape[1]..][along.clone()];
+            }
+            for (at, column) in panel.as_chunks_mut::<HEIGHT>().0.iter_mut().enumerate() {
+                for (entry, line) in column.iter_mut().zip(&lines) {
+                    *entry = line[at];
+                }
+            }
+        }
+    }
+
+    /// Packs `width` columns at a time, row by row. The padding keeps whatever it held.
+    #[inline(always)]
+    fn pack_b(&self, panels: &mut [f64], along: Range<usize>, across: Range<usize>, width: usize) {
+        let panel_entries = along.len() * width;
+        for (line, row) in along.enumerate() {
+            let mut whole = self.b[row * self.shape[2]..][across.clone()].chunks_exact(width);
+            let mut at = line * width;
+            for entries in &mut whole {
+                panels[at..][..width].copy_from_slice(entries);
+                at += panel_entries;
+            }
+            if let rest @ [_, ..] = whole.remainder() {
+                panels[at..][..rest.len()].copy_from_slice(rest);
+            }
+        }
+    }
+
+    /// Adds the product of two packed panels to a register block. Partial blocks go through the `edge` buffer.
+    #[inline(always)]
+    fn block<S: Simd, const HEIGHT: usize, const VECTORS: usize>(
+        &mut self,
+        simd: S,
+        a: &[f64],
+        b: &[f64],
+        rows: Range<usize>,
+        cols: Range<usize>,
+        edge: &mut [f64],
+    ) {
+        let (stride, width) = (self.shape[2], VECTORS * S::F64_LANES);
+        let acc = &mut self.acc[rows.start * stride + cols.start..];
+        if rows.len() == HEIGHT && cols.len() == width {
+            return microkernel::<S, HEIGHT, VECTORS>(simd, a, b, acc, stride);
+        }
+        for (row, held) in edge.chunks_exact_mut(width).take(rows.len()).enumerate() {
+            held[..cols.len()].copy_from_slice(&acc[row * stride..][..cols.len()]);
+        }
+        microkernel::<S, HEIGHT, VECTORS>(simd, a, b, edge, width);
+        for (row, held) in edge.chunks_exact(width).take(rows.len()).enumerate() {
+            acc[row * stride..][..cols.len()].copy_from_slice(&held[..cols.len()]);
+        }
+    }
+}
+
+/// `stride` is the distance between the rows of `acc`.
+#[inline(always)]
+fn microkernel<S: Simd, const HEIGHT: usize, const VECTORS: usize>(
+    simd: S,
+    a: &[f64],
+    b: &[f64],
+    acc: &mut [f64],
+    stride: usize,
+) {
+    let width = VECTORS * S::F64_LANES;
+    let mut sums = [[simd.splat_f64s(0.0); VECTORS]; HEIGHT];
+    for (row, sums) in sums.iter_mut().enumerate() {
+        sums.copy_from_slice(S::as_simd_f64s(&acc[row * stride..][..width]).0);
+    }
+    for (column, row) in a.as_chunks::<HEIGHT>().0.iter().zip(S::as_simd_f64s(b).0.as_chunks::<VECTORS>().0) {
+        for (sums, entry) in sums.iter_mut().zip(column) {
+            let entry = simd.splat_f64s(*entry);
+            for (sum, vector) in sums.iter_mut().zip(row) {
+                *sum = simd.mul_add_f64s(entry, *vector, *sum);
+            }
+        }
+    }
+    for (row, sums) in sums.iter().enumerate() {
+        S::as_mut_simd_f64s(&mut acc[row * stride..][..width]).0.copy_from_slice(sums);
+    }
+}
+
+/// Splits a range into ranges of `length`. The last one may be shorter.
+#[inline(always)]
+fn pieces(range: Range<usize>, length: usize) -> impl Iterator<Item = Range<usize>> {
+    let end = range.end;
+    range.step_by(length).map(move |start| start..end.min(start + length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec::Vec;
+    use forge_adapters::blas::gemm::ReferenceGemm;
+    use pulp::{Scalar, Scalar128b, Scalar256b};
+
+    const SHAPES: [[usize; 3]; 8] =
+        [[1, 1, 1], [8, 8, 24], [5, 0, 7], [7, 3, 17], [13, 257, 9], [25, 513, 49], [3, 260, 251], [1060, 2, 25]];
+
+    /// Returns signed numbers of varying magnitude, including zeros of both signs.
+    fn noise(count: usize, state: &mut u64) -> Vec<f64> {
+        let mut one = || {
+            *state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            let x = (*state >> 12) as f64 / (1u64 << 51) as f64 - 1.0;
+            if *state >> 60 == 0 { 0.0f64.copysign(x) } else { x * f64::from(1 << (*state >> 40 & 15)) }
+        };
+        (0..count).map(|_| one()).collect()
+    }
+
+    #[test]
+    fn every_instruction_set_matches_the_reference() {
+        let levels: [fn(Product<'_>); _] = [
+            |product| Arch::new().dispatch(product),
+            |product| Arch::Scalar.dispatch(product),
+            |product| product.run::<_, 8, 3>(Scalar),
+            |product| product.run::<_, 8, 3>(Scalar128b),
+            |product| product.run::<_, 6, 2>(Scalar256b),
+            #[cfg(target_arch = "x86_64")]
+            |product| pulp::x86::V3::try_new().map_or(Arch::Scalar, Arch::V3).dispatch(product),
+        ];
+        for (mut state, shape @ [rows, inner, cols]) in (0..).zip(SHAPES) {
+            let [a, b, start] = [rows * inner, inner * cols, rows * cols].map(|count| noise(count, &mut state));
+            let mut expected = start.clone();
+            ReferenceGemm.f64(shape, &a, &b, &mut expected);
+            for (level, multiply) in levels.iter().enumerate() {
+                let mut acc = start.clone();
+                multiply(Product { shape, a: &a, b: &b, acc: &mut acc });
+                let wrong = acc.iter().zip(&expected).position(|(x, y)| x.to_bits() != y.to_bits());
+                assert_eq!(wrong, None, "level {level}, {shape:?}");
+            }
+        }
+    }
+}
