@@ -10,8 +10,7 @@ with zipfile.ZipFile(glob.glob("eofs-2.0.0*.whl")[0]) as wheel:
     open("sst_ndjfm_anom.nc", "wb").write(wheel.read(name))
 P
 fi
-id=$(forge submit climate_pca members=@sst_ndjfm_anom.nc layout=netcdf var=sst lat=from_file weights=sqrt_cos_lat \
-    modes=4 mask=fill outputs=eigenvalues,eofs,pcs -o id)
+id=$(forge submit climate_pca members=@sst_ndjfm_anom.nc modes=4 -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job plot "$id" sea_surface.svg

@@ -8,6 +8,7 @@ import json
 import pathlib
 import sys
 
+import cftime
 import eofs
 import numpy
 from eofs.standard import Eof
@@ -59,10 +60,10 @@ def latitudes(rows):
 
 
 def signed(patterns, series):
-    """Apply our sign convention: the largest entry, rounded to 40 bits, is positive. Ties go to the first."""
+    """Apply our sign convention: the largest entry, rounded to 30 bits, is positive. Ties go to the first."""
     for k in range(len(patterns)):
         flat = patterns[k].ravel()
-        keys = [0 if numpy.isnan(x) else (numpy.abs(x).view(numpy.uint64).item() + (1 << 12)) >> 13 for x in flat]
+        keys = [0 if numpy.isnan(x) else (numpy.abs(x).view(numpy.uint64).item() + (1 << 22)) >> 23 for x in flat]
         if flat[keys.index(max(keys))] < 0:
             patterns[k] *= -1
             series[:, k] *= -1
@@ -170,6 +171,38 @@ def generated():
     return rows
 
 
+def seasonal():
+    """Subtract a climatology by the dates of `cftime`, as xarray's `groupby` does."""
+    rows = []
+    for period, calendar, units, step, samples in [("monthly", "360_day", "days since 1850-01-16", 30, 40),
+                                                   ("monthly", "standard", "hours since 1999-11-20 12:00", 240, 80),
+                                                   ("daily", "noleap", "days since 2003-01-01", 73, 21)]:
+        shape, dates = (4, 6), cftime.num2date(step * numpy.arange(samples), units, calendar)
+        values = masked(field(samples, *shape, seed=3))
+        groups = numpy.array([date.month * 100 + (date.day if period == "daily" else 0) for date in dates])
+        means = numpy.array([values[groups == group].mean(axis=0) for group in groups])
+        weight = numpy.sqrt(numpy.cos(numpy.deg2rad(latitudes(shape[0]))))[:, numpy.newaxis]
+        result = by_eofs(values - means, weight, 3)
+        result["reconstruction"] += means
+        how = {"deseasonalize": period, "calendar": calendar, "units": units, "step": step, "samples": samples}
+        rows.append(summarize(f"{period}, {calendar}", how, result, 40))
+    return rows
+
+
+def dates():
+    references = ["hours since 1-1-1 00:00:0.0", "days since 1582-09-01", "minutes since 1900-02-28T18:30:00Z",
+                  "days since 2000-02-28 02:00:00+09:00", "seconds since 1970-01-01 00:00:00 UTC"]
+    calendars = ["gregorian", "proleptic_gregorian", "julian", "365_day", "all_leap", "360_day"]
+    values = [0, 1.5, 400, 146097.25]
+    rows = []
+    for units in references:
+        for calendar in calendars:
+            far = values + [17522880] if units.startswith("hours") else values
+            found = [f"{d.year:04}-{d.month:02}-{d.day:02}" for d in cftime.num2date(far, units, calendar)]
+            rows.append({"units": units, "calendar": calendar, "values": far, "dates": found})
+    return rows
+
+
 def real():
     rows = []
     for name, var, weights in [("hgt_djf.nc", "z", "sqrt_cos_lat"), ("sst_ndjfm_anom.nc", "sst", "sqrt_cos_lat"),
@@ -197,7 +230,7 @@ def close(found, expected, key=""):
 
 
 if __name__ == "__main__":
-    rows = {"generated": generated(), "real": real()}
+    rows = {"generated": generated(), "seasonal": seasonal(), "dates": dates(), "real": real()}
     if "--check" in sys.argv:
         committed = json.loads((oracle.DATA / NAME).read_text())
         if not close(json.loads(json.dumps(rows)), committed):

@@ -31,6 +31,7 @@ macro_rules! numbers {
             }
 
             /// Decodes numbers as doubles. As in NumPy, integers above 2⁵³ are rounded.
+            #[inline]
             pub fn decode(self, bytes: &[u8], out: &mut [f64]) {
                 match self {
                     $(Number::$number => {

@@ -95,7 +95,7 @@ fn cat_model_reports_its_ep_curves() {
 fn climate_pca_reports_a_map_per_mode_and_all_files() {
     let floats = json!([float(0.5), float(0.213)]);
     let document = json!({"n": 50, "p": 6, "p_valid": 5, "eigenvalues": floats, "variance_fraction": floats,
-        "north_error": floats, "total_variance": float(1.0), "degenerate": [[1, 2]], "eofs": file(), "pcs": null,
+        "north_error": floats, "residual": floats, "total_variance": float(1.0), "degenerate": [[1, 2]], "eofs": file(), "pcs": null,
         "reconstruction": [file()], "warnings": ["odd input"]});
     let metadata = json!({"grid": {"shape": [2, 3]}});
     let report = report::<climate_pca::result::ClimatePcaResult>(document, Value::Null, metadata);

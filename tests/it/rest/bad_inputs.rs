@@ -4,7 +4,7 @@
 //! - `ffmpeg`: `input-unreadable`, `input-truncated`, `input-damaged`, `no-video`, `no-frames`, `unsupported-format`,
 //!   `resolution-changes`, `negative-pts`, `non-monotonic-timestamps`, `audio-unreadable`, `subtitle-unreadable`,
 //!   `cues-overlap`, and `unsupported-codec` for copied tracks;
-//! - `climate_pca`: `rank-deficient`, and `too-large` and other faults in values that are not read up front;
+//! - `climate_pca`: faults in values or in NetCDF-4 files, `rank-deficient` and `not-converged`;
 //! - `blas`: `not-positive-definite`.
 
 #[path = "../../../projections/adapters/tests/bad_input/mod.rs"]

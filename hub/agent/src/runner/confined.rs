@@ -28,7 +28,9 @@ fn run(request: &Request) -> io::Result<Report> {
     }
     match &request.task {
         Task::Probe => Ok(Report::Exited(0)),
-        Task::Netcdf4 { variable, piece } => Ok(Report::Exited(climate_pca::convert_in_sandbox(variable, *piece))),
+        Task::Netcdf4 { variable, first } => {
+            Ok(Report::Exited(climate_pca::read_in_sandbox(variable.as_deref(), *first)))
+        }
         Task::Program(program) => {
             let step = format!("run {} as user {}", program.path, getuid().as_raw());
             run_program(program, request.isolation.has_namespaces()).context(&step)

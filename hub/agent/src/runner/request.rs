@@ -107,10 +107,10 @@ pub enum Task {
     /// Exits as soon as it is confined.
     Probe,
     Program(Program),
-    /// Converts one piece of a variable of a NetCDF-4 file.
+    /// Reads a slab of a variable of a NetCDF-4 file, from sample `first` on.
     Netcdf4 {
-        variable: String,
-        piece: usize,
+        variable: Option<String>,
+        first: u64,
     },
 }
 

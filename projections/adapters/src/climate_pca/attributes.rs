@@ -2,7 +2,6 @@
 //!
 //! Source: NetCDF Users Guide, "Attribute Conventions". Where it is ambiguous, we follow netCDF4-python.
 
-use super::ensemble::ValueRules;
 use super::netcdf::{AttributeValue, Variable};
 use crate::faults::{FileFault, excerpt};
 use crate::number::Number;
@@ -10,39 +9,81 @@ use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
 
 /// NetCDF's default fill value for `float` and `double`: 0x1.ep+122.
 const FLOAT_FILL: f64 = f64::from_bits(0x479e_0000_0000_0000);
 
-/// Maximum number of fill and missing values across all members. Every plan lists them.
-pub(super) const MISSING_MAX: usize = 2048;
+/// Maximum length of `_FillValue` and of `missing_value`.
+const MISSING_MAX: usize = 16;
 
 /// How to turn a variable's stored values into physical values.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Decoding {
     pub number: Number,
-    /// `scale_factor` and `add_offset`.
-    pub packing: Option<(f64, f64)>,
-    /// Stored values that denote missing data.
+    pub packing: Option<Packing>,
+    /// Stored values that denote missing data, in addition to NaN.
     pub missing: Vec<f64>,
-    pub rules: ValueRules,
-    /// One message per ignored attribute.
-    pub warnings: Vec<String>,
+    /// Stored values outside this range are missing.
+    pub valid: Option<(f64, f64)>,
+}
+
+/// `scale_factor` and `add_offset`, and whether each is applied in single precision.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Packing {
+    scale: f64,
+    offset: f64,
+    single_product: bool,
+    single_sum: bool,
 }
 
 impl Decoding {
-    /// Reads the attributes of a variable.
+    /// Returns the decoding of values that are stored as they are.
+    pub fn plain(number: Number) -> Decoding {
+        Decoding { number, packing: None, missing: Vec::new(), valid: None }
+    }
+
+    /// Whether every decoded value is exact in single precision.
+    pub fn is_single(&self) -> bool {
+        match self.packing {
+            Some(packing) => packing.single_sum || (packing.single_product && packing.offset == 0.0),
+            None => self.number.bytes() <= 2 || matches!(self.number, Number::F32 | Number::BigF32),
+        }
+    }
+
+    /// Returns the spacing of the representable values near `magnitude`, or 0 for doubles and plain integers.
+    pub fn resolution(&self, magnitude: f64) -> f64 {
+        match (self.number, self.packing) {
+            (Number::F32 | Number::BigF32, _) => magnitude * f64::from(f32::EPSILON),
+            (Number::F64 | Number::BigF64, _) | (_, None) => 0.0,
+            (_, Some(packing)) => packing.scale.abs(),
+        }
+    }
+
+    /// Decodes stored values into `out`, with `marker` (NaN or infinity) for fill values and invalid ones.
+    #[inline]
+    pub fn decode(&self, bytes: &[u8], marker: f64, out: &mut [f64]) {
+        self.number.decode(bytes, out);
+        for missing in self.missing.iter().copied() {
+            out.iter_mut().for_each(|x| *x = if *x == missing { marker } else { *x });
+        }
+        if let Some((low, high)) = self.valid {
+            out.iter_mut().for_each(|x| *x = if *x < low || *x > high { marker } else { *x });
+        }
+        if let Some(Packing { scale, offset, single_product, single_sum }) = self.packing {
+            let round = |value: f64, single: bool| if single { f64::from(value as f32) } else { value };
+            out.iter_mut().for_each(|x| *x = round(round(*x * scale, single_product) + offset, single_sum));
+        }
+    }
+
+    /// Reads the attributes of a variable. Also returns one message per ignored attribute.
     ///
     /// # Errors
     /// Fails if the variable is not numeric or its packing attributes are invalid.
-    pub fn of(variable: &Variable) -> Result<Decoding, FileFault> {
+    pub fn of(variable: &Variable) -> Result<(Decoding, Vec<String>), FileFault> {
         let name = excerpt(&variable.name);
         let Some(number) = variable.kind else {
-            return Err(FileFault::new(
-                "not-numeric",
-                format!("`{name}` is a character variable"),
-                "choose a numeric variable",
-            ));
+            return Err(FileFault::new("not-numeric", format!("`{name}` is not numeric"), "choose a numeric variable"));
         };
         let is_long =
             |name| matches!(variable.attribute(name), Some(AttributeValue::Numbers(_, all)) if all.len() > MISSING_MAX);
@@ -60,10 +101,8 @@ impl Decoding {
         let unsigned = unsigned.filter(|_| matches!(variable.text("_Unsigned"), Some("true" | "True")));
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
-        let mut rules = ValueRules { valid: stored.valid_range(&mut warnings), ..ValueRules::default() };
-        let packing = packing(variable, number, &mut rules)?;
-        let missing = stored.missing();
-        Ok(Decoding { number: unsigned.unwrap_or(number), packing, missing, rules, warnings })
+        let (valid, packing) = (stored.valid_range(&mut warnings), packing(variable, number)?);
+        Ok((Decoding { number: unsigned.unwrap_or(number), packing, missing: stored.missing(), valid }, warnings))
     }
 }
 
@@ -163,9 +202,9 @@ fn power(exponent: i32) -> f64 {
     (1u128 << exponent) as f64
 }
 
-/// Returns `scale_factor` and `add_offset`, and records in `rules` where NumPy would compute in single precision:
+/// Returns `scale_factor` and `add_offset`, and records where NumPy would compute in single precision:
 /// when one operand is a `float32` and neither is wider.
-fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Result<Option<(f64, f64)>, FileFault> {
+fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileFault> {
     let number = |name: &str| match variable.attribute(name) {
         None => Ok(None),
         Some(AttributeValue::Numbers(kind, numbers)) if numbers.len() == 1 && numbers[0].is_finite() => {
@@ -191,7 +230,7 @@ fn packing(variable: &Variable, stored: Number, rules: &mut ValueRules) -> Resul
         Some((Number::BigF32, _)) if packing == (1.0, 0.0) && offset.is_some() => Number::BigF32,
         Some(_) => Number::BigF64,
     };
-    rules.single_product = scale.is_some() && product == Number::BigF32;
-    rules.single_sum = offset.is_some_and(|(kind, _)| single(product, kind));
-    Ok(Some(packing))
+    let single_product = scale.is_some() && product == Number::BigF32;
+    let single_sum = offset.is_some_and(|(kind, _)| single(product, kind));
+    Ok(Some(Packing { scale: packing.0, offset: packing.1, single_product, single_sum }))
 }

@@ -1,228 +1,214 @@
-//! Converts members that cannot be read in place: NetCDF-4 files and Fortran-order arrays.
+//! The hub's side of the conversion, in which agents rewrite the input files as [`Piece`]s.
 //!
-//! NetCDF-4 is HDF5, with compressed chunks scattered across the file. In an extra first stage, agents extract the
-//! variable and its coordinates into a classic file, like `nccopy -k cdf5 -V`. The hub never parses HDF5, so a
-//! malicious file cannot affect other jobs.
+//! A shard converts a *run* of consecutive files. The runs depend only on the files, so that errors do too.
 
-use super::ensemble::Ensemble;
-use super::inputs::Inputs;
+use super::catalog::Catalog;
+use super::grid::Grid;
+use super::members::{FILES_MAX, Members, field_fault, job_fault};
+use super::source::{Format, Member, SAMPLES_MAX};
 use super::spec::Spec;
-use super::stage::{PlanBody, Stage};
-use crate::encoding::decode;
-use crate::npy::Header;
-use crate::shard_results::ShardResults;
-use alloc::collections::BTreeMap;
-use alloc::vec;
+use super::stage::{Conversion, Input, Piece, ShardResult};
+use super::{cf, memory};
+use crate::encoding::{at_most, decode};
+use crate::faults::FileFault;
+use alloc::format;
 use alloc::vec::Vec;
-use forge_event::{Digest, Resources};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, SpecFault, UploadLimit};
+use core::ops::Range;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of blobs per converted member.
-pub const PIECES_MAX: usize = 128;
-/// The largest converted member. It can far exceed its source, because HDF5 does not store unwritten chunks.
-pub const UPLOAD_LIMIT: UploadLimit = UploadLimit { bytes: 32 << 30, blobs: PIECES_MAX as u64 };
-/// Target and maximum size of a piece. An agent converts one piece at a time.
-pub const PIECE_BYTES: u64 = 32 << 20;
-pub const PIECE_BYTES_MAX: u64 = 256 << 20;
-/// Maximum size of a conversion result.
-pub const RESULT_BYTES_MAX: u64 = 8 + PIECES_MAX as u64 * (32 + 10);
-/// Leading byte that distinguishes a conversion result from a [`ShardResult`](super::stage::ShardResult).
-const FORMAT: u8 = 2;
-/// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
-const SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
-const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
-const COPIED_BYTES: u64 = 4 << 20;
+/// Maximum size of a piece. An agent holds one in memory.
+pub const PIECE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of pieces of a job, all of which are listed in a plan, and of a run.
+pub const PIECES_MAX: usize = 1400;
+pub const RUN_PIECES_MAX: usize = 512;
+/// Maximum total size of the input files.
+pub const INPUT_BYTES_MAX: u64 = 48 << 30;
+/// Stored values are read in slabs of about this size.
+pub const SLAB_BYTES: u64 = 32 << 20;
+const LISTING_BYTES_MAX: u64 = 192 << 20;
+/// What a run may upload. It can far exceed its files, because HDF5 compresses and does not store unwritten chunks.
+pub const UPLOAD_LIMIT: UploadLimit = UploadLimit {
+    bytes: RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX + LISTING_BYTES_MAX,
+    blobs: 1 + RUN_PIECES_MAX as u64,
+};
 
-/// Failures caused by the file or the spec, which another agent would hit too, each with advice for the user.
-pub const PERMANENT: [(&str, &str); 8] = [
-    ("crashed", "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again"),
-    (
-        "netcdf-unreadable",
-        "the file is truncated or corrupt, or uses an unsupported filter; if `ncdump` can read it, rewrite it with `nccopy -d 1`",
-    ),
-    ("not-numeric", "choose a numeric variable"),
-    (
-        "out-of-memory",
-        "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
-    ),
-    (
-        "scratch-limit",
-        "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
-    ),
-    ("time-limit", "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
-    ("unknown-variable", "use a variable name listed by `ncdump -h`"),
-    ("variable-too-large", "split the file along the time axis into several members"),
-];
+/// A run ends once it has this many files or bytes, or a larger share of the total than one in [`RUN_SHARES`].
+const RUN_FILES: usize = 32;
+const RUN_BYTES: u64 = 32 << 20;
+const RUN_SHARES: usize = 128;
+const RUN_FILES_MAX: usize = FILES_MAX / RUN_SHARES;
+/// Maximum number of files per stage, which its plan lists.
+const STAGE_FILES_MAX: usize = 1024;
+/// The hub stops reading headers at submission after this many coordinate values.
+const CHECKED_COORDINATES_MAX: usize = 1 << 22;
 
-/// A member converted to a classic file, stored as a sequence of `(blob, size)` pieces.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ConvertedMember {
-    format: u8,
-    pub pieces: Vec<(Digest, u64)>,
+/// What a conversion shard found.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Listing {
+    /// The grid of the first file, which the others match.
+    pub grid: Grid,
+    #[serde(deserialize_with = "at_most::<_, _, RUN_FILES_MAX>")]
+    pub members: Vec<Member>,
+    #[serde(deserialize_with = "at_most::<_, _, RUN_PIECES_MAX>")]
+    pub pieces: Vec<Piece>,
 }
 
-impl ConvertedMember {
-    pub fn new(pieces: Vec<(Digest, u64)>) -> ConvertedMember {
-        ConvertedMember { format: FORMAT, pieces }
-    }
-
-    /// Decodes a conversion result, or returns `None` if it is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<ConvertedMember> {
-        let is_valid =
-            |member: &ConvertedMember| member.format == FORMAT && (1..=PIECES_MAX).contains(&member.pieces.len());
-        decode(bytes).filter(is_valid)
-    }
-}
-
-/// Whether the blob is an HDF5 file, which includes NetCDF-4.
-///
-/// # Errors
-/// Fails if the blob cannot be read.
-pub fn is_hdf5(blobs: &dyn Blobs, blob: &Digest) -> Result<bool, Fault> {
-    let bytes = blobs.bytes(blob)?;
-    let mut found = [0; SIGNATURE.len()];
-    for first in USER_BLOCKS.into_iter().take_while(|first| first + SIGNATURE.len() as u64 <= bytes) {
-        blobs.read(blob, first, &mut found)?;
-        if found == SIGNATURE {
-            return Ok(true);
+impl Listing {
+    /// Reads a listing, or returns `None` if it is malformed. `held` is the memory that the caller holds.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn read(blobs: &dyn Blobs, blob: &Digest, held: u64) -> Result<Option<Listing>, Fault> {
+        let bytes = blobs.bytes(blob)?;
+        if bytes > LISTING_BYTES_MAX {
+            return Ok(None);
         }
-        // Classic files have no user block.
-        if found.starts_with(b"CDF") {
-            return Ok(false);
-        }
-    }
-    Ok(false)
-}
-
-/// Describes the members if they can all be read in place, or returns `None` if any needs conversion.
-///
-/// # Errors
-/// Returns every error found in the file headers.
-pub fn read_in_place(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<Ensemble>, Vec<SpecFault>> {
-    let netcdf = spec.var.is_some();
-    if netcdf && spec.members.iter().any(|blob| is_hdf5(blobs, blob) == Ok(true)) {
-        return Ok(None);
-    }
-    let ensemble = Inputs::read(spec, &spec.members, blobs)?.ensemble;
-    let fortran = |blob: &Digest| Header::of_blob(blobs, blob).is_ok_and(|header| header.fortran);
-    Ok(Some(ensemble).filter(|_| netcdf || !spec.members.iter().any(fortran)))
-}
-
-/// Plans the conversion stage, or returns `None` if no member is a NetCDF-4 file.
-///
-/// # Errors
-/// Fails if a blob cannot be read.
-pub fn stage(spec: &Spec, blobs: &dyn Blobs) -> Result<Option<PlanBody>, Fault> {
-    let Some(var) = &spec.var else { return Ok(None) };
-    let mut files = Vec::new();
-    for blob in &spec.members {
-        if is_hdf5(blobs, blob)? && !files.iter().any(|(known, _)| known == blob) {
-            files.push((*blob, blobs.bytes(blob)?));
-        }
-    }
-    let ensemble = Ensemble { members: Vec::new(), space: Vec::new(), center_member: false };
-    Ok((!files.is_empty()).then(|| PlanBody::new(ensemble, Stage::Convert { var: var.clone(), files })))
-}
-
-/// Returns an upper bound on what an agent needs to convert any one of these `(file, size)` entries.
-///
-/// The hub does not parse the files, so it assumes that no chunk or time step is larger than 48 MiB or 16 times its
-/// whole file.
-pub fn resources(files: &[(Digest, u64)]) -> Resources {
-    /// The file's metadata, the coordinates and the reader's caches.
-    const BASE_BYTES: u64 = 96 << 20;
-    let file_bytes = files.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-    let unit = file_bytes.saturating_mul(16).clamp(3 * PIECE_BYTES / 2, PIECE_BYTES_MAX);
-    // A piece is in memory raw and decoded, and a chunk compressed, decompressed and unshuffled. A piece is on disk
-    // twice while it is uploaded.
-    Resources { scratch_bytes: BASE_BYTES + 2 * unit, ..Resources::one_core(BASE_BYTES + 5 * unit) }
-}
-
-/// Splits the finished stages into the conversion stage, if any, and the rest.
-pub fn split_conversion<'a>(past: &JobProgress<'a>) -> (Option<&'a FinishedStage<'a>>, &'a [FinishedStage<'a>]) {
-    match past.stages {
-        [first, later @ ..] if matches!(PlanBody::decode(first.plan).stage, Stage::Convert { .. }) => {
-            (Some(first), later)
-        }
-        all => (None, all),
-    }
-}
-
-/// Returns a directly readable blob for each member: the original, its conversion, or a C-order copy.
-///
-/// # Errors
-/// Fails if a blob cannot be read or stored.
-pub fn members(spec: &Spec, converted: Option<&FinishedStage<'_>>, blobs: &dyn Blobs) -> Result<Vec<Digest>, Fault> {
-    let mut whole: Vec<(Digest, Digest)> = Vec::new();
-    if let Some(done) = converted {
-        let Stage::Convert { files, .. } = PlanBody::decode(done.plan).stage else {
-            unreachable!("`converted` is the conversion stage");
+        memory::reserve(blobs, held + memory::listing_bytes(bytes))?;
+        let is_valid = |listing: &Listing| {
+            listing.grid.is_consistent()
+                && listing.members.iter().all(Member::is_consistent)
+                && listing.pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
+                && listing.members.iter().map(|member| member.samples).sum::<u64>()
+                    == listing.pieces.iter().map(|piece| piece.samples).sum::<u64>()
         };
-        for ((file, _), part) in files.into_iter().zip(ShardResults::of(done).parts()) {
-            let ConvertedMember { pieces, .. } =
-                ConvertedMember::decode(part).expect("stored results passed their checks");
-            whole.push((file, join(&pieces, blobs)?));
-        }
+        Ok(decode(&blobs.whole(blob, LISTING_BYTES_MAX)?).filter(is_valid))
     }
-    let read = |blob: &Digest| match spec.var {
-        None => in_c_order(blob, blobs),
-        Some(_) => Ok(whole.iter().find(|(file, _)| file == blob).map_or(*blob, |(_, whole)| *whole)),
-    };
-    // A file that is named many times is copied once.
-    let mut readable = BTreeMap::new();
-    for blob in &spec.members {
-        if !readable.contains_key(blob) {
-            readable.insert(*blob, read(blob)?);
-        }
-    }
-    Ok(spec.members.iter().map(|blob| readable[blob]).collect())
 }
 
-/// Concatenates blobs.
-fn join(pieces: &[(Digest, u64)], blobs: &dyn Blobs) -> Result<Digest, Fault> {
-    if let [(whole, _)] = pieces {
-        return Ok(*whole);
-    }
-    let runs = pieces.iter().flat_map(|(blob, bytes)| {
-        (0..*bytes).step_by(COPIED_BYTES as usize).map(move |first| (blob, first, COPIED_BYTES.min(bytes - first)))
-    });
-    let mut parts = runs.map(|(blob, first, count)| {
-        let mut part = vec![0; count as usize];
-        blobs.read(blob, first, &mut part)?;
-        Ok(part)
-    });
-    Ok(blobs.put(&mut parts)?.0)
+/// Returns the largest slab that is read from a NetCDF-4 file, which is also the largest chunk that it may have.
+pub fn hdf5_slab_bytes_max(file_bytes: u64) -> u64 {
+    file_bytes.saturating_mul(16).clamp(48 << 20, 256 << 20)
 }
 
-/// Returns a C-order copy of a Fortran-order array, or the blob itself otherwise.
-fn in_c_order(blob: &Digest, blobs: &dyn Blobs) -> Result<Digest, Fault> {
-    const BLOCK_BYTES: u64 = 64 << 20;
-    let header = Header::of_blob(blobs, blob)?;
-    let Some((samples, space)) = header.shape.split_first().filter(|(_, space)| header.fortran && !space.is_empty())
-    else {
-        return Ok(*blob);
-    };
-    let (points, width) = (space.iter().product::<u64>(), header.number.bytes());
-    let block = (BLOCK_BYTES / (points * width).max(1)).clamp(1, (*samples).max(1));
-    blobs.reserve(block * (points + 1) * width, super::memory::MEMBERS)?;
-    let rows = (0..*samples).step_by(block as usize).map(|first| {
-        let count = block.min(samples - first);
-        let (mut rows, mut column) = (vec![0; (count * points * width) as usize], vec![0; (count * width) as usize]);
-        for stored in 0..points {
-            blobs.read(blob, header.data_start + (stored * samples + first) * width, &mut column)?;
-            // In Fortran order the first axis varies fastest.
-            let (mut rest, mut index) = (stored, 0);
-            for (axis, length) in space.iter().enumerate() {
-                index += rest % length * space[axis + 1..].iter().product::<u64>();
-                rest /= length;
+fn unreadable(members: &Members, index: usize) -> impl Fn(Fault) -> SpecFault {
+    move |fault| members.blame(index, FileFault::from(fault).at(""))
+}
+
+/// Returns the size of each member.
+fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
+    let sizes =
+        members.files.iter().enumerate().map(|(at, (blob, _))| blobs.bytes(blob).map_err(unreadable(members, at)));
+    let sizes: Vec<u64> = sizes.collect::<Result<_, _>>()?;
+    let total: u64 = sizes.iter().sum();
+    if total > INPUT_BYTES_MAX {
+        let detail = format!("the files have {total} bytes in total; the limit is {INPUT_BYTES_MAX}");
+        return Err(field_fault(members.pointer(), "too-large", detail, "extract the variable, or use a coarser grid"));
+    }
+    Ok(sizes)
+}
+
+/// Checks at submission what the headers reveal. NetCDF-4 files are only checked when they are converted.
+///
+/// # Errors
+/// The first error found.
+pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
+    let (members, selection) = (Members::of(spec, blobs)?, spec.selection());
+    sizes(&members, blobs)?;
+    let (mut first, mut files): (Option<Grid>, Vec<Member>) = (None, Vec::new());
+    let (mut coordinates, mut held) = (0, memory::members_bytes(&members));
+    for (index, (blob, _)) in members.files.iter().enumerate() {
+        let format = Format::of(blobs, blob, spec.layout).map_err(unreadable(&members, index))?;
+        if format == Format::Hdf5 || coordinates > CHECKED_COORDINATES_MAX {
+            return Ok(());
+        }
+        let (_, source) = cf::open(blobs, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
+        coordinates += source.grid.coordinates().map(|found| found.values.len()).sum::<usize>();
+        coordinates += source.member.times.as_ref().map_or(0, |times| times.seconds.len());
+        held += source.member.memory_bytes();
+        let grid_bytes = memory::POINT_BYTES * source.grid.points();
+        memory::reserve(blobs, held + grid_bytes).map_err(unreadable(&members, index))?;
+        match &first {
+            Some(first) => first.check_matches(&source.grid).map_err(|fault| members.blame(index, fault))?,
+            None => first = Some(source.grid),
+        }
+        files.push(source.member);
+    }
+    Catalog::new(spec, &members, first.expect("a spec has members"), &files, blobs).map(drop)
+}
+
+/// Splits the members into stages, and those into runs. There are at most 2 · [`RUN_SHARES`] + 1 runs.
+fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
+    let files_max = sizes.len().div_ceil(RUN_SHARES).max(RUN_FILES);
+    let bytes_max = sizes.iter().sum::<u64>().div_ceil(RUN_SHARES as u64).max(RUN_BYTES);
+    let mut stages: Vec<Vec<Range<usize>>> = Vec::new();
+    let (mut start, mut bytes) = (0, 0);
+    for (end, size) in (1..).zip(sizes) {
+        bytes += size;
+        if end - start == files_max || bytes >= bytes_max || end == sizes.len() {
+            match stages.last_mut().filter(|runs| end - runs[0].start <= STAGE_FILES_MAX) {
+                Some(runs) => runs.push(start..end),
+                None => stages.push(core::iter::once(start..end).collect()),
             }
-            for (row, number) in column.chunks_exact(width as usize).enumerate() {
-                let at = ((row as u64 * points + index) * width) as usize;
-                rows[at..at + width as usize].copy_from_slice(number);
+            (start, bytes) = (end, 0);
+        }
+    }
+    stages
+}
+
+/// Plans the conversion stage with this index.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion, Fault> {
+    let members = Members::of(spec, blobs).map_err(job_fault)?;
+    let sizes = sizes(&members, blobs).map_err(job_fault)?;
+    let stages = schedule(&sizes);
+    let input = |at: usize| {
+        let blob = members.files[at].0;
+        Ok(Input { blob, bytes: sizes[at], format: Format::of(blobs, &blob, spec.layout)? })
+    };
+    let runs = stages[index].iter().map(|run| Ok((run.start, run.clone().map(input).collect::<Result<_, Fault>>()?)));
+    let runs = runs.collect::<Result<_, Fault>>()?;
+    Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32 })
+}
+
+/// Combines the results of all runs, in order.
+///
+/// # Errors
+/// If the members do not match each other or the spec, or exceed a limit.
+pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<(Catalog, Vec<Piece>), Fault> {
+    let members = Members::of(spec, blobs).map_err(job_fault)?;
+    let (mut first, mut files, mut pieces): (Option<Grid>, Vec<Member>, Vec<Piece>) = (None, Vec::new(), Vec::new());
+    let mut held = memory::members_bytes(&members);
+    for ShardResult(result) in results {
+        let listing = Listing::read(blobs, &result[0], held)?.expect("stored results passed their checks");
+        match &first {
+            Some(first) => first.check_matches(&listing.grid).map_err(|f| job_fault(members.blame(files.len(), f)))?,
+            None => {
+                held += memory::POINT_BYTES * listing.grid.points();
+                first = Some(listing.grid);
             }
         }
-        Ok(rows)
-    });
-    Ok(Header { fortran: false, ..header.clone() }.store(rows, blobs)?.0)
+        held += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
+        files.extend(listing.members);
+        pieces.extend(listing.pieces);
+        if pieces.len() > PIECES_MAX {
+            let detail = format!(
+                "the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB; use a coarser grid or fewer samples",
+                PIECE_BYTES_MAX >> 20
+            );
+            return Err(Fault::new("too-large", detail));
+        }
+    }
+    let catalog = Catalog::new(spec, &members, first.expect("a stage has shards"), &files, blobs).map_err(job_fault)?;
+    Ok((catalog, pieces))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_cover_the_files_within_the_limits() {
+        let uneven = (0..FILES_MAX as u64).map(|at| if at % 300 == 0 { 400 << 20 } else { 9 }).collect();
+        for sizes in [alloc::vec![5], alloc::vec![2 << 20; 480], alloc::vec![1 << 20; FILES_MAX], uneven] {
+            let stages = schedule(&sizes);
+            assert!(stages.iter().flatten().cloned().flatten().eq(0..sizes.len()));
+            assert!(stages.iter().flatten().count() <= 2 * RUN_SHARES + 1);
+            assert!(stages.iter().flatten().all(|run| run.len() <= RUN_FILES_MAX));
+            assert!(stages.iter().all(|runs| runs.iter().map(Range::len).sum::<usize>() <= STAGE_FILES_MAX));
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Field descriptions for `climate_pca` specs.
 
 use super::spec::{MEMBERS_MAX, MODES_MAX};
-use crate::fields::{Kind, Type, list, optional, required, with_default};
+use crate::fields::{Kind, Type, list, optional, with_default};
 use alloc::vec;
 use serde_json::json;
 
@@ -10,26 +10,35 @@ pub fn describe() -> Kind {
         name: "climate_pca",
         summary: "Empirical orthogonal function (EOF) analysis of gridded climate data.",
         fields: vec![
-            required(
+            optional(
                 "members",
                 list(Type::Blob, 1..=MEMBERS_MAX),
-                "Input files: ensemble members, or consecutive parts of one record. All must be on the same grid.",
+                "Input files on a common grid: consecutive parts of one record, or ensemble members. Required unless \
+                 `manifest` is given.",
             ),
-            required(
+            optional(
+                "manifest",
+                Type::Blob,
+                "A text file that lists up to 32,768 input files, instead of `members`. Each line has a digest, \
+                 optionally followed by a space and the file's name.",
+            ),
+            optional(
                 "layout",
                 Type::Enum(&["npy", "netcdf"]),
-                "File format. `netcdf` covers both classic NetCDF and NetCDF-4.",
+                "File format, detected by default. `netcdf` covers both classic NetCDF and NetCDF-4.",
             ),
-            optional("var", Type::String, "Variable name. Required for NetCDF, ignored for `npy`."),
+            optional("var", Type::String, "NetCDF variable. Defaults to the file's only field."),
             optional(
                 "lat",
                 Type::AnyOf(vec![Type::Enum(&["from_file"]), Type::Blob]),
-                "Latitudes for area weighting: read from the NetCDF files, or a `.npy` blob in degrees. Required unless `weights` is `none`.",
+                "Latitudes for area weighting: read from the NetCDF files (the default), or a `.npy` file in degrees, \
+                 with one value per grid row or per grid point.",
             ),
-            required(
+            optional(
                 "weights",
                 Type::Enum(&["sqrt_cos_lat", "cos_lat", "none"]),
-                "Area weighting of the anomalies: the square root of the cosine of latitude, the cosine itself, or none.",
+                "Area weighting of the anomalies: the square root of the cosine of latitude, the cosine itself, or \
+                 none. Defaults to `sqrt_cos_lat` if there are latitudes.",
             ),
             with_default(
                 "center",
@@ -38,29 +47,40 @@ pub fn describe() -> Kind {
                 "Compute anomalies from the `grand` mean of all members, or from each `member`'s own mean.",
             ),
             with_default(
+                "deseasonalize",
+                Type::Enum(&["none", "monthly", "daily"]),
+                "none",
+                "Remove the seasonal cycle by subtracting the mean of each calendar month or of each calendar day.",
+            ),
+            with_default(
                 "ddof",
                 Type::Integer(0..=1_000_000),
                 1,
                 "Delta degrees of freedom. The covariance divisor is n − `ddof`, \
                  or n − `ddof` · (number of members) if `center` is `member`.",
             ),
-            required("modes", Type::Integer(1..=MODES_MAX), "Number of leading EOFs to compute."),
-            required(
+            optional(
+                "modes",
+                Type::Integer(1..=MODES_MAX),
+                "Number of leading EOFs to compute. Defaults to 10, or to as many as the data has.",
+            ),
+            with_default(
                 "mask",
                 Type::Enum(&["nan", "fill"]),
-                "Which values count as missing. `nan`: only NaN, and NetCDF files that contain fill values are rejected. \
-                 `fill`: NaN and NetCDF fill values.",
+                "fill",
+                "Which values count as missing. `fill`: NaN and NetCDF fill values. `nan`: only NaN, and a fill value \
+                 fails the job.",
             ),
-            required(
+            with_default(
                 "outputs",
-                list(Type::Enum(&["eigenvalues", "eofs", "pcs", "reconstruction"]), 0..=4),
-                "Outputs to compute.",
+                list(Type::Enum(&["eigenvalues", "eofs", "pcs", "netcdf", "reconstruction"]), 0..=5),
+                json!(["eigenvalues", "eofs", "pcs", "netcdf"]),
+                "Outputs to write. `netcdf` is one file with the eigenvalues, EOFs, PCs and their coordinates.",
             ),
-            with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
+            with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
         ],
         variants: vec![],
         example: json!({"members": ["blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"],
-            "layout": "netcdf", "var": "sst", "lat": "from_file", "weights": "sqrt_cos_lat", "modes": 5, "mask": "fill",
-            "outputs": ["eigenvalues", "eofs", "pcs"]}),
+            "var": "sst", "deseasonalize": "monthly", "modes": 5}),
     }
 }

@@ -1,56 +1,195 @@
-//! Grid coordinates for plotting EOF maps.
+//! The grid of a file, and the *canonical order* of its points.
 //!
-//! They are stored in the last stage's plan, because the readable copy of a NetCDF-4 member is deleted with the job's
-//! intermediate blobs.
+//! Files on the same grid may order its axes differently, run them in either direction and start at any longitude. In
+//! canonical order, latitude and longitude are the last two axes, and every coordinate ascends.
 
-use super::ensemble::Ensemble;
-use super::inputs::{Inputs, latitudes_in, longitudes_in};
-use super::spec::Spec;
+use super::members::file_fault;
+use crate::encoding::at_most;
+use alloc::string::String;
 use alloc::vec::Vec;
-use forge_projections::adapter::Blobs;
+use alloc::{format, vec};
+use forge_projections::adapter::SpecFault;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of coordinates stored per axis, which is enough for any map.
-pub const CELLS_MAX: usize = 360;
+/// Maximum number of grid points, including masked ones.
+pub const POINTS_MAX: u64 = 1 << 22;
+pub const AXES_MAX: usize = 3;
+/// Maximum length of a name, a unit or a warning in the description of a file.
+pub const TEXT_BYTES_MAX: usize = 512;
+/// Tolerance for longitudes just below 0 and latitudes just beyond ±90, because some files store rounded values.
+pub const ROUNDING_DEGREES: f64 = 1e-3;
+/// The spacing of a regular grid varies by at most this factor.
+const STRETCH_MAX: f64 = 1.2;
 
-/// The shape of a sample and, if known, its coordinates.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Grid {
-    pub shape: Vec<u64>,
-    pub latitudes: Option<Coordinates>,
-    pub longitudes: Option<Coordinates>,
-}
-
-/// Grid cell centers along one axis.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Coordinates {
-    pub axis: usize,
-    /// Subsampling stride: `degrees` covers cells 0, `step`, 2 × `step`, and so on.
-    pub step: usize,
-    /// Degrees north or east.
-    pub degrees: Vec<f32>,
+pub struct Grid {
+    /// The name and length of each axis of a sample, in the file's order.
+    #[serde(deserialize_with = "at_most::<_, _, AXES_MAX>")]
+    pub axes: Vec<(String, u64)>,
+    /// In degrees north and east.
+    pub latitude: Option<Coordinate>,
+    pub longitude: Option<Coordinate>,
+    /// The coordinates of other axes, such as levels.
+    #[serde(deserialize_with = "at_most::<_, _, AXES_MAX>")]
+    pub others: Vec<Coordinate>,
 }
 
-impl Coordinates {
-    /// Subsamples an axis, or returns `None` if a coordinate is not finite.
-    pub fn new(axis: usize, all: &[f64]) -> Option<Coordinates> {
-        let step = all.len().div_ceil(CELLS_MAX).max(1);
-        let degrees: Vec<f32> = all.iter().step_by(step).map(|degrees| *degrees as f32).collect();
-        degrees.iter().all(|degrees| degrees.is_finite()).then_some(Coordinates { axis, step, degrees })
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Coordinate {
+    pub name: String,
+    pub units: String,
+    /// The grid axes that `values` spans in row-major order: two for a curvilinear grid, none for a constant.
+    #[serde(deserialize_with = "at_most::<_, _, AXES_MAX>")]
+    pub axes: Vec<usize>,
+    pub values: Vec<f64>,
+}
+
+impl Coordinate {
+    /// Returns the axis of a one-dimensional coordinate.
+    pub fn axis(&self) -> Option<usize> {
+        self.axes.first().copied().filter(|_| self.axes.len() == 1)
     }
 }
 
+/// `rem_euclid(360.0)`, which `core` lacks.
+pub fn wrap(degrees: f64) -> f64 {
+    let rest = degrees % 360.0;
+    if rest < 0.0 { rest + 360.0 } else { rest }
+}
+
 impl Grid {
-    /// Reads the first member's coordinates. Unreadable ones are omitted, since they only affect plots.
-    pub fn read(spec: &Spec, ensemble: &Ensemble, blobs: &dyn Blobs) -> Grid {
-        let first = &ensemble.members[0].blob;
-        let of_weights = Inputs::read(spec, &ensemble.blobs_in_order(), blobs).ok().and_then(|inputs| inputs.latitudes);
-        let latitudes = of_weights.or_else(|| latitudes_in(blobs, first, spec.var.as_ref()?));
-        let longitudes = spec.var.as_ref().and_then(|variable| longitudes_in(blobs, first, variable));
-        Grid {
-            shape: ensemble.space.clone(),
-            latitudes: latitudes.and_then(|found| Coordinates::new(found.axis, &found.values)),
-            longitudes: longitudes.and_then(|(axis, values)| Coordinates::new(axis, &values)),
+    pub fn shape(&self) -> Vec<u64> {
+        self.axes.iter().map(|(_, length)| *length).collect()
+    }
+
+    pub fn points(&self) -> u64 {
+        self.axes.iter().fold(1, |points, (_, length)| points.saturating_mul(*length))
+    }
+
+    /// Returns the index along each axis of a point in the file's order.
+    pub fn position(&self, point: u64) -> Vec<u64> {
+        let shape = self.shape();
+        (0..shape.len()).map(|axis| point / shape[axis + 1..].iter().product::<u64>() % shape[axis]).collect()
+    }
+
+    pub fn coordinates(&self) -> impl Iterator<Item = &Coordinate> {
+        self.others.iter().chain(&self.latitude).chain(&self.longitude)
+    }
+
+    /// Whether a grid from an untrusted source is within the limits and has coordinates of the right length.
+    pub fn is_consistent(&self) -> bool {
+        let fits = |coordinate: &Coordinate| {
+            let mut lengths = coordinate.axes.iter().map(|axis| Some(self.axes.get(*axis)?.1));
+            lengths.try_fold(1, |count: u64, length| count.checked_mul(length?)) == Some(coordinate.values.len() as u64)
+        };
+        let texts = self.coordinates().flat_map(|coordinate| [&coordinate.name, &coordinate.units]);
+        (1..=POINTS_MAX).contains(&self.points())
+            && self.coordinates().all(fits)
+            && texts.chain(self.axes.iter().map(|(name, _)| name)).all(|text| text.len() <= TEXT_BYTES_MAX)
+    }
+
+    /// Returns the axes of latitude and longitude if they are distinct.
+    pub fn rectilinear_axes(&self) -> Option<[usize; 2]> {
+        let axes = [self.latitude.as_ref()?.axis()?, self.longitude.as_ref()?.axis()?];
+        Some(axes).filter(|[rows, columns]| rows != columns)
+    }
+
+    /// Whether the cosine of latitude is about proportional to the area of a cell, as far as the coordinates tell.
+    pub fn is_regular(&self) -> bool {
+        let is_even = |coordinate: &Coordinate| {
+            let steps = coordinate.values.windows(2).map(|pair| (wrap(pair[1] - pair[0] + 180.0) - 180.0).abs());
+            let mut steps: Vec<f64> = steps.collect();
+            steps.sort_by(f64::total_cmp);
+            // The largest step may be the gap in a region that is split at the edge of the grid.
+            matches!(steps[..], [] | [_]) || steps[steps.len() - 2] <= STRETCH_MAX * steps[0]
+        };
+        let (north, east) = (self.latitude.as_ref(), self.longitude.as_ref());
+        north.zip(east).is_none_or(|(north, east)| north.axes != east.axes)
+            && north.into_iter().chain(east).all(|found| found.axes.len() <= 1 && is_even(found))
+    }
+
+    /// Returns the axes in canonical order, each with its indices in canonical order.
+    fn canonical(&self) -> Vec<(usize, Vec<usize>)> {
+        let last = self.rectilinear_axes();
+        let mut axes: Vec<usize> = (0..self.axes.len()).collect();
+        axes.sort_by_key(|axis| last.and_then(|last| last.iter().position(|other| other == axis)));
+        let sorted = |axis: usize| {
+            let along = |coordinate: &&Coordinate| coordinate.axis() == Some(axis);
+            let plain = self.latitude.iter().chain(&self.others).find(along).map(|found| found.values.clone());
+            let eastward = |found: &Coordinate| found.values.iter().map(|east| wrap(east + ROUNDING_DEGREES)).collect();
+            let mut indices: Vec<usize> = (0..self.axes[axis].1 as usize).collect();
+            if let Some(keys) = self.longitude.iter().find(along).map(eastward).filter(|_| plain.is_none()).or(plain) {
+                indices.sort_by(|a, b| f64::total_cmp(&keys[*a], &keys[*b]));
+            }
+            (axis, indices)
+        };
+        axes.into_iter().map(sorted).collect()
+    }
+
+    /// Returns, for each point in canonical order, its index in a row-major array over the axes `spanned`.
+    pub fn indices(&self, spanned: &[usize]) -> Vec<u32> {
+        let mut all = vec![0];
+        for (axis, indices) in self.canonical() {
+            let inner = |at: usize| spanned[at + 1..].iter().map(|axis| self.axes[*axis].1 as usize).product();
+            let stride: usize = spanned.iter().position(|other| *other == axis).map_or(0, inner);
+            let mut next = Vec::with_capacity(all.len() * indices.len());
+            all.iter().for_each(|outer| next.extend(indices.iter().map(|index| outer + (index * stride) as u32)));
+            all = next;
         }
+        all
+    }
+
+    /// Returns, for each point in canonical order, its index in a sample in the file's order.
+    pub fn order(&self, is_fortran: bool) -> Vec<u32> {
+        let axes = 0..self.axes.len();
+        self.indices(&if is_fortran { axes.rev().collect::<Vec<_>>() } else { axes.collect() })
+    }
+
+    /// Checks that another file's grid has the same points in canonical order.
+    ///
+    /// # Errors
+    /// `shape-differs`, `lat-differs`, `lon-differs` or `coordinate-differs`.
+    pub fn check_matches(&self, other: &Grid) -> Result<(), SpecFault> {
+        if self == other {
+            return Ok(());
+        }
+        let differs = |code, detail: String| Err(file_fault(code, detail, "regrid the files to a common grid"));
+        let [ours, theirs] = [self, other].map(|grid| {
+            let axes = grid.canonical().into_iter().map(|(axis, _)| grid.axes[axis].clone());
+            axes.collect::<(Vec<String>, Vec<u64>)>()
+        });
+        let is_moved = |(at, name): (usize, &String)| ours.0.contains(name) && ours.0[at] != *name;
+        if ours.1 != theirs.1 || theirs.0.iter().enumerate().any(is_moved) {
+            let detail = format!("its grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
+            return differs("shape-differs", detail);
+        }
+        let mut pairs = vec![
+            ("lat-differs", "latitudes", self.latitude.as_ref(), other.latitude.as_ref()),
+            ("lon-differs", "longitudes", self.longitude.as_ref(), other.longitude.as_ref()),
+        ];
+        let others = 0..self.others.len().max(other.others.len());
+        pairs.extend(others.map(|at| ("coordinate-differs", "coordinates", self.others.get(at), other.others.get(at))));
+        for (code, what, ours, theirs) in pairs {
+            match (ours, theirs) {
+                (None, None) => {}
+                (Some(ours), Some(theirs)) if self.are_near(ours, other, theirs, code == "lon-differs") => {}
+                (Some(named), _) | (_, Some(named)) => {
+                    return differs(code, format!("its {what} (`{}`) do not match those of earlier files", named.name));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether two coordinates agree to single precision or to 1% of the grid spacing.
+    fn are_near(&self, ours: &Coordinate, other: &Grid, theirs: &Coordinate, is_periodic: bool) -> bool {
+        let [low, high] = [f64::min, f64::max].map(|pick| ours.values.iter().copied().fold(f64::NAN, pick));
+        let cells = ours.axes.iter().map(|axis| self.axes[*axis].1).max().unwrap_or(1);
+        let tolerance = (0.01 * (high - low) / cells as f64).max(f64::from(f32::EPSILON) * 360f64.max(high).max(-low));
+        self.indices(&ours.axes).into_iter().zip(other.indices(&theirs.axes)).all(|(a, b)| {
+            let (a, b) = (ours.values[a as usize], theirs.values[b as usize]);
+            let distance = if is_periodic { wrap(a - b + 180.0) - 180.0 } else { a - b };
+            distance.abs() <= tolerance || (a.is_nan() && b.is_nan())
+        })
     }
 }

@@ -2,19 +2,59 @@
 //!
 //! Input files may order their axes and coordinates either way, space them unevenly, and split a region at 0° or 180°.
 
-use super::grid::{Coordinates, Grid};
+use super::grid::{Coordinate, Grid, wrap};
 use crate::results::report::Raster;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
 
 /// Maximum pixels per side. An uneven grid needs more pixels than it has cells.
 const PIXELS_MAX: usize = 2 * Raster::SIDE_MAX;
 /// A grid is regional if its widest gap between longitudes exceeds the second widest by this factor.
 const GAP_RATIO: f64 = 1.5;
 
+/// Maximum number of coordinates stored per axis, which is enough for any map.
+pub const CELLS_MAX: usize = 360;
+
+/// The shape of a sample and, if known, its coordinates.
+///
+/// It is stored in the plan of the solve stage, because maps are drawn after the job's intermediate blobs are deleted.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Outline {
+    pub shape: Vec<u64>,
+    pub latitudes: Option<Coordinates>,
+    pub longitudes: Option<Coordinates>,
+}
+
+/// Grid cell centers along one axis.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Coordinates {
+    pub axis: usize,
+    /// Subsampling stride: `degrees` covers cells 0, `step`, 2 × `step`, and so on.
+    pub step: usize,
+    /// Degrees north or east.
+    pub degrees: Vec<f32>,
+}
+
+impl Coordinates {
+    /// Subsamples an axis, or returns `None` if a coordinate is not finite.
+    pub fn new(axis: usize, all: &[f64]) -> Option<Coordinates> {
+        let step = all.len().div_ceil(CELLS_MAX).max(1);
+        let degrees: Vec<f32> = all.iter().step_by(step).map(|degrees| *degrees as f32).collect();
+        degrees.iter().all(|degrees| degrees.is_finite()).then_some(Coordinates { axis, step, degrees })
+    }
+}
+
+impl Outline {
+    pub fn of(grid: &Grid) -> Outline {
+        let along = |found: &Option<Coordinate>| Coordinates::new(found.as_ref()?.axis()?, &found.as_ref()?.values);
+        Outline { shape: grid.shape(), latitudes: along(&grid.latitude), longitudes: along(&grid.longitude) }
+    }
+}
+
 /// Returns the pixel layout of an EOF on `grid`, with notes for the reader if it is not simply a map.
-pub fn raster(grid: &Grid) -> (Raster, Vec<String>) {
+pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     let shape: Vec<usize> = grid.shape.iter().map(|length| *length as usize).collect();
     // A one-dimensional list of points, such as stations, is not a map.
     let fits = |found: &&Coordinates| shape.len() > 1 && found.axis < shape.len() && found.step > 0;
@@ -89,21 +129,15 @@ fn west_to_east(longitudes: &Coordinates) -> Vec<(f64, usize)> {
     ascending(longitudes, |degrees| start + wrap(degrees - west))
 }
 
-/// `rem_euclid(360.0)`, which `core` lacks.
-fn wrap(degrees: f64) -> f64 {
-    let rest = degrees % 360.0;
-    if rest < 0.0 { rest + 360.0 } else { rest }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use alloc::vec;
 
-    fn grid(shape: &[u64], latitudes: (usize, &[f64]), longitudes: (usize, &[f64])) -> Grid {
+    fn grid(shape: &[u64], latitudes: (usize, &[f64]), longitudes: (usize, &[f64])) -> Outline {
         let (latitudes, longitudes) =
             (Coordinates::new(latitudes.0, latitudes.1), Coordinates::new(longitudes.0, longitudes.1));
-        Grid { shape: shape.into(), latitudes, longitudes }
+        Outline { shape: shape.into(), latitudes, longitudes }
     }
 
     fn map(shape: &[u64], latitudes: (usize, &[f64]), longitudes: (usize, &[f64])) -> Raster {

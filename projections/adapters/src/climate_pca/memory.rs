@@ -1,81 +1,110 @@
-//! Upper bounds on the memory for computing a shard on an agent, checking it on the hub, and reducing a job.
+//! Upper bounds on the memory for computing a shard on an agent, and for the hub's work.
 //!
 //! Doubles that are read from a blob are held twice, as bytes and as numbers. A list that grows by doubling takes up to
 //! three times its final size.
 
-use super::eigen::packed_len;
-use super::ensemble::Ensemble;
-use super::gram::Basis;
-use super::stage::{PlanBody, Stage};
-use forge_projections::adapter::MemoryCause;
+use super::convert::{PIECE_BYTES_MAX, SLAB_BYTES, hdf5_slab_bytes_max};
+use super::grid::POINTS_MAX;
+use super::members::Members;
+use super::netcdf::HEADER_MEMORY_BYTES;
+use super::solution;
+use super::source::Format;
+use super::stage::{Input, ORDER_MAX, Size, Stage, Step};
+use crate::memory::shard_resources;
+use crate::npy;
+use forge_event::Resources;
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
 
-pub const MEMBERS: MemoryCause =
-    MemoryCause { pointer: "/spec/members", fix: "use a coarser grid, a smaller region or fewer members" };
-
+/// The most memory that the solve stage may need.
+pub const SOLVER_BYTES_MAX: u64 = 4 << 30;
+/// Memory per grid point: its coordinates in two files, its weight, its place in canonical order, and a few rows of Y.
+pub const POINT_BYTES: u64 = 112;
+/// Memory per sample: its time and group, their sorted copies, and a few columns of Y.
+const SAMPLE_BYTES: u64 = 112;
+/// Y is read in blocks of at most this many entries.
+pub const BLOCK_ENTRIES: u64 = 1 << 19;
 const DOUBLE: u64 = 8;
-/// A grid point's exact sum, its count of gaps, and its values in the samples that are summed at a time.
-const MEAN_POINT_BYTES: u64 = 1280;
-/// The anomalies of a tile's rows and columns, and their copies for the matrix product.
-const TILE_BYTES: u64 = 12 << 20;
+/// The packed operands of a matrix product.
+const GEMM_BYTES: u64 = 12 << 20;
+const MEMBERS: MemoryCause =
+    MemoryCause { pointer: "/spec/members", fix: "use a coarser grid, a smaller region or fewer samples" };
 
-/// Returns the memory for the weights, means and anomalies of `points` grid points.
-fn block_bytes(ensemble: &Ensemble, points: u64) -> u64 {
-    points * DOUBLE * (ensemble.means_per_point() as u64 + 4)
+/// Reserves memory on the hub, in steps, because the work starts again whenever it has to wait for more.
+///
+/// # Errors
+/// See [`Blobs::reserve`].
+pub fn reserve(blobs: &dyn Blobs, bytes: u64) -> Result<(), Fault> {
+    if bytes <= UNRESERVED_BYTES_MAX / 4 { Ok(()) } else { blobs.reserve(bytes.next_multiple_of(16 << 20), MEMBERS) }
 }
 
-/// Returns the memory for the eigenpairs: as they are read, split into vectors and transposed.
-pub fn pairs_bytes(order: u64, modes: u64) -> u64 {
-    4 * DOUBLE * modes * (order + 1)
+pub fn members_bytes(members: &Members) -> u64 {
+    members.files.iter().map(|(_, name)| 256 + 2 * name.len() as u64).sum()
 }
 
-/// Returns the memory for reading the inputs of a shard, which the hub does too when it recomputes some values.
-fn input_bytes(body: &PlanBody) -> u64 {
-    let ensemble = &body.ensemble;
-    // The few unmasked points of `Basis::Points` may be spread over the whole grid.
-    let block = |basis: &Basis, points: u64| {
-        block_bytes(ensemble, if *basis == Basis::Points { ensemble.points() } else { points })
-    };
-    match &body.stage {
-        Stage::Convert { .. } | Stage::Mean { .. } => 0,
-        Stage::Gram { basis, .. } => block(basis, ensemble.points().min(super::gram::BLOCK_TERMS)),
-        Stage::Eigen { order, .. } => 2 * DOUBLE * packed_len(*order),
-        Stage::Project { basis, order, modes, block: points, .. } => {
-            block(basis, *points) + pairs_bytes(*order, *modes)
-        }
+/// Returns the memory for decoding a listing and comparing its grid. A time of one byte becomes eight.
+pub fn listing_bytes(encoded_bytes: u64) -> u64 {
+    25 * encoded_bytes.min(4 << 20) + 8 * encoded_bytes
+}
+
+/// Returns the memory for a catalog and a few rows and columns of Y, which covers all of the hub's work but the PCs.
+pub fn catalog_bytes(samples: u64, points: u64) -> u64 {
+    SAMPLE_BYTES * samples + POINT_BYTES * points
+}
+
+/// Returns the memory of the solve stage.
+pub fn solver_bytes(size: Size) -> u64 {
+    let order = size.order();
+    let basis = size.basis_max().min(order);
+    let (matrix, width) = if order <= ORDER_MAX { (order * order, size.modes) } else { (0, size.block()) };
+    // The basis, its image and two working copies; the projected eigenproblem; the vectors on the long side of Y.
+    let doubles = matrix + 5 * basis * order + 5 * basis * basis + 4 * width * size.terms() + 2 * BLOCK_ENTRIES;
+    DOUBLE * doubles + GEMM_BYTES + catalog_bytes(size.samples, size.points)
+}
+
+/// Returns an upper bound on the size of the blob that a shard after the conversion stores.
+pub fn result_bytes(stage: &Stage, shard: usize) -> u64 {
+    let Stage::Compute(matrix, step) = stage else { return 0 };
+    let size = matrix.size;
+    match step {
+        Step::Mean => DOUBLE * size.groups * matrix.mean_points,
+        Step::Gram { edge } => DOUBLE * edge * edge,
+        Step::Solve { .. } => DOUBLE * solution::length(size, size.modes),
+        Step::Reconstruct { samples, .. } => npy::HEADER_BYTES_MAX + DOUBLE * samples[shard] * size.points,
     }
 }
 
-/// Returns the memory with which an agent computes a shard of any stage but the conversion. No shard is larger than the
-/// first.
-pub fn kernel_bytes(body: &PlanBody) -> u64 {
-    let working = match &body.stage {
-        Stage::Mean { .. } => MEAN_POINT_BYTES * body.run(0).end,
-        Stage::Gram { .. } => TILE_BYTES,
-        // The dense matrix or the eigenvectors, and the reflections.
-        Stage::Eigen { order, .. } => DOUBLE * order * order * 3 / 2,
-        Stage::Project { .. } | Stage::Convert { .. } => 0,
+/// Returns an upper bound on what an agent needs for any shard of a stage.
+pub fn resources(stage: &Stage) -> Resources {
+    let (size, step) = match stage {
+        Stage::Convert(conversion) => return conversion_resources(conversion.runs.iter().flat_map(|(_, run)| run)),
+        Stage::Compute(matrix, step) => (matrix.size, step),
     };
-    // The output grows by doubling, and is encoded and copied for the upload.
-    input_bytes(body) + working + 5 * DOUBLE * body.result_len(0)
+    let largest = (0..stage.shards() as usize).map(|shard| result_bytes(stage, shard)).max().unwrap_or(0);
+    let catalog = catalog_bytes(size.samples, size.points);
+    let blocks = 3 * DOUBLE * BLOCK_ENTRIES.min(size.samples * size.points);
+    // A result that is uploaded in parts passes through the scratch space.
+    let spooled = |bytes| Resources { scratch_bytes: largest, ..shard_resources(bytes) };
+    match step {
+        Step::Mean => shard_resources(catalog + 3 * largest),
+        Step::Gram { .. } => shard_resources(catalog + blocks + GEMM_BYTES + 3 * largest),
+        Step::Solve { .. } => spooled(solver_bytes(size)),
+        Step::Reconstruct { .. } => spooled(catalog + DOUBLE * solution::length(size, size.modes)),
+    }
 }
 
-/// Returns the memory for checking a shard's result.
-pub fn check_bytes(body: &PlanBody) -> u64 {
-    // One recomputed field, and the positions of its values.
-    let recomputed = match &body.stage {
-        Stage::Project { basis: Basis::Points, reconstruct: true, .. } => 3 * DOUBLE * body.ensemble.points(),
-        _ => 0,
-    };
-    input_bytes(body) + recomputed + 2 * DOUBLE * body.result_len(0)
-}
-
-/// Returns the memory for writing the output arrays from the results of the projection.
-pub fn document_bytes(body: &PlanBody) -> u64 {
-    let Stage::Project { basis, order, modes, .. } = body.stage else { return 0 };
-    let cells = body.run(0).end;
-    let piece = match basis {
-        Basis::Samples => cells.max(order * modes),
-        Basis::Points => body.ensemble.points().max(cells * modes),
-    };
-    pairs_bytes(order, modes) + 3 * DOUBLE * piece
+fn conversion_resources<'a>(inputs: impl Iterator<Item = &'a Input>) -> Resources {
+    /// The metadata, coordinates and caches of the NetCDF-4 reader.
+    const HDF5_BYTES: u64 = 96 << 20;
+    /// The manifest, and the times of a run.
+    const LISTS_BYTES: u64 = 32 << 20;
+    let needs = inputs.map(|input| match input.format {
+        // A slab is in memory raw and decoded, and a chunk compressed, decompressed and unshuffled.
+        Format::Hdf5 => [5, 1].map(|copies| HDF5_BYTES + copies * hdf5_slab_bytes_max(input.bytes)),
+        Format::Classic | Format::Npy => {
+            let header = HEADER_MEMORY_BYTES.min(20 * input.bytes);
+            [header + SLAB_BYTES.min(input.bytes) + POINT_BYTES * POINTS_MAX.min(input.bytes), 0]
+        }
+    });
+    let [memory, scratch_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
+    Resources { scratch_bytes, ..shard_resources(memory + LISTS_BYTES + PIECE_BYTES_MAX) }
 }

@@ -1,51 +1,93 @@
 //! The `climate_pca` kind: EOF analysis of gridded climate data from a single run or an ensemble.
 //!
-//! A *sample* is one time step of one member, and a *point* is one grid point.
+//! A *member* is one input file, a *sample* one of its time steps, and a *point* one grid point. Y is the samples ×
+//! points matrix of weighted anomalies.
+//!
+//! | Stage | A shard computes | Afterwards, the hub |
+//! |---|---|---|
+//! | convert | plain rows of floats from a run of files | compares their descriptions and writes the [`catalog`] |
+//! | mean | the means and the mask of some points | |
+//! | gram | a tile of Y Yᵀ or Yᵀ Y, if one of them is small enough | |
+//! | solve | all modes and their residuals | writes the EOFs and PCs |
+//! | reconstruct | one member's field from the modes, if requested | |
 
+pub mod anomalies;
 pub mod attributes;
-pub mod blob_reader;
-pub mod centering;
-pub mod certificate;
+pub mod calendar;
+pub mod catalog;
+pub mod cf;
 pub mod convert;
-pub mod document;
-pub mod eigen;
-pub mod ensemble;
+mod document;
+mod export;
 pub(crate) mod fields;
-pub mod gram;
 pub mod grid;
-pub mod inputs;
-mod map;
-pub mod mean;
-mod memory;
+pub mod map;
+pub mod members;
+pub mod memory;
+mod modes;
 pub mod netcdf;
 pub mod plan;
-pub mod project;
 pub mod result;
+pub mod solution;
+pub mod source;
 pub mod spec;
 pub mod stage;
+mod timeline;
+mod units;
 pub mod verify;
 
 use crate::canonical::{canonical, parse_checked};
+use crate::encoding::encode;
 use crate::faults::Faults;
 use crate::json;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
+use alloc::vec;
 use alloc::vec::Vec;
-use convert::ConvertedMember;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
     self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
     SpecFault, UploadLimit,
 };
-use grid::Grid;
 use serde_json::Value;
 use spec::{Output, Spec};
-use stage::{Payload, PlanBody, SHARD_RESULT_BYTES_MAX, ShardResult, Stage};
+use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
 
-/// Inputs up to this total size are scanned for invalid values at submission. Larger ones are checked in stage 1.
-pub const SCAN_BYTES_MAX: u64 = 256 << 20;
-/// The same limit for the number of samples, each of which is a separate read.
-const SCAN_SAMPLES_MAX: u64 = 1 << 18;
+/// Codes of errors in an input file, whose messages include the fix.
+pub const FILE_FAULTS: [&str; 18] = [
+    "bad-packing",
+    "coordinate-differs",
+    "infinite-value",
+    "lat-differs",
+    "lon-differs",
+    "netcdf-header-too-long",
+    "netcdf-malformed",
+    "netcdf-truncated",
+    "netcdf-unreadable",
+    "not-netcdf",
+    "not-npy",
+    "not-numeric",
+    "shape-differs",
+    "too-large",
+    "too-many-fill-values",
+    "unknown-variable",
+    "value-too-large",
+    "wrong-rank",
+];
+
+/// Ways in which a NetCDF-4 file makes its reader fail on any agent, each with advice for the user.
+const SANDBOX_FAULTS: [(&str, &str); 4] = [
+    ("crashed", "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again"),
+    (
+        "out-of-memory",
+        "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
+    ),
+    (
+        "scratch-limit",
+        "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
+    ),
+    ("time-limit", "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
+];
 
 /// Adapter for the `climate_pca` kind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,105 +111,84 @@ impl Adapter for ClimatePca {
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        let spec: Spec = parse_checked(spec);
-        let Some(ensemble) = convert::read_in_place(&spec, blobs)? else { return Ok(()) };
-        let bytes = |member: &ensemble::Member| ensemble.points() * member.number.bytes() * member.samples;
-        let bytes = ensemble.members.iter().map(bytes).fold(0, u64::saturating_add);
-        if bytes > SCAN_BYTES_MAX || ensemble.samples() > SCAN_SAMPLES_MAX {
-            return Ok(());
-        }
-        plan::check_contents(&spec, &ensemble, blobs)
+        convert::check_headers(&parse_checked(spec), blobs).map_err(|fault| vec![fault])
     }
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         plan::plan(past, hints, blobs)
     }
 
-    fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        plan::shard_cost_ns(&PlanBody::decode(&plan.body))
+    fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
+        (self.shard_costs(spec, plan).total() / u128::from(plan.shard_count.max(1))) as u64
     }
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
-        plan::costs(&PlanBody::decode(&plan.body))
+        plan::costs(&Stage::decode(&plan.body))
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        let body = PlanBody::decode(&plan.body);
-        match &body.stage {
-            Stage::Convert { files, .. } => convert::resources(files),
-            _ => crate::memory::shard_resources(memory::kernel_bytes(&body)),
-        }
+        memory::resources(&Stage::decode(&plan.body))
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known = json::object([("members", spec.members.len().into()), ("modes", spec.modes.into())]);
-        if let Some((PlanBody { ensemble, stage, .. }, grid)) =
-            plans.last().map(|plan| PlanBody::decode_with_grid(plan))
-        {
-            if spec.wants(Output::Eofs) && matches!(stage, Stage::Project { .. }) {
-                let grid = grid.unwrap_or_else(|| Grid { shape: ensemble.space.clone(), ..Grid::default() });
-                known.insert("grid".into(), serde_json::to_value(grid).expect("a grid is JSON"));
+        let mut known =
+            json::object([("stage", plans.last().map_or("convert", |plan| Stage::decode(plan).name()).into())]);
+        known.extend(spec.members.as_ref().map(|members| ("members".into(), members.len().into())));
+        // The solve stage is the last or the one before it.
+        for plan in plans.iter().rev().take(2) {
+            let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
+            let size = matrix.size;
+            let route = if size.is_dual() { "dual" } else { "primal" };
+            known.extend(json::object([
+                ("samples", size.samples.into()),
+                ("points", size.points.into()),
+                ("modes", size.modes.into()),
+                ("route", if size.order() > ORDER_MAX { "krylov" } else { route }.into()),
+            ]));
+            if let (Step::Solve { outline, .. }, true) = (step, spec.wants(Output::Eofs)) {
+                known.insert("grid".into(), serde_json::to_value(outline).expect("an outline is JSON"));
             }
-            if !ensemble.members.is_empty() {
-                known.extend(json::object([
-                    ("samples", ensemble.samples().into()),
-                    ("points", ensemble.points().into()),
-                ]));
-            }
-            known.insert("stage".into(), stage.name().into());
-            known.extend(stage.route().map(|route| ("route".into(), route.into())));
         }
         known
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        code == stage::NOT_CONVERGED || convert::PERMANENT.iter().any(|(known, _)| *known == code)
+        FILE_FAULTS.contains(&code)
+            || code.starts_with("npy-")
+            || SANDBOX_FAULTS.iter().any(|(known, _)| *known == code)
     }
 
     fn advice(&self, code: &str) -> &'static str {
-        match code {
-            stage::NOT_CONVERGED => {
-                "the eigensolver did not reach the required accuracy; request fewer `modes`, or check the members for \
-                 values of very different magnitude"
-            }
-            _ => convert::PERMANENT
-                .iter()
-                .find(|(known, _)| *known == code)
-                .map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice),
-        }
+        SANDBOX_FAULTS.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }
 
     fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
-        let converts = matches!(PlanBody::decode(first).stage, Stage::Convert { .. });
-        (if parse_checked::<Spec>(spec).projects() { 4 } else { 3 }) + u32::from(converts)
+        let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
+        conversions + 3 + u32::from(parse_checked::<Spec>(spec).wants(Output::Reconstruction))
     }
 
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
-        Payload { body: PlanBody::decode(plan), shard }.encode()
+        encode(&Payload { stage: Stage::decode(plan), shard })
     }
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<Digest> {
-        PlanBody::decode(plan).blobs(shard)
+        Stage::decode(plan).blobs(shard)
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
-        let body = PlanBody::decode(plan);
-        match body.stage {
-            Stage::Convert { .. } => convert::UPLOAD_LIMIT,
-            _ => UploadLimit::one_blob(body.result_len(shard).saturating_mul(size_of::<f64>() as u64)),
+        match Stage::decode(plan) {
+            Stage::Convert(_) => convert::UPLOAD_LIMIT,
+            stage => UploadLimit::one_blob(memory::result_bytes(&stage, shard as usize)),
         }
     }
 
-    fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
-        verify::check_result(&PlanBody::decode(plan), shard, result)
+    fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
+        verify::check_result(&Stage::decode(plan), result)
     }
 
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
-        match ConvertedMember::decode(result) {
-            Some(converted) => converted.pieces.into_iter().map(|(blob, _)| blob).collect(),
-            None => ShardResult::decode(result).map(|result| result.blob).into_iter().collect(),
-        }
+        ShardResult::decode(result).map(|result| result.0).unwrap_or_default()
     }
 
     fn check_blobs(
@@ -178,17 +199,16 @@ impl Adapter for ClimatePca {
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        verify::check_blobs(&PlanBody::decode(plan), shard, result, blobs)
+        verify::check_blobs(&Stage::decode(plan), shard, result, blobs)
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         document::document(past, blobs)
     }
 
-    fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        let converts = matches!(PlanBody::decode(&plan.body).stage, Stage::Convert { .. });
-        let result = if converts { convert::RESULT_BYTES_MAX } else { SHARD_RESULT_BYTES_MAX };
-        256 + plan.shard_count * (result + ENTRY_BYTES as u64)
+    fn accumulator_bytes_max(&self, spec: &[u8], plan: &Plan) -> u64 {
+        let digests = self.shard_uploads(spec, &plan.body, 0).blobs;
+        256 + plan.shard_count * (digests * size_of::<Digest>() as u64 + 8 + ENTRY_BYTES as u64)
     }
 
     fn accumulators_are_small(&self) -> bool {

@@ -63,11 +63,6 @@ const KINDS: [Kind; 11] = [
     Some(Number::BigU64),
 ];
 
-/// Returns the `nc_type` code of a type.
-pub fn code_of(kind: Kind) -> u32 {
-    KINDS.iter().position(|other| *other == kind).expect("a NetCDF type") as u32 + 1
-}
-
 #[derive(Clone, PartialEq, Debug)]
 pub enum AttributeValue {
     Text(String),
@@ -133,10 +128,6 @@ impl Header {
         header.layout_records(records)?;
         header.check_ends()?;
         Ok(header)
-    }
-
-    pub fn variable(&self, name: &str) -> Option<&Variable> {
-        self.variables.iter().find(|v| v.name == name)
     }
 
     /// Whether the variable's first axis is the record dimension.
@@ -260,7 +251,7 @@ impl HeaderReader<'_> {
         match self.take(4).map_err(|_| not_netcdf("the file is too short to be NetCDF"))? {
             [b'C', b'D', b'F', version @ (1 | 2 | 5)] => Ok(*version),
             b"GRIB" => Err(not_netcdf("expected NetCDF, found GRIB")),
-            _ => Err(not_netcdf("not a classic NetCDF or NetCDF-4 file")),
+            _ => Err(not_netcdf("not a NetCDF file")),
         }
     }
 

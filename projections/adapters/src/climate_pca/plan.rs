@@ -1,140 +1,47 @@
-//! Plans the four stages: means, covariance matrix, eigenpairs and projection. Each reads the previous one's blobs.
+//! Plans the stages and estimates their cost.
 //!
-//! A cell is one output value: a mean, a matrix entry, or a value at a grid point.
+//! A cell is a grid point in the mean stage, and a matrix entry in the Gram stage.
 
-use super::blob_reader::{HubBlobs, bytes_of, doubles};
-use super::centering;
-use super::eigen::{EigenPairs, Symmetric, packed_len};
-use super::ensemble::Ensemble;
-use super::gram::Basis;
-use super::grid::Grid;
-use super::inputs::{Inputs, check_modes};
+use super::anomalies::{Anomalies, PARTLY_MISSING};
+use super::map::Outline;
+use super::members::{Members, job_fault};
+use super::source::Format;
 use super::spec::{Output, Spec};
-use super::stage::{PlanBody, ShardResult, Stage, tile_of};
-use super::{certificate, convert, mean, memory};
+use super::stage::{Input, Matrix, ORDER_MAX, ShardResult, Size, Stage, Step};
+use super::{convert, memory, modes};
 use crate::blas::grid::lower_entries;
 use crate::canonical::parse_checked;
-use crate::faults::Faults;
+use crate::encoding::encode;
+use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use crate::shard_size::cells_per_shard;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts, SpecFault};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 
-/// Maximum order of the matrix to decompose.
-pub const ORDER_MAX: u64 = 4096;
-/// Maximum number of grid points per shard. Each needs a 0.5 KiB exact accumulator.
-const BLOCK_MAX: u64 = 16_384;
-/// Maximum number of shards in the first stage.
-const BLOCKS_MAX: u64 = 4096;
-/// Maximum number of shards in the last stage, unless their results would be too large.
-const PROJECTIONS_MAX: u64 = 65_536;
-/// Maximum tile side length.
-const EDGE_MAX: u64 = 256;
-/// Maximum number of tiles along one side of the matrix.
-const TILES_MAX: u64 = 64;
-/// Maximum number of doubles in a shard's result.
-const PART_LEN_MAX: u64 = 1 << 23;
+/// Maximum number of shards in the mean stage, and of tiles along a side of the Gram matrix. Plans list their results.
+pub const MEAN_SHARDS_MAX: u64 = 64;
+pub const TILES_MAX: u64 = 16;
+/// Maximum number of means per shard.
+const SHARD_MEANS_MAX: u64 = 1 << 23;
+/// Maximum side of a tile.
+const EDGE_MAX: u64 = 512;
+/// Unless the client chooses the shard size, shards are at least this large, so that they do not mostly read.
+const MEAN_POINTS_MIN: u64 = 2048;
+const EDGE_MIN: u64 = 192;
 
-/// Plans the next stage.
-///
-/// # Errors
-/// Fails if the inputs or the previous stage's results are unusable.
-pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let spec: Spec = parse_checked(past.spec);
-    if past.stages.is_empty()
-        && let Some(body) = convert::stage(&spec, blobs)?
-    {
-        return Ok(Plan { shard_count: body.shards(), body: body.encode(), last: false });
-    }
-    let (converted, stages) = convert::split_conversion(past);
-    let body = match stages {
-        [] => means(&spec, &convert::members(&spec, converted, blobs)?, hints, blobs)?,
-        [done] => gram(&spec, done, hints, blobs)?,
-        [_, done] => eigen(&spec, done, blobs)?,
-        [_, _, done] => project(&spec, done, hints, blobs)?,
-        _ => unreachable!("projection is the last stage"),
-    };
-    let last =
-        matches!(body.stage, Stage::Project { .. }) || (matches!(body.stage, Stage::Eigen { .. }) && !spec.projects());
-    let bytes = match last && spec.wants(Output::Eofs) {
-        true => body.encode_with_grid(&Grid::read(&spec, &body.ensemble, blobs)),
-        false => body.encode(),
-    };
-    Ok(Plan { shard_count: body.shards(), body: bytes, last })
-}
-
-/// Estimates the run time of a shard.
-pub fn shard_cost_ns(body: &PlanBody) -> u64 {
-    match &body.stage {
-        Stage::Gram { basis, edge, .. } => edge * edge * body.ensemble.axes(*basis).0,
-        Stage::Convert { files, .. } => {
-            let bytes = files.iter().map(|(_, bytes)| bytes).sum::<u64>() / files.len() as u64;
-            bytes.saturating_mul(CONVERTED_BYTE_NS)
-        }
-        _ => {
-            let (_, block, cell_ns) = equal_cells(body);
-            block * cell_ns
-        }
-    }
-}
-
-/// Estimates the cost of each shard.
-pub fn costs(body: &PlanBody) -> ShardCosts {
-    match &body.stage {
-        Stage::Gram { basis, order, edge, .. } => {
-            let (length, _) = body.ensemble.axes(*basis);
-            let tiles = (0..body.shards() as ShardIndex).map(|shard| tile_of(shard, *order, *edge));
-            tiles.map(|(rows, columns)| lower_entries(&rows, &columns).saturating_mul(length)).collect()
-        }
-        Stage::Convert { files, .. } => {
-            files.iter().map(|(_, bytes)| bytes.saturating_mul(CONVERTED_BYTE_NS)).collect()
-        }
-        _ => {
-            let (cells, block, cell_ns) = equal_cells(body);
-            ShardCosts::even(cells, block, cell_ns)
-        }
-    }
-}
-
-/// Returns the cell count, cells per shard and time per cell of a stage whose cells all cost the same.
-fn equal_cells(body: &PlanBody) -> (u64, u64, u64) {
-    match &body.stage {
-        Stage::Mean { block } => (body.ensemble.points(), *block, body.ensemble.samples() * MEAN_NS),
-        Stage::Eigen { order, .. } => (1, 1, 10 * order * order * order),
-        Stage::Project { basis, modes, block, reconstruct, .. } => {
-            let (cells, length) = body.ensemble.axes(*basis);
-            (cells, *block, projection_ns(length, *modes, *reconstruct))
-        }
-        Stage::Gram { .. } | Stage::Convert { .. } => unreachable!("these stages have unequal shards"),
-    }
-}
-
-/// Conversion time per compressed byte of a NetCDF-4 file.
-const CONVERTED_BYTE_NS: u64 = 20;
-
-/// Time to add one value to an exact sum.
-const MEAN_NS: u64 = 12;
-
-/// Cost of one point over `length` samples, or of one sample over `length` points.
-fn projection_ns(length: u64, modes: u64, reconstruct: bool) -> u64 {
-    length * (modes + 8) * if reconstruct { 3 } else { 1 }
-}
-
-fn first_fault(faults: Vec<SpecFault>) -> Fault {
-    let SpecFault { pointer, code, detail, fix } =
-        faults.into_iter().next().expect("a rejection has at least one fault");
-    Fault::new(code, fix.map_or_else(|| format!("{pointer}: {detail}"), |fix| format!("{pointer}: {detail}; {fix}")))
-}
-
-fn means(spec: &Spec, members: &[Digest], hints: PlanHints, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let ensemble = Inputs::read(spec, members, blobs).map_err(first_fault)?.ensemble;
-    let points = ensemble.points();
-    let block =
-        cells_per_shard(points, ensemble.samples() * MEAN_NS, hints).clamp(points.div_ceil(BLOCKS_MAX), BLOCK_MAX);
-    Ok(PlanBody::new(ensemble, Stage::Mean { block }))
-}
+/// Conversion time per byte of a file, and per NetCDF-4 file for starting its sandbox.
+const PLAIN_BYTE_NS: u64 = 4;
+const HDF5_BYTE_NS: u64 = 10;
+const HDF5_FILE_NS: u64 = 10_000_000;
+/// Time to read one entry of Y.
+const READ_NS: u64 = 2;
+/// Terms of a matrix product per nanosecond.
+const TERMS_PER_NS: u64 = 12;
+/// The number of iterations that is charged for. A flat spectrum needs more, and a steep one fewer.
+const ITERATIONS_TYPICAL: u64 = 12;
 
 /// Decodes a finished stage's results, in shard order.
 pub fn results(done: &FinishedStage<'_>) -> Vec<ShardResult> {
@@ -142,173 +49,145 @@ pub fn results(done: &FinishedStage<'_>) -> Vec<ShardResult> {
     ShardResults::of(done).parts().map(decode).collect()
 }
 
-/// Checks the number of unmasked grid points against the limits and the requested modes.
-pub fn check_valid(spec: &Spec, ensemble: &Ensemble, valid: u64) -> Result<(), Vec<SpecFault>> {
-    let mut faults = Faults::default();
-    let samples = ensemble.samples();
-    if valid == 0 {
-        let detail = "every grid point is missing in at least one sample";
-        let fix = "check `mask` and the fill values, and remove samples that are entirely missing";
-        faults.add("/spec/members", "all-masked", detail, fix);
-    } else if samples.min(valid) > ORDER_MAX {
-        let detail = format!(
-            "got {samples} samples and {valid} unmasked grid points, but one of the two must be at most {ORDER_MAX}"
-        );
-        faults.add("/spec/members", "too-large", detail, "use fewer samples, a coarser grid or a smaller region");
-    } else {
-        check_modes(spec, samples, valid, &mut faults);
-    }
-    faults.finish(Some(()))
+fn result_blobs(done: &FinishedStage<'_>) -> Vec<Digest> {
+    results(done).into_iter().map(|result| result.0[0]).collect()
 }
 
-fn gram(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let before = PlanBody::decode(done.plan);
-    let results = results(done);
-    if let Some(invalid) = results.iter().filter_map(|result| result.invalid).min() {
-        return Err(invalid.fault(&before.ensemble));
-    }
-    let ensemble = before.ensemble.clone();
-    let latitudes = Inputs::read(spec, &ensemble.blobs_in_order(), blobs).map_err(first_fault)?.latitudes;
-    // The weights of the grid points, and the latitudes with theirs.
-    let doubles_held = ensemble.points() + 2 * latitudes.as_ref().map_or(0, |found| found.values.len() as u64);
-    blobs.reserve(8 * doubles_held, memory::MEMBERS)?;
-    let weights = centering::weights(spec.weights, latitudes.as_ref(), &ensemble.space);
-    let (mut valid, mut gap) = (0, None);
-    let runs = |group: u64| results.iter().enumerate().map(move |(shard, result)| (group, shard, result));
-    let mut parts = weights.chunks(BLOCK_MAX as usize).map(|chunk| Ok(bytes_of(chunk))).chain(
-        (0..ensemble.means_per_point() as u64).flat_map(runs).map(|(group, shard, result)| {
-            let run = before.run(shard as ShardIndex);
-            let count = run.end - run.start;
-            let means = doubles(&mut HubBlobs(blobs), &result.blob, group * count, count)?;
-            if group == 0 {
-                valid += means.iter().filter(|mean| mean.is_finite()).count() as u64;
-                let index = means.iter().position(|mean| mean.is_infinite());
-                gap = gap.or(index.map(|index| run.start + index as u64));
-            }
-            Ok(bytes_of(&means))
-        }),
-    );
-    let (centering, _) = blobs.put(&mut parts)?;
-    drop(parts);
-    if let Some(point) = gap.filter(|_| spec.strict) {
-        return Err(mean::first_gap(&mut HubBlobs(blobs), &ensemble, point)?.fault(&ensemble));
-    }
-    check_valid(spec, &ensemble, valid).map_err(first_fault)?;
-    let samples = ensemble.samples();
-    let (basis, order, length) =
-        if samples <= valid { (Basis::Samples, samples, ensemble.points()) } else { (Basis::Points, valid, samples) };
-    let edge = cells_per_shard(packed_len(order), length, hints).isqrt();
-    let edge = edge.clamp(order.div_ceil(TILES_MAX), EDGE_MAX);
-    Ok(PlanBody::new(ensemble, Stage::Gram { centering, basis, order, edge }))
-}
-
-fn eigen(spec: &Spec, done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let before = PlanBody::decode(done.plan);
-    let Stage::Gram { centering, basis, order, edge } = before.stage else {
-        unreachable!("the second stage computes the matrix");
-    };
-    blobs.reserve(8 * packed_len(order), memory::MEMBERS)?;
-    let matrix = assemble(&results(done), order, edge, blobs)?;
-    bounded_by_diagonal(&matrix, before.ensemble.axes(basis).0)?;
-    let trace = matrix.diagonal().fold(0.0, |sum, x| sum + x);
-    let eigenvalue_min = certificate::tolerance(&matrix);
-    let mut rows = (0..matrix.order).map(|row| Ok(bytes_of(matrix.row(row))));
-    let (matrix, _) = blobs.put(&mut rows)?;
-    let stage = Stage::Eigen { centering, basis, order, modes: spec.modes, matrix, trace, eigenvalue_min };
-    Ok(PlanBody::new(before.ensemble, stage))
-}
-
-/// Assembles the matrix from its tiles.
-fn assemble(results: &[ShardResult], order: u64, edge: u64, blobs: &dyn Blobs) -> Result<Symmetric, Fault> {
-    let mut packed = alloc::vec![0.0; packed_len(order) as usize];
-    for (shard, result) in results.iter().enumerate() {
-        let (rows, columns) = tile_of(shard as ShardIndex, order, edge);
-        let width = columns.end - columns.start;
-        let tile = doubles(&mut HubBlobs(blobs), &result.blob, 0, (rows.end - rows.start) * width)?;
-        for (row, entries) in rows.zip(tile.chunks_exact(width as usize)) {
-            let below = (row + 1).saturating_sub(columns.start).min(width) as usize;
-            let start = (packed_len(row) + columns.start) as usize;
-            packed[start..start + below].copy_from_slice(&entries[..below]);
-        }
-    }
-    Ok(Symmetric { order: order as usize, packed })
-}
-
-/// Checks the Cauchy-Schwarz bound on every entry. This needs the whole diagonal, so it cannot be done per tile.
-fn bounded_by_diagonal(matrix: &Symmetric, terms: u64) -> Result<(), Fault> {
-    let diagonal: Vec<f64> = matrix.diagonal().collect();
-    // The relative rounding error of a sum is at most its length times u. `tiny` covers underflow.
-    let slack = 1.0 + 4.0 * (terms as f64 + 8.0) * f64::EPSILON;
-    let tiny = terms as f64 * f64::MIN_POSITIVE;
-    for row in 0..matrix.order {
-        for (column, entry) in matrix.row(row).iter().enumerate() {
-            let bound = libm::sqrt(diagonal[row]) * libm::sqrt(diagonal[column]) * slack + tiny;
-            if certificate::exceeds(entry.abs(), bound) {
-                let detail = format!("covariance entry ({row}, {column}) violates the Cauchy-Schwarz bound");
-                return Err(Fault::new("matrix-inconsistent", detail));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Reads the eigenpairs that the third stage computed.
+/// Plans the next stage.
 ///
 /// # Errors
-/// Fails with `rank-deficient` if a requested eigenvalue is indistinguishable from rounding error.
-pub fn pairs(done: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(PlanBody, EigenPairs, Digest), Fault> {
-    let body = PlanBody::decode(done.plan);
-    let Stage::Eigen { order, modes, eigenvalue_min, .. } = body.stage else {
-        unreachable!("the third stage computes the eigenpairs");
+/// If the inputs or the previous stage's results are unusable.
+pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+    let (spec, count): (Spec, _) = (parse_checked(past.spec), past.stages.len());
+    let stage = match past.stages.last().map(|done| (Stage::decode(done.plan), done)) {
+        None => Stage::Convert(convert::stage(&spec, 0, blobs)?),
+        Some((Stage::Convert(before), _)) if count < before.stages as usize => {
+            Stage::Convert(convert::stage(&spec, count, blobs)?)
+        }
+        Some((Stage::Convert(_), _)) => Stage::Compute(matrix(&spec, past, hints, blobs)?, Step::Mean),
+        Some((Stage::Compute(matrix, step), done)) => next(&spec, matrix, step, result_blobs(done), hints, blobs)?,
     };
-    blobs.reserve(memory::pairs_bytes(order, modes), memory::MEMBERS)?;
-    let blob = results(done)[0].blob;
-    let flat = doubles(&mut HubBlobs(blobs), &blob, 0, body.result_len(0))?;
-    let pairs = EigenPairs::of(&flat, order as usize, modes as usize);
-    let rank = pairs.values.iter().filter(|value| **value > eigenvalue_min).count();
-    if rank < pairs.values.len() {
-        let detail = format!("the anomalies have numerical rank {rank}, but {modes} modes were requested");
-        return Err(Fault::new("rank-deficient", detail));
+    let last = match stage {
+        Stage::Compute(_, Step::Solve { .. }) => !spec.wants(Output::Reconstruction),
+        _ => matches!(stage, Stage::Compute(_, Step::Reconstruct { .. })),
+    };
+    Ok(Plan { shard_count: stage.shards(), body: encode(&stage), last })
+}
+
+/// Stores the catalog of the converted files.
+fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Matrix, Fault> {
+    let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
+    let (catalog, pieces) = convert::combine(spec, &converted, blobs)?;
+    let size = catalog.size;
+    let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
+    let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
+        .max(hints.shard_cells.map_or(MEAN_POINTS_MIN, |_| 1))
+        .min(SHARD_MEANS_MAX / size.groups)
+        .clamp(size.points.div_ceil(MEAN_SHARDS_MAX), size.points);
+    Ok(Matrix { size, catalog, pieces, means: Vec::new(), mean_points })
+}
+
+fn next(
+    spec: &Spec,
+    mut matrix: Matrix,
+    done: Step,
+    results: Vec<Digest>,
+    hints: PlanHints,
+    blobs: &dyn Blobs,
+) -> Result<Stage, Fault> {
+    let (size, order) = (matrix.size, matrix.size.order());
+    memory::reserve(blobs, memory::catalog_bytes(size.samples, size.points))?;
+    if done == Step::Mean {
+        matrix.means.clone_from(&results);
     }
-    Ok((body, pairs, blob))
-}
-
-fn project(spec: &Spec, done: &FinishedStage<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
-    let (before, _, pairs) = pairs(done, blobs)?;
-    let Stage::Eigen { centering, basis, order, modes, .. } = before.stage else {
-        unreachable!("the third stage computes the eigenpairs");
+    let anomalies = Anomalies::open(&matrix, blobs)?;
+    let solve = |gram| Step::Solve { gram, outline: Outline::of(&anomalies.catalog.grid) };
+    let step = match done {
+        Step::Mean => {
+            check_mask(spec, &anomalies, blobs)?;
+            let cells = cells_per_shard(order * (order + 1) / 2, size.terms().div_ceil(TERMS_PER_NS), hints);
+            let edge = cells.isqrt().max(hints.shard_cells.map_or(EDGE_MIN, |_| 1)).min(EDGE_MAX);
+            let tiles = order.div_ceil(edge).min(TILES_MAX);
+            if order <= ORDER_MAX { Step::Gram { edge: order.div_ceil(tiles) } } else { solve(None) }
+        }
+        Step::Gram { edge } => solve(Some((edge, results))),
+        Step::Solve { .. } => {
+            // Fails now if the reduction would.
+            modes::check(spec, &anomalies.catalog, results[0], blobs)?;
+            let samples = anomalies.catalog.spans.iter().map(|span| span.samples).collect();
+            matrix.pieces.clear();
+            Step::Reconstruct { solution: results[0], samples }
+        }
+        Step::Reconstruct { .. } => unreachable!("the reconstruction is the last stage"),
     };
-    let ensemble = before.ensemble;
-    let (all, length) = ensemble.axes(basis);
-    let reconstruct = spec.wants(Output::Reconstruction);
-    let each = modes + if reconstruct { length } else { 0 };
-    let block = cells_per_shard(all, projection_ns(length, modes, reconstruct), hints)
-        .max(all.div_ceil(PROJECTIONS_MAX))
-        .clamp(1, (PART_LEN_MAX / each).clamp(1, BLOCK_MAX));
-    Ok(PlanBody::new(ensemble, Stage::Project { centering, basis, order, modes, pairs, block, reconstruct }))
+    Ok(Stage::Compute(matrix, step))
 }
 
-/// Scans small inputs for invalid values before the job is accepted.
+/// Returns a warning if some points are masked only because of gaps.
 ///
 /// # Errors
-/// Fails if a value is invalid or the mask leaves too few or too many grid points.
-pub fn check_contents(spec: &Spec, ensemble: &Ensemble, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-    let mut faults = Faults::default();
-    match mean::scan(&mut HubBlobs(blobs), ensemble) {
-        Err(fault) => faults.add("/spec/members", fault.code, fault.detail, "upload the complete files"),
-        Ok(mean::Scan { invalid: Some(invalid), .. }) => {
-            let (member, _) = ensemble.locate(invalid.sample);
-            let fault = invalid.fault(ensemble);
-            let fix = "mark missing data with NaN or a declared fill value";
-            faults.add(format!("/spec/members/{member}"), fault.code, fault.detail, fix);
+/// If all points are masked, or there is a warning and the spec is `strict`.
+pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> Result<Option<String>, Fault> {
+    let (catalog, size) = (&anomalies.catalog, anomalies.matrix.size);
+    let means = anomalies.means(blobs, 0, 0..size.points)?;
+    let mut warning = None;
+    if let Some(point) = means.iter().position(|mean| *mean == PARTLY_MISSING) {
+        let (mut value, mut bytes, mut place) = ([0.0], Vec::new(), String::from("which has no latitude"));
+        for sample in 0..size.samples {
+            anomalies.values(blobs, sample, point as u64, &mut bytes, &mut value)?;
+            if value[0].is_nan() {
+                let member = catalog.member_of(sample);
+                let name = Members::of(spec, blobs).map_err(job_fault)?.name(member);
+                place = format!("in sample {} of {name}", sample - catalog.spans[member].first);
+                break;
+            }
         }
-        Ok(mean::Scan { gap: Some(point), .. }) if spec.strict => {
-            let gap = mean::first_gap(&mut HubBlobs(blobs), ensemble, point);
-            let fault = gap.map_or_else(|fault| fault, |gap| gap.fault(ensemble));
-            let fix = "turn off `strict` to mask these grid points";
-            faults.add("/spec/members", fault.code, fault.detail, fix);
-        }
-        Ok(mean::Scan { valid, .. }) => return check_valid(spec, ensemble, valid),
+        let count = counted(means.iter().filter(|mean| **mean == PARTLY_MISSING).count() as u64, "grid point");
+        let index = catalog.grid.position(catalog.order[point].into());
+        warning = Some(format!("excluded {count} with missing values in some samples, such as {index:?} {place}"));
     }
-    Err(faults.into_vec())
+    if !means.iter().any(|mean| mean.is_finite()) {
+        let cause = warning.unwrap_or_else(|| "all values are missing".into());
+        let detail = format!("no grid point is left: {cause}; remove the samples that are entirely missing");
+        return Err(Fault::new("all-masked", detail));
+    }
+    match warning {
+        Some(warning) if spec.strict => Err(Fault::new("mask-differs", format!("{warning}; set `strict=false`"))),
+        warning => Ok(warning),
+    }
+}
+
+/// Estimates the cost of each shard.
+pub fn costs(stage: &Stage) -> ShardCosts {
+    let (matrix, step) = match stage {
+        Stage::Convert(conversion) => return conversion.runs.iter().map(|(_, run)| conversion_ns(run)).collect(),
+        Stage::Compute(matrix, step) => (matrix, step),
+    };
+    let size = matrix.size;
+    match step {
+        Step::Mean => ShardCosts::even(size.points, matrix.mean_points, size.samples * READ_NS),
+        Step::Gram { edge } => {
+            let entry_ns = size.terms().div_ceil(TERMS_PER_NS);
+            matrix.tiles(*edge).iter().map(|[rows, columns]| lower_entries(rows, columns) * entry_ns).collect()
+        }
+        Step::Solve { gram, .. } => ShardCosts::even(1, 1, solver_ns(size, gram.is_some())),
+        Step::Reconstruct { samples, .. } => {
+            samples.iter().map(|samples| samples * size.points * (8 * READ_NS + size.modes / 2)).collect()
+        }
+    }
+}
+
+fn conversion_ns(run: &[Input]) -> u64 {
+    let file_ns = |input: &Input| match input.format {
+        Format::Hdf5 => HDF5_FILE_NS + input.bytes * HDF5_BYTE_NS,
+        Format::Classic | Format::Npy => input.bytes * PLAIN_BYTE_NS,
+    };
+    run.iter().map(file_ns).sum()
+}
+
+fn solver_ns(size: Size, has_gram: bool) -> u64 {
+    let product_ns = |entries: u64, vectors: u64| entries * (READ_NS + vectors.div_ceil(TERMS_PER_NS));
+    let (entries, basis) = (size.samples * size.points, size.basis_max().min(size.order()));
+    let multiplied = if has_gram { size.order().pow(2) } else { 2 * entries };
+    ITERATIONS_TYPICAL * (product_ns(multiplied, size.block()) + basis.pow(3)) + 3 * product_ns(entries, size.modes)
 }

@@ -1,7 +1,6 @@
 //! The result document of a `climate_pca` job.
 
-use super::grid::Grid;
-use super::map;
+use super::map::{self, Outline};
 use crate::fields::{Field, list, optional, required};
 use crate::results::format::{counted, estimate, grouped, percent};
 use crate::results::report::{Content, Heatmaps, Report, Summary, Table};
@@ -21,10 +20,12 @@ pub struct ClimatePcaResult {
     pub eigenvalues: Vec<Float>,
     pub variance_fraction: Vec<Float>,
     pub north_error: Vec<Float>,
+    pub residual: Vec<Float>,
     pub total_variance: Float,
     pub degenerate: Vec<[usize; 2]>,
     pub eofs: Option<File>,
     pub pcs: Option<File>,
+    pub netcdf: Option<File>,
     pub reconstruction: Option<Vec<File>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -42,6 +43,11 @@ impl Document for ClimatePcaResult {
             required("eigenvalues", floats(), "Variance of each mode, descending."),
             required("variance_fraction", floats(), "Fraction of `total_variance` explained by each mode."),
             required("north_error", floats(), "Sampling error of each eigenvalue (North et al. 1982)."),
+            required(
+                "residual",
+                floats(),
+                "Relative residual ‖C v − λ v‖ / λ of each mode, which bounds the numerical error of its eigenvalue.",
+            ),
             required("total_variance", Float::describe(), "Total variance of the weighted data."),
             required(
                 "degenerate",
@@ -60,9 +66,15 @@ impl Document for ClimatePcaResult {
                 "Principal components as a `.npy` file of shape (n, modes). The variance of each is its eigenvalue.",
             ),
             optional(
+                "netcdf",
+                File::describe(),
+                "A NetCDF file with `eof`, `pc`, `eigenvalue`, `variance_fraction`, `north_error` and `weight`, on the \
+                 coordinates of the input.",
+            ),
+            optional(
                 "reconstruction",
                 list_of(File::describe()),
-                "One `.npy` file per ensemble member, reconstructed from the retained modes.",
+                "One `.npy` file per input file, reconstructed from the retained modes.",
             ),
             warnings_field(),
         ]
@@ -90,10 +102,13 @@ impl Document for ClimatePcaResult {
         if let Some(file) = self.pcs {
             report.file("pcs", "Principal components", "npy", file);
         }
+        if let Some(file) = self.netcdf {
+            report.file("netcdf", "EOFs and PCs with coordinates", "nc", file);
+        }
         for (member, file) in self.reconstruction.iter().flatten().enumerate() {
             report.file(format!("reconstruction.{member}"), format!("Reconstruction, member {member}"), "npy", *file);
         }
-        if let Some((array, grid)) = eofs.zip(metadata.get("grid").and_then(|grid| Grid::deserialize(grid).ok())) {
+        if let Some((array, grid)) = eofs.zip(metadata.get("grid").and_then(|grid| Outline::deserialize(grid).ok())) {
             let (raster, mut notes) = map::raster(&grid);
             let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
             let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
@@ -102,7 +117,7 @@ impl Document for ClimatePcaResult {
             }
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }
-        report.plot_hint = Some("submit the job with `eofs` in `outputs` to get maps");
+        report.plot_hint = Some("submit the job with `outputs=eofs` to get maps");
         report.section("Modes", Content::Table(self.modes()));
         report
     }

@@ -9,10 +9,12 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Maximum number of members. Every plan and payload lists them all.
+/// Maximum length of `members`. A `manifest` can list more.
 pub const MEMBERS_MAX: usize = 512;
 /// Maximum number of modes. The result document lists them all.
 pub const MODES_MAX: u64 = 256;
+/// The number of modes if the spec names none and the data has that many.
+pub const MODES_DEFAULT: u64 = 10;
 /// Maximum length of a variable name.
 pub const NAME_BYTES_MAX: usize = 255;
 
@@ -53,6 +55,15 @@ pub enum Center {
     Member,
 }
 
+/// The climatology that is subtracted to remove the seasonal cycle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Deseasonalize {
+    None,
+    Monthly,
+    Daily,
+}
+
 /// Which values count as missing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -68,27 +79,37 @@ pub enum Output {
     Eigenvalues,
     Eofs,
     Pcs,
+    Netcdf,
     Reconstruction,
 }
 
 /// A validated spec. Field order defines the canonical JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Spec {
-    pub members: Vec<Digest>,
-    pub layout: Layout,
-    /// The NetCDF variable, or `None` for `.npy` files.
+    /// Exactly one of `members` and `manifest` is set.
+    pub members: Option<Vec<Digest>>,
+    pub manifest: Option<Digest>,
+    pub layout: Option<Layout>,
     pub var: Option<String>,
-    /// `None` if `weights` is `None`.
     pub lat: Option<Latitude>,
-    pub weights: Weights,
+    pub weights: Option<Weights>,
     pub center: Center,
+    pub deseasonalize: Deseasonalize,
     pub ddof: u64,
-    pub modes: u64,
+    pub modes: Option<u64>,
     pub mask: Mask,
     /// Sorted.
     pub outputs: Vec<Output>,
-    /// Whether a time-varying mask and ignored attributes are errors instead of warnings.
+    /// Whether warnings are errors.
     pub strict: bool,
+}
+
+/// The part of a spec that says what to read from a file.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Selection {
+    pub layout: Option<Layout>,
+    pub var: Option<String>,
+    pub mask: Mask,
 }
 
 impl Spec {
@@ -96,24 +117,13 @@ impl Spec {
         self.outputs.contains(&output)
     }
 
-    /// Whether any output needs the projection stage.
-    pub fn projects(&self) -> bool {
-        self.outputs.iter().any(|output| *output != Output::Eigenvalues)
+    pub fn selection(&self) -> Selection {
+        Selection { layout: self.layout, var: self.var.clone(), mask: self.mask }
     }
 
-    /// Number of means subtracted: one, or one per member.
-    pub fn means(&self) -> u64 {
-        if self.center == Center::Member { self.members.len() as u64 } else { 1 }
-    }
-
-    /// Returns the covariance divisor, or `None` if it is not positive.
-    pub fn divisor(&self, samples: u64) -> Option<u64> {
-        samples.checked_sub(self.ddof.checked_mul(self.means())?).filter(|divisor| *divisor > 0)
-    }
-
-    /// Returns the input blobs, sorted and deduplicated.
+    /// Returns the blobs that the spec itself names, sorted and deduplicated.
     pub fn inputs(&self) -> Vec<Digest> {
-        let mut inputs = self.members.clone();
+        let mut inputs: Vec<Digest> = self.members.iter().flatten().copied().chain(self.manifest).collect();
         if let Some(Latitude::Blob(digest)) = self.lat {
             inputs.push(digest);
         }
@@ -125,39 +135,25 @@ impl Spec {
     /// Parses and validates a submitted spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let mut spec: Spec = describe().read(value, faults)?;
-        let npy = spec.layout == Layout::Npy;
-        spec.var = spec.var.filter(|_| !npy);
-        spec.lat = spec.lat.filter(|_| spec.weights != Weights::None);
-        match &spec.var {
-            None if !npy => faults.missing("/spec/var", "\"sst\""),
-            Some(name) if !(1..=NAME_BYTES_MAX).contains(&name.len()) => {
-                let detail = format!("the variable name must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
-                faults.add("/spec/var", "out-of-range", detail, "use a variable name listed by `ncdump -h`");
+        match (&spec.members, spec.manifest) {
+            (None, None) => {
+                let detail = "either `members` or `manifest` is required";
+                faults.add("/spec/members", "missing-field", detail, "add `members=@sst.nc`");
+            }
+            (Some(_), Some(_)) => {
+                let detail = "`members` and `manifest` cannot be combined";
+                faults.add("/spec/manifest", "not-applicable", detail, "remove one of them");
             }
             _ => {}
         }
-        match spec.lat {
-            None if spec.weights != Weights::None => {
-                faults.missing("/spec/lat", if npy { "\"blake3:…\"" } else { "\"from_file\"" });
-            }
-            Some(Latitude::FromFile) if npy => {
-                let detail = "`.npy` files have no coordinates";
-                faults.add("/spec/lat", "not-applicable", detail, "set `lat` to a `.npy` blob of latitudes in degrees");
-            }
-            _ => {}
-        }
-        if npy && spec.mask == Mask::Fill {
-            let detail = "`.npy` files have no fill value";
-            faults.add("/spec/mask", "not-applicable", detail, "set `mask` to `nan`");
+        if let Some(name) = spec.var.as_ref().filter(|name| !(1..=NAME_BYTES_MAX).contains(&name.len())) {
+            let detail = format!("the variable name must be 1 to {NAME_BYTES_MAX} bytes long, got {}", name.len());
+            faults.add("/spec/var", "out-of-range", detail, "use a variable name listed by `ncdump -h`");
         }
         for (i, output) in spec.outputs.iter().enumerate() {
             if spec.outputs[..i].contains(output) {
-                faults.add(
-                    format!("/spec/outputs/{i}"),
-                    "duplicate",
-                    "this output is listed twice",
-                    "remove the duplicate",
-                );
+                let pointer = format!("/spec/outputs/{i}");
+                faults.add(pointer, "duplicate", "this output is listed twice", "remove the duplicate");
             }
         }
         spec.outputs.sort_unstable();

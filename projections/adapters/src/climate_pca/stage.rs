@@ -1,238 +1,201 @@
 //! Plans, payloads and results for each stage.
 
-use super::ensemble::{Ensemble, InvalidValue};
-use super::gram::Basis;
-use super::grid::Grid;
+use super::map::Outline;
+use super::source::Format;
+use super::spec::Selection;
 use crate::encoding::{decode, encode};
-use alloc::string::String;
+use crate::npy::Dtype;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Format version of plans, payloads and results.
-pub const FORMAT: u8 = 1;
-/// Maximum size of an encoded [`ShardResult`].
-pub const SHARD_RESULT_BYTES_MAX: u64 = 64;
+/// Maximum order of a Gram matrix. A larger one is never formed.
+pub const ORDER_MAX: u64 = 4096;
 
-/// Failure code for eigenpairs that fail their own certificate. The solver is deterministic, so retrying cannot help.
-pub const NOT_CONVERGED: &str = "not-converged";
+/// The dimensions of the problem.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Size {
+    pub samples: u64,
+    /// Including masked ones.
+    pub points: u64,
+    /// The number of means per point.
+    pub groups: u64,
+    pub modes: u64,
+}
 
-/// The parameters of a stage.
+impl Size {
+    /// Whether the eigenproblem is that of Y Yᵀ (samples × samples) rather than Yᵀ Y (points × points).
+    pub fn is_dual(self) -> bool {
+        self.samples <= self.points
+    }
+
+    /// Returns the order of the eigenproblem.
+    pub fn order(self) -> u64 {
+        self.samples.min(self.points)
+    }
+
+    /// Returns the number of terms in an entry of the Gram matrix.
+    pub fn terms(self) -> u64 {
+        self.samples.max(self.points)
+    }
+
+    /// Returns the number of vectors that the eigensolver multiplies at a time. The extra ones speed up convergence.
+    pub fn block(self) -> u64 {
+        (self.modes + (self.modes / 4).max(6)).next_multiple_of(8)
+    }
+
+    /// Returns the number of basis vectors at which the eigensolver restarts.
+    pub fn basis_max(self) -> u64 {
+        (8 * self.block()).min(192).max(3 * self.block())
+    }
+}
+
+/// An input file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Input {
+    pub blob: Digest,
+    pub bytes: u64,
+    pub format: Format,
+}
+
+/// The files of one conversion stage.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Conversion {
+    pub selection: Selection,
+    /// Only read to name a file in an error.
+    pub manifest: Option<Digest>,
+    /// For each shard, the index of its first member and its files.
+    pub runs: Vec<(usize, Vec<Input>)>,
+    /// The number of conversion stages of the job.
+    pub stages: u32,
+}
+
+/// Consecutive samples as little-endian floats: one row each, in canonical order, with NaN for missing values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Piece {
+    pub blob: Digest,
+    pub samples: u64,
+    pub dtype: Dtype,
+}
+
+/// The blobs that define Y, the samples × points matrix of weighted anomalies.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Matrix {
+    pub size: Size,
+    pub catalog: Digest,
+    pub pieces: Vec<Piece>,
+    /// The results of the mean stage: groups × `mean_points` doubles each, and fewer in the last.
+    pub means: Vec<Digest>,
+    pub mean_points: u64,
+}
+
+impl Matrix {
+    /// Returns the points that a shard of the mean stage covers.
+    pub fn points_of(&self, shard: u64) -> Range<u64> {
+        shard * self.mean_points..((shard + 1) * self.mean_points).min(self.size.points)
+    }
+
+    /// Returns the rows and columns of each tile of the Gram matrix's lower triangle, in row-major order.
+    pub fn tiles(&self, edge: u64) -> Vec<[Range<u64>; 2]> {
+        let order = self.size.order();
+        let range = |index: u64| index * edge..((index + 1) * edge).min(order);
+        (0..order.div_ceil(edge)).flat_map(|row| (0..=row).map(move |column| [range(row), range(column)])).collect()
+    }
+}
+
+/// What a stage after the conversion computes.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Step {
+    /// The means, and with them the mask.
+    Mean,
+    /// The Gram matrix, in tiles of `edge` × `edge` entries.
+    Gram { edge: u64 },
+    /// The modes, in one shard: from the Gram matrix's edge and tiles if there is one, and otherwise from Y itself.
+    Solve { gram: Option<(u64, Vec<Digest>)>, outline: Outline },
+    /// One reconstructed file per member. `samples` has the length of each.
+    Reconstruct { solution: Digest, samples: Vec<u64> },
+}
+
+/// The body of a plan.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// Converts NetCDF-4 members to classic files, if there are any. One shard per `(file, size)` entry.
-    Convert { var: String, files: Vec<(Digest, u64)> },
-    /// Computes the means and the mask. A shard covers `block` grid points.
-    Mean { block: u64 },
-    /// Computes the lower triangle of the matrix. A shard is a tile of `edge` × `edge` entries.
-    Gram { centering: Digest, basis: Basis, order: u64, edge: u64 },
-    /// Computes the leading eigenpairs, in a single shard.
-    Eigen {
-        centering: Digest,
-        basis: Basis,
-        order: u64,
-        modes: u64,
-        matrix: Digest,
-        trace: f64,
-        /// Smaller eigenvalues are indistinguishable from rounding error.
-        eigenvalue_min: f64,
-    },
-    /// Computes EOFs, PCs and reconstructions. A shard covers `block` points, or `block` samples for [`Basis::Points`].
-    Project { centering: Digest, basis: Basis, order: u64, modes: u64, pairs: Digest, block: u64, reconstruct: bool },
+    Convert(Conversion),
+    Compute(Matrix, Step),
 }
 
 impl Stage {
+    /// Decodes a plan.
+    ///
+    /// # Panics
+    /// If the plan is malformed.
+    pub fn decode(bytes: &[u8]) -> Stage {
+        postcard::from_bytes(bytes).expect("a well-formed climate_pca plan")
+    }
+
     pub fn name(&self) -> &'static str {
         match self {
-            Stage::Mean { .. } => "mean",
-            Stage::Gram { .. } => "gram",
-            Stage::Eigen { .. } => "eigen",
-            Stage::Project { .. } => "project",
-            Stage::Convert { .. } => "convert",
+            Stage::Convert(_) => "convert",
+            Stage::Compute(_, Step::Mean) => "mean",
+            Stage::Compute(_, Step::Gram { .. }) => "gram",
+            Stage::Compute(_, Step::Solve { .. }) => "solve",
+            Stage::Compute(_, Step::Reconstruct { .. }) => "reconstruct",
         }
     }
 
-    /// Returns `dual` for a samples × samples matrix, `primal` for points × points, or `None` if not yet decided.
-    pub fn route(&self) -> Option<&'static str> {
+    pub fn shards(&self) -> u64 {
         match self {
-            Stage::Mean { .. } | Stage::Convert { .. } => None,
-            Stage::Gram { basis, .. } | Stage::Eigen { basis, .. } | Stage::Project { basis, .. } => match basis {
-                Basis::Samples => Some("dual"),
-                Basis::Points => Some("primal"),
-            },
+            Stage::Convert(conversion) => conversion.runs.len() as u64,
+            Stage::Compute(matrix, Step::Mean) => matrix.size.points.div_ceil(matrix.mean_points),
+            Stage::Compute(matrix, Step::Gram { edge }) => matrix.tiles(*edge).len() as u64,
+            Stage::Compute(_, Step::Solve { .. }) => 1,
+            Stage::Compute(_, Step::Reconstruct { samples, .. }) => samples.len() as u64,
         }
     }
-}
 
-/// Body of a plan.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct PlanBody {
-    pub format: u8,
-    pub ensemble: Ensemble,
-    pub stage: Stage,
+    /// Returns the blobs that a shard may read, sorted.
+    pub fn blobs(&self, shard: ShardIndex) -> Vec<Digest> {
+        let mut blobs: Vec<Digest> = match self {
+            Stage::Convert(Conversion { manifest, runs, .. }) => {
+                runs[shard as usize].1.iter().map(|input| input.blob).chain(*manifest).collect()
+            }
+            Stage::Compute(matrix, step) => {
+                let mut blobs = vec![matrix.catalog];
+                blobs.extend(matrix.pieces.iter().map(|piece| piece.blob).chain(matrix.means.iter().copied()));
+                match step {
+                    Step::Solve { gram: Some((_, tiles)), .. } => blobs.extend(tiles),
+                    Step::Reconstruct { solution, .. } => blobs.push(*solution),
+                    _ => {}
+                }
+                blobs
+            }
+        };
+        blobs.sort_unstable();
+        blobs.dedup();
+        blobs
+    }
 }
 
 /// The work of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Payload {
-    pub body: PlanBody,
+    pub stage: Stage,
     pub shard: ShardIndex,
 }
 
-/// Result of a shard.
+/// The result of a shard: a [`Listing`](super::convert::Listing) followed by its pieces for a conversion, and otherwise
+/// a single blob.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShardResult {
-    pub format: u8,
-    /// In the mean stage, the first invalid input value. If set, `blob` holds only that value.
-    pub invalid: Option<InvalidValue>,
-    /// The computed values, as little-endian doubles.
-    pub blob: Digest,
-}
+pub struct ShardResult(pub Vec<Digest>);
 
-impl PlanBody {
-    pub fn new(ensemble: Ensemble, stage: Stage) -> PlanBody {
-        PlanBody { format: FORMAT, ensemble, stage }
-    }
-
-    /// Encodes a plan without a grid.
-    pub fn encode(&self) -> Vec<u8> {
-        encode(&(self, None::<Grid>))
-    }
-
-    /// Encodes a plan with its grid, unless that would exceed the inline size limit.
-    pub fn encode_with_grid(&self, grid: &Grid) -> Vec<u8> {
-        let bytes = encode(&(self, Some(grid)));
-        if bytes.len() <= INLINE_BYTES_MAX { bytes } else { self.encode() }
-    }
-
-    /// Decodes a plan, ignoring its grid.
-    ///
-    /// # Panics
-    /// Panics if the plan is malformed.
-    pub fn decode(bytes: &[u8]) -> PlanBody {
-        PlanBody::decode_with_grid(bytes).0
-    }
-
-    /// Like [`PlanBody::decode`], but also returns the grid if the plan has one.
-    pub fn decode_with_grid(bytes: &[u8]) -> (PlanBody, Option<Grid>) {
-        let plan = postcard::from_bytes::<(PlanBody, Option<Grid>)>(bytes).ok();
-        plan.filter(|(body, _)| body.format == FORMAT).expect("a well-formed climate_pca plan")
-    }
-
-    /// Number of shards.
-    pub fn shards(&self) -> u64 {
-        match &self.stage {
-            Stage::Mean { block } => self.ensemble.points().div_ceil(*block),
-            Stage::Gram { order, edge, .. } => super::eigen::packed_len(order.div_ceil(*edge)),
-            Stage::Eigen { .. } => 1,
-            Stage::Project { basis, block, .. } => self.ensemble.axes(*basis).0.div_ceil(*block),
-            Stage::Convert { files, .. } => files.len() as u64,
-        }
-    }
-
-    /// Returns the points or samples that a mean or projection shard covers. Empty if `shard` is out of range.
-    pub fn run(&self, shard: ShardIndex) -> Range<u64> {
-        let (block, all) = match &self.stage {
-            Stage::Mean { block } => (*block, self.ensemble.points()),
-            Stage::Project { basis, block, .. } => (*block, self.ensemble.axes(*basis).0),
-            Stage::Gram { .. } | Stage::Eigen { .. } | Stage::Convert { .. } => (1, 1),
-        };
-        let start = (u64::from(shard) * block).min(all);
-        start..all.min(start + block)
-    }
-
-    /// Returns the blobs that a shard reads, sorted.
-    pub fn blobs(&self, shard: ShardIndex) -> Vec<Digest> {
-        let all = 0..self.ensemble.samples();
-        let (samples, mut blobs) = match &self.stage {
-            Stage::Mean { .. } => (alloc::vec![all], Vec::new()),
-            Stage::Gram { centering, basis, order, edge } => {
-                let (rows, columns) = tile_of(shard, *order, *edge);
-                let samples = if *basis == Basis::Samples { alloc::vec![rows, columns] } else { alloc::vec![all] };
-                (samples, alloc::vec![*centering])
-            }
-            Stage::Eigen { matrix, .. } => (Vec::new(), alloc::vec![*matrix]),
-            Stage::Project { centering, pairs, basis, .. } => {
-                let samples = if *basis == Basis::Samples { all } else { self.run(shard) };
-                (alloc::vec![samples], alloc::vec![*centering, *pairs])
-            }
-            Stage::Convert { files, .. } => (Vec::new(), alloc::vec![files[shard as usize].0]),
-        };
-        blobs.extend(self.ensemble.blobs(&samples));
-        blobs.sort_unstable();
-        blobs.dedup();
-        blobs
-    }
-
-    /// Returns the number of doubles in a shard's result.
-    pub fn result_len(&self, shard: ShardIndex) -> u64 {
-        let run = self.run(shard);
-        let length = run.end - run.start;
-        match &self.stage {
-            Stage::Mean { .. } => length * self.ensemble.means_per_point() as u64,
-            Stage::Gram { order, edge, .. } => {
-                let (rows, columns) = tile_of(shard, *order, *edge);
-                (rows.end - rows.start) * (columns.end - columns.start)
-            }
-            Stage::Eigen { order, modes, .. } => modes * (order + 1),
-            Stage::Project { basis, modes, reconstruct, .. } => {
-                let (_, other) = self.ensemble.axes(*basis);
-                length * (modes + if *reconstruct { other } else { 0 })
-            }
-            Stage::Convert { .. } => 0,
-        }
-    }
-}
-
-/// Returns a tile's rows and columns. Tiles are numbered in row-major order over the lower triangle.
-pub fn tile_of(shard: ShardIndex, order: u64, edge: u64) -> (Range<u64>, Range<u64>) {
-    let (mut row, mut column) = (0, u64::from(shard));
-    while column > row {
-        row += 1;
-        column -= row;
-    }
-    let range = |block: u64| (block * edge).min(order)..((block + 1) * edge).min(order);
-    (range(row), range(column))
-}
-
-impl Payload {
+impl ShardResult {
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// Decodes a payload, or returns `None` if it is malformed or has another format version.
-    pub fn decode(bytes: &[u8]) -> Option<Payload> {
-        decode(bytes).filter(|payload: &Payload| payload.body.format == FORMAT)
-    }
-}
-
-impl ShardResult {
-    /// Decodes a result, or returns `None` if it is malformed or has another format version.
+    /// Decodes a result, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<ShardResult> {
-        decode(bytes).filter(|result: &ShardResult| result.format == FORMAT)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tiles_cover_the_lower_triangle_once() {
-        for (order, edge) in [(1, 1), (7, 3), (9, 3), (5, 8), (20, 1)] {
-            let mut seen = alloc::vec![0; (order * order) as usize];
-            for shard in 0..super::super::eigen::packed_len(u64::div_ceil(order, edge)) {
-                let (rows, columns) = tile_of(shard as ShardIndex, order, edge);
-                assert!(!rows.is_empty() && !columns.is_empty());
-                rows.for_each(|r| columns.clone().for_each(|c| seen[(r * order + c) as usize] += 1));
-            }
-            for row in 0..order {
-                for column in 0..=row {
-                    assert_eq!(seen[(row * order + column) as usize], 1, "{order} {edge}: ({row}, {column})");
-                }
-            }
-        }
+        decode(bytes).filter(|result: &ShardResult| !result.0.is_empty())
     }
 }

@@ -1,217 +1,175 @@
-//! Result checks: the encoding first, then the values in the blob, a random sample of which is recomputed.
+//! Result checks. Each reads the result and at most a few rows and columns of Y.
+//!
+//! The solution is checked against Y itself, not against the Gram matrix, so a wrong tile that distorts a mode shows in
+//! that mode's residual.
 
-use super::blob_reader::{HubBlobs, canonical, doubles};
-use super::convert::ConvertedMember;
-use super::eigen::{EigenPairs, Symmetric, packed_len};
-use super::ensemble::{InvalidKind, VALUE_MAX};
-use super::gram::{self, Basis};
-use super::mean::{self, Means};
-use super::stage::{PlanBody, ShardResult, Stage, tile_of};
-use super::{certificate, memory, project};
-use crate::blas::gemm::ReferenceGemm;
+use super::anomalies::{Anomalies, PARTLY_MISSING, bits_of, dot, doubles, restored};
+use super::convert::{Listing, RUN_PIECES_MAX};
+use super::memory;
+use super::solution::{self, Solution};
+use super::stage::{ShardResult, Stage, Step};
 use crate::check_rng::CheckRng;
+use crate::npy::{Dtype, Header};
+use alloc::vec;
 use alloc::vec::Vec;
-use forge_event::ShardIndex;
+use core::ops::Range;
+use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 
-/// The result cannot be decoded.
+/// The result or a listing cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The reported invalid value is outside the shard.
-pub const CHECK_POSITION: u32 = 1 << 1;
-/// The blob has the wrong length.
+/// A blob has the wrong length.
 pub const CHECK_LENGTH: u32 = 1 << 8;
-/// A value is unexpectedly non-finite, or is a non-canonical NaN.
+/// A value is unexpectedly not finite.
 pub const CHECK_FINITE: u32 = 1 << 9;
-/// A diagonal tile is not symmetric or violates the Cauchy-Schwarz bound.
-pub const CHECK_SYMMETRIC: u32 = 1 << 10;
-/// A recomputed value does not match bit for bit.
-pub const CHECK_RECOMPUTED: u32 = 1 << 11;
-/// The value reported as invalid is valid.
-pub const CHECK_FALSE_REPORT: u32 = 1 << 12;
-/// Freivalds' check failed.
-pub const CHECK_PRODUCT: u32 = 1 << 13;
-/// Left shift applied to the bits from [`certificate`].
-pub const CHECK_CERTIFICATE_SHIFT: u32 = 16;
+/// A recomputed value does not match.
+pub const CHECK_RECOMPUTED: u32 = 1 << 10;
+/// The EOFs are not orthonormal, or the eigenvalues are out of order or not those of the PCs.
+pub const CHECK_MODES: u32 = 1 << 11;
 
-/// Number of random positions recomputed per result.
-const DRAWS: u64 = 4;
+/// Relative tolerance for the norms of a solution, far above the rounding error of the longest sums.
+const NORM_TOLERANCE: f64 = 1e-8;
 
 /// Runs the checks that need no blobs.
-pub fn check_result(body: &PlanBody, shard: ShardIndex, result: &[u8]) -> u32 {
-    if matches!(body.stage, Stage::Convert { .. }) {
-        return if ConvertedMember::decode(result).is_some() { 0 } else { CHECK_FORM };
-    }
-    let Some(result) = ShardResult::decode(result) else { return CHECK_FORM };
-    match result.invalid {
-        None => 0,
-        Some(invalid) => {
-            let (run, stage) = (body.run(shard), matches!(body.stage, Stage::Mean { .. }));
-            let in_shard = run.contains(&invalid.point) && invalid.sample < body.ensemble.samples();
-            if stage && in_shard && invalid.kind != InvalidKind::MaskDiffers { 0 } else { CHECK_POSITION }
-        }
-    }
+pub fn check_result(stage: &Stage, result: &[u8]) -> u32 {
+    let counts = if matches!(stage, Stage::Convert(_)) { 2..=1 + RUN_PIECES_MAX } else { 1..=1 };
+    fails(ShardResult::decode(result).is_some_and(|result| counts.contains(&result.0.len())), CHECK_FORM)
+}
+
+fn fails(holds: bool, bit: u32) -> u32 {
+    if holds { 0 } else { bit }
 }
 
 /// Runs the checks that read blobs.
 ///
 /// # Errors
-/// Fails if a blob cannot be read.
-pub fn check_blobs(body: &PlanBody, shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
-    if matches!(body.stage, Stage::Convert { .. }) {
-        return check_pieces(result, blobs);
-    }
-    let result = ShardResult::decode(result).expect("check_result accepted it");
-    let (ensemble, reader) = (&body.ensemble, &mut HubBlobs(blobs));
-    let length = if result.invalid.is_some() { 1 } else { body.result_len(shard) };
-    if blobs.bytes(&result.blob)? != length * 8 {
-        return Ok(CHECK_LENGTH);
-    }
-    blobs.reserve(memory::check_bytes(body), memory::MEMBERS)?;
-    let part = doubles(reader, &result.blob, 0, length)?;
-    if part.iter().any(|x| x.is_nan() && x.to_bits() != canonical(*x).to_bits()) {
-        return Ok(CHECK_FINITE);
-    }
-    if let Some(invalid) = result.invalid {
-        return Ok(if mean::is_confirmed(reader, ensemble, &invalid, part[0])? { 0 } else { CHECK_FALSE_REPORT });
-    }
-    let mut rng = CheckRng::new(&result.blob, shard.into(), 0);
-    match &body.stage {
-        Stage::Mean { .. } => check_means(body, shard, &part, &mut rng, blobs),
-        Stage::Gram { centering, basis, order, edge } => {
-            let (rows, columns) = tile_of(shard, *order, *edge);
-            let mut bits = check_tile(&part, (columns.end - columns.start) as usize, rows == columns);
-            let width = columns.end - columns.start;
-            for _ in 0..DRAWS {
-                let at = rng.next_below(length as usize) as u64;
-                let (row, column) = (rows.start + at / width, columns.start + at % width);
-                let (row, column) = (row..row + 1, column..column + 1);
-                let entry = gram::tile(reader, ensemble, centering, *basis, row, column, &ReferenceGemm)?;
-                bits |= differs(&part, at, entry[0]);
-            }
-            let signs: Vec<f64> =
-                (0..width).map(|_| if rng.next_u32().is_multiple_of(2) { 1.0 } else { -1.0 }).collect();
-            if bits == 0 && !gram::is_product(reader, ensemble, centering, *basis, (rows, columns), &part, &signs)? {
-                bits |= CHECK_PRODUCT;
-            }
-            Ok(bits)
-        }
-        Stage::Eigen { order, modes, matrix, .. } => {
-            let packed = doubles(reader, matrix, 0, packed_len(*order))?;
-            let matrix = Symmetric { order: *order as usize, packed };
-            let pairs = EigenPairs::of(&part, *order as usize, *modes as usize);
-            Ok(certificate::violations(&matrix, &pairs) << CHECK_CERTIFICATE_SHIFT)
-        }
-        Stage::Project { .. } => check_projection(body, shard, &part, &mut rng, blobs),
-        Stage::Convert { .. } => unreachable!("handled above"),
+/// If a blob cannot be read.
+pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let ShardResult(result) = ShardResult::decode(result).expect("check_result accepted it");
+    let (matrix, step) = match stage {
+        Stage::Convert(conversion) => return check_listing(conversion.runs[shard as usize].1.len(), &result, blobs),
+        Stage::Compute(matrix, step) => (matrix, step),
+    };
+    let whole = matches!(step, Step::Mean | Step::Gram { .. }).then(|| 2 * memory::result_bytes(stage, 0));
+    memory::reserve(blobs, memory::catalog_bytes(matrix.size.samples, matrix.size.points) + whole.unwrap_or(0))?;
+    let (anomalies, rng) = (Anomalies::open(matrix, blobs)?, CheckRng::new(&result[0], shard.into(), 0));
+    let mut check = Check { anomalies, blobs, blob: result[0], rng };
+    match step {
+        Step::Mean => check.means(matrix.points_of(shard.into())),
+        Step::Gram { edge } => check.tile(&matrix.tiles(*edge)[shard as usize]),
+        Step::Solve { .. } => check.solution(),
+        Step::Reconstruct { solution, .. } => check.reconstruction(*solution, shard as usize),
     }
 }
 
-/// Checks only the sizes. The hub does not parse HDF5, so only a spot check can verify the contents.
-fn check_pieces(result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let ConvertedMember { pieces, .. } = ConvertedMember::decode(result).expect("check_result accepted it");
-    for (blob, bytes) in pieces {
-        if bytes == 0 || blobs.bytes(&blob)? != bytes {
+/// Checks the form and the sizes. Only a spot check can verify the values without parsing the files again.
+fn check_listing(files: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let is_complete = |listing: &Listing| {
+        listing.members.len() == files && listing.pieces.iter().map(|piece| &piece.blob).eq(&result[1..])
+    };
+    let Some(listing) = Listing::read(blobs, &result[0], 0)?.filter(is_complete) else { return Ok(CHECK_FORM) };
+    for piece in &listing.pieces {
+        if blobs.bytes(&piece.blob)? != piece.samples * listing.grid.points() * piece.dtype.bytes() {
             return Ok(CHECK_LENGTH);
         }
     }
     Ok(0)
 }
 
-/// Picks a random position below `count`. Odd-numbered draws skip ahead to a value that is not NaN.
-fn pick(rng: &mut CheckRng, draw: u64, part: &[f64], count: u64) -> u64 {
-    let first = rng.next_below(count as usize) as u64;
-    let mut from_there = (first..count).chain(0..first);
-    let holds = |at: &u64| draw.is_multiple_of(2) || !part[*at as usize].is_nan();
-    from_there.find(holds).unwrap_or(first)
+/// Whether `claimed` is within `slack` of `Σ a·b`, apart from the rounding errors of summing in any order.
+fn is_dot(claimed: f64, a: &[f64], b: &[f64], slack: f64) -> bool {
+    let magnitude = a.iter().zip(b).map(|(a, b)| (a * b).abs()).sum::<f64>() + claimed.abs();
+    (claimed - dot(a, b)).abs() <= slack + (a.len() + 8) as f64 * (2.0 * f64::EPSILON * magnitude + f64::MIN_POSITIVE)
 }
 
-fn differs(part: &[f64], at: u64, expected: f64) -> u32 {
-    let same = part[at as usize].to_bits() == canonical(expected).to_bits();
-    if same { 0 } else { CHECK_RECOMPUTED }
+struct Check<'a> {
+    anomalies: Anomalies<'a>,
+    blobs: &'a dyn Blobs,
+    blob: Digest,
+    rng: CheckRng,
 }
 
-fn check_means(
-    body: &PlanBody,
-    shard: ShardIndex,
-    part: &[f64],
-    rng: &mut CheckRng,
-    blobs: &dyn Blobs,
-) -> Result<u32, Fault> {
-    let run = body.run(shard);
-    let count = run.end - run.start;
-    let mask = &part[..count as usize];
-    let is_masked = |x: f64| x.is_nan() || x == f64::INFINITY;
-    let agrees = |group: &[f64]| {
-        group.iter().zip(mask).all(|(x, first)| x.is_nan() == first.is_nan() && is_masked(*x) == is_masked(*first))
-    };
-    let sized = part.iter().all(|x| is_masked(*x) || x.abs() <= VALUE_MAX);
-    let mut bits = if sized && part.chunks_exact(count as usize).all(agrees) { 0 } else { CHECK_FINITE };
-    // Later stages ignore points reported as partly missing, so always recompute one of them.
-    let first = rng.next_below(count as usize) as u64;
-    let gap = (first..count).chain(0..first).find(|at| part[*at as usize].is_infinite());
-    for index in (0..DRAWS).map(|draw| pick(rng, draw, part, count)).chain(gap) {
-        let point = run.start + index;
-        match mean::means(&mut HubBlobs(blobs), &body.ensemble, point..point + 1)? {
-            Means::Invalid(..) => bits |= CHECK_RECOMPUTED,
-            Means::Found(means) => {
-                let groups = (0..).zip(means);
-                bits |= groups.fold(0, |bits, (group, mean)| bits | differs(part, group * count + index, mean));
-            }
+impl Check<'_> {
+    fn draw(&mut self, range: Range<u64>) -> u64 {
+        range.start + self.rng.next_below((range.end - range.start) as usize) as u64
+    }
+
+    /// Reads the result if it has this many doubles.
+    fn whole(&self, count: u64) -> Result<Option<Vec<f64>>, Fault> {
+        (self.blobs.bytes(&self.blob)? == 8 * count).then(|| doubles(self.blobs, &self.blob, 0, count)).transpose()
+    }
+
+    fn means(&mut self, points: Range<u64>) -> Result<u32, Fault> {
+        let width = points.end - points.start;
+        let Some(means) = self.whole(self.anomalies.matrix.size.groups * width)? else { return Ok(CHECK_LENGTH) };
+        let (start, width) = (self.draw(0..width) as usize, width as usize);
+        let masks = means.iter().zip(means[..width].iter().cycle());
+        let mut bits =
+            fails(masks.into_iter().all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
+        // Later stages ignore masked points, so recompute one point of each sort.
+        for sort in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
+            let Some(at) = (start..width).chain(0..start).find(|at| sort(means[*at])) else { continue };
+            let point = points.start + at as u64;
+            let expected =
+                self.anomalies.compute_means::<Fault, _>(point..point + 1, &mut self.blobs, |b, _| Ok(*b))?;
+            let mut pairs = means[at..].iter().step_by(width).zip(expected);
+            bits |= fails(pairs.all(|(found, expected)| found.to_bits() == bits_of(expected)), CHECK_RECOMPUTED);
         }
+        Ok(bits)
     }
-    Ok(bits)
-}
 
-fn check_tile(part: &[f64], width: usize, diagonal: bool) -> u32 {
-    if part.iter().any(|x| !x.is_finite()) {
-        return CHECK_FINITE;
+    fn tile(&mut self, [rows, columns]: &[Range<u64>; 2]) -> Result<u32, Fault> {
+        let width = columns.end - columns.start;
+        let Some(tile) = self.whole((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
+        let (row, column) = (self.draw(rows.clone()), self.draw(columns.clone()));
+        let line = |index| self.anomalies.line(self.blobs, self.anomalies.matrix.size.is_dual(), index);
+        let entry = tile[((row - rows.start) * width + column - columns.start) as usize];
+        Ok(fails(tile.iter().all(|entry| entry.is_finite()), CHECK_FINITE)
+            | fails(is_dot(entry, &line(row)?, &line(column)?, 0.0), CHECK_RECOMPUTED))
     }
-    let entry = |row: usize, column: usize| part[row * width + column];
-    let valid = |row: usize, column: usize| {
-        let bound = libm::sqrt(entry(row, row)) * libm::sqrt(entry(column, column));
-        // The slack is far above the rounding error of long sums.
-        entry(row, column).to_bits() == entry(column, row).to_bits()
-            && entry(row, column).abs() <= bound * (1.0 + 1e-6) + f64::MIN_POSITIVE * 1e9
-    };
-    let all = !diagonal || (0..width).all(|row| entry(row, row) >= 0.0 && (0..row).all(|column| valid(row, column)));
-    if all { 0 } else { CHECK_SYMMETRIC }
-}
 
-fn check_projection(
-    body: &PlanBody,
-    shard: ShardIndex,
-    part: &[f64],
-    rng: &mut CheckRng,
-    blobs: &dyn Blobs,
-) -> Result<u32, Fault> {
-    let Stage::Project { centering, basis, order, modes, pairs, reconstruct, .. } = &body.stage else {
-        unreachable!("called for the last stage only");
-    };
-    let (ensemble, reader) = (&body.ensemble, &mut HubBlobs(blobs));
-    let pairs = project::read_pairs(reader, pairs, *order, *modes)?;
-    let run = body.run(shard);
-    let count = run.end - run.start;
-    let mut bits = if part.iter().any(|x| x.is_infinite()) { CHECK_FINITE } else { 0 };
-    for draw in 0..DRAWS {
-        let index = pick(rng, draw, part, count);
-        let one = run.start + index..run.start + index + 1;
-        let (found, at): (Vec<f64>, Vec<u64>) = match basis {
-            // The point's EOF loadings, then its reconstructed values.
-            Basis::Samples => {
-                let column = project::points(reader, ensemble, centering, &pairs, one, *reconstruct)?;
-                let at = (0..column.len() as u64).map(|row| row * count + index).collect();
-                (column, at)
-            }
-            // The sample's PCs, then its reconstructed field.
-            Basis::Points => {
-                let row = project::samples(reader, ensemble, centering, &pairs, one, *reconstruct)?;
-                let values = row.len() as u64 - modes;
-                let series = index * modes..(index + 1) * modes;
-                let at = series.chain((0..values).map(|i| count * modes + index * values + i)).collect();
-                (row, at)
-            }
-        };
-        bits |= found.into_iter().zip(at).fold(0, |bits, (x, at)| bits | differs(part, at, x));
+    /// Checks `PC = Y v` at one sample and `Yᵀ PC = λ v`, within the claimed residual, at one point.
+    fn solution(&mut self) -> Result<u32, Fault> {
+        let size = self.anomalies.matrix.size;
+        let solution = Solution::open(self.blobs, self.blob, size)?;
+        if self.blobs.bytes(&self.blob)? != 8 * solution::length(size, solution.modes) {
+            return Ok(CHECK_LENGTH);
+        }
+        let (sample, point) = (self.draw(0..size.samples), self.draw(0..size.points));
+        let row = self.anomalies.line(self.blobs, true, sample)?;
+        let column = self.anomalies.line(self.blobs, false, point)?;
+        let total = solution.total()?;
+        let (mut previous, mut sum, mut earlier) = (f64::INFINITY, 0.0, vec![0.0; row.len()]);
+        let mut bits = fails(total.is_finite(), CHECK_FINITE);
+        for mode in 0..solution.modes {
+            let ((value, residual), pc, eof) = (solution.eigenvalue(mode)?, solution.pc(mode)?, solution.eof(mode)?);
+            bits |= fails(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
+            let is_orthonormal = is_dot(1.0, &eof, &eof, NORM_TOLERANCE) && is_dot(0.0, &eof, &earlier, NORM_TOLERANCE);
+            let is_variance = is_dot(value, &pc, &pc, 0.0);
+            bits |= fails(is_orthonormal && is_variance && value <= previous, CHECK_MODES);
+            let is_eigenvector = is_dot(value * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
+            bits |= fails(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
+            earlier.iter_mut().zip(&eof).for_each(|(sum, entry)| *sum += entry);
+            (previous, sum) = (value, sum + value);
+        }
+        Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE), CHECK_MODES))
     }
-    Ok(bits)
+
+    fn reconstruction(&mut self, solution: Digest, member: usize) -> Result<u32, Fault> {
+        let (size, span) = (self.anomalies.matrix.size, self.anomalies.catalog.spans[member]);
+        let (row, point) = (self.draw(0..span.samples), self.draw(0..size.points));
+        let catalog = &self.anomalies.catalog;
+        let header = Header::c_order(Dtype::F64, &[vec![span.samples], catalog.grid.shape()].concat());
+        if self.blobs.bytes(&self.blob)? != header.file_bytes() {
+            return Ok(CHECK_LENGTH);
+        }
+        let mut start = vec![0; header.data_start as usize];
+        self.blobs.read(&self.blob, 0, &mut start)?;
+        let anomaly = Solution::open(self.blobs, solution, size)?.anomaly(span.first + row, point)?;
+        let mean = self.anomalies.means(self.blobs, catalog.groups[(span.first + row) as usize], point..point + 1)?[0];
+        let expected = restored(anomaly, mean, catalog.weights[point as usize]);
+        let at = header.data_start / 8 + row * size.points + u64::from(catalog.order[point as usize]);
+        let found = doubles(self.blobs, &self.blob, at, 1)?[0];
+        Ok(fails(start == header.encode(), CHECK_FORM) | fails(found.to_bits() == bits_of(expected), CHECK_RECOMPUTED))
+    }
 }

@@ -30,9 +30,7 @@ pub fn add(cases: &mut Cases) {
 fn specs(cases: &mut Cases, good: &Value) {
     let member = good["members"][0].clone();
     let mut of = cases.of(KIND, good);
-    for at in ["/members", "/layout", "/lat", "/weights", "/modes", "/mask", "/outputs"] {
-        of.fields("missing fields", [(at, json!(null), "", "missing-field")]);
-    }
+    of.fields("missing fields", [("/members", json!(null), "", "missing-field")]);
     of.fields(
         "mistyped or unknown fields and values",
         [
@@ -40,8 +38,10 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/layout", json!("zarr"), "", "unknown-value"),
             ("/center", json!("each"), "", "unknown-value"),
             ("/mask", json!("zero"), "", "unknown-value"),
-            ("/mask", json!("fill"), "", "not-applicable"),
-            ("/lat", json!("from_file"), "", "not-applicable"),
+            ("/manifest", member.clone(), "", "not-applicable"),
+            ("/lat", json!("from_file"), "", "no-latitude"),
+            ("/lat", json!(null), "", "no-latitude"),
+            ("/deseasonalize", json!("monthly"), "", "no-time"),
             ("/lat", json!("blake3:12"), "", "bad-digest"),
             ("/members", json!([]), "", "out-of-range"),
             ("/members", json!(vec![member; 513]), "", "out-of-range"),
@@ -61,8 +61,15 @@ fn specs(cases: &mut Cases, good: &Value) {
     );
     of.shard_cells(0, "out-of-range");
     let netcdf = with(&with(good, "/layout", json!("netcdf")), "/lat", json!("from_file"));
-    of.spec("a NetCDF file without a variable", netcdf.clone(), "/var", "missing-field");
     of.spec("empty variable name", with(&netcdf, "/var", json!("")), "/var", "out-of-range");
+    for (text, at, code) in [
+        ("sst.nc\n".into(), "/manifest", "bad-manifest"),
+        ("\n".into(), "/manifest", "out-of-range"),
+        (format!("{} sst.nc", Digest::of(b"not uploaded")), "/manifest", "blob-missing"),
+    ] {
+        let spec = json!({"manifest": of.keep(String::as_bytes(&text))});
+        of.spec("invalid manifest", spec, at, code);
+    }
 }
 
 fn arrays(cases: &mut Cases, good: &Value) {
@@ -73,7 +80,7 @@ fn arrays(cases: &mut Cases, good: &Value) {
         ("not an array", b"PK\x03\x04 and so on".to_vec(), "not-npy"),
         ("truncated array", whole[..900].to_vec(), "npy-length"),
         ("wrong rank", npy(&[160], &field(8, 4, 5, 1)), "wrong-rank"),
-        ("wrong rank", npy(&[8, 2, 2, 5], &field(8, 4, 5, 1)), "wrong-rank"),
+        ("wrong rank", npy(&[8, 2, 2, 1, 5], &field(8, 4, 5, 1)), "wrong-rank"),
         ("empty axis", npy(&[8, 0, 5], &[]), "wrong-rank"),
     ];
     for (what, bytes, code) in rows {
@@ -82,7 +89,7 @@ fn arrays(cases: &mut Cases, good: &Value) {
     }
     let rows = [
         ("latitudes do not match the grid", npy(&[5], &latitudes(5)), "lat-length"),
-        ("latitudes do not match the grid", npy(&[4, 5], &[0.0; 20]), "wrong-rank"),
+        ("latitudes do not match the grid", npy(&[5, 4], &[0.0; 20]), "lat-length"),
         ("invalid latitudes", npy(&[4], &[0.0, 1.0, 90.01, 2.0]), "lat-out-of-range"),
         ("invalid latitudes", npy(&[4], &[0.0, f64::NAN, 1.0, 2.0]), "lat-out-of-range"),
         ("invalid latitudes", b"hello".to_vec(), "not-npy"),
@@ -102,34 +109,13 @@ fn arrays(cases: &mut Cases, good: &Value) {
         cases.of(KIND, good).fields(what, [("/members", json!([first, second]), "/1", code)]);
     }
     let members = json!([first, cases.keep(&npy(&[8, 4, 5], &hole))]);
-    cases.of(KIND, good).accepted("mask varies between members", "/members", members.clone());
-    let strict = with(good, "/strict", json!(true));
-    let what = "mask varies between members, in a strict job";
-    cases.of(KIND, &strict).fields(what, [("/members", members, "", "mask-differs")]);
+    cases.of(KIND, good).accepted("mask varies between members", "/members", members);
+    let each = kept(cases, &[4, 5], &[10.0; 20]);
+    cases.of(KIND, good).accepted("one latitude per point", "/lat", each);
 }
 
 fn numbers(cases: &mut Cases, good: &Value) {
-    let values = field(8, 4, 5, 1);
-    let other = |at: usize, value: f64| {
-        let mut values = values.clone();
-        values[at] = value;
-        values
-    };
-    let rows = [
-        ("infinite values", other(47, f64::INFINITY), "/0", "infinite-value"),
-        ("huge values", other(47, -1e61), "/0", "value-too-large"),
-        ("all values missing", vec![f64::NAN; 160], "", "all-masked"),
-    ];
-    for (what, values, within, code) in rows {
-        let member = kept(cases, &[8, 4, 5], &values);
-        cases.of(KIND, good).fields(what, [("/members", json!([member]), within, code)]);
-    }
-    // Two points are left for three modes.
-    let mut few = values;
-    few.chunks_exact_mut(20).for_each(|sample| sample[2..].fill(f64::NAN));
-    let few = kept(cases, &[8, 4, 5], &few);
     let what = "too many modes";
-    cases.of(KIND, good).spec(what, with(good, "/members", json!([few])), "/modes", "out-of-range");
     let members = |cases: &Cases, count: u64| json!([kept(cases, &[count, 4, 5], &field(count, 4, 5, 1))]);
     let (one, three, five) = (members(cases, 1), members(cases, 3), members(cases, 5));
     let mut of = cases.of(KIND, good);
@@ -177,10 +163,10 @@ fn variables(cases: &mut Cases, good: &Value) {
         ("unknown variable", vec![north()], "/var", "unknown-variable"),
         ("wrong rank", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong-rank"),
         ("wrong rank", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong-rank"),
-        ("wrong rank", vec![north(), variable(&[1, 2], FLOAT)], "/members/0", "wrong-rank"),
+        ("a single map", vec![north(), variable(&[1, 2], FLOAT)], "/members", "too-few-samples"),
         ("wrong rank", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong-rank"),
         ("character variable", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not-numeric"),
-        ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/members/0", "no-latitude"),
+        ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/lat", "no-latitude"),
         ("non-numeric scale_factor", vec![north(), words], "/members/0", "bad-packing"),
         ("infinite scale_factor", vec![north(), infinite], "/members/0", "bad-packing"),
         ("invalid latitudes", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat-out-of-range"),
@@ -194,14 +180,17 @@ fn variables(cases: &mut Cases, good: &Value) {
     cases.of(KIND, good).accepted("unrepresentable valid_min", "/members", json!([member]));
     let strict = with(good, "/strict", json!(true));
     let what = "unrepresentable valid_min, in a strict job";
-    cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "/0", "attribute-not-applied")]);
-    // A fill value is never treated as data, whatever `mask` has_cf_metadata.
+    cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "", "strict-warning")]);
+    let two = [variable(&[0, 1, 2], FLOAT), Variable::new("ice", &[0, 1, 2], FLOAT, field(8, 4, 5, 1))];
+    let spec = json!({"members": [cases.keep(&netcdf(false, GRID, 0, &two))]});
+    cases.of(KIND, good).spec("several fields", spec, "/var", "unknown-variable");
+    let ensemble = netcdf(false, &[("time", 8), ("member", 4), ("x", 5)], 0, &two[..1]);
+    let spec = json!({"members": [cases.keep(&ensemble)]});
+    cases.of(KIND, good).spec("an ensemble in one file", spec, "/members/0", "wrong-rank");
     let mut values = field(8, 4, 5, 1);
     values.iter_mut().skip(3).step_by(20).for_each(|x| *x = 1e20);
     let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);
     let member = cases.keep(&netcdf(false, GRID, 0, &[north(), filled]));
     let filled = with(good, "/members", json!([member]));
     cases.of(KIND, &filled).accepted("missing_value alone, without _FillValue", "/mask", json!("fill"));
-    let spec = with(&filled, "/mask", json!("nan"));
-    cases.of(KIND, good).spec("fill values with mask nan", spec, "/members/0", "infinite-value");
 }

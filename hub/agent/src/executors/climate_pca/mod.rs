@@ -1,15 +1,15 @@
-//! Executor for the `climate_pca` kind: runs the kernel, and converts NetCDF-4 files to classic ones, which happens
-//! in the sandbox.
+//! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF-4 files for it in the sandbox.
 
-mod cdf5;
 mod netcdf4;
 
 use super::blas::SimdGemm;
 use crate::disk;
 use crate::runner::{self, LOG, Limits, STDOUT, Scratch, Task};
-use forge_adapters::climate_pca::convert::{ConvertedMember, PERMANENT, PIECES_MAX};
-use forge_adapters::climate_pca::stage::{Payload, Stage};
-use forge_adapters::encoding::encode;
+use forge_adapters::climate_pca::FILE_FAULTS;
+use forge_adapters::climate_pca::source::Source;
+use forge_adapters::climate_pca::spec::Selection;
+use forge_adapters::climate_pca::stage::Input;
+use forge_adapters::encoding::decode;
 use forge_event::{Digest, ShardReportedFailed};
 use forge_kernels::host::{Host, Stop};
 use netcdf4::unreadable;
@@ -18,59 +18,63 @@ use std::time::Duration;
 
 /// The scratch files that the reader reads and writes.
 const INPUT: &str = "in";
-const PIECE: &str = "piece";
-/// The reader gets this long for a piece, plus a second per [`READ_RATE_MIN`] bytes of the file.
-const PIECE_TIME: Duration = Duration::from_secs(120);
+const SOURCE: &str = "source";
+const SLAB: &str = "slab";
+/// The reader gets this long for a slab, plus a second per [`READ_RATE_MIN`] bytes of the file.
+const SLAB_TIME: Duration = Duration::from_secs(120);
 const READ_RATE_MIN: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 
-/// What the reader prints, as JSON: the number of pieces, or the code and detail of a failure.
-type Answer = Result<usize, (String, String)>;
+/// What the reader prints, as JSON: the code and detail of a failure, if any.
+type Answer = Result<(), (String, String)>;
 
 /// Runs a shard.
 ///
 /// # Errors
 /// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let Some(Payload { body, shard }) = Payload::decode(payload) else { return Err(Stop::BadPayload) };
-    let Stage::Convert { var, files } = body.stage else {
-        return forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default());
+    let mut open: Option<(Digest, Scratch)> = None;
+    let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
+        open.take_if(|(blob, _)| *blob != input.blob);
+        let (_, scratch) = match &mut open {
+            Some(open) => open,
+            closed => {
+                let scratch = Scratch::for_shard(host)?;
+                scratch.add_blob(INPUT, &input.blob, host)?;
+                closed.insert((input.blob, scratch))
+            }
+        };
+        read_slab(scratch, Task::Netcdf4 { variable: selection.var.clone(), first }, input.bytes, host)
     };
-    let (file, _) = files.get(shard as usize).ok_or(Stop::BadPayload)?;
-    Ok(encode(&ConvertedMember::new(converted(file, &var, host)?)))
+    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
 }
 
-/// Converts a file and returns the `(blob, size)` pieces of the classic file.
-///
-/// Each piece is a task of its own, so that scratch space and time are bounded without knowing the variable's size.
-fn converted(file: &Digest, variable: &str, host: &mut dyn Host) -> Result<Vec<(Digest, u64)>, Stop> {
-    let scratch = Scratch::for_shard(host)?;
-    let sandbox = runner::sandbox(scratch.base())?;
-    scratch.add_blob(INPUT, file, host)?;
-    let limits = Limits::new(host.resources(), PIECE_TIME + Duration::from_secs(scratch.bytes(INPUT)? / READ_RATE_MIN));
-    let mut pieces = Vec::new();
-    loop {
-        let task = Task::Netcdf4 { variable: variable.into(), piece: pieces.len() };
-        sandbox.run(task, &scratch, limits, &mut || host.progress(0, 1))?;
-        let count = piece_count(&scratch)?;
-        pieces.push(host.blobs().put(&mut scratch.parts(PIECE.into(), 0..scratch.bytes(PIECE)?))?);
-        scratch.remove(PIECE);
-        host.progress(pieces.len() as u64, count as u64)?;
-        if pieces.len() >= count {
-            return Ok(pieces);
-        }
-    }
+/// Each slab is a task of its own, so that scratch space and time are bounded without knowing the variable's size.
+fn read_slab(scratch: &Scratch, task: Task, file_bytes: u64, host: &mut dyn Host) -> Result<(Source, Vec<u8>), Stop> {
+    let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
+    runner::sandbox(scratch.base())?.run(task, scratch, limits, &mut || host.progress(0, 1))?;
+    check_answer(scratch)?;
+    let (source, slab) = (decode::<Source>(&scratch.read(SOURCE)?), scratch.read(SLAB)?);
+    [SOURCE, SLAB].into_iter().for_each(|name| scratch.remove(name));
+    let is_valid = |source: &Source| {
+        source.grid.is_consistent()
+            && source.member.is_consistent()
+            && source.grid.points().is_multiple_of(source.runs)
+            && !slab.is_empty()
+            && (slab.len() as u64).is_multiple_of(source.sample_bytes())
+    };
+    Ok((source.filter(is_valid).ok_or_else(|| unreadable("its metadata contradicts its data"))?, slab))
 }
 
 /// Reads the [`Answer`] of a reader that has exited.
-fn piece_count(scratch: &Scratch) -> Result<usize, Stop> {
+fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
     if disk::is_full(scratch.base()) {
         return Err(disk::full_fault("the NetCDF-4 reader could not write its output").into());
     }
     match serde_json::from_str::<Answer>(&scratch.head(STDOUT, MESSAGE_BYTES_MAX)) {
-        Ok(Ok(count)) => Ok(count.min(PIECES_MAX)),
+        Ok(Ok(())) => Ok(()),
         Ok(Err((code, detail))) => {
-            let mut known = PERMANENT.iter().map(|(known, _)| *known).chain([ShardReportedFailed::DISK_FULL]);
+            let mut known = FILE_FAULTS.into_iter().chain([ShardReportedFailed::DISK_FULL]);
             Err(Stop::failed(known.find(|known| *known == code).unwrap_or("scratch-unwritable"), detail))
         }
         Err(_) => Err(unreadable(format!("the reader panicked: {}", scratch.head(LOG, MESSAGE_BYTES_MAX))).into()),
@@ -78,9 +82,9 @@ fn piece_count(scratch: &Scratch) -> Result<usize, Stop> {
 }
 
 /// The body of [`Task::Netcdf4`], which runs in the scratch directory. Returns the exit code.
-pub(crate) fn convert_in_sandbox(variable: &str, piece: usize) -> i32 {
+pub(crate) fn read_in_sandbox(variable: Option<&str>, first: u64) -> i32 {
     let answer: Answer =
-        netcdf4::convert(INPUT, variable, piece, PIECE).map_err(|fault| (fault.code.into(), fault.detail));
+        netcdf4::extract(INPUT, variable, first, [SOURCE, SLAB]).map_err(|fault| (fault.code.into(), fault.detail));
     let answer = serde_json::to_string(&answer).expect("an answer is JSON");
     i32::from(writeln!(std::io::stdout(), "{answer}").is_err())
 }

@@ -1,99 +1,152 @@
-//! Extracts one variable of a NetCDF-4 file into a classic file.
+//! Presents a NetCDF-4 file as a [`Dataset`], and extracts slabs of its field.
 //!
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
-use super::cdf5;
 use crate::disk;
-use forge_adapters::climate_pca::convert::{PIECE_BYTES, PIECE_BYTES_MAX, PIECES_MAX};
-use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Variable};
-use forge_adapters::faults::{excerpt, nearest};
+use forge_adapters::climate_pca::cf;
+use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
+use forge_adapters::climate_pca::members::job_fault;
+use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Header, Variable};
+use forge_adapters::climate_pca::source::{Dataset, Source};
+use forge_adapters::encoding::encode;
+use forge_adapters::faults::FileFault;
 use forge_adapters::number::Number;
 use forge_projections::adapter::Fault;
-use hdf5_reader::FilterRegistry;
+use hdf5_reader::{FilterRegistry, Hdf5File};
 use netcdf_reader::{
-    BlockCacheStorage, Error, NcAttrValue, NcFile, NcGroup, NcMetadataMode, NcOpenOptions, NcSliceInfo,
-    NcSliceInfoElem, NcType, NcVariable, RangeRequestStorage,
+    BlockCacheStorage, Error, NcAttrValue, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo, NcSliceInfoElem, NcType,
+    RangeRequestStorage,
 };
 use ruzstd::decoding::StreamingDecoder;
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::File;
-use std::io::{self, BufWriter, Read, Write};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// Block size and block count of the metadata cache.
 const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCKS_MAX: usize = 64;
-/// Limits of the decompressed chunk cache. It can be small, because a piece reads each chunk once.
+/// Limits of the decompressed chunk cache. It can be small, because a slab reads each chunk once.
 const CHUNKS_BYTES_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
-/// Maximum size of a decompressed chunk.
+/// Maximum size of a decompressed chunk, and of a slab.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
 /// HDF5 filter ID of Zstandard.
 const ZSTANDARD: u16 = 32015;
-/// Maximum length of a coordinate variable.
-const COORDINATES_MAX: u64 = 1 << 20;
-/// Maximum number of names listed in an `unknown-variable` error.
-const NAMES_MAX: usize = 20;
-
-/// The attributes to copy: those that affect values and those that identify coordinates.
-const ATTRIBUTES: [&str; 10] = [
-    "_FillValue",
-    "_Unsigned",
-    "add_offset",
-    "missing_value",
-    "scale_factor",
-    "standard_name",
-    "units",
-    "valid_max",
-    "valid_min",
-    "valid_range",
-];
 
 /// Builds the error for a file that the library cannot read.
-pub fn unreadable(why: impl Display) -> Fault {
+pub fn unreadable(why: impl Display) -> FileFault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
-    Fault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"))
+    let fix = "if `ncdump` can read the file, rewrite it with `nccopy -d 1`";
+    FileFault::new("netcdf-unreadable", format!("failed to read the NetCDF-4 file: {why}"), fix)
 }
 
-/// Writes one piece of the classic file for the variable `path` of the file `input`. Returns the number of pieces.
+/// Writes the [`Source`] of a variable of the file `input`, and the slab that starts at sample `first`, to `outputs`.
 ///
 /// # Errors
 /// Fails if the file is corrupt or unsupported, or if the variable is missing or too large.
-pub fn convert(input: &str, path: &str, piece: usize, output: &str) -> Result<usize, Fault> {
-    let file = open(input).map_err(unreadable)?;
-    let root = file.root_group().map_err(unreadable)?;
-    let variable = root.variable(path).ok_or_else(|| unknown(root, path))?;
-    let mut dimensions: Vec<Dimension> = Vec::new();
-    for (index, dimension) in variable.dimensions().iter().enumerate() {
-        // Classic files have at most one unlimited dimension, the first.
-        let record = index == 0 && dimension.is_unlimited;
-        dimensions.push(Dimension { name: dimension.name.clone(), length: dimension.size, record });
-    }
-    if dimensions.iter().any(|dimension| dimension.length == 0) {
-        return Err(unreadable(format!("`{}` is empty", excerpt(path))));
-    }
-    let (mut variables, mut before) = (Vec::new(), Vec::new());
-    for (parents, coordinate, index) in coordinate_variables(root, path, variable) {
-        let all = 0..dimensions[index].length;
-        let mut values = Vec::new();
-        write_numbers(&file, &format!("{parents}{}", coordinate.name), coordinate, all, &mut values)?;
-        before.push(values);
-        variables.push(classic_variable(&coordinate.name, coordinate, vec![index])?);
-    }
-    variables.push(classic_variable(path, variable, (0..dimensions.len()).collect())?);
-    let runs = runs(path, &dimensions, variables.last().and_then(|variable| variable.kind).map_or(1, Number::bytes))?;
-    let mut output = BufWriter::new(File::create(output).map_err(unwritable)?);
-    if piece == 0 {
-        output.write_all(&cdf5::begin(&dimensions, &variables, &before)).map_err(unwritable)?;
-    }
-    write_numbers(&file, path, variable, runs[piece].clone(), &mut output)?;
-    output.flush().map_err(unwritable)?;
-    Ok(runs.len())
+pub fn extract(input: &str, variable: Option<&str>, first: u64, outputs: [&str; 2]) -> Result<(), Fault> {
+    let with_fix = |fault: FileFault| job_fault(fault.at(""));
+    let file = Netcdf4::open(input).map_err(|error| with_fix(unreadable(error)))?;
+    let source = cf::describe(&file, variable).map_err(job_fault)?;
+    let end = source.member.samples.min(first + slab_samples(input, &file.header, &source));
+    let slab = source.read(&file, first..end).map_err(with_fix)?;
+    let written = fs::write(outputs[0], encode(&source)).and_then(|()| fs::write(outputs[1], slab));
+    written.map_err(|error| disk::fault("scratch-unwritable", "the scratch directory", &error))
 }
 
-fn unwritable(error: io::Error) -> Fault {
-    disk::fault("scratch-unwritable", "the scratch directory", &error)
+/// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.
+fn slab_samples(input: &str, header: &Header, source: &Source) -> u64 {
+    let [usual, most] =
+        [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
+    if source.member.samples <= usual {
+        return usual;
+    }
+    let chunk = || {
+        let chunks = Hdf5File::open(input).ok()?.dataset(&header.variables[source.variable].name).ok()?.chunks()?;
+        Some(u64::from(*chunks.get(source.axis?)?))
+    };
+    let chunk = chunk().unwrap_or(1).clamp(1, most);
+    (usual / chunk).max(1) * chunk
+}
+
+struct Netcdf4 {
+    file: NcFile,
+    /// The variables of all groups, named by their paths.
+    header: Header,
+}
+
+impl Netcdf4 {
+    fn open(input: &str) -> Result<Netcdf4, Error> {
+        let (file, file_bytes) = (open(input)?, fs::metadata(input)?.len());
+        let mut header = Header { dimensions: Vec::new(), variables: Vec::new(), record_bytes: 0, file_bytes };
+        let mut indices = BTreeMap::new();
+        let mut groups = vec![(String::new(), file.root_group()?)];
+        while let Some((prefix, group)) = groups.pop() {
+            groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
+            for variable in &group.variables {
+                let dimensions = variable.dimensions().iter().map(|found| {
+                    *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
+                        let (name, length, record) = (found.name.clone(), found.size, found.is_unlimited);
+                        header.dimensions.push(Dimension { name, length, record });
+                        header.dimensions.len() - 1
+                    })
+                });
+                let attributes = variable.attributes().iter();
+                let attributes =
+                    attributes.filter_map(|found| Some((found.name.clone(), attribute_value(&found.value)?)));
+                let (name, kind) = (format!("{prefix}{}", variable.name), kind(variable.dtype()));
+                let (dimensions, attributes) = (dimensions.collect(), attributes.collect());
+                header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
+            }
+        }
+        Ok(Netcdf4 { file, header })
+    }
+}
+
+impl Dataset for Netcdf4 {
+    fn header(&self) -> &Header {
+        &self.header
+    }
+
+    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
+        let mut selections =
+            vec![NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 }; variable.dimensions.len()];
+        let mut shape = self.header.shape(variable);
+        if let Some((axis, Range { start, end })) = slab {
+            (selections[axis], shape[axis]) = (NcSliceInfoElem::Slice { start, end, step: 1 }, end - start);
+        }
+        let (path, slice) = (&variable.name, NcSliceInfo { selections });
+        macro_rules! read {
+            ($number:ty) => {{
+                let values = match shape.is_empty() {
+                    true => self.file.read_variable::<$number>(path),
+                    false => self.file.read_variable_slice::<$number>(path, &slice),
+                };
+                let values = values.map_err(unreadable)?;
+                if values.len() as u64 != shape.iter().product::<u64>() || !values.is_standard_layout() {
+                    return Err(unreadable("a variable does not have the shape of its dimensions"));
+                }
+                let (values, _) = values.into_raw_vec_and_offset();
+                Ok(values.into_iter().map(<$number>::to_be_bytes).collect::<Vec<_>>().into_flattened())
+            }};
+        }
+        match variable.kind {
+            Some(Number::BigI8) => read!(i8),
+            Some(Number::BigI16) => read!(i16),
+            Some(Number::BigI32) => read!(i32),
+            Some(Number::BigI64) => read!(i64),
+            Some(Number::BigU8) => read!(u8),
+            Some(Number::BigU16) => read!(u16),
+            Some(Number::BigU32) => read!(u32),
+            Some(Number::BigU64) => read!(u64),
+            Some(Number::BigF32) => read!(f32),
+            _ => read!(f64),
+        }
+    }
 }
 
 /// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4.
@@ -108,7 +161,7 @@ fn open(input: &str) -> Result<NcFile, Error> {
         let options = NcOpenOptions {
             chunk_cache_bytes: CHUNKS_BYTES_MAX,
             chunk_cache_slots: CHUNKS_MAX,
-            max_read_bytes: PIECE_BYTES_MAX as usize,
+            max_read_bytes: CHUNK_BYTES_MAX,
             max_chunk_bytes: CHUNK_BYTES_MAX,
             filter_registry: Some(filters()),
             metadata_mode,
@@ -135,59 +188,6 @@ fn filters() -> FilterRegistry {
     filters
 }
 
-/// Builds the error for an unknown variable, with a suggestion.
-fn unknown(root: &NcGroup, path: &str) -> Fault {
-    let mut names = Vec::new();
-    let mut groups = vec![(String::new(), root)];
-    while let Some((prefix, group)) = groups.pop() {
-        names.extend(group.variables.iter().map(|variable| format!("{prefix}{}", variable.name)));
-        groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
-    }
-    let known: Vec<&str> = names.iter().map(String::as_str).collect();
-    // Prefer an exact match in a subgroup over a similar name.
-    let in_group = known.iter().find(|name| name.rsplit('/').next() == Some(path));
-    let hint = match in_group.copied().or_else(|| nearest(path, &known)) {
-        Some(near) => format!("did you mean `{}`?", excerpt(near)),
-        None => {
-            let names: Vec<String> = known.iter().take(NAMES_MAX).map(|name| excerpt(name)).collect();
-            format!("available variables: {}", names.join(", "))
-        }
-    };
-    Fault::new("unknown-variable", format!("the file has no variable `{}`; {hint}", excerpt(path)))
-}
-
-/// Finds the coordinate variables of a variable's axes in its own and enclosing groups.
-///
-/// Returns `(group path, coordinate, axis index)`. An unlimited first axis is skipped, since it counts samples.
-fn coordinate_variables<'f>(
-    root: &'f NcGroup,
-    path: &str,
-    variable: &NcVariable,
-) -> Vec<(String, &'f NcVariable, usize)> {
-    let mut groups = vec![(String::new(), root)];
-    let parents = path.trim_matches('/').rsplit_once('/').map_or("", |(parents, _)| parents);
-    for name in parents.split('/').filter(|name| !name.is_empty()) {
-        let (prefix, group) = groups.last().expect("the list starts with the root");
-        let Some(child) = group.groups.iter().find(|child| child.name == name) else { break };
-        groups.push((format!("{prefix}{name}/"), child));
-    }
-    let mut found = Vec::new();
-    let axes = variable.dimensions().iter().enumerate();
-    for (index, axis) in axes.filter(|(index, axis)| *index > 0 || !axis.is_unlimited) {
-        let along = |list: &&NcVariable| {
-            let [only] = list.dimensions() else { return false };
-            kind(list.dtype()).is_some()
-                && only.name == axis.name
-                && only.size == axis.size
-                && only.size <= COORDINATES_MAX
-        };
-        for (parents, group) in groups.iter().rev() {
-            found.extend(group.variables.iter().filter(along).map(|list| (parents.clone(), list, index)));
-        }
-    }
-    found
-}
-
 /// Maps a NetCDF type to a number format, or `None` if it is not numeric.
 fn kind(dtype: &NcType) -> Option<Number> {
     Some(match dtype {
@@ -203,18 +203,6 @@ fn kind(dtype: &NcType) -> Option<Number> {
         NcType::UInt64 => Number::BigU64,
         _ => return None,
     })
-}
-
-/// Describes a variable for the classic file.
-fn classic_variable(name: &str, variable: &NcVariable, dimensions: Vec<usize>) -> Result<Variable, Fault> {
-    let kind = kind(variable.dtype());
-    if kind.is_none() {
-        return Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(name))));
-    }
-    let wanted = variable.attributes().iter().filter(|attribute| ATTRIBUTES.contains(&attribute.name.as_str()));
-    let attributes =
-        wanted.filter_map(|attribute| Some((attribute.name.clone(), attribute_value(&attribute.value)?))).collect();
-    Ok(Variable { name: name.into(), dimensions, kind, begin: 0, attributes })
 }
 
 /// Converts an attribute, or returns `None` if classic files do not support its type.
@@ -235,57 +223,4 @@ fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
         NcAttrValue::UserDefined { .. } => return None,
     };
     Some(AttributeValue::Numbers(kind, value.as_f64_vec()?))
-}
-
-/// Splits the samples into ranges, one for each piece.
-fn runs(path: &str, dimensions: &[Dimension], number_bytes: u64) -> Result<Vec<std::ops::Range<u64>>, Fault> {
-    let samples = dimensions.first().map_or(1, |dimension| dimension.length);
-    let mut space = dimensions.iter().skip(1).map(|dimension| dimension.length);
-    let sample = space.try_fold(number_bytes, u64::checked_mul).unwrap_or(u64::MAX);
-    // Keep the number of pieces within `PIECES_MAX`.
-    let run = (PIECE_BYTES / sample).max(samples.div_ceil(PIECES_MAX as u64 - 1)).max(1);
-    if run.saturating_mul(sample) > PIECE_BYTES_MAX {
-        let detail =
-            format!("`{}` has {samples} samples of {sample} bytes, which is too large for one member", excerpt(path));
-        return Err(Fault::new("variable-too-large", detail));
-    }
-    Ok((0..samples).step_by(run as usize).map(|first| first..samples.min(first + run)).collect())
-}
-
-/// Writes a range along the first axis as big-endian bytes.
-fn write_numbers(
-    file: &NcFile,
-    path: &str,
-    variable: &NcVariable,
-    run: std::ops::Range<u64>,
-    output: &mut impl Write,
-) -> Result<(), Fault> {
-    let all = NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 };
-    let mut selections = vec![all; variable.ndim()];
-    if let Some(first) = selections.first_mut() {
-        *first = NcSliceInfoElem::Slice { start: run.start, end: run.end, step: 1 };
-    }
-    let slice = NcSliceInfo { selections };
-    macro_rules! read {
-        ($number:ty) => {
-            file.read_variable_slice::<$number>(path, &slice)
-                .map_err(unreadable)?
-                .iter()
-                .try_for_each(|number| output.write_all(&number.to_be_bytes()))
-                .map_err(unwritable)
-        };
-    }
-    match variable.dtype() {
-        NcType::Byte => read!(i8),
-        NcType::Short => read!(i16),
-        NcType::Int => read!(i32),
-        NcType::Float => read!(f32),
-        NcType::Double => read!(f64),
-        NcType::UByte => read!(u8),
-        NcType::UShort => read!(u16),
-        NcType::UInt => read!(u32),
-        NcType::Int64 => read!(i64),
-        NcType::UInt64 => read!(u64),
-        _ => Err(Fault::new("not-numeric", format!("`{}` is not numeric", excerpt(path)))),
-    }
 }

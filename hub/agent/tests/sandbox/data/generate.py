@@ -28,5 +28,5 @@ def paths(file):
 
 write("cycle.nc", cycle)
 write("paths.nc", paths)
-# 40 MiB of fill values, which is two pieces.
-write("unwritten.nc", shape=(5, 1024, 1024), chunks=(1, 1024, 1024), fillvalue=1.5)
+# 72 MiB of fill values, which is three slabs and two pieces.
+write("unwritten.nc", shape=(9, 1024, 1024), chunks=(1, 1024, 1024), fillvalue=1.5)

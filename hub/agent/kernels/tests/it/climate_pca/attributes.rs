@@ -1,11 +1,8 @@
 //! Compares attribute handling with netCDF4-python (`tests/oracles/netcdf.py`).
 
 use forge_adapters::climate_pca::attributes::Decoding;
-use forge_adapters::climate_pca::blob_reader::HubBlobs;
-use forge_adapters::climate_pca::ensemble::Member;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Variable};
 use forge_adapters::number::Number;
-use forge_conformance::MemoryBlobs;
 use serde_json::Value;
 
 fn kind(dtype: &Value) -> Number {
@@ -43,14 +40,11 @@ fn values_agree_with_netcdf4_python() {
         let attributes = row["attributes"].as_object().expect("attributes").iter();
         let attributes = attributes.map(|(name, value)| (name.clone(), text([&value[0], &value[1]]))).collect();
         let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), begin: 0, attributes };
-        let Decoding { number, packing, missing, rules, .. } = Decoding::of(&variable).expect("valid attributes");
-        let blobs = MemoryBlobs::default();
-        let blob = blobs.keep(&wanted.iter().flat_map(|x| kind.encode(*x)).collect::<Vec<u8>>());
-        let member =
-            Member { blob, samples: 1, first: 0, stride: 0, number, packing, missing, fill_is_missing: true, rules };
+        let (decoding, _) = Decoding::of(&variable).expect("valid attributes");
         let mut found = vec![0.0; wanted.len()];
-        let count = wanted.len() as u64;
-        member.read(&mut HubBlobs(&blobs), 0, 0..count, &mut Vec::new(), &mut found).expect("the blob exists");
+        decoding.decode(&wanted.iter().flat_map(|x| kind.encode(*x)).collect::<Vec<u8>>(), f64::NAN, &mut found);
+        let is_single = |x: &f64| x.is_nan() || f64::from(*x as f32) == *x;
+        assert!(!decoding.is_single() || found.iter().all(is_single), "{row}");
         let bits = |x: &f64| if x.is_nan() { Value::Null } else { format!("{:016x}", x.to_bits()).into() };
         assert_eq!(Value::from(found.iter().map(bits).collect::<Vec<_>>()), row["values"], "{row}");
     }

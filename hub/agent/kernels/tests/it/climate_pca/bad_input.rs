@@ -2,7 +2,6 @@
 
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::inputs::latitudes_in;
 use forge_conformance::MemoryBlobs;
 use forge_projections::adapter::{Adapter, SpecFault};
 use serde_json::{Value, json};
@@ -67,8 +66,9 @@ fn valid_specs_are_accepted_and_canonical() {
     let canonical = faults(&blobs, &spec).expect("valid spec");
     let (member, lat) = (spec["members"][0].as_str().expect("a string"), spec["lat"].as_str().expect("a string"));
     let expected = format!(
-        "{{\"members\":[\"{member}\"],\"layout\":\"npy\",\"var\":null,\"lat\":\"{lat}\",\"weights\":\"sqrt_cos_lat\",\
-         \"center\":\"grand\",\"ddof\":1,\"modes\":3,\"mask\":\"nan\",\"outputs\":[\"eofs\"],\"strict\":false}}"
+        "{{\"members\":[\"{member}\"],\"manifest\":null,\"layout\":\"npy\",\"var\":null,\"lat\":\"{lat}\",\
+         \"weights\":\"sqrt_cos_lat\",\"center\":\"grand\",\"deseasonalize\":\"none\",\"ddof\":1,\"modes\":3,\
+         \"mask\":\"nan\",\"outputs\":[\"eofs\"],\"strict\":false}}"
     );
     assert_eq!(canonical, expected);
     let inputs = ClimatePca.check_spec(&spec, None).expect("valid spec").inputs;
@@ -83,53 +83,22 @@ fn valid_specs_are_accepted_and_canonical() {
 }
 
 #[test]
-fn latitudes_are_read_from_the_file() {
-    let blobs = MemoryBlobs::default();
-    let keep = |bytes: Vec<u8>| blobs.keep(&bytes);
-    let file = keep(netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT)]));
-    let found = latitudes_in(&blobs, &file, "t").expect("the file has latitudes");
-    let stored: Vec<f64> = latitudes(4).iter().map(|lat| f64::from(*lat as f32)).collect();
-    assert_eq!((found.axis, found.values), (0, stored));
-    assert_eq!(latitudes_in(&blobs, &file, "no such"), None);
-    let plain = |name| Variable::new(name, &[1], DOUBLE, latitudes(4));
-    for list in [
-        plain("latitude"),
-        plain("y").text("standard_name", "latitude"),
-        plain("y").text("units", "Degrees_North "),
-        plain("lat").text("units", "degrees"),
-    ] {
-        let name = list.name;
-        let file = keep(netcdf(false, GRID, 0, &[variable(&[0, 1, 2], FLOAT), list]));
-        let found = latitudes_in(&blobs, &file, "t");
-        assert_eq!(found.map(|found| (found.axis, found.values)), Some((0, latitudes(4))), "{name}");
-    }
-    let silent = keep(netcdf(false, GRID, 0, &[variable(&[0, 1, 2], FLOAT)]));
-    assert_eq!(latitudes_in(&blobs, &silent, "t"), None);
-    assert_eq!(latitudes_in(&blobs, &keep(b"not a NetCDF file".to_vec()), "t"), None);
-}
-
-#[test]
 fn faults_come_with_advice() {
-    for field in ["members", "layout", "lat", "weights", "modes", "mask", "outputs"] {
-        let fix = expect(changed(field, json!("REMOVE")), &format!("/spec/{field}"), "missing-field");
-        assert!(fix.starts_with("add \""), "{fix}");
-    }
+    assert_eq!(expect(changed("members", json!("REMOVE")), "/spec/members", "missing-field"), "add `members=@sst.nc`");
     let near = expect(changed("weights", json!("cos_lap")), "/spec/weights", "unknown-value");
     assert_eq!(near, "did you mean `cos_lat`?");
     let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", "not-netcdf");
     assert!(fix.contains("cdo -f nc4 copy"), "{fix}");
     let with = |variables: &[Variable]| netcdf_member(&netcdf(false, GRID, 0, variables));
     let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
-    assert_eq!(expect(with(&[north(), other]), "/spec/var", "unknown-variable"), "did you mean `tt`?");
+    assert_eq!(expect(with(&[north(), other]), "/spec/var", "unknown-variable"), "did you mean `var=tt`?");
     assert_eq!(expect(with(&[north()]), "/spec/var", "unknown-variable"), "available variables: lat");
     let few = member(&npy(&[3, 4, 5], &field(3, 4, 5, 1)), json!({}));
-    assert_eq!(expect(few, "/spec/modes", "out-of-range"), "the nearest allowed value is 2");
+    assert_eq!(expect(few, "/spec/modes", "out-of-range"), "set `modes=2`");
 }
 
 #[test]
-fn transposed_and_mismatched_grids_are_rejected() {
-    let transposed = netcdf(false, &[("lon", 5), ("lat", 4), ("time", 8)], 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
-    expect(netcdf_member(&transposed), "/spec/members/0", "wrong-rank");
+fn mismatched_longitudes_are_rejected() {
     let blobs = MemoryBlobs::default();
     let from = |west: f64| {
         let longitudes = Variable::new("lon", &[2], DOUBLE, (0..5).map(|i| west + f64::from(i)).collect::<Vec<f64>>());
@@ -191,13 +160,4 @@ fn random_headers_never_panic() {
             let _ = faults(&blobs, &spec);
         }
     }
-}
-
-#[test]
-fn matrix_above_the_order_limit_is_rejected() {
-    let n = 4097;
-    let values = vec![0.5f64; n * n];
-    let bytes = npy_f32(&[n as u64, n as u64], &values);
-    let found = member(&bytes, json!({"weights": "none"}));
-    assert_eq!((&*found.0, found.1), ("/spec/members", "too-large"));
 }

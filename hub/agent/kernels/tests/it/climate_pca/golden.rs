@@ -4,10 +4,13 @@ use super::bench;
 use super::checks::stages;
 use super::files::*;
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::ensemble::{Ensemble, Member, ValueRules};
-use forge_adapters::climate_pca::gram::Basis;
-use forge_adapters::climate_pca::stage::{Payload, PlanBody, Stage};
-use forge_adapters::number::Number;
+use forge_adapters::climate_pca::convert::PIECES_MAX;
+use forge_adapters::climate_pca::map::{CELLS_MAX, Coordinates, Outline};
+use forge_adapters::climate_pca::plan::{MEAN_SHARDS_MAX, TILES_MAX};
+use forge_adapters::climate_pca::source::SAMPLES_MAX;
+use forge_adapters::climate_pca::stage::{Matrix, Payload, Piece, Size, Stage, Step};
+use forge_adapters::encoding::encode;
+use forge_adapters::npy::Dtype;
 use forge_conformance::MemoryBlobs;
 use forge_event::Digest;
 use forge_event::digest::hex;
@@ -21,7 +24,7 @@ fn encodings_match_the_golden_file() {
     let halves = [1.0, 2.0, 4.5, 8.0, 2.5, 3.0, -1.0, 0.0, 7.0, 7.5, -2.0, 1.0];
     let member = blobs.keep(&npy(&[4, 3], &halves)).to_string();
     let spec = json!({"members": [member], "layout": "npy", "weights": "none", "modes": 2, "mask": "nan",
-        "outputs": ["eofs", "pcs", "reconstruction"]});
+        "outputs": ["eofs", "pcs", "netcdf", "reconstruction"]});
     let checked = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
     let mut found = String::new();
     for (plan, results) in stages(&blobs, &checked, 2) {
@@ -36,36 +39,27 @@ fn encodings_match_the_golden_file() {
     let document = bench(&blobs, spec, &[None]).job(Some(2), false).expect("the job succeeds");
     found += &String::from_utf8(document).expect("a document is UTF-8");
     found.push('\n');
-    let golden = include_str!("../../golden/climate_pca.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/climate_pca.txt");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &found).expect("the golden file is writable");
+    }
+    let golden = std::fs::read_to_string(path).expect("the golden file exists");
     assert_eq!(found, golden, "golden file mismatch; got:\n{found}");
 }
 
 #[test]
 fn largest_plan_and_payload_fit_inline() {
-    let member = Member {
-        blob: Digest([255; 32]),
-        samples: 1 << 32,
-        first: 1 << 62,
-        stride: 1 << 40,
-        number: Number::BigF64,
-        packing: Some((0.1, 0.1)),
-        missing: vec![0.1; 4],
-        fill_is_missing: true,
-        rules: ValueRules { valid: Some((0.1, 0.1)), single_product: true, single_sum: true },
+    let (blob, most) = (Digest([255; 32]), u64::MAX);
+    let matrix = Matrix {
+        size: Size { samples: most, points: most, groups: most, modes: most },
+        catalog: blob,
+        pieces: vec![Piece { blob, samples: SAMPLES_MAX, dtype: Dtype::F64 }; PIECES_MAX],
+        means: vec![blob; MEAN_SHARDS_MAX as usize],
+        mean_points: most,
     };
-    let ensemble = Ensemble { members: vec![member; 512], space: vec![1 << 26, 1 << 26, 1 << 26], center_member: true };
-    let (centering, basis) = (Digest([255; 32]), Basis::Points);
-    let most = u64::MAX;
-    let (order, modes, block, edge) = (most, most, most, most);
-    let stages = [
-        Stage::Mean { block },
-        Stage::Gram { centering, basis, order, edge },
-        Stage::Eigen { centering, basis, order, modes, matrix: centering, trace: 0.1, eigenvalue_min: 0.1 },
-        Stage::Project { centering, basis, order, modes, pairs: centering, block, reconstruct: true },
-    ];
-    for stage in stages {
-        let body = PlanBody::new(ensemble.clone(), stage);
-        assert!(body.encode().len() <= INLINE_BYTES_MAX);
-        assert!(Payload { body, shard: u32::MAX }.encode().len() <= INLINE_BYTES_MAX);
-    }
+    let axis = Coordinates::new(0, &[0.0; CELLS_MAX]);
+    let outline = Outline { shape: vec![most; 3], latitudes: axis.clone(), longitudes: axis };
+    let gram = Some((most, vec![blob; (TILES_MAX * (TILES_MAX + 1) / 2) as usize]));
+    let payload = Payload { stage: Stage::Compute(matrix, Step::Solve { gram, outline }), shard: u32::MAX };
+    assert!(encode(&payload).len() <= INLINE_BYTES_MAX);
 }

@@ -7,16 +7,34 @@ mod conformance;
 #[path = "../../../../../../projections/adapters/tests/bad_input/files.rs"]
 mod files;
 mod golden;
+mod metadata;
 mod oracle;
 
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_kernels::climate_pca as kernel;
-use serde_json::Value;
+use forge_kernels::blas::SimdGemm;
+use forge_kernels::host::{Host, Stop};
+use serde_json::{Value, json};
+
+/// Runs a shard as an agent does, but without a NetCDF-4 reader.
+pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut |_, _, _, _| Err(Stop::BadPayload))
+}
+
+/// Returns a spec with these files as members, and the fields of `more`.
+pub fn spec_of(blobs: &MemoryBlobs, files: &[Vec<u8>], mut more: Value) -> Value {
+    more["members"] = json!(files.iter().map(|file| blobs.keep(file).to_string()).collect::<Vec<_>>());
+    more
+}
+
+/// Runs a job once, and returns its result document or the code and detail of its error.
+pub fn outcome(blobs: &MemoryBlobs, spec: Value) -> Result<Value, (&'static str, String)> {
+    bench(blobs, spec, &[None]).job(None, false).map(|document| serde_json::from_slice(&document).expect("JSON"))
+}
 
 /// Builds a test job that runs at several shard sizes.
 pub fn bench<'a>(blobs: &'a MemoryBlobs, spec: Value, groupings: &[Option<u64>]) -> TestJob<'a> {
-    TestJob { adapter: &ClimatePca, spec, groupings: groupings.to_vec(), blobs, run: &kernel::run }
+    TestJob { adapter: &ClimatePca, spec, groupings: groupings.to_vec(), blobs, run: &run }
 }
 
 /// Loads the shape and values of an array that a result document refers to.

@@ -1,11 +1,14 @@
 //! Compares results with `eofs` and NumPy (`tests/oracles/climate_pca.py`).
 
 use super::files::*;
-use super::{array, bench};
+use super::{array, bench, outcome, spec_of};
+use forge_adapters::climate_pca::calendar::Times;
+use forge_adapters::npy::{Dtype, Header};
+use forge_adapters::number::Number;
 use forge_conformance::MemoryBlobs;
 use serde_json::{Value, json};
 
-fn committed() -> Value {
+pub fn committed() -> Value {
     serde_json::from_str(include_str!("../../../../../../tests/oracles/data/climate_pca.json"))
         .expect("the oracle writes JSON")
 }
@@ -15,7 +18,7 @@ fn number(value: &Value) -> f64 {
 }
 
 /// Eigenvalues must agree to 1e-9 relative to the largest, and arrays to `slack` relative to their own maximum.
-fn check(name: &str, row: &Value, document: &Value, blobs: &MemoryBlobs, slack: f64) {
+pub fn check(name: &str, row: &Value, document: &Value, blobs: &MemoryBlobs, slack: f64) {
     let first = number(&row["eigenvalues"][0]);
     for field in ["eigenvalues", "variance_fraction", "north_error"] {
         let (found, expected) = (&document[field], row[field].as_array().expect("a list"));
@@ -83,6 +86,50 @@ fn results_agree_with_eofs_and_numpy() {
         let document = bench(&blobs, spec, &[None]).job(Some(100), false).expect("the job succeeds");
         let document = serde_json::from_slice(&document).expect("JSON");
         check(name, row, &document, &blobs, 1e-7);
+    }
+}
+
+#[test]
+fn the_seasonal_cycle_is_removed_as_with_cftime_and_eofs() {
+    for row in committed()["seasonal"].as_array().expect("rows") {
+        let (blobs, n) = (MemoryBlobs::default(), row["samples"].as_u64().expect("a count"));
+        let text = |field: &str| &*row[field].as_str().expect("a string").to_owned().leak();
+        let time = Variable::new("time", &[0], INT, (0..n).map(|at| at as f64 * number(&row["step"])).collect());
+        let time = time.text("units", text("units")).text("calendar", text("calendar"));
+        let t = Variable::new("sst", &[0, 1, 2], DOUBLE, masked(field(n, 4, 6, 3), 4, 6, f64::NAN));
+        let lat = Variable::new("lat", &[1], DOUBLE, latitudes(4));
+        let file = netcdf(false, &[("time", 0), ("lat", 4), ("lon", 6)], n as usize, &[time, lat, t]);
+        let more = json!({"deseasonalize": row["deseasonalize"], "modes": 3, "strict": true,
+            "outputs": ["eofs", "pcs", "reconstruction"]});
+        let document = outcome(&blobs, spec_of(&blobs, &[file], more)).expect("the job succeeds");
+        check(text("name"), row, &document, &blobs, 1e-7);
+    }
+}
+
+#[test]
+fn dates_agree_with_cftime() {
+    for row in committed()["dates"].as_array().expect("rows") {
+        let values: Vec<f64> = row["values"].as_array().expect("values").iter().map(number).collect();
+        let [units, calendar] = ["units", "calendar"].map(|field| row[field].as_str().expect("a string"));
+        let times = Times::decode(units, calendar, &values).expect("valid units");
+        let dates: Vec<String> = times.seconds.iter().map(|time| times.calendar.format(*time)).collect();
+        assert_eq!(json!(dates), row["dates"], "{row}");
+    }
+}
+
+/// The sum of two products of orthogonal square waves, whose eigenvalues are amplitude² · samples · points / (n − 1).
+#[test]
+fn a_field_too_large_for_a_gram_matrix_has_the_known_eigenvalues() {
+    const N: usize = 4100;
+    let wave = |at: usize, period: usize| if at % period < period / 2 { 1i8 } else { -1 };
+    let row = |time| (0..N).map(|at| (3 * wave(time, 2) * wave(at, 4) + wave(time, 4) * wave(at, 2)) as u8).collect();
+    let header = Header { number: Number::BigI8, ..Header::c_order(Dtype::F64, &[N as u64; 2]) };
+    let rows: Vec<Vec<u8>> = (0..4).map(row).collect();
+    let (blobs, file) = (MemoryBlobs::default(), [header.encode(), rows.concat().repeat(N / 4)].concat());
+    let document = outcome(&blobs, spec_of(&blobs, &[file], json!({"modes": 2, "outputs": []}))).expect("it succeeds");
+    for (mode, amplitude) in [3.0, 1.0].into_iter().enumerate() {
+        let ratio = number(&document["eigenvalues"][mode]["value"]) * (N - 1) as f64 / (amplitude * N as f64).powi(2);
+        assert!((ratio - 1.0).abs() < 1e-11, "{document}");
     }
 }
 

@@ -1,0 +1,200 @@
+//! Rewrites a run of input files as pieces: unpacked, masked and in canonical order.
+
+use crate::host::{Host, Stop};
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_adapters::climate_pca::anomalies::bits_of;
+use forge_adapters::climate_pca::cf;
+use forge_adapters::climate_pca::convert::{Listing, PIECE_BYTES_MAX, RUN_PIECES_MAX, SLAB_BYTES};
+use forge_adapters::climate_pca::grid::Grid;
+use forge_adapters::climate_pca::members::{Members, job_fault, unnamed};
+use forge_adapters::climate_pca::source::{Format, Member, PlainFile, Source};
+use forge_adapters::climate_pca::spec::{Mask, Selection};
+use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
+use forge_adapters::encoding::encode;
+use forge_adapters::npy::Dtype;
+
+/// Maximum magnitude of an input value, chosen so that sums of squares stay finite.
+const VALUE_MAX: f64 = 1e60;
+/// Values that often mark missing data without being declared, besides anything beyond [`SENTINEL_MAGNITUDE`].
+const SENTINELS: [f32; 10] = [-99.9, -99.99, -999.0, -999.9, -9999.0, -99999.0, -32767.0, -32768.0, -9.99e8, 9999.0];
+const SENTINEL_MAGNITUDE: f64 = 9.9e19;
+
+/// Returns the description of a NetCDF-4 file and a slab of it: the stored values of at least one sample, from the
+/// given one on. The slab must be of the size that the description implies.
+pub type Hdf5Reader<'a> = &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
+/// Returns the slab that starts at a sample.
+type Slabs<'a> = Box<dyn FnMut(u64, &mut dyn Host) -> Result<Vec<u8>, Stop> + 'a>;
+
+/// Converts the files of one shard.
+pub fn run(
+    conversion: &Conversion,
+    shard: usize,
+    host: &mut dyn Host,
+    hdf5: Hdf5Reader<'_>,
+) -> Result<ShardResult, Stop> {
+    let (first, inputs) = &conversion.runs[shard];
+    let mut output = Output { grid: None, pieces: Vec::new(), rows: Vec::new(), samples: 0, dtype: Dtype::F32 };
+    let mut members = Vec::new();
+    for (index, input) in inputs.iter().enumerate() {
+        let part = (index as u64, inputs.len() as u64);
+        match output.add(input, &conversion.selection, part, host, hdf5) {
+            Ok(member) => members.push(member),
+            Err(Stop::Failed { code, detail }) => {
+                let named = conversion.manifest.and_then(|manifest| Members::of_manifest(&manifest, host.blobs()).ok());
+                let name = named.map_or_else(|| unnamed(first + index), |named| named.name(first + index));
+                return Err(Stop::failed(code, format!("{name}: {detail}")));
+            }
+            Err(other) => return Err(other),
+        }
+    }
+    output.flush(host)?;
+    let listing = Listing { grid: output.grid.ok_or(Stop::BadPayload)?, members, pieces: output.pieces };
+    let pieces = listing.pieces.iter().map(|piece| piece.blob);
+    Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
+}
+
+fn open<'a>(
+    input: &'a Input,
+    selection: &'a Selection,
+    host: &mut dyn Host,
+    hdf5: Hdf5Reader<'a>,
+) -> Result<(Source, Slabs<'a>), Stop> {
+    if input.format == Format::Hdf5 {
+        let (source, mut slab) = hdf5(input, selection, 0, host)?;
+        let slabs = move |first, host: &mut dyn Host| match first {
+            0 => Ok(core::mem::take(&mut slab)),
+            _ => Ok(hdf5(input, selection, first, host)?.1),
+        };
+        return Ok((source, Box::new(slabs)));
+    }
+    let (header, source) = cf::open(host.blobs(), &input.blob, input.format, selection).map_err(job_fault)?;
+    let described = source.clone();
+    let slabs = move |first: u64, host: &mut dyn Host| {
+        let end = source.member.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
+        Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
+    };
+    Ok((described, Box::new(slabs)))
+}
+
+/// The pieces of a run.
+struct Output {
+    grid: Option<Grid>,
+    pieces: Vec<Piece>,
+    /// The next piece, and its number of samples.
+    rows: Vec<u8>,
+    samples: u64,
+    /// Single precision until a file needs more.
+    dtype: Dtype,
+}
+
+impl Output {
+    /// Appends a file, which is number `part.0` of `part.1`.
+    fn add(
+        &mut self,
+        input: &Input,
+        selection: &Selection,
+        part: (u64, u64),
+        host: &mut dyn Host,
+        hdf5: Hdf5Reader<'_>,
+    ) -> Result<Member, Stop> {
+        let (source, mut slabs) = open(input, selection, host, hdf5)?;
+        self.grid.get_or_insert_with(|| source.grid.clone()).check_matches(&source.grid).map_err(job_fault)?;
+        if self.dtype == Dtype::F32 && !source.decoding.is_single() {
+            self.flush(host)?;
+            self.dtype = Dtype::F64;
+        }
+        let marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
+        let (order, samples) = (source.grid.order(source.is_fortran), source.member.samples);
+        let mut row = vec![0.0; order.len()];
+        let (run_points, run_bytes) =
+            (row.len() / source.runs as usize, (source.sample_bytes() / source.runs) as usize);
+        let (mut sample, mut low, mut high) = (0, 0.0, 0.0);
+        while sample < samples {
+            let slab = slabs(sample, host)?;
+            let count = slab.len() / source.sample_bytes() as usize;
+            for at in 0..count {
+                host.progress(part.0 * samples + sample, part.1 * samples)?;
+                for (out, run) in row.chunks_exact_mut(run_points).zip(slab.chunks_exact(count * run_bytes)) {
+                    source.decoding.decode(&run[at * run_bytes..][..run_bytes], marker, out);
+                }
+                (low, high) = extremes(&row, low, high);
+                if high > VALUE_MAX || low < -VALUE_MAX {
+                    return Err(invalid_value(&source, sample, &row, &order));
+                }
+                self.push(&row, &order, host)?;
+                sample += 1;
+            }
+        }
+        let mut member = Member { resolution: source.decoding.resolution(f64::max(high, -low)), ..source.member };
+        member.warnings.extend([low, high].into_iter().find_map(sentinel_warning));
+        Ok(member)
+    }
+
+    fn push(&mut self, row: &[f64], order: &[u32], host: &dyn Host) -> Result<(), Stop> {
+        let bytes = row.len() * self.dtype.bytes() as usize;
+        if self.rows.len() + bytes > PIECE_BYTES_MAX as usize {
+            self.flush(host)?;
+        }
+        let start = self.rows.len();
+        self.rows.reserve_exact(PIECE_BYTES_MAX as usize - start);
+        self.rows.resize(start + bytes, 0);
+        // The sign and payload of a NaN depend on the CPU.
+        let values = order.iter().map(|index| row[*index as usize]);
+        match self.dtype {
+            Dtype::F32 => (self.rows[start..].as_chunks_mut().0.iter_mut().zip(values))
+                .for_each(|(out, x)| *out = if x.is_nan() { 0x7fc0_0000 } else { (x as f32).to_bits() }.to_le_bytes()),
+            Dtype::F64 => (self.rows[start..].as_chunks_mut().0.iter_mut().zip(values))
+                .for_each(|(out, x)| *out = bits_of(x).to_le_bytes()),
+        }
+        self.samples += 1;
+        Ok(())
+    }
+
+    fn flush(&mut self, host: &dyn Host) -> Result<(), Stop> {
+        if self.samples == 0 {
+            return Ok(());
+        }
+        if self.pieces.len() == RUN_PIECES_MAX {
+            let gib = (RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX) >> 30;
+            return Err(Stop::failed("too-large", format!("the values exceed {gib} GiB; split the file by time")));
+        }
+        let (blob, _) = host.blobs().put(&mut core::iter::once(Ok(core::mem::take(&mut self.rows))))?;
+        self.pieces.push(Piece { blob, samples: core::mem::take(&mut self.samples), dtype: self.dtype });
+        Ok(())
+    }
+}
+
+/// Widens a range to include all values but NaN.
+fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
+    const LANES: usize = 8;
+    let (mut lows, mut highs) = ([low; LANES], [high; LANES]);
+    let mut include = |values: &[f64]| {
+        for ((low, high), value) in lows.iter_mut().zip(&mut highs).zip(values) {
+            *low = if *value < *low { *value } else { *low };
+            *high = if *value > *high { *value } else { *high };
+        }
+    };
+    let (whole, rest) = values.as_chunks::<LANES>();
+    whole.iter().for_each(|values| include(values));
+    include(rest);
+    (lows.into_iter().fold(low, f64::min), highs.into_iter().fold(high, f64::max))
+}
+
+fn sentinel_warning(value: f64) -> Option<String> {
+    (value.abs() >= SENTINEL_MAGNITUDE || SENTINELS.contains(&(value as f32))).then(|| {
+        format!("the value {:?} counts as data; if it marks missing data, declare it as `_FillValue`", value as f32)
+    })
+}
+
+fn invalid_value(source: &Source, sample: u64, row: &[f64], order: &[u32]) -> Stop {
+    let found = order.iter().map(|index| row[*index as usize]).zip(source.grid.order(false));
+    let (value, point) = found.into_iter().find(|(value, _)| value.abs() > VALUE_MAX).expect("a value is out of range");
+    let (code, what) = match value.is_infinite() {
+        true => ("infinite-value", "is infinite or a fill value; mark missing data with NaN, or set `mask=fill`"),
+        false => ("value-too-large", "exceeds 1e60 in magnitude; if it is a fill value, declare it as `_FillValue`"),
+    };
+    Stop::failed(code, format!("sample {sample}, grid point {:?} {what}", source.grid.position(point.into())))
+}

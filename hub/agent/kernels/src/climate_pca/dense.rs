@@ -1,0 +1,85 @@
+//! Operations on row-major matrices, in a fixed order. A set of vectors is a matrix with one vector per row.
+
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_adapters::blas::gemm::Gemm;
+use forge_adapters::climate_pca::anomalies::dot;
+
+/// A vector is dependent on others if less than this fraction of its length is orthogonal to them.
+const INDEPENDENT_MIN: f64 = 1e-10;
+
+/// `sums += factor · values`.
+pub fn add_scaled(sums: &mut [f64], factor: f64, values: &[f64]) {
+    sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += factor * value);
+}
+
+pub fn norm(vector: &[f64]) -> f64 {
+    libm::sqrt(dot(vector, vector))
+}
+
+/// Sets `out` to the transpose of a matrix with `columns` columns.
+pub fn transpose(matrix: &[f64], columns: usize, out: &mut Vec<f64>) {
+    /// This many rows fill a cache line of the transpose.
+    const BAND: usize = 8;
+    /// This many rows of the transpose are written at a time, so that they stay in the cache.
+    const STRIP: usize = 32;
+    let rows = matrix.len() / columns;
+    out.resize(matrix.len(), 0.0);
+    let bands = matrix.chunks_exact(BAND * columns);
+    for (row, entries) in (rows - rows % BAND..).zip(bands.remainder().chunks_exact(columns)) {
+        out.chunks_exact_mut(rows).zip(entries).for_each(|(line, entry)| line[row] = *entry);
+    }
+    for start in (0..columns).step_by(STRIP) {
+        let width = STRIP.min(columns - start);
+        for (index, band) in bands.clone().enumerate() {
+            let band: [&[f64]; BAND] = core::array::from_fn(|row| &band[row * columns + start..][..width]);
+            for column in 0..width {
+                let line: [f64; BAND] = core::array::from_fn(|row| band[row][column]);
+                out[(start + column) * rows + index * BAND..][..BAND].copy_from_slice(&line);
+            }
+        }
+    }
+}
+
+pub fn transposed(matrix: &[f64], columns: usize) -> Vec<f64> {
+    let mut out = Vec::new();
+    transpose(matrix, columns, &mut out);
+    out
+}
+
+/// Returns `a · b`, where `a` has `inner` columns.
+pub fn product(gemm: &dyn Gemm, a: &[f64], inner: usize, b: &[f64]) -> Vec<f64> {
+    let (rows, columns) = (a.len() / inner, b.len() / inner);
+    let mut out = vec![0.0; rows * columns];
+    gemm.f64([rows, inner, columns], a, b, &mut out);
+    out
+}
+
+/// Makes vectors of this `length` orthonormal and orthogonal to an orthonormal `basis`. Dependent ones are removed.
+///
+/// Uses Gram-Schmidt twice, since the second round removes the rounding error of the first.
+pub fn orthonormalize(gemm: &dyn Gemm, vectors: &mut Vec<f64>, length: usize, basis: &[f64]) {
+    for independent_min in [INDEPENDENT_MIN, 0.5] {
+        let norms: Vec<f64> = vectors.chunks_exact(length).map(norm).collect();
+        if !basis.is_empty() && !vectors.is_empty() {
+            let mut along = transposed(&product(gemm, basis, length, &transposed(vectors, length)), norms.len());
+            along.iter_mut().for_each(|entry| *entry = -*entry);
+            gemm.f64([norms.len(), basis.len() / length, length], &along, basis, vectors);
+        }
+        let mut end = 0;
+        for (index, before) in norms.into_iter().enumerate() {
+            vectors.copy_within(index * length..(index + 1) * length, end);
+            let (kept, vector) = vectors[..end + length].split_at_mut(end);
+            for unit in kept.chunks_exact(length) {
+                let along = dot(unit, vector);
+                add_scaled(vector, -along, unit);
+            }
+            let after = norm(vector);
+            if after > independent_min * before {
+                vector.iter_mut().for_each(|entry| *entry /= after);
+                end += length;
+            }
+        }
+        vectors.truncate(end);
+    }
+}

@@ -1,0 +1,108 @@
+//! Products with Y, the samples × points matrix of weighted anomalies, which is read block by block.
+//!
+//! Each entry of a product is a single sum in ascending order, so the bits do not depend on the blocks or the tiles.
+
+use super::dense::{transpose, transposed};
+use crate::host::{Host, Stop};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_adapters::blas::gemm::Gemm;
+use forge_adapters::climate_pca::anomalies::{Anomalies, dot};
+use forge_adapters::climate_pca::memory::BLOCK_ENTRIES;
+
+/// The number of terms that are added to a tile at a time. A tile has at most 512 rows.
+const TILE_TERMS: u64 = BLOCK_ENTRIES / 512;
+/// The shape of the blocks in which all of Y is read.
+const BLOCK_SAMPLES: u64 = 32;
+const BLOCK_POINTS: u64 = 4096;
+
+fn split(end: u64, step: u64) -> impl Iterator<Item = Range<u64>> {
+    (0..end).step_by(step as usize).map(move |start| start..end.min(start + step))
+}
+
+fn len(range: &Range<u64>) -> usize {
+    (range.end - range.start) as usize
+}
+
+/// Computes a tile of Y Yᵀ or Yᵀ Y, whichever is smaller.
+pub fn gram_tile(
+    y: &Anomalies<'_>,
+    [rows, columns]: &[Range<u64>; 2],
+    host: &mut dyn Host,
+    gemm: &dyn Gemm,
+) -> Result<Vec<f64>, Stop> {
+    let size = y.matrix.size;
+    let mut tile = vec![0.0; len(rows) * len(columns)];
+    let (mut block, mut flipped) = (Vec::new(), Vec::new());
+    for terms in split(size.terms(), TILE_TERMS) {
+        host.progress(terms.start, size.terms())?;
+        let read = |lines: &Range<u64>, out: &mut Vec<f64>| match size.is_dual() {
+            true => y.block(host.blobs(), lines.clone(), terms.clone(), out),
+            false => y.block(host.blobs(), terms.clone(), lines.clone(), out),
+        };
+        let (first, second, width) =
+            if size.is_dual() { (columns, rows, len(&terms)) } else { (rows, columns, len(rows)) };
+        read(first, &mut block)?;
+        transpose(&block, width, &mut flipped);
+        if first != second {
+            read(second, &mut block)?;
+        }
+        let (left, right) = if size.is_dual() { (&block, &flipped) } else { (&flipped, &block) };
+        gemm.f64([len(rows), len(&terms), len(columns)], left, right, &mut tile);
+    }
+    Ok(tile)
+}
+
+/// Multiplies sets of vectors by Y. Each product reads Y once, in the order in which it is stored.
+pub struct Products<'a> {
+    pub y: &'a Anomalies<'a>,
+    pub gemm: &'a dyn Gemm,
+}
+
+impl Products<'_> {
+    /// Calls `visit` with each block's samples, the index of its panel of points, and its entries.
+    fn scan(&self, host: &mut dyn Host, mut visit: impl FnMut(Range<usize>, usize, &[f64])) -> Result<(), Stop> {
+        let (size, mut block) = (self.y.matrix.size, Vec::new());
+        for samples in split(size.samples, BLOCK_SAMPLES) {
+            for (panel, points) in split(size.points, BLOCK_POINTS).enumerate() {
+                host.progress(0, 1)?;
+                self.y.block(host.blobs(), samples.clone(), points, &mut block)?;
+                visit(samples.start as usize..samples.end as usize, panel, &block);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns Y v for each vector v over the points, and the sum of the squares of Y.
+    pub fn series(&self, patterns: &[f64], host: &mut dyn Host) -> Result<(Vec<f64>, f64), Stop> {
+        let size = self.y.matrix.size;
+        let (count, right) = (patterns.len() / size.points as usize, transposed(patterns, size.points as usize));
+        let panels: Vec<&[f64]> = right.chunks(BLOCK_POINTS as usize * count).collect();
+        let (mut out, mut total) = (vec![0.0; size.samples as usize * count], 0.0);
+        self.scan(host, |samples, panel, block| {
+            let shape = [samples.len(), block.len() / samples.len(), count];
+            self.gemm.f64(shape, block, panels[panel], &mut out[samples.start * count..samples.end * count]);
+            total += dot(block, block);
+        })?;
+        Ok((transposed(&out, count), total))
+    }
+
+    /// Returns Yᵀ u for each vector u over the samples.
+    pub fn patterns(&self, series: &[f64], host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
+        let size = self.y.matrix.size;
+        let count = series.len() / size.samples as usize;
+        let mut panels: Vec<Vec<f64>> =
+            split(size.points, BLOCK_POINTS).map(|at| vec![0.0; count * len(&at)]).collect();
+        self.scan(host, |samples, panel, block| {
+            let rows = series.chunks_exact(size.samples as usize);
+            let left: Vec<f64> = rows.flat_map(|row| &row[samples.clone()]).copied().collect();
+            self.gemm.f64([count, samples.len(), block.len() / samples.len()], &left, block, &mut panels[panel]);
+        })?;
+        let mut out = Vec::with_capacity(count * size.points as usize);
+        for row in 0..count {
+            panels.iter().for_each(|panel| out.extend(&panel[row * (panel.len() / count)..][..panel.len() / count]));
+        }
+        Ok(out)
+    }
+}

@@ -1,0 +1,83 @@
+//! Computes the modes and stores them as a [`solution`](forge_adapters::climate_pca::solution).
+
+use super::dense::{add_scaled, norm, orthonormalize, product};
+use super::krylov::{self, Stopping};
+use super::products::Products;
+use crate::host::{Host, Stop};
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_adapters::blas::gemm::Gemm;
+use forge_adapters::climate_pca::anomalies::{Anomalies, bytes_of, dot, doubles};
+use forge_event::Digest;
+
+/// An iteration on the Gram matrix takes milliseconds, whereas one on Y reads all of the data twice.
+const WITH_GRAM: Stopping = Stopping { tolerance: 1e-12, iterations_max: 500 };
+const WITHOUT_GRAM: Stopping = Stopping { tolerance: 1e-7, iterations_max: 100 };
+/// Magnitudes are rounded to this many bits before the largest is chosen, so that a tie does not depend on rounding.
+const SIGN_BITS: u32 = 30;
+
+/// Runs the solve stage. `gram` has the edge and the tiles of the Gram matrix, if there is one.
+pub fn run(
+    y: &Anomalies<'_>,
+    gram: Option<&(u64, Vec<Digest>)>,
+    host: &mut dyn Host,
+    gemm: &dyn Gemm,
+) -> Result<Digest, Stop> {
+    let (size, products) = (y.matrix.size, Products { y, gemm });
+    let (samples, points) = (size.samples as usize, size.points as usize);
+    let vectors = if let Some((edge, tiles)) = gram {
+        let matrix = assemble(y, *edge, tiles, host)?;
+        let multiply = |vectors: &[f64], _: &mut dyn Host| Ok(product(gemm, vectors, size.order() as usize, &matrix));
+        krylov::leading(size, &multiply, WITH_GRAM, host, gemm)?
+    } else {
+        let multiply = |vectors: &[f64], host: &mut dyn Host| match size.is_dual() {
+            true => Ok(products.series(&products.patterns(vectors, host)?, host)?.0),
+            false => products.patterns(&products.series(vectors, host)?.0, host),
+        };
+        krylov::leading(size, &multiply, WITHOUT_GRAM, host, gemm)?
+    };
+    let mut eofs = if size.is_dual() && !vectors.is_empty() { products.patterns(&vectors, host)? } else { vectors };
+    orthonormalize(gemm, &mut eofs, points, &[]);
+    if eofs.is_empty() {
+        return host.put(&bytes_of(&[0.0]));
+    }
+    eofs.chunks_exact_mut(points).for_each(fix_sign);
+    let (pcs, total) = products.series(&eofs, host)?;
+    let mut images = products.patterns(&pcs, host)?;
+    let modes = pcs.chunks_exact(samples).zip(eofs.chunks_exact(points)).zip(images.chunks_exact_mut(points));
+    let mut modes: Vec<_> = modes.map(|((pc, eof), image)| (dot(pc, pc), pc, eof, image)).collect();
+    // These eigenvalues are more accurate than the solver's, so close ones may have changed places.
+    modes.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let modes = modes.into_iter().map(|(value, pc, eof, residual)| {
+        add_scaled(residual, -value, eof);
+        // Divided first, so that the squares cannot underflow.
+        let scale = value.max(f64::MIN_POSITIVE);
+        residual.iter_mut().for_each(|entry| *entry /= scale);
+        Ok([&[value, norm(residual) * scale], pc, eof].map(bytes_of).concat())
+    });
+    Ok(host.blobs().put(&mut core::iter::once(Ok(bytes_of(&[total]))).chain(modes))?.0)
+}
+
+/// Assembles the Gram matrix from the tiles of its lower triangle.
+fn assemble(y: &Anomalies<'_>, edge: u64, tiles: &[Digest], host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
+    let order = y.matrix.size.order();
+    let mut matrix = vec![0.0; (order * order) as usize];
+    for ([rows, columns], blob) in y.matrix.tiles(edge).into_iter().zip(tiles) {
+        host.progress(0, 1)?;
+        let tile = doubles(host.blobs(), blob, 0, (rows.end - rows.start) * (columns.end - columns.start))?;
+        for ((row, column), entry) in rows.flat_map(|row| columns.clone().map(move |column| (row, column))).zip(tile) {
+            matrix[(row * order + column) as usize] = entry;
+            matrix[(column * order + row) as usize] = entry;
+        }
+    }
+    Ok(matrix)
+}
+
+/// Makes the entry of the largest magnitude positive. On a tie the first one counts.
+fn fix_sign(eof: &mut [f64]) {
+    let dropped = f64::MANTISSA_DIGITS - SIGN_BITS;
+    let magnitude = |entry: &&f64| (entry.abs().to_bits() + (1 << (dropped - 1))) >> dropped;
+    if eof.iter().rev().max_by_key(magnitude).is_some_and(|largest| *largest < 0.0) {
+        eof.iter_mut().for_each(|entry| *entry = -*entry);
+    }
+}

@@ -1,0 +1,175 @@
+//! What files say about themselves is obeyed or reported. The files all hold the first field of the oracle.
+
+use super::files::*;
+use super::oracle::{check, committed};
+use super::{outcome, spec_of};
+use forge_adapters::climate_pca::ClimatePca;
+use forge_adapters::climate_pca::netcdf::Header;
+use forge_adapters::climate_pca::source::{Dataset, PlainFile};
+use forge_conformance::MemoryBlobs;
+use forge_projections::adapter::Adapter;
+use serde_json::{Value, json};
+use std::ops::Range;
+
+const NAMES: [&str; 3] = ["time", "lat", "lon"];
+
+/// A part of the 24 × 6 × 9 field, and how it is stored.
+#[derive(Clone)]
+struct Part {
+    /// The indices along time, latitude and longitude, and the order of these axes.
+    indices: [Vec<usize>; 3],
+    axes: [usize; 3],
+    west: f64,
+    units: (&'static str, f64),
+    calendar: &'static str,
+    is_curvilinear: bool,
+}
+
+fn part(days: Range<usize>) -> Part {
+    let indices = [days.collect(), (0..6).collect(), (0..9).collect()];
+    Part { indices, axes: [0, 1, 2], west: 0.0, units: ("K", 0.0), calendar: "standard", is_curvilinear: false }
+}
+
+impl Part {
+    fn file(&self) -> Vec<u8> {
+        let (all, lengths) = (masked(field(24, 6, 9, 3), 6, 9, f64::NAN), self.indices.each_ref().map(Vec::len));
+        let value = |mut at: usize| {
+            let mut index = 0;
+            for axis in self.axes.into_iter().rev() {
+                index += self.indices[axis][at % lengths[axis]] * [54, 9, 1][axis];
+                at /= lengths[axis];
+            }
+            all[index] + self.units.1
+        };
+        let values = (0..lengths.iter().product()).map(value).collect();
+        let along =
+            |axis: usize, at: &dyn Fn(usize) -> f64| self.indices[axis].iter().map(|i| at(*i)).collect::<Vec<_>>();
+        let north = along(1, &|row| latitudes(6)[row]);
+        let east = along(2, &|column| (column as f64 * 40.0 - self.west) % 360.0 + self.west);
+        let time = Variable::new("time", &[0], DOUBLE, along(0, &|day| day as f64));
+        let mut variables = vec![
+            time.text("units", "days since 2000-01-01").text("calendar", self.calendar),
+            Variable::new("sst", &self.axes, DOUBLE, values).text("units", self.units.0),
+        ];
+        let names = if self.is_curvilinear { ["time", "j", "i"] } else { NAMES };
+        variables.extend(match self.is_curvilinear {
+            true => [
+                Variable::new("phi", &[2, 1], DOUBLE, north.repeat(9)).text("standard_name", "latitude"),
+                Variable::new("lambda", &[1, 2], DOUBLE, east.repeat(6)).text("units", "degrees_east"),
+            ],
+            false => [Variable::new("lat", &[1], DOUBLE, north), Variable::new("lon", &[2], FLOAT, east)],
+        });
+        netcdf(false, &[0, 1, 2].map(|axis| (names[axis], lengths[axis])), 0, &variables)
+    }
+}
+
+fn warnings(document: &Value) -> Vec<String> {
+    serde_json::from_value(document["warnings"].clone()).unwrap_or_default()
+}
+
+fn warnings_of(parts: &[Part]) -> Vec<String> {
+    let (blobs, files) = (MemoryBlobs::default(), parts.iter().map(Part::file).collect::<Vec<_>>());
+    warnings(&outcome(&blobs, spec_of(&blobs, &files, json!({"modes": 1}))).expect("the job succeeds"))
+}
+
+/// Asserts that the result is the oracle's, and returns the warnings.
+fn agrees(parts: &[Part]) -> Vec<String> {
+    let (blobs, files) = (MemoryBlobs::default(), parts.iter().map(Part::file).collect::<Vec<_>>());
+    let more = json!({"modes": 4, "outputs": ["eofs", "pcs", "reconstruction"]});
+    let document = outcome(&blobs, spec_of(&blobs, &files, more)).expect("the job succeeds");
+    check("the parts", &committed()["generated"][0], &document, &blobs, 1e-7);
+    warnings(&document)
+}
+
+#[test]
+fn files_may_have_one_time_step_and_any_order_of_axes() {
+    let orders = [[0, 1, 2], [0, 2, 1], [2, 1, 0], [1, 0, 2]];
+    let days: Vec<Part> = (0..24).map(|day| Part { axes: orders[day % 4], ..part(day..day + 1) }).collect();
+    assert_eq!(agrees(&days), [""; 0]);
+    let quarters = [0, 1, 2, 3].map(|at| Part { axes: orders[at], ..part(6 * at..6 * at + 6) });
+    assert_eq!(agrees(&quarters), [""; 0]);
+}
+
+#[test]
+fn directions_longitudes_and_units_are_aligned_with_the_first_file() {
+    let mut other = Part { west: -180.0, units: ("degrees_Celsius", -273.15), ..part(8..16) };
+    other.indices[1].reverse();
+    other.indices[2].rotate_left(5);
+    let parts = [part(0..8), other, Part { units: ("kelvin", 0.0), ..part(16..24) }];
+    assert_eq!(agrees(&parts), ["member 1: converted from the units `degrees_Celsius` to `K`"]);
+    let found = warnings_of(&[part(0..8), Part { units: ("psu", 0.0), ..part(8..16) }]);
+    assert!(found[0].ends_with("were not converted"), "{found:?}");
+}
+
+#[test]
+fn irregular_grids_are_weighted_point_by_point_with_a_warning() {
+    let found = agrees(&[Part { is_curvilinear: true, ..part(0..24) }]);
+    assert!(found.len() == 1 && found[0].contains("irregular"), "{found:?}");
+    let (mut stretched, mut split) = (part(0..9), part(0..9));
+    (stretched.indices[1], split.indices[2]) = (vec![0, 2, 3, 5], vec![0, 1, 7, 8]);
+    assert_eq!((warnings_of(&[stretched]), warnings_of(&[split])), (found, Vec::new()));
+}
+
+#[test]
+fn irregular_time_axes_are_reported() {
+    let member = |days| Part { units: ("K", 1.0), ..part(days) };
+    for (parts, expected) in [
+        ([part(0..9), part(7..12)], "the time axis has 2 repeated times (the first at 2000-01-08 in member 1)"),
+        ([part(9..12), part(0..9)], "the time axis has 1 backward step (the first at 2000-01-01 in member 1)"),
+        ([part(0..9), part(10..12)], "the time axis has 1 gap (the first at 2000-01-11 in member 1)"),
+        ([part(0..9), Part { calendar: "noleap", ..part(9..12) }], "member 1 has no times in the `standard` calendar"),
+        ([part(0..9), part(0..9)], "member 1: an identical file is listed earlier"),
+    ] {
+        let found = warnings_of(&parts);
+        assert!(found.first().is_some_and(|first| first.starts_with(expected)), "{found:?}");
+    }
+    assert_eq!(warnings_of(&[part(0..4), part(4..9), member(0..9)]), [""; 0], "an ensemble repeats its times");
+}
+
+#[test]
+fn levels_sentinels_and_missing_latitudes_are_reported() {
+    let (blobs, mut values) = (MemoryBlobs::default(), field(8, 4, 5, 1));
+    values[7] = -999.0;
+    let t = Variable::new("t", &[0, 1, 2, 3], DOUBLE, values);
+    let file = netcdf(false, &[("time", 8), ("plev", 2), ("y", 2), ("x", 5)], 0, &[t]);
+    let found = warnings(&outcome(&blobs, spec_of(&blobs, &[file], json!({}))).expect("the job succeeds"));
+    let expected = ["all 2 levels of `plev`", "the value -999.0 counts as data", "no area weighting"];
+    assert!(found.len() == 3 && found.iter().zip(expected).all(|(found, words)| found.contains(words)), "{found:?}");
+}
+
+#[test]
+fn a_manifest_lists_more_files_than_fit_into_one_stage() {
+    let (blobs, values) = (MemoryBlobs::default(), field(1100, 1, 3, 1));
+    let line =
+        |(day, row): (usize, &[f64])| format!("{} day {day}.npy\r\n", blobs.keep(&npy(&[1, row.len() as u64], row)));
+    let lines: String = values.chunks(3).enumerate().map(line).collect();
+    let listed = |lines: &str| json!({"manifest": blobs.keep(lines.as_bytes()).to_string()});
+    let found = outcome(&blobs, listed(&lines)).expect("the job succeeds");
+    let whole = outcome(&blobs, spec_of(&blobs, &[npy(&[1100, 3], &values)], json!({}))).expect("the job succeeds");
+    assert_eq!((&found["eigenvalues"], &found["pcs"]), (&whole["eigenvalues"], &whole["pcs"]));
+
+    let two = line((0, &[1.0, 2.0])) + &line((1, &[1.0, f64::INFINITY]));
+    assert!(outcome(&blobs, listed(&two)).expect_err("an invalid value").1.starts_with("`day 1.npy`: sample 0"));
+    let spec = ClimatePca.check_spec(&listed(&(two + &line((2, &[1.0])))), None).expect("valid spec").spec;
+    let fault = ClimatePca.check_inputs(&spec, &blobs).expect_err("another grid").remove(0);
+    assert!(fault.pointer == "/spec/manifest" && fault.detail.starts_with("`day 2.npy`: "), "{fault:?}");
+}
+
+#[test]
+fn the_netcdf_output_has_the_arrays_and_the_coordinates() {
+    let blobs = MemoryBlobs::default();
+    let file = Part { axes: [0, 2, 1], ..part(3..24) }.file();
+    let document = outcome(&blobs, spec_of(&blobs, &[file], json!({}))).expect("the defaults suffice");
+    let blob = document["netcdf"]["digest"].as_str().and_then(|digest| digest.parse().ok()).expect("a digest");
+    let header = Header::read(&blobs, &blob).expect("a NetCDF file");
+    let read = |name: &str| {
+        let variable = header.variables.iter().find(|variable| variable.name == name).expect(name);
+        let bytes = PlainFile { blobs: &blobs, blob: &blob, header: &header }.read(variable, None).expect("its values");
+        let values: Vec<f64> = bytes.as_chunks().0.iter().map(|bytes| f64::from_be_bytes(*bytes)).collect();
+        ((header.shape(variable), values), variable.text("units"))
+    };
+    assert_eq!(format!("{:?}", read("eof").0), format!("{:?}", super::array(&blobs, &document["eofs"])));
+    assert_eq!((read("eof").0.0, read("pc")), (vec![10, 9, 6], (super::array(&blobs, &document["pcs"]), Some("K"))));
+    assert_eq!(read("lat"), ((vec![6], latitudes(6)), Some("degrees_north")));
+    assert_eq!((read("time").0.1[0], read("time").1), (3.0 * 86_400.0, Some("seconds since 2000-01-01 00:00:00")));
+}

@@ -1,0 +1,192 @@
+//! Reads parts of Y, the samples × points matrix of weighted anomalies, which is never stored.
+//!
+//! Kernels read all of it, and the hub single rows and columns. The loops are `#[inline]` so that they are optimized
+//! with the kernels even where this crate is not.
+
+use super::catalog::Catalog;
+use super::stage::Matrix;
+use crate::json::CANONICAL_NAN;
+use crate::npy::Dtype;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
+
+/// The mean of a point that is missing in some samples. That of a point that is missing in all is NaN.
+pub const PARTLY_MISSING: f64 = f64::INFINITY;
+
+/// Reads little-endian doubles, starting at element `first`.
+///
+/// # Errors
+/// See [`Blobs::read`].
+#[inline]
+pub fn doubles(blobs: &dyn Blobs, blob: &Digest, first: u64, count: u64) -> Result<Vec<f64>, Fault> {
+    let mut bytes = vec![0; count as usize * 8];
+    blobs.read(blob, first * 8, &mut bytes)?;
+    Ok(bytes.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes)).collect())
+}
+
+/// Returns the bits of a value, which are the same for every NaN.
+#[inline]
+pub fn bits_of(value: f64) -> u64 {
+    if value.is_nan() { CANONICAL_NAN } else { value.to_bits() }
+}
+
+/// Encodes values as little-endian doubles, with canonical NaNs.
+#[inline]
+pub fn bytes_of(values: &[f64]) -> Vec<u8> {
+    values.iter().map(|value| bits_of(*value).to_le_bytes()).collect::<Vec<_>>().into_flattened()
+}
+
+/// Returns `Σ a·b`, summed in four interleaved parts so that it vectorizes in a fixed order.
+#[inline]
+pub fn dot(a: &[f64], b: &[f64]) -> f64 {
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<4>(), b.as_chunks::<4>());
+    let mut sums = [0.0; 4];
+    for (a, b) in a.iter().zip(b) {
+        sums = [sums[0] + a[0] * b[0], sums[1] + a[1] * b[1], sums[2] + a[2] * b[2], sums[3] + a[3] * b[3]];
+    }
+    a_rest.iter().zip(b_rest).fold((sums[0] + sums[1]) + (sums[2] + sums[3]), |sum, (a, b)| sum + a * b)
+}
+
+/// A reader of Y. Every method fails if a blob cannot be read.
+#[derive(Debug)]
+pub struct Anomalies<'a> {
+    pub matrix: &'a Matrix,
+    pub catalog: Catalog,
+    /// The first sample of each piece.
+    starts: Vec<u64>,
+}
+
+impl<'a> Anomalies<'a> {
+    /// Reads the catalog.
+    pub fn open(matrix: &'a Matrix, blobs: &dyn Blobs) -> Result<Anomalies<'a>, Fault> {
+        let catalog = postcard::from_bytes(&blobs.whole(&matrix.catalog, u64::MAX)?);
+        let catalog = catalog.map_err(|_| Fault::new("blob-unreadable", "the catalog is malformed"))?;
+        let starts = matrix.pieces.iter().scan(0, |end, piece| Some(core::mem::replace(end, *end + piece.samples)));
+        Ok(Anomalies { matrix, catalog, starts: starts.collect() })
+    }
+
+    /// Fills `out` with a sample's values from point `first` on, in the first member's units. `bytes` is a buffer.
+    #[inline]
+    pub fn values(
+        &self,
+        blobs: &dyn Blobs,
+        sample: u64,
+        first: u64,
+        bytes: &mut Vec<u8>,
+        out: &mut [f64],
+    ) -> Result<(), Fault> {
+        let index = self.starts.partition_point(|start| *start <= sample) - 1;
+        let (piece, span) = (&self.matrix.pieces[index], self.catalog.spans[self.catalog.member_of(sample)]);
+        let at = (sample - self.starts[index]) * self.matrix.size.points + first;
+        bytes.resize(out.len() * piece.dtype.bytes() as usize, 0);
+        blobs.read(&piece.blob, at * piece.dtype.bytes(), bytes)?;
+        let convert = |value: f64| value * span.scale + span.offset;
+        match piece.dtype {
+            Dtype::F32 => {
+                out.iter_mut().zip(bytes.as_chunks().0).for_each(|(x, b)| *x = convert(f32::from_le_bytes(*b).into()));
+            }
+            Dtype::F64 => {
+                out.iter_mut().zip(bytes.as_chunks().0).for_each(|(x, b)| *x = convert(f64::from_le_bytes(*b)))
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes the means of some points as groups × points. `tick` is called with each sample.
+    ///
+    /// Each mean is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
+    pub fn compute_means<E: From<Fault>, C: ?Sized>(
+        &self,
+        points: Range<u64>,
+        context: &mut C,
+        tick: impl Fn(&mut C, u64) -> Result<&dyn Blobs, E>,
+    ) -> Result<Vec<f64>, E> {
+        let (width, groups) = ((points.end - points.start) as usize, self.matrix.size.groups as usize);
+        let (mut sums, mut counts) = (vec![0.0; groups * width], vec![0.0; groups]);
+        let (mut row, mut origin, mut bytes) = (vec![0.0; width], Vec::new(), Vec::new());
+        let mut present = vec![0.0; width];
+        for (sample, group) in (0..).zip(&self.catalog.groups) {
+            self.values(tick(context, sample)?, sample, points.start, &mut bytes, &mut row)?;
+            if sample == 0 {
+                origin.clone_from(&row);
+            }
+            counts[*group as usize] += 1.0;
+            let sums = &mut sums[*group as usize * width..][..width];
+            for (((sum, present), value), origin) in sums.iter_mut().zip(&mut present).zip(&row).zip(&origin) {
+                *sum += value - origin;
+                *present += if value.is_nan() { 0.0 } else { 1.0 };
+            }
+        }
+        let (weights, all) = (&self.catalog.weights[points.start as usize..], self.matrix.size.samples as f64);
+        for (sums, count) in sums.chunks_exact_mut(width).zip(counts) {
+            for (at, sum) in sums.iter_mut().enumerate() {
+                *sum = match present[at] {
+                    0.0 => f64::NAN,
+                    present if present < all || weights[at].is_nan() => PARTLY_MISSING,
+                    _ => origin[at] + *sum / count,
+                };
+            }
+        }
+        Ok(sums)
+    }
+
+    /// Reads a group's means from the results of the mean stage. They are not finite at masked points.
+    #[inline]
+    pub fn means(&self, blobs: &dyn Blobs, group: u32, points: Range<u64>) -> Result<Vec<f64>, Fault> {
+        let mut means = Vec::with_capacity((points.end - points.start) as usize);
+        for shard in points.start / self.matrix.mean_points..points.end.div_ceil(self.matrix.mean_points) {
+            let covered = self.matrix.points_of(shard);
+            let (start, end) = (covered.start.max(points.start), covered.end.min(points.end));
+            let first = u64::from(group) * (covered.end - covered.start) + start - covered.start;
+            means.extend(doubles(blobs, &self.matrix.means[shard as usize], first, end - start)?);
+        }
+        Ok(means)
+    }
+
+    /// Sets `out` to a block of Y in row-major order: `(value − mean) · weight`, and 0 at masked points.
+    #[inline]
+    pub fn block(
+        &self,
+        blobs: &dyn Blobs,
+        samples: Range<u64>,
+        points: Range<u64>,
+        out: &mut Vec<f64>,
+    ) -> Result<(), Fault> {
+        let weights = &self.catalog.weights[points.start as usize..points.end as usize];
+        out.resize((samples.end - samples.start) as usize * weights.len(), 0.0);
+        let (mut loaded, mut means, mut bytes) = (None, Vec::new(), Vec::new());
+        for (sample, row) in samples.zip(out.chunks_exact_mut(weights.len())) {
+            let group = self.catalog.groups[sample as usize];
+            if loaded.replace(group) != Some(group) {
+                means = self.means(blobs, group, points.clone())?;
+            }
+            self.values(blobs, sample, points.start, &mut bytes, row)?;
+            for ((value, mean), weight) in row.iter_mut().zip(&means).zip(weights) {
+                let anomaly = (*value - mean) * weight;
+                *value = if anomaly.abs() < f64::INFINITY { anomaly } else { 0.0 };
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one sample of Y if `is_row`, and otherwise one point.
+    pub fn line(&self, blobs: &dyn Blobs, is_row: bool, index: u64) -> Result<Vec<f64>, Fault> {
+        let (size, one, mut line) = (self.matrix.size, index..index + 1, Vec::new());
+        let (samples, points) = if is_row { (one, 0..size.points) } else { (0..size.samples, one) };
+        self.block(blobs, samples, points, &mut line)?;
+        Ok(line)
+    }
+}
+
+/// Returns `mean + anomaly / weight`. A zero weight yields the mean, and a masked point NaN.
+#[inline]
+pub fn restored(anomaly: f64, mean: f64, weight: f64) -> f64 {
+    match (mean.is_finite(), weight == 0.0) {
+        (false, _) => f64::NAN,
+        (true, true) => mean,
+        (true, false) => mean + anomaly / weight,
+    }
+}

@@ -1,0 +1,256 @@
+//! Combines the descriptions of all members into the *catalog*: what later stages need besides the values.
+
+use super::calendar::Times;
+use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
+use super::members::{Members, field_fault};
+use super::source::{Member, SAMPLES_MAX};
+use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
+use super::stage::Size;
+use super::{memory, timeline, units};
+use crate::faults::FileFault;
+use crate::npy;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, SpecFault};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of means: grid points times groups of samples.
+pub const MEANS_MAX: u64 = 1 << 29;
+/// Maximum number of different warnings about individual files.
+const FILE_WARNINGS_MAX: usize = 16;
+
+/// The samples of one member, and the conversion of its values to the units of the first.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Span {
+    pub first: u64,
+    pub samples: u64,
+    pub scale: f64,
+    pub offset: f64,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Catalog {
+    pub size: Size,
+    /// The first member's grid, which the outputs use.
+    pub grid: Grid,
+    /// For each point in canonical order, its index in the outputs and its weight, which is NaN if it has no latitude.
+    pub order: Vec<u32>,
+    pub weights: Vec<f64>,
+    pub spans: Vec<Span>,
+    /// For each sample, the group whose mean is subtracted.
+    pub groups: Vec<u32>,
+    pub times: Option<Times>,
+    /// The covariance divisor.
+    pub divisor: u64,
+    pub units: String,
+    /// The coarsest [`Member::resolution`].
+    pub resolution: f64,
+    pub warnings: Vec<String>,
+}
+
+impl Catalog {
+    /// Builds the catalog from the first member's grid and a description of each member.
+    ///
+    /// # Errors
+    /// If the members do not suit the spec or exceed a limit, or if there is a warning and the spec is `strict`.
+    pub fn new(
+        spec: &Spec,
+        members: &Members,
+        mut grid: Grid,
+        files: &[Member],
+        blobs: &dyn Blobs,
+    ) -> Result<Catalog, SpecFault> {
+        let (samples, points) = (files.iter().map(|file| file.samples).sum::<u64>(), grid.points());
+        if !(2..=SAMPLES_MAX).contains(&samples) {
+            let (code, fix) =
+                if samples < 2 { ("too-few-samples", "add files") } else { ("too-large", "use fewer samples") };
+            let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
+            return Err(field_fault(members.pointer(), code, detail, fix));
+        }
+        let held: u64 = files.iter().map(Member::memory_bytes).sum();
+        memory::reserve(blobs, held + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
+            .map_err(|fault| FileFault::from(fault).at(members.pointer()))?;
+        let (spans, mut warnings) = spans(members, files);
+        let times = timeline::join(members, files, &mut warnings);
+        let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
+        let size = size(spec, members, samples, points, group_count)?;
+        let lost = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
+        if lost >= samples {
+            let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
+            return Err(field_fault("/spec/ddof", "out-of-range", detail, "set `ddof=1`, or add samples"));
+        }
+        let given = match &spec.lat {
+            Some(Latitude::Blob(blob)) => Some(latitudes_of(blob, &grid, blobs).map_err(|f| f.at("/spec/lat"))?),
+            _ => None,
+        };
+        let is_netcdf = !files[0].variable.is_empty();
+        let weights = weights(spec, &grid, given.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?;
+        let order = grid.order(false);
+        grid.latitude = given.or(grid.latitude);
+        if let Some(warning) = warnings.first().filter(|_| spec.strict) {
+            return Err(strict_fault(members, warning));
+        }
+        let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
+        let (divisor, units) = (samples - lost, files[0].units.clone());
+        Ok(Catalog { size, grid, order, weights, spans, groups, times, divisor, units, resolution, warnings })
+    }
+
+    /// Returns the index of the member that a sample belongs to.
+    pub fn member_of(&self, sample: u64) -> usize {
+        self.spans.partition_point(|span| span.first <= sample) - 1
+    }
+
+    /// Rearranges one value per point from canonical order into that of the outputs.
+    pub fn in_output_order(&self, values: impl Iterator<Item = f64>) -> Vec<f64> {
+        let mut arranged = vec![0.0; self.order.len()];
+        self.order.iter().zip(values).for_each(|(index, value)| arranged[*index as usize] = value);
+        arranged
+    }
+}
+
+/// Builds the error that a warning becomes under `strict`.
+pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
+    field_fault(members.pointer(), "strict-warning", warning, "correct the files, or set `strict=false`")
+}
+
+/// Compares each member with the first. Returns their spans, and the warnings about individual files.
+fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
+    let (reference, mut seen) = (&files[0], BTreeSet::new());
+    // Each warning, the first member that it applies to, and the number of further ones.
+    let mut found: Vec<(String, usize, u64)> = Vec::new();
+    let (mut spans, mut first) = (Vec::with_capacity(files.len()), 0);
+    for (index, file) in files.iter().enumerate() {
+        let mut warnings = file.warnings.clone();
+        let (from, to) = (&file.units, &reference.units);
+        let conversion = units::conversion(from, to);
+        match conversion {
+            Some((1.0, 0.0)) => {}
+            Some(_) => warnings.push(format!("converted from the units `{from}` to `{to}`")),
+            None => {
+                warnings.push(format!("the units `{from}` differ from the first file's `{to}`, and were not converted"))
+            }
+        }
+        if file.variable != reference.variable {
+            warnings.push(format!("the variable is `{}`, not `{}`", file.variable, reference.variable));
+        }
+        if let Some((level, expected)) = file.level.zip(reference.level).filter(|(a, b)| (a - b).abs() > 1e-6 * b.abs())
+        {
+            warnings.push(format!("the level is {level:?}, not {expected:?} as in the first file"));
+        }
+        if !seen.insert(members.files[index].0) {
+            warnings.push("an identical file is listed earlier, so its samples count again".into());
+        }
+        for warning in warnings {
+            match found.iter().position(|(known, ..)| *known == warning) {
+                Some(at) => found[at].2 += 1,
+                None if found.len() < FILE_WARNINGS_MAX => found.push((warning, index, 0)),
+                None => {}
+            }
+        }
+        let (scale, offset) = conversion.unwrap_or((1.0, 0.0));
+        spans.push(Span { first, samples: file.samples, scale, offset });
+        first += file.samples;
+    }
+    let warnings = found.into_iter().map(|(warning, index, more)| match more {
+        0 => format!("{}: {warning}", members.name(index)),
+        _ => format!("{} and {more} more: {warning}", members.name(index)),
+    });
+    (spans, warnings.collect())
+}
+
+/// Chooses the number of modes, and checks the limits that depend on the size of the problem.
+fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) -> Result<Size, SpecFault> {
+    if samples == groups {
+        let detail = "every sample would be its own mean, so all anomalies would be zero";
+        let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
+        return Err(field_fault(members.pointer(), "too-few-samples", detail, fix));
+    }
+    let most = (samples - groups).min(points);
+    let size = Size { samples, points, groups, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(most)) };
+    if size.modes > most {
+        let detail = format!("{samples} samples and {points} grid points allow at most {most} modes after centering");
+        return Err(field_fault("/spec/modes", "out-of-range", detail, format!("set `modes={most}`")));
+    }
+    if groups * points > MEANS_MAX {
+        let detail = format!("{groups} means at each of {points} grid points exceed the limit of {MEANS_MAX} in total");
+        let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
+        return Err(field_fault(members.pointer(), "too-large", detail, fix));
+    }
+    let (needed, limit) = (memory::solver_bytes(size) >> 20, memory::SOLVER_BYTES_MAX >> 20);
+    if needed > limit {
+        let detail = format!("{} modes of this field need {needed} MiB of memory; the limit is {limit}", size.modes);
+        return Err(field_fault("/spec/modes", "too-large", detail, "request fewer modes, or use a coarser grid"));
+    }
+    if spec.wants(Output::Reconstruction) && members.files.len() > MEMBERS_MAX {
+        let detail = format!("`reconstruction` writes one file per member, and is limited to {MEMBERS_MAX} members");
+        return Err(field_fault("/spec/outputs", "too-large", detail, "set `outputs=eigenvalues,eofs,pcs,netcdf`"));
+    }
+    Ok(size)
+}
+
+/// Reads the latitudes of each grid row or grid point from a `.npy` file.
+fn latitudes_of(blob: &Digest, grid: &Grid, blobs: &dyn Blobs) -> Result<Coordinate, FileFault> {
+    let (header, shape) = (npy::Header::of_blob(blobs, blob)?, grid.shape());
+    let rows = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
+    let mut axes: Vec<usize> = match header.shape[..] {
+        [length] if shape.get(rows) == Some(&length) => vec![rows],
+        [_, ..] if shape.ends_with(&header.shape) && header.shape.len() > 1 => {
+            (shape.len() - header.shape.len()..shape.len()).collect()
+        }
+        _ => {
+            let detail = format!("got latitudes of shape {:?} for a grid of shape {shape:?}", header.shape);
+            return Err(FileFault::new("lat-length", detail, "provide one latitude per grid row or per grid point"));
+        }
+    };
+    if header.fortran {
+        axes.reverse();
+    }
+    let mut bytes = vec![0; (header.count() * header.number.bytes()) as usize];
+    blobs.read(blob, header.data_start, &mut bytes)?;
+    let mut values = vec![0.0; header.count() as usize];
+    header.number.decode(&bytes, &mut values);
+    Ok(Coordinate { name: "lat".into(), units: "degrees_north".into(), axes, values })
+}
+
+/// Returns the weight of each point in canonical order.
+fn weights(
+    spec: &Spec,
+    grid: &Grid,
+    latitude: Option<&Coordinate>,
+    is_netcdf: bool,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<f64>, SpecFault> {
+    let Some(latitude) = latitude.filter(|_| spec.weights != Some(Weights::None)) else {
+        let fix = "provide them as in `lat=@lat.npy`, or set `weights=none`";
+        match (spec.weights, spec.lat) {
+            (Some(Weights::None), _) => {}
+            (None, None) => warnings.extend(is_netcdf.then(|| format!("no area weighting without latitudes; {fix}"))),
+            _ => return Err(field_fault("/spec/lat", "no-latitude", "the files have no latitudes", fix)),
+        }
+        return Ok(vec![1.0; grid.points() as usize]);
+    };
+    // Ocean models leave the coordinates of land points undefined.
+    let is_invalid =
+        |north: &&f64| north.abs() > 90.0 + ROUNDING_DEGREES || (north.is_nan() && latitude.axes.len() < 2);
+    if let Some(invalid) = latitude.values.iter().find(is_invalid) {
+        let detail = format!("`{}` contains {invalid:?}; a latitude must be between -90 and 90", latitude.name);
+        return Err(field_fault(
+            "/spec/lat",
+            "lat-out-of-range",
+            detail,
+            "provide degrees north, as in `lat=@lat.npy`",
+        ));
+    }
+    if !grid.is_regular() {
+        warnings.push("the grid is irregular, so the cosine of latitude may not reflect its cell areas".into());
+    }
+    let weight = |north: &f64| {
+        let cos = core_math::cos(north.to_radians()).clamp(0.0, 1.0);
+        if spec.weights == Some(Weights::CosLat) { cos } else { libm::sqrt(cos) }
+    };
+    let weights: Vec<f64> = latitude.values.iter().map(weight).collect();
+    Ok(grid.indices(&latitude.axes).into_iter().map(|index| weights[index as usize]).collect())
+}

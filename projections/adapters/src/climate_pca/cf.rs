@@ -1,0 +1,385 @@
+//! Finds the field in a file, its sample axis and its coordinates.
+//!
+//! Source: CF Conventions 1.11, chapters 4 and 5. Many files lack CF attributes, so customary names count too.
+
+use super::attributes::Decoding;
+use super::calendar::Times;
+use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap};
+use super::members::{field_fault, file_fault};
+use super::netcdf::{Dimension, Header, Variable};
+use super::source::{Dataset, Format, Member, PlainFile, SAMPLES_MAX, Source};
+use super::spec::Selection;
+use crate::faults::{FileFault, excerpt, nearest};
+use crate::npy;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, SpecFault};
+
+/// Maximum number of names listed in an error.
+const NAMES_MAX: usize = 20;
+/// Maximum number of dimensions of a field, including those of length 1.
+const RANK_MAX: usize = 8;
+
+/// How to recognize a kind of axis or coordinate. Everything is matched case-insensitively.
+struct Role {
+    names: &'static [&'static str],
+    standard_name: &'static str,
+    units: &'static [&'static str],
+    axis: &'static str,
+}
+
+const LATITUDE: Role = Role {
+    names: &["lat", "latitude", "nav_lat", "lats", "xlat", "tlat", "lat_rho"],
+    standard_name: "latitude",
+    units: &["degrees_north", "degree_north", "degree_n", "degrees_n", "degreen", "degreesn"],
+    axis: "",
+};
+const LONGITUDE: Role = Role {
+    names: &["lon", "longitude", "nav_lon", "lons", "xlong", "tlong", "lon_rho"],
+    standard_name: "longitude",
+    units: &["degrees_east", "degree_east", "degree_e", "degrees_e", "degreee", "degreese"],
+    axis: "",
+};
+const TIME: Role = Role {
+    names: &["time", "t", "date", "valid_time", "time_counter", "year", "month", "day"],
+    standard_name: "time",
+    units: &[],
+    axis: "T",
+};
+const VERTICAL: Role = Role {
+    names: &["lev", "level", "plev", "pressure_level", "isobaricinhpa", "depth", "zlev", "z", "height", "altitude"],
+    standard_name: "air_pressure",
+    units: &["pa", "hpa", "millibar", "millibars", "mbar"],
+    axis: "Z",
+};
+const ENSEMBLE: Role = Role {
+    names: &["member", "member_id", "number", "realization", "ens", "ensemble"],
+    standard_name: "realization",
+    units: &[],
+    axis: "E",
+};
+const HORIZONTAL_NAMES: [&str; 10] = ["x", "y", "i", "j", "rlat", "rlon", "lat", "lon", "latitude", "longitude"];
+
+fn is_among(name: &str, known: &[&str]) -> bool {
+    known.iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Splits a variable's path into its group, with a trailing slash, and its name.
+fn split_path(variable: &Variable) -> (&str, &str) {
+    variable.name.split_at(variable.name.rfind('/').map_or(0, |slash| slash + 1))
+}
+
+fn text<'a>(variable: &'a Variable, attribute: &str) -> &'a str {
+    variable.text(attribute).unwrap_or_default()
+}
+
+fn has_dates(variable: &Variable) -> bool {
+    text(variable, "units").to_ascii_lowercase().contains(" since ")
+}
+
+impl Role {
+    fn is_declared_by(&self, variable: &Variable) -> bool {
+        is_among(text(variable, "units"), self.units)
+            || text(variable, "standard_name") == self.standard_name
+            || variable.text("axis").is_some_and(|axis| !axis.is_empty() && axis.eq_ignore_ascii_case(self.axis))
+    }
+
+    fn matches(&self, variable: &Variable) -> bool {
+        self.is_declared_by(variable) || is_among(split_path(variable).1, self.names)
+    }
+}
+
+/// Parses a classic NetCDF or `.npy` file.
+///
+/// # Errors
+/// If the file is malformed, or see [`describe`].
+pub fn open(
+    blobs: &dyn Blobs,
+    blob: &Digest,
+    format: Format,
+    wanted: &Selection,
+) -> Result<(Header, Source), SpecFault> {
+    if format == Format::Npy {
+        return open_npy(npy::Header::of_blob(blobs, blob).map_err(|fault| fault.at(""))?);
+    }
+    let header = Header::read(blobs, blob).map_err(|fault| fault.at(""))?;
+    let source = describe(&PlainFile { blobs, blob, header: &header }, wanted.var.as_deref())?;
+    Ok((header, source))
+}
+
+fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
+    let rank = array.shape.len();
+    if !(2..=1 + AXES_MAX).contains(&rank) || array.shape.contains(&0) {
+        let detail = format!("expected a time axis and 1 to {AXES_MAX} spatial axes, got shape {:?}", array.shape);
+        return Err(file_fault("wrong-rank", detail, "reshape the array so that samples are the first axis"));
+    }
+    let axes: Vec<(String, u64)> = (0..rank).map(|axis| (format!("dim_{axis}"), array.shape[axis])).collect();
+    let grid = Grid { axes: axes[1..].to_vec(), latitude: None, longitude: None, others: Vec::new() };
+    check_size(array.shape[0], &grid)?;
+    let variable = Variable {
+        name: String::new(),
+        dimensions: if array.fortran { (0..rank).rev().collect() } else { (0..rank).collect() },
+        kind: Some(array.number),
+        begin: array.data_start,
+        attributes: Vec::new(),
+    };
+    let dimensions = axes.into_iter().map(|(name, length)| Dimension { name, length, record: false }).collect();
+    let header = Header { dimensions, variables: vec![variable], record_bytes: 0, file_bytes: array.file_bytes() };
+    let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
+    let (member, decoding) = (Member { samples: array.shape[0], ..Member::default() }, Decoding::plain(array.number));
+    Ok((header, Source { grid, member, decoding, variable: 0, axis: Some(axis), runs, is_fortran: array.fortran }))
+}
+
+fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
+    if samples <= SAMPLES_MAX && grid.points() <= POINTS_MAX {
+        return Ok(());
+    }
+    let detail = format!(
+        "got {samples} samples and {} grid points; the limits are {SAMPLES_MAX} and {POINTS_MAX}",
+        grid.points()
+    );
+    Err(file_fault("too-large", detail, "use a coarser grid, a smaller region or fewer samples"))
+}
+
+/// Describes the variable `name` of a NetCDF file, or its only field.
+///
+/// # Errors
+/// If there is no such variable, or it is not a numeric field within the limits.
+pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFault> {
+    let header = file.header();
+    let index = name.map_or_else(|| only_field(header), |name| named_field(header, name))?;
+    let variable = &header.variables[index];
+    let (shape, name) = (header.shape(variable), excerpt(&variable.name));
+    let wrong_rank = |what: &str, fix| file_fault("wrong-rank", format!("`{name}` has shape {shape:?}: {what}"), fix);
+    let other = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
+    if !(1..=RANK_MAX).contains(&shape.len()) || shape.contains(&0) || has_repeats(&variable.dimensions) {
+        return Err(wrong_rank("it is not a field", other));
+    }
+    let (decoding, mut warnings) = Decoding::of(variable).map_err(|fault| fault.at(""))?;
+    let field = Field::new(file, variable);
+    let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
+    let spanned: Vec<usize> = latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
+    let sample = field.sample_dimension(&spanned, &mut warnings);
+    let is_spatial = |dimension: &usize| Some(*dimension) != sample && field.length(*dimension) > 1;
+    let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
+    if !(1..=AXES_MAX).contains(&space.len()) {
+        return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), other));
+    }
+    for dimension in &space {
+        let axis = field.name(*dimension);
+        if field.plays(*dimension, &ENSEMBLE) || field.is_time(*dimension) {
+            let what = format!("`{axis}` is a second sample dimension");
+            return Err(wrong_rank(&what, "store each ensemble member or forecast in its own file"));
+        }
+        if field.plays(*dimension, &VERTICAL) || (space.len() == AXES_MAX && field.is_extra(*dimension, &spanned)) {
+            let count = field.length(*dimension);
+            warnings.push(format!("all {count} levels of `{axis}` were analysed together, with equal weights"));
+        }
+    }
+    let axes = space.iter().map(|dimension| (field.name(*dimension), field.length(*dimension))).collect();
+    let mut grid = Grid { axes, latitude: None, longitude: None, others: Vec::new() };
+    let samples = sample.map_or(1, |dimension| field.length(dimension));
+    check_size(samples, &grid)?;
+    let read = |found: &Variable| field.coordinate(found, sample, &space).map_err(|fault| fault.at(""));
+    grid.latitude = latitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_north"));
+    grid.longitude = longitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_east"));
+    let others = space.iter().filter(|dimension| !spanned.contains(dimension));
+    grid.others = others.filter_map(|dimension| field.own(*dimension)).map(read).collect::<Result<_, _>>()?;
+    warnings.extend(repeated_meridian(&grid));
+    let is_level =
+        |found: &&&Variable| VERTICAL.matches(found) && header.shape(found).iter().all(|length| *length == 1);
+    let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
+    let times = field.times(sample, &mut warnings).map_err(|fault| fault.at(""))?;
+    let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample);
+    let (units, level) = (excerpt(text(variable, "units")), level.map(|found| found.values[0]));
+    let member = Member { samples, variable: name, units, times, level, resolution: 0.0, warnings };
+    let runs = shape[..axis.unwrap_or(0)].iter().product();
+    Ok(Source { grid, member, decoding, variable: index, axis, runs, is_fortran: false })
+}
+
+fn has_repeats(dimensions: &[usize]) -> bool {
+    dimensions.iter().collect::<BTreeSet<_>>().len() < dimensions.len()
+}
+
+fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
+    if coordinate.units.starts_with("rad") {
+        coordinate.values.iter_mut().for_each(|angle| *angle = angle.to_degrees());
+    }
+    Coordinate { units: units.into(), ..coordinate }
+}
+
+/// Warns of the cyclic column that is often added for plotting.
+fn repeated_meridian(grid: &Grid) -> Option<String> {
+    let longitudes = &grid.rectilinear_axes().and(grid.longitude.as_ref())?.values;
+    let span = (longitudes.last()? - longitudes.first()?).abs();
+    (span > 180.0 && wrap(span + ROUNDING_DEGREES) < 2.0 * ROUNDING_DEGREES)
+        .then(|| "the first and last longitude are the same meridian, which counts twice".into())
+}
+
+fn listed<'a>(variables: impl Iterator<Item = &'a Variable>) -> String {
+    variables.take(NAMES_MAX).map(|variable| excerpt(&variable.name)).collect::<Vec<_>>().join(", ")
+}
+
+fn named_field(header: &Header, name: &str) -> Result<usize, SpecFault> {
+    let path = name.trim_start_matches('/');
+    header.variables.iter().position(|variable| variable.name == path).ok_or_else(|| {
+        let names: Vec<&str> = header.variables.iter().map(|variable| &*variable.name).collect();
+        // Prefer an exact match in a group over a similar name.
+        let in_group = header.variables.iter().find(|variable| split_path(variable).1 == path);
+        let fix = match in_group.map(|variable| &*variable.name).or_else(|| nearest(path, &names)) {
+            Some(near) => format!("did you mean `var={}`?", excerpt(near)),
+            None => format!("available variables: {}", listed(header.variables.iter())),
+        };
+        field_fault("/spec/var", "unknown-variable", format!("there is no variable `{}`", excerpt(name)), fix)
+    })
+}
+
+/// Finds the only variable with the most dimensions that does not describe another one.
+fn only_field(header: &Header) -> Result<usize, SpecFault> {
+    const REFERENCES: [&str; 5] = ["coordinates", "bounds", "climatology", "cell_measures", "ancillary_variables"];
+    let references = header.variables.iter().flat_map(|variable| REFERENCES.map(|name| text(variable, name)));
+    let auxiliary: BTreeSet<&str> = references.flat_map(str::split_whitespace).collect();
+    let rank = |variable: &Variable| {
+        let name = split_path(variable).1;
+        let is_bounds = ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix));
+        let is_auxiliary = auxiliary.contains(name) || LATITUDE.matches(variable) || LONGITUDE.matches(variable);
+        if variable.kind.is_none() || is_bounds || is_auxiliary { 0 } else { variable.dimensions.len() }
+    };
+    let highest = header.variables.iter().map(rank).max().unwrap_or(0).max(2);
+    let fields: Vec<usize> = (0..header.variables.len()).filter(|at| rank(&header.variables[*at]) == highest).collect();
+    let (detail, fix) = match fields[..] {
+        [only] => return Ok(only),
+        [] => ("there is no numeric field".into(), "use a file with a variable over time and space".into()),
+        [first, ..] => (
+            format!("there are several fields: {}", listed(fields.iter().map(|at| &header.variables[*at]))),
+            format!("choose one, as in `var={}`", excerpt(&header.variables[first].name)),
+        ),
+    };
+    Err(field_fault("/spec/var", "unknown-variable", detail, fix))
+}
+
+/// A variable and its possible coordinates.
+struct Field<'a> {
+    file: &'a dyn Dataset,
+    variable: &'a Variable,
+    /// Numeric variables in its own and enclosing groups that have no other dimensions, most likely first.
+    candidates: Vec<&'a Variable>,
+}
+
+impl<'a> Field<'a> {
+    fn new(file: &'a dyn Dataset, variable: &'a Variable) -> Field<'a> {
+        let declared: BTreeSet<&str> = text(variable, "coordinates").split_whitespace().collect();
+        let is_candidate = |other: &&Variable| {
+            other.kind.is_some()
+                && other.name != variable.name
+                && variable.name.starts_with(split_path(other).0)
+                && other.dimensions.iter().all(|dimension| variable.dimensions.contains(dimension))
+                && !has_repeats(&other.dimensions)
+        };
+        let mut candidates: Vec<&Variable> = file.header().variables.iter().filter(is_candidate).collect();
+        candidates.sort_by_key(|other| {
+            let (group, name) = split_path(other);
+            (!declared.contains(name), usize::MAX - group.len(), other.dimensions.len())
+        });
+        Field { file, variable, candidates }
+    }
+
+    fn dimension(&self, dimension: usize) -> &Dimension {
+        &self.file.header().dimensions[dimension]
+    }
+
+    fn name(&self, dimension: usize) -> String {
+        excerpt(&self.dimension(dimension).name)
+    }
+
+    fn length(&self, dimension: usize) -> u64 {
+        self.dimension(dimension).length
+    }
+
+    fn along(&self, dimension: usize) -> impl Iterator<Item = &'a Variable> {
+        self.candidates.iter().copied().filter(move |other| other.dimensions == [dimension])
+    }
+
+    /// Returns a dimension's coordinate variable, which has the same name.
+    fn own(&self, dimension: usize) -> Option<&'a Variable> {
+        self.along(dimension).find(|other| split_path(other).1 == self.dimension(dimension).name)
+    }
+
+    fn plays(&self, dimension: usize, role: &Role) -> bool {
+        is_among(&self.dimension(dimension).name, role.names)
+            || self.own(dimension).is_some_and(|own| role.is_declared_by(own))
+    }
+
+    fn is_time(&self, dimension: usize) -> bool {
+        self.plays(dimension, &TIME) || self.own(dimension).is_some_and(has_dates)
+    }
+
+    /// Whether nothing suggests that a dimension is horizontal. `spanned` are those of latitude and longitude.
+    fn is_extra(&self, dimension: usize, spanned: &[usize]) -> bool {
+        !spanned.contains(&dimension) && !is_among(&self.dimension(dimension).name, &HORIZONTAL_NAMES)
+    }
+
+    /// Finds the latitudes or longitudes, preferring those that are declared as such.
+    fn horizontal(&self, role: &Role) -> Option<&'a Variable> {
+        let all = || self.candidates.iter().copied();
+        all().find(|other| role.is_declared_by(other)).or_else(|| all().find(|other| role.matches(other)))
+    }
+
+    /// Returns the dimension that counts samples, or `None` if the variable is a single sample.
+    fn sample_dimension(&self, spanned: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
+        let all = || self.variable.dimensions.iter().copied();
+        let is_long = |dimension: &usize| self.length(*dimension) > 1;
+        let times = || all().filter(|dimension| self.is_time(*dimension));
+        let free =
+            || all().filter(|dimension| self.is_extra(*dimension, spanned) && !self.plays(*dimension, &VERTICAL));
+        let known = times()
+            .find(is_long)
+            .or_else(|| all().filter(is_long).find(|dimension| self.plays(*dimension, &ENSEMBLE)))
+            .or_else(|| free().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
+            .or_else(|| times().next())
+            .or_else(|| free().find(|dimension| self.dimension(*dimension).record));
+        known.or_else(|| {
+            let guess = free().next()?;
+            warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
+            Some(guess)
+        })
+    }
+
+    /// Reads a candidate. If it has the dimension `fixed`, only at its first index.
+    fn values(&self, variable: &Variable, fixed: Option<usize>) -> Result<Vec<f64>, FileFault> {
+        let (decoding, _) = Decoding::of(variable)?;
+        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == fixed);
+        let bytes = self.file.read(variable, axis.map(|axis| (axis, 0..1)))?;
+        let mut values = vec![0.0; bytes.len() / decoding.number.bytes() as usize];
+        // Coordinates often lie outside a `valid_range` that was copied from a file with other conventions.
+        Decoding { valid: None, ..decoding }.decode(&bytes, f64::NAN, &mut values);
+        Ok(values)
+    }
+
+    fn coordinate(&self, variable: &Variable, sample: Option<usize>, space: &[usize]) -> Result<Coordinate, FileFault> {
+        let axes = variable.dimensions.iter().filter_map(|dimension| space.iter().position(|axis| axis == dimension));
+        let (name, units) = (excerpt(split_path(variable).1), excerpt(text(variable, "units")));
+        Ok(Coordinate { name, units, axes: axes.collect(), values: self.values(variable, sample)? })
+    }
+
+    /// Decodes the time coordinate of the samples, which may be a scalar if there is only one.
+    fn times(&self, sample: Option<usize>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
+        let long = |dimension: &usize| self.length(*dimension) > 1;
+        let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
+        let dated = || self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
+        let Some(found) = dated().find(|other| TIME.matches(other)).or_else(|| dated().next()) else { return Ok(None) };
+        let (units, calendar) = (text(found, "units"), text(found, "calendar"));
+        let times = Times::decode(units, calendar, &self.values(found, None)?);
+        if times.is_none() {
+            warnings.push(format!(
+                "ignored the time coordinate, which has missing values or unsupported units (`{}`) or calendar (`{}`)",
+                excerpt(units),
+                excerpt(calendar)
+            ));
+        }
+        Ok(times)
+    }
+}

@@ -1,0 +1,53 @@
+//! Judges the modes of a solution: whether they exist, have converged and stand out from the input's rounding.
+
+use super::catalog::{Catalog, strict_fault};
+use super::members::{Members, job_fault};
+use super::solution::{NEGLIGIBLE, Solution};
+use super::spec::Spec;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
+
+/// A residual above this fraction of its eigenvalue is reported. It bounds the relative error of the eigenvalue.
+const RESIDUAL_WARNING: f64 = 1e-6;
+/// A residual above this fraction fails the job.
+const RESIDUAL_MAX: f64 = 1e-2;
+
+/// Returns the warnings about a solution.
+///
+/// # Errors
+/// `rank-deficient` if there is no variance, `not-converged`, or any warning if the spec is `strict`.
+pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+    let (size, solution) = (catalog.size, Solution::open(blobs, solution, catalog.size)?);
+    let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
+    let Some((largest, _)) = pairs.first() else {
+        return Err(Fault::new("rank-deficient", "all anomalies are zero; check that `var` varies in time"));
+    };
+    let mut warnings = Vec::new();
+    if let Some(modes) = spec.modes.filter(|modes| *modes > solution.modes) {
+        let rank = solution.modes;
+        warnings.push(format!("{modes} modes were requested, but the anomalies have numerical rank {rank}"));
+    }
+    let unconverged = |limit: f64| {
+        let at = pairs.iter().position(|(value, residual)| *residual > limit * value + NEGLIGIBLE * largest)?;
+        Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, pairs[at].1 / pairs[at].0))
+    };
+    if let Some(detail) = unconverged(RESIDUAL_MAX) {
+        return Err(Fault::new("not-converged", format!("{detail}; request fewer modes")));
+    }
+    warnings.extend(unconverged(RESIDUAL_WARNING));
+    // The largest eigenvalue of uniform rounding errors alone is at the edge of the Marchenko-Pastur distribution.
+    let spread = catalog.resolution * (libm::sqrt(size.samples as f64) + libm::sqrt(size.points as f64));
+    if let Some(at) = pairs.iter().position(|(value, _)| *value < spread * spread / 12.0) {
+        let (mode, step) = (at + 1, catalog.resolution);
+        warnings.push(format!("from mode {mode} on, the variance may be due to the files' precision of {step:.1e}"));
+    }
+    match warnings.first() {
+        Some(warning) if spec.strict => {
+            Err(job_fault(strict_fault(&Members::of(spec, blobs).map_err(job_fault)?, warning)))
+        }
+        _ => Ok(warnings),
+    }
+}

@@ -1,0 +1,65 @@
+//! The result of the solve stage, a blob of doubles.
+//!
+//! It starts with ‖Y‖², the sum of all eigenvalues of YᵀY. Each mode follows with its eigenvalue λ, its residual
+//! ‖YᵀY v − λ v‖, its principal component Y v and its EOF v, a unit vector in canonical order.
+
+use super::anomalies::doubles;
+use super::stage::Size;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
+
+/// Eigenvalues and residuals below this fraction of the largest eigenvalue are rounding error.
+pub const NEGLIGIBLE: f64 = 1e-11;
+
+/// A reader of a solution. Every method fails if the blob cannot be read.
+#[derive(Clone, Copy)]
+pub struct Solution<'a> {
+    blobs: &'a dyn Blobs,
+    blob: Digest,
+    size: Size,
+    /// Fewer than requested if Y has a lower rank.
+    pub modes: u64,
+}
+
+/// Returns the number of doubles in a solution with this many modes, which is also where the next mode starts.
+pub fn length(size: Size, modes: u64) -> u64 {
+    1 + modes * (2 + size.samples + size.points)
+}
+
+impl<'a> Solution<'a> {
+    /// Opens a solution. Trailing bytes are ignored.
+    pub fn open(blobs: &'a dyn Blobs, blob: Digest, size: Size) -> Result<Solution<'a>, Fault> {
+        let modes = (blobs.bytes(&blob)? / 8).saturating_sub(1) / (length(size, 1) - 1);
+        Ok(Solution { blobs, blob, size, modes: modes.min(size.modes) })
+    }
+
+    fn read(&self, mode: u64, first: u64, count: u64) -> Result<Vec<f64>, Fault> {
+        doubles(self.blobs, &self.blob, length(self.size, mode) + first, count)
+    }
+
+    /// Returns ‖Y‖².
+    pub fn total(&self) -> Result<f64, Fault> {
+        Ok(doubles(self.blobs, &self.blob, 0, 1)?[0])
+    }
+
+    /// Returns a mode's eigenvalue and residual.
+    pub fn eigenvalue(&self, mode: u64) -> Result<(f64, f64), Fault> {
+        self.read(mode, 0, 2).map(|pair| (pair[0], pair[1]))
+    }
+
+    pub fn pc(&self, mode: u64) -> Result<Vec<f64>, Fault> {
+        self.read(mode, 2, self.size.samples)
+    }
+
+    pub fn eof(&self, mode: u64) -> Result<Vec<f64>, Fault> {
+        self.read(mode, 2 + self.size.samples, self.size.points)
+    }
+
+    /// Returns the sum of PC · EOF over all modes, in order, at one sample and point.
+    pub fn anomaly(&self, sample: u64, point: u64) -> Result<f64, Fault> {
+        (0..self.modes).try_fold(0.0, |sum, mode| {
+            Ok(sum + self.read(mode, 2 + sample, 1)?[0] * self.read(mode, 2 + self.size.samples + point, 1)?[0])
+        })
+    }
+}

@@ -1,0 +1,184 @@
+//! What the conversion needs to know about an input file, and access to the formats that need no sandbox.
+
+use super::attributes::Decoding;
+use super::calendar::{TIME_MAX, Times};
+use super::grid::{Grid, TEXT_BYTES_MAX};
+use super::memory;
+use super::netcdf::{HEADER_MEMORY_BYTES, Header, Variable};
+use super::spec::Layout;
+use crate::encoding::at_most;
+use crate::faults::FileFault;
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of samples across all members.
+pub const SAMPLES_MAX: u64 = 1 << 22;
+/// Maximum number of warnings about one file.
+pub const WARNINGS_MAX: usize = 12;
+/// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
+const HDF5_SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
+const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
+/// A coordinate up to this length is read without reserving memory.
+const SMALL_COORDINATE_MAX: u64 = 1 << 14;
+
+/// What a file says about its samples.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Member {
+    pub samples: u64,
+    /// Empty if unknown, like `units`.
+    pub variable: String,
+    pub units: String,
+    pub times: Option<Times>,
+    /// The coordinate of a vertical axis of length 1.
+    pub level: Option<f64>,
+    /// The spacing of the values that the file can represent, or 0. Known after the conversion.
+    pub resolution: f64,
+    #[serde(deserialize_with = "at_most::<_, _, WARNINGS_MAX>")]
+    pub warnings: Vec<String>,
+}
+
+impl Member {
+    /// Whether a description from an untrusted source is within the limits.
+    pub fn is_consistent(&self) -> bool {
+        let fits = |times: &Times| {
+            times.seconds.len() as u64 == self.samples
+                && times.seconds.iter().all(|time| (-TIME_MAX..=TIME_MAX).contains(time))
+        };
+        (1..=SAMPLES_MAX).contains(&self.samples)
+            && self.times.iter().all(fits)
+            && self.warnings.iter().chain([&self.variable, &self.units]).all(|text| text.len() <= TEXT_BYTES_MAX)
+    }
+
+    /// Returns an upper bound on the memory that this description takes.
+    pub fn memory_bytes(&self) -> u64 {
+        let texts: usize = self.warnings.iter().chain([&self.variable, &self.units]).map(|text| text.len() + 64).sum();
+        (3 * size_of::<Member>() + texts) as u64 + 16 * self.samples
+    }
+}
+
+/// The field in a file.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Source {
+    pub grid: Grid,
+    pub member: Member,
+    pub decoding: Decoding,
+    /// The index of the variable in the header.
+    pub variable: usize,
+    /// The position of the sample axis among its dimensions, or `None` if it is a single sample.
+    pub axis: Option<usize>,
+    /// The product of the dimensions before the sample axis: the number of separate runs that a sample is stored in.
+    pub runs: u64,
+    /// Whether the first axis of the grid varies fastest.
+    pub is_fortran: bool,
+}
+
+impl Source {
+    /// Returns the size of one sample as it is stored.
+    pub fn sample_bytes(&self) -> u64 {
+        self.grid.points() * self.decoding.number.bytes()
+    }
+
+    /// Reads the stored values of some samples, in the file's order.
+    ///
+    /// # Errors
+    /// See [`Dataset::read`].
+    pub fn read(&self, file: &dyn Dataset, samples: Range<u64>) -> Result<Vec<u8>, FileFault> {
+        file.read(&file.header().variables[self.variable], self.axis.map(|axis| (axis, samples)))
+    }
+}
+
+/// A file in the NetCDF data model.
+pub trait Dataset {
+    fn header(&self) -> &Header;
+
+    /// Returns the stored values of a numeric variable in row-major order. `slab` restricts one axis to a range.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault>;
+}
+
+/// A classic NetCDF or `.npy` file, whose values are stored uncompressed at known offsets.
+pub struct PlainFile<'a> {
+    pub blobs: &'a dyn Blobs,
+    pub blob: &'a Digest,
+    pub header: &'a Header,
+}
+
+impl Dataset for PlainFile<'_> {
+    fn header(&self) -> &Header {
+        self.header
+    }
+
+    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
+        let (shape, width) = (self.header.shape(variable), variable.kind.map_or(1, |kind| kind.bytes()));
+        let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * width;
+        let (runs, stride, run) = match slab {
+            Some((axis, range)) => {
+                let inner = bytes_from(axis + 1);
+                (shape[..axis].iter().product(), bytes_from(axis), range.start * inner..range.end * inner)
+            }
+            None => (1, 0, 0..bytes_from(0)),
+        };
+        let count = runs * (run.end - run.start) / width;
+        if count > SMALL_COORDINATE_MAX {
+            memory::reserve(self.blobs, HEADER_MEMORY_BYTES + memory::POINT_BYTES * count)?;
+        }
+        // Records of different variables are interleaved.
+        let is_interleaved = self.header.has_records(variable) && bytes_from(1) != self.header.record_bytes;
+        let record = if is_interleaved { bytes_from(1) } else { u64::MAX };
+        let mut bytes = vec![0; (count * width) as usize];
+        let mut rest = &mut bytes[..];
+        for index in 0..runs {
+            let (mut at, end) = (index * stride + run.start, index * stride + run.end);
+            while at < end {
+                let (part, after) = rest.split_at_mut((end - at).min(record - at % record) as usize);
+                self.blobs.read(
+                    self.blob,
+                    variable.begin + at / record * self.header.record_bytes + at % record,
+                    part,
+                )?;
+                (at, rest) = (at + part.len() as u64, after);
+            }
+        }
+        Ok(bytes)
+    }
+}
+
+/// The format of an input file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Format {
+    Npy,
+    Classic,
+    /// NetCDF-4. The hub never parses it, so that a malicious file cannot affect other jobs.
+    Hdf5,
+}
+
+impl Format {
+    /// Returns the format to parse a file as.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn of(blobs: &dyn Blobs, blob: &Digest, layout: Option<Layout>) -> Result<Format, Fault> {
+        let bytes = blobs.bytes(blob)?;
+        if layout == Some(Layout::Npy) {
+            return Ok(Format::Npy);
+        }
+        let mut found = [0; HDF5_SIGNATURE.len()];
+        for first in USER_BLOCKS.into_iter().take_while(|first| first + HDF5_SIGNATURE.len() as u64 <= bytes) {
+            blobs.read(blob, first, &mut found)?;
+            match (first, &found) {
+                (_, &HDF5_SIGNATURE) => return Ok(Format::Hdf5),
+                (0, [b'C', b'D', b'F', ..]) => break,
+                (0, [0x93, b'N', b'U', b'M', b'P', b'Y', ..]) if layout.is_none() => return Ok(Format::Npy),
+                _ => {}
+            }
+        }
+        Ok(Format::Classic)
+    }
+}

@@ -1,0 +1,102 @@
+//! Joins the members' time axes, reports their irregularities, and groups the samples that share a mean.
+
+use super::calendar::Times;
+use super::members::{Members, field_fault};
+use super::source::Member;
+use super::spec::{Center, Deseasonalize, Spec};
+use crate::results::format::counted;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_projections::adapter::SpecFault;
+
+/// Returns the times of all samples, or `None` unless all members have comparable ones.
+pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> Option<Times> {
+    let calendar = files.iter().find_map(|file| file.times.as_ref())?.calendar;
+    let mut seconds = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        let Some(times) = file.times.as_ref().filter(|times| times.calendar.is_comparable(calendar)) else {
+            let (name, calendar) = (members.name(index), calendar.name());
+            warnings
+                .push(format!("{name} has no times in the `{calendar}` calendar, so the time axis was not checked"));
+            return None;
+        };
+        seconds.extend(&times.seconds);
+    }
+    let times = Times { calendar, seconds };
+    warnings.extend(irregularities(members, files, &times));
+    Some(times)
+}
+
+fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
+    let all = &times.seconds;
+    let owners: Vec<u32> = (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
+    // A file that starts over at the first time begins another ensemble member, if all of them are equally long.
+    let restart = (1..all.len()).find(|at| all[*at] == all[0] && owners[*at] != owners[at - 1]);
+    let length = restart.filter(|length| all.chunks(*length).all(|run| *run == all[..*length])).unwrap_or(all.len());
+    let mut sorted: Vec<usize> = (0..length).collect();
+    sorted.sort_by_key(|at| all[*at]);
+    let steps = || sorted.windows(2).map(|pair| (all[pair[1]] - all[pair[0]], pair[1]));
+    let mut positive: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
+    positive.sort_unstable();
+    let usual = positive.get(positive.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
+        let first = found.next()?;
+        let (count, name) = (counted(1 + found.count() as u64, noun), members.name(owners[first] as usize));
+        let date = times.calendar.format(all[first]);
+        Some(format!("the time axis has {count} (the first at {date} in {name}); {consequence}"))
+    };
+    let mut repeats = steps().filter(|(step, _)| *step == 0).map(|(_, at)| at);
+    let mut reversals = (1..length).filter(|at| all[*at] < all[at - 1]);
+    // Months differ in length, so only a step of more than 1.5 times the median is a gap.
+    let mut gaps = steps().filter(|(step, _)| 2 * step > 3 * usual).map(|(_, at)| at);
+    let reports = [
+        report(&mut repeats, "repeated time", "every copy counts as a sample"),
+        report(&mut reversals, "backward step", "the PCs are in the order of the files"),
+        report(&mut gaps, "gap", "all samples have the same weight"),
+    ];
+    reports.into_iter().flatten().collect()
+}
+
+/// Returns the group of each sample and the number of groups. Anomalies are taken from the mean of the group.
+///
+/// # Errors
+/// `no-time` if the seasonal cycle is to be removed from a file without dates.
+pub fn groups(
+    spec: &Spec,
+    members: &Members,
+    files: &[Member],
+    warnings: &mut Vec<String>,
+) -> Result<(Vec<u32>, u64), SpecFault> {
+    // The number and size of each group, by member, month and day.
+    let mut known: BTreeMap<(u32, u8, u8), (u32, u32)> = BTreeMap::new();
+    let mut groups = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        let member = if spec.center == Center::Member { index as u32 } else { 0 };
+        for sample in 0..file.samples as usize {
+            let (month, day) = match (spec.deseasonalize, &file.times) {
+                (Deseasonalize::None, _) => (0, 0),
+                (period, Some(times)) => {
+                    let (_, month, day) = times.calendar.date(times.seconds[sample]);
+                    (month as u8, if period == Deseasonalize::Daily { day as u8 } else { 0 })
+                }
+                (_, None) => {
+                    let detail = "removing the seasonal cycle requires a time coordinate";
+                    let fix = "add one with units such as \"days since 1970-01-01\", or set `deseasonalize=none`";
+                    return Err(members.blame(index, field_fault("/spec/deseasonalize", "no-time", detail, fix)));
+                }
+            };
+            let next = known.len() as u32;
+            let (group, size) = known.entry((member, month, day)).or_insert((next, 0));
+            *size += 1;
+            groups.push(*group);
+        }
+    }
+    let alone = known.iter().filter(|((_, month, day), (_, size))| *size == 1 && (*month, *day) != (2, 29)).count();
+    if alone > 0 {
+        let samples = counted(alone as u64, "sample");
+        warnings.push(format!("the anomalies are zero in {samples}, whose mean has no other sample"));
+    }
+    Ok((groups, known.len() as u64))
+}
