@@ -16,7 +16,7 @@ save(sys.argv[1], 300, 200, lambda i, j: (i - j) % 7 - 3.0)
 save(sys.argv[2], 200, 240, lambda i, j: (i * j) % 5 - 2.0)
 P
 fi
-id=$(forge submit blas op=gemm dtype=f64 "A=@$a" "B=@$b" -o id)
+id=$(forge submit blas "A=@$a" "B=@$b" -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save matrix_product > /dev/null

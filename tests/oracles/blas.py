@@ -1,10 +1,11 @@
-"""Matrix products and Cholesky factors computed by naive loops in ascending order, with one rounding per operation.
+"""Matrix products and Cholesky factors computed by naive loops in ascending order, with an exact fused multiply-add.
 
 Records the digest of each result as saved by NumPy, and a few of its entries.
 """
 
 import io
 import json
+from fractions import Fraction
 
 import numpy
 from blake3 import blake3
@@ -38,18 +39,26 @@ def matrix(kind, seed, shape, dtype):
     return numpy.array(entries, dtype=numpy.float64).astype(dtype).reshape(shape)
 
 
+def fma(x, y, z):
+    return float(Fraction(float(x)) * Fraction(float(y)) + Fraction(z))
+
+
 def gemm(a, b, alpha, beta, c):
+    """Sums in doubles, in blocks of 4,096 terms."""
     dtype = a.dtype.type
     rows, inner = a.shape
     cols = b.shape[1]
-    alpha, beta = dtype(alpha), dtype(beta)
+
     out = numpy.empty((rows, cols), dtype=dtype)
     for i in range(rows):
         for j in range(cols):
-            acc = dtype(0)
-            for k in range(inner):
-                acc = acc + a[i, k] * b[k, j]
-            out[i, j] = alpha * acc if beta == 0 else alpha * acc + beta * c[i, j]
+            acc = 0.0
+            for start in range(0, inner, 4096):
+                block = 0.0
+                for k in range(start, min(start + 4096, inner)):
+                    block = fma(a[i, k], b[k, j], block)
+                acc += block
+            out[i, j] = alpha * acc if beta == 0 else alpha * acc + beta * float(c[i, j])
     assert out.dtype == dtype
     return out
 
@@ -67,10 +76,10 @@ def cholesky(a):
     low = numpy.zeros((n, n), dtype=dtype)
     for j in range(n):
         for i in range(j, n):
-            s = a[i, j]
+            s = float(a[i, j])
             for k in range(j):
-                s = s - low[i, k] * low[j, k]
-            low[i, j] = numpy.sqrt(s) if i == j else s / low[j, j]
+                s = fma(-low[i, k], low[j, k], s)
+            low[i, j] = numpy.sqrt(s) if i == j else s / float(low[j, j])
     return low
 
 
@@ -94,14 +103,14 @@ def products():
             ("integers", (16, 33, 12), 1.0, 0.0),
             ("integers", (9, 20, 9), 2.0, -1.0),
             ("constant", (10, 128, 10), 1.0, 0.0),
-            ("signed", (3, 300, 4), 0.1, 0.0),
+            ("signed", (2, 8300, 3), 0.1, 0.0),
         ]):
             m, k, n = shape
             a, b, c = (matrix(data, 10 * seed + x, s, real) for x, s in enumerate([(m, k), (k, n), (m, n)]))
             case = {"dtype": dtype, "data": data, "seed": 10 * seed, "shape": shape, "alpha": alpha, "beta": beta}
             out = gemm(a, b, alpha, beta, c)
             near = alpha * (a.astype(numpy.float64) @ b) + beta * c.astype(numpy.float64)
-            assert numpy.allclose(out, near, rtol=1e-3 if dtype == "f32" else 1e-12, atol=1e-3 if dtype == "f32" else 1e-12)
+            assert numpy.allclose(out, near, rtol=1e-7 if dtype == "f32" else 1e-12, atol=1e-12)
             yield row({"op": "gemm"} | case, out)
             if n == 5 or beta != 0.0:
                 square = matrix(data, 10 * seed + 2, (m, m), real)
@@ -116,6 +125,7 @@ def products():
             a = definite(100 + n, n, real)
             low = cholesky(a)
             assert numpy.allclose(low @ low.T, a, rtol=1e-3 if dtype == "f32" else 1e-11)
+            assert numpy.allclose(low, numpy.linalg.cholesky(a.astype(float)), rtol=0, atol=1e-4 if dtype == "f32" else 1e-12)
             yield row({"op": "cholesky", "dtype": dtype, "seed": 100 + n, "order": n}, low)
 
 

@@ -11,6 +11,22 @@ use std::time::{Duration, Instant};
 /// Timeout for `nvidia-smi`.
 const GPU_DEADLINE: Duration = Duration::from_secs(5);
 
+/// The kinds whose kernels use fused multiply-add. A CPU without it would compute the same bits, hundreds of times
+/// slower.
+pub(crate) const FMA_KINDS: [&str; 2] = ["blas", "climate_pca"];
+
+/// Returns whether the kernels can use fused multiply-add instructions. On x86 they also need AVX2.
+pub(crate) fn has_fma() -> bool {
+    !cfg!(any(target_arch = "x86", target_arch = "x86_64")) || !matches!(pulp::Arch::new(), pulp::Arch::Scalar)
+}
+
+/// Returns the kinds that an agent accepts on a CPU without fused multiply-add, or `None` if there are none.
+pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
+    let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
+    kinds.retain(|kind| !FMA_KINDS.contains(&kind.as_str()));
+    (!kinds.is_empty()).then_some(kinds)
+}
+
 /// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(config: &AgentConfig) -> Capabilities {
     let sorted = |names: Vec<String>| BTreeSet::from_iter(names).into_iter().collect();
@@ -114,6 +130,17 @@ mod tests {
         let mut found = detect(&AgentConfig { software: software.into(), ..AgentConfig::new(".") }).software;
         found.retain(|name| !name.starts_with("ffmpeg"));
         assert_eq!(found, ["a", "b"]);
+    }
+
+    #[test]
+    fn matrix_kinds_are_not_accepted_without_fma() {
+        let accepted = |kinds: &[&str]| {
+            let kinds = kinds.iter().map(ToString::to_string).collect();
+            kinds_without_fma(&AgentConfig { kinds, ..AgentConfig::new(".") }).map(|kinds| kinds.join(" "))
+        };
+        assert_eq!(accepted(&[]).as_deref(), Some("cat_model ffmpeg monte_carlo null"));
+        assert_eq!(accepted(&["blas", "ffmpeg"]).as_deref(), Some("ffmpeg"));
+        assert_eq!(accepted(&["climate_pca"]), None, "an empty list would mean all kinds");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, NoBlobs};
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -163,6 +164,11 @@ impl Registry {
     pub fn with(mut self, executor: impl Executor) -> Self {
         self.0.insert(0, Arc::new(executor));
         self
+    }
+
+    /// Returns the kinds that have an executor, sorted and deduplicated.
+    pub(crate) fn kinds(&self) -> Vec<String> {
+        BTreeSet::from_iter(self.0.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
     }
 
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {

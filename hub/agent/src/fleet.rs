@@ -1,6 +1,7 @@
 //! Sockets and compute threads, shared by all agents in a process.
 
 use crate::agent::{self, AgentHandle};
+use crate::capabilities;
 use crate::config::AgentConfig;
 use crate::disk::private_folder;
 use crate::pool::Pool;
@@ -35,6 +36,8 @@ pub enum StartError {
     Key(#[from] IdentityError),
     #[error("{agent} has no hub addresses; enrol it again")]
     NoHubs { agent: forge_event::AgentId },
+    #[error("this CPU lacks AVX2 or FMA, which all of the accepted kinds need; accept another kind")]
+    NoFma,
 }
 
 /// Why a hub cannot be reached.
@@ -92,12 +95,17 @@ impl Fleet {
     ///
     /// # Errors
     /// [`StartError`], before any connection is opened.
-    pub async fn start(&self, config: AgentConfig) -> Result<AgentHandle, StartError> {
+    pub async fn start(&self, mut config: AgentConfig) -> Result<AgentHandle, StartError> {
         let stored = Stored::load(&config.data)?;
         private_folder(&config.data).map_err(|source| StoreError::Io { path: config.data.clone(), source })?;
         let key = Identity::load(&config.data.join(KEY_FILE))?;
         if stored.hubs.is_empty() {
             return Err(StartError::NoHubs { agent: stored.agent });
+        }
+        if !capabilities::has_fma() {
+            config.kinds = capabilities::kinds_without_fma(&config).ok_or(StartError::NoFma)?;
+            let kinds = capabilities::FMA_KINDS.join(", ");
+            tracing::warn!(kinds, "this CPU lacks AVX2 or FMA, so the agent does not accept these kinds of job");
         }
         Ok(agent::spawn(self.clone(), key, stored, config))
     }

@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn both_matrices_of_a_product_are_prominent() {
         let prominent = fields(kind("blas"), &kind("blas").example).into_iter().filter(|field| field.is_prominent);
-        assert_eq!(prominent.map(|field| field.pointer).collect::<Vec<_>>(), ["/op", "/dtype", "/A", "/B"]);
+        assert_eq!(prominent.map(|field| field.pointer).collect::<Vec<_>>(), ["/op", "/A", "/B"]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ const ALIGN: usize = 64;
 /// NumPy pads the header so that the first axis can grow to this many digits.
 const GROWTH_DIGITS: usize = 21;
 
-/// The floating-point type that a job computes in. Outputs are little-endian.
+/// The floating-point type of an output, which is little-endian.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Dtype {
@@ -49,39 +49,55 @@ impl Dtype {
         self.number().bytes()
     }
 
-    /// Returns whether arrays of `number` are accepted for this dtype: floats of the same width, and integers that NumPy
-    /// casts safely.
-    pub fn holds(self, number: Number) -> bool {
+    /// Returns the type of a stored float, or `None` for an integer.
+    pub fn of(number: Number) -> Option<Dtype> {
         match number {
-            Number::F32 | Number::BigF32 => self == Dtype::F32,
-            Number::F64 | Number::BigF64 => self == Dtype::F64,
-            integer => self == Dtype::F64 || integer.bytes() <= 2,
+            Number::F32 | Number::BigF32 => Some(Dtype::F32),
+            Number::F64 | Number::BigF64 => Some(Dtype::F64),
+            _ => None,
         }
     }
-}
 
-/// Returns the digest of the array converted to `dtype`, storing a copy only if a conversion is needed.
-///
-/// # Errors
-/// If the blob cannot be read or the copy cannot be stored.
-pub fn with_dtype(blobs: &dyn Blobs, blob: &Digest, dtype: Dtype) -> Result<Digest, Fault> {
-    const PIECE_ENTRIES: u64 = 1 << 18;
-    let header = Header::of_blob(blobs, blob)?;
-    if header.number == dtype.number() {
-        return Ok(*blob);
+    /// Returns `F32` if that is what `numpy.result_type` gives for these types, and `F64` otherwise.
+    pub fn promoted(numbers: &[Number]) -> Dtype {
+        let is_single = |number: &Number| Dtype::of(*number) == Some(Dtype::F32);
+        let fits = |number: &Number| is_single(number) || number.bytes() <= 2;
+        if numbers.iter().any(is_single) && numbers.iter().all(fits) { Dtype::F32 } else { Dtype::F64 }
     }
-    let width = header.number.bytes();
-    let pieces = (0..header.count()).step_by(PIECE_ENTRIES as usize).map(|first| {
-        let count = PIECE_ENTRIES.min(header.count() - first) as usize;
-        let (mut bytes, mut values) = (alloc::vec![0; count * width as usize], alloc::vec![0.0; count]);
-        blobs.read(blob, header.data_start + first * width, &mut bytes)?;
-        header.number.decode(&bytes, &mut values);
-        Ok(match dtype {
-            Dtype::F32 => values.iter().flat_map(|value| (*value as f32).to_le_bytes()).collect(),
-            Dtype::F64 => values.iter().flat_map(|value| value.to_le_bytes()).collect(),
-        })
-    });
-    Ok(Header { number: dtype.number(), ..header.clone() }.store(pieces, blobs)?.0)
+
+    /// Returns the distance from 1 to the next larger number.
+    pub fn epsilon(self) -> f64 {
+        if self == Dtype::F32 { f32::EPSILON.into() } else { f64::EPSILON }
+    }
+
+    /// Returns the smallest positive number that has full precision.
+    pub fn min_normal(self) -> f64 {
+        if self == Dtype::F32 { f32::MIN_POSITIVE.into() } else { f64::MIN_POSITIVE }
+    }
+
+    /// Returns the largest finite number.
+    pub fn max_finite(self) -> f64 {
+        if self == Dtype::F32 { f32::MAX.into() } else { f64::MAX }
+    }
+
+    /// Rounds to the nearest number of this type.
+    #[inline]
+    pub fn round(self, value: f64) -> f64 {
+        match self {
+            Dtype::F32 => (value as f32).into(),
+            Dtype::F64 => value,
+        }
+    }
+
+    /// Rounds `values` to this type and appends them in little-endian order. Every NaN gets the same bits.
+    pub fn encode(self, values: &[f64], out: &mut Vec<u8>) {
+        let single = |value: &f64| if value.is_nan() { 0x7fc0_0000 } else { (*value as f32).to_bits() };
+        let double = |value: &f64| if value.is_nan() { json::CANONICAL_NAN } else { value.to_bits() };
+        match self {
+            Dtype::F32 => out.extend(values.iter().map(single).flat_map(u32::to_le_bytes)),
+            Dtype::F64 => out.extend(values.iter().map(double).flat_map(u64::to_le_bytes)),
+        }
+    }
 }
 
 /// The header of an array.
@@ -182,6 +198,9 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
     let mut prefix = [0; PREFIX_BYTES_MAX as usize];
     let first = &mut prefix[..bytes.min(PREFIX_BYTES_MAX) as usize];
     part(0, first)?;
+    if first.starts_with(b"PK\x03\x04") {
+        return Err(FileFault::new("not-npy", "not a .npy file, but a ZIP archive such as numpy.savez writes", SAVE));
+    }
     if !first.iter().zip(MAGIC).all(|(found, magic)| found == magic) || first.is_empty() {
         let detail = "not a .npy file: it does not start with \\x93NUMPY";
         return Err(FileFault::new("not-npy", detail, SAVE));

@@ -107,9 +107,11 @@ fn climate_pca_reports_a_map_per_mode_and_all_files() {
 
 #[test]
 fn blas_says_what_its_heatmaps_omit() {
-    let document = json!({"op": "gemm_batched", "dtype": "f64", "shape": [8, 2, 1000], "C": file()});
+    let document =
+        json!({"op": "gemm_batched", "dtype": "f64", "shape": [8, 2, 1000], "C": file(), "warnings": ["odd input"]});
     let report = report::<blas::result::BlasResult>(document, Value::Null, Value::Null);
     assert_eq!(report.summary.to_string(), "8 × 2 × 1,000");
+    assert_eq!(report.warnings, ["odd input"]);
     let Content::Heatmaps(maps) = &report.sections[0].content else { panic!("{report:?}") };
     assert_eq!(maps.notes, ["Subsampled from 2 × 1000 to 2 × 334", "First 6 of 8 matrices"]);
 }

@@ -66,44 +66,42 @@ async fn concurrent_uploads_share_the_quota() {
     assert_eq!(bytes_on_disk(&cluster), 200_000);
 }
 
-/// Returns a matrix of bytes, which planning converts to doubles, eight times its size.
-fn npy_of_bytes(side: usize) -> Vec<u8> {
-    let mut npy = npy_matrix(side, side, |_, _| 0.0);
-    npy.truncate(npy.len() - 7 * side * side);
-    let dtype = npy.windows(3).position(|text| text == b"<f8").expect("the header has the dtype");
-    npy[dtype..dtype + 3].copy_from_slice(b"|u1");
-    npy
+/// Uploads a column of ones, and returns the job that multiplies it by its transpose and the size of the upload.
+async fn outer_product(client: &Client) -> (serde_json::Value, usize) {
+    let column = npy_matrix(100, 1, |_, _| 1.0);
+    let (digest, bytes) = (Digest::of(&column).to_string(), column.len());
+    put_blob(client, &digest, column).await;
+    (json!({"kind": "blas", "spec": {"op": "syrk", "A": digest}}), bytes)
+}
+
+/// The size of that job's only tile.
+const TILE_BYTES: usize = 8 * 100 * 100;
+
+#[tokio::test]
+async fn adapters_write_nothing_beyond_the_quota() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
+    let client = cluster.client();
+    let (job, input_bytes) = outer_product(&client).await;
+    set_quota(&client, input_bytes + TILE_BYTES + TILE_BYTES / 2).await;
+    let job = Job::submit(&client, job).await.finished(&client).await;
+    assert_eq!(
+        (&job["error"]["code"], &job["progress"]["verified"]),
+        (&json!("blob-quota-exceeded"), &json!(1)),
+        "{job}"
+    );
+    assert!(bytes_on_disk(&cluster) <= (input_bytes + TILE_BYTES) as u64, "{} bytes", bytes_on_disk(&cluster));
 }
 
 #[tokio::test]
-async fn planning_writes_nothing_beyond_the_quota() {
-    let cluster = LocalCluster::start().await;
+async fn adapters_need_no_quota_for_a_blob_that_the_project_has() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_agents(1, 1).await;
     let client = cluster.client();
-    set_quota(&client, 4_000_000).await;
-    let input = npy_of_bytes(1000);
-    let (matrix, input_bytes) = (Digest::of(&input).to_string(), input.len() as u64);
-    put_blob(&client, &matrix, input).await;
-    let spec = json!({"op": "syrk", "dtype": "f64", "A": matrix});
-    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
-    assert_eq!(job["error"]["code"], "blob-quota-exceeded", "{job}");
-    assert_eq!(bytes_on_disk(&cluster), input_bytes);
-}
-
-#[tokio::test]
-async fn planning_needs_no_quota_for_a_blob_that_the_project_has() {
-    let cluster = LocalCluster::start().await;
-    let client = cluster.client();
-    let (input, converted) = (npy_of_bytes(100), npy_matrix(100, 100, |_, _| 0.0));
-    set_quota(&client, input.len() + converted.len()).await;
-    let matrix = Digest::of(&input).to_string();
-    put_blob(&client, &matrix, input).await;
-    put_blob(&client, &Digest::of(&converted).to_string(), converted).await;
-    let job = Job::submit(&client, json!({"kind": "blas", "spec": {"op": "syrk", "dtype": "f64", "A": matrix}})).await;
-    let planned = until("planning ends", async || {
-        Some(client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()).filter(|job| job["state"] != "planning")
-    });
-    let job = planned.await;
-    assert_eq!(job["state"], "queued", "{job}");
+    let ((job, input_bytes), output) = (outer_product(&client).await, npy_matrix(100, 100, |_, _| 1.0));
+    set_quota(&client, input_bytes + TILE_BYTES + output.len()).await;
+    put_blob(&client, &Digest::of(&output).to_string(), output).await;
+    Job::submit(&client, job).await.result(&client).await;
 }
 
 #[tokio::test]

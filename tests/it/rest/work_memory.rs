@@ -61,23 +61,6 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
 }
 
 #[tokio::test]
-async fn result_check_that_can_never_fit_fails_its_job() {
-    let mut cluster = small_node().await;
-    cluster.start_agents(1, 1).await;
-    let client = cluster.client();
-    let zeros = async |shape: [u64; 2]| upload(&client, Number::F32, false, &shape, |_| 0).await;
-    let spec = json!({"op": "gemm", "dtype": "f32", "alpha": 0, "beta": 1, "tile": [2048, 4096],
-        "A": zeros([2048, 256]).await, "B": zeros([256, 4096]).await, "C": zeros([2048, 4096]).await});
-    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
-    assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
-    let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
-    assert!(
-        detail.contains("/spec/tile: checking a result needs") && detail.contains("256 MiB; set `tile`"),
-        "{detail}"
-    );
-}
-
-#[tokio::test]
 async fn check_that_was_running_at_two_crashes_fails_only_its_own_job() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();

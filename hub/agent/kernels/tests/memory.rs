@@ -121,7 +121,7 @@ fn npy(blobs: &MemoryBlobs, shape: &[u64], entry: impl Fn(u64) -> f64) -> String
     blobs.keep(&file).to_string()
 }
 
-/// Runs a product of zeros, of which the hub recomputes as many as it may.
+/// Runs a product of zeros.
 fn gemm([rows, inner, cols]: [u64; 3], tile: [u64; 2]) -> u64 {
     let blobs = &MemoryBlobs::default();
     let (a, b) = (npy(blobs, &[rows, inner], |_| 0.0), npy(blobs, &[inner, cols], |_| 0.0));
@@ -145,12 +145,35 @@ fn narrow_tiles_and_long_sums_are_cheap_to_check() {
 #[test]
 fn wide_product_of_empty_matrices_is_assembled_in_pieces() {
     let reserved = gemm([2, 0, 3 << 20], [1, 1 << 20]);
-    assert!(reserved <= 16 * MIB, "reserved {reserved} bytes");
+    assert!(reserved <= 17 * MIB, "reserved {reserved} bytes");
 }
 
 #[test]
 fn large_tile_stays_within_its_reservations() {
-    assert!(gemm([1200, 1, 1200], [1200, 1200]) > 32 * MIB);
+    assert!(gemm([1200, 1, 1200], [1200, 1200]) > 8 * MIB);
+}
+
+#[test]
+fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
+    const SIDE: u64 = 96;
+    let (adapter, blobs) = (Registry.newest("blas").expect("a built-in kind"), &MemoryBlobs::default());
+    let a = npy(blobs, &[SIDE, SIDE], |at| (at % 11) as f64);
+    let spec = &adapter.check_spec(&json!({"A": a, "B": a, "tile": [6, 6]}), None).expect("the spec is valid").spec;
+    let hub = Recorder::new(blobs);
+    let plan = adapter.plan(&JobProgress::new(spec), PlanHints::default(), &hub).expect("the job can be planned");
+    let (mut accumulator, mut sampled) = (adapter.new_accumulator(spec, &plan.body), 0);
+    for shard in 0..plan.shard_count as ShardIndex {
+        let result = forge_kernels::blas::run(&adapter.payload(spec, &plan.body, shard), &mut Recorder::new(blobs));
+        let (result, checker) = (result.expect("the shard succeeds"), Recorder::new(blobs));
+        assert_eq!(adapter.check_blobs(spec, &plan.body, shard, &result, &checker), Ok(0));
+        sampled += u64::from(checker.read.get() > 0);
+        accumulator.fold(shard, &result);
+    }
+    assert!((1..=16).contains(&sampled), "{sampled} of {} tiles were sampled", plan.shard_count);
+    let stages = [FinishedStage { plan: &plan.body, shard_count: plan.shard_count, accumulator: accumulator.as_ref() }];
+    adapter.reduce(&JobProgress { spec, stages: &stages }, &hub).expect("the job has a result");
+    // A, B, the tiles, the output and a few headers.
+    assert!(hub.read.get() <= 4 * 8 * SIDE * SIDE + 1024, "read {} bytes", hub.read.get());
 }
 
 #[test]

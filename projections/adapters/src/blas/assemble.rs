@@ -1,17 +1,24 @@
 //! Streams computed tiles into a single output array.
 
-use super::grid::{Grid, length};
-use super::memory::{TILE, pieces};
+use super::gemm::{length, pieces};
+use super::grid::Grid;
 use super::payload::TileResult;
+use crate::encoding::decode;
 use crate::npy::{Dtype, Header};
+use crate::shard_results::ShardResults;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault, FinishedStage, MemoryCause};
 
 /// Buffer size for output rows.
 const BUFFER_BYTES: u64 = 8 << 20;
+/// The same for a symmetric output. The number of rows in the buffer is the length of the reads that mirror them.
+const SYMMETRIC_BUFFER_BYTES: u64 = 64 << 20;
+/// Memory for each tile's entries in the lists of results and bands.
+const TILE_BYTES: u64 = 256;
+const OUTPUT: MemoryCause = MemoryCause { pointer: "/spec/A", fix: "split the matrices across several jobs" };
 
 /// A row of tiles.
 pub struct Band {
@@ -20,10 +27,31 @@ pub struct Band {
     pub tiles: Vec<(Digest, Range<u64>)>,
 }
 
-/// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size.
+/// Returns the tiles of a finished stage, in shard order.
+pub fn tiles_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
+    let blob = |result: &[u8]| decode::<TileResult>(result).expect("stored results passed their checks").blob;
+    ShardResults::of(stage).parts().map(blob).collect()
+}
+
+/// Stores a matrix product. `tiles` must be in shard order.
 ///
-/// `complete` post-processes each chunk of rows, given the index of its first row. Rows that exceed the buffer are
-/// copied piece by piece instead, which the limits on tiles rule out for a square output.
+/// # Errors
+/// See [`store`].
+pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
+    let mut tiles = tiles.into_iter();
+    let band = |(band, count)| {
+        let [matrices, rows, _] = grid.tile(band, 0).shape();
+        let tiles = (0..count).zip(&mut tiles).map(|(across, blob)| (blob, grid.tile(band, across).cols));
+        Band { height: matrices * rows, tiles: tiles.collect() }
+    };
+    let bands: Vec<Band> = (0..).zip(grid.band_lengths()).map(band).collect();
+    store(grid.product.dtype, shape, grid.product.shape()[2], &bands, grid.lower_only, blobs)
+}
+
+/// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size. What lies to the right of
+/// a band's tiles is mirrored from below the diagonal if `is_symmetric`, and zero otherwise.
+///
+/// Rows that exceed the buffer are copied piece by piece, which the limits on tiles rule out for a square output.
 ///
 /// # Errors
 /// If a blob cannot be read or stored.
@@ -31,98 +59,96 @@ pub fn store(
     dtype: Dtype,
     shape: &[u64],
     cols: u64,
-    bands: impl Iterator<Item = Band>,
-    complete: impl Fn(u64, &mut [u8]) -> Result<(), Fault>,
+    bands: &[Band],
+    is_symmetric: bool,
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
-    let (entry, line) = (dtype.bytes(), (cols * dtype.bytes()) as usize);
-    let bytes = shape.iter().product::<u64>() * entry;
-    blobs.reserve(2 * bytes.min(BUFFER_BYTES), TILE)?;
-    if line as u64 > BUFFER_BYTES {
-        return Header::c_order(dtype, shape).store(wide_rows(entry, bands, blobs), blobs);
+    let (entry, header) = (dtype.bytes(), Header::c_order(dtype, shape));
+    let (line, buffer) = (cols * entry, if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES });
+    let tile_count: u64 = bands.iter().map(|band| band.tiles.len() as u64).sum();
+    blobs.reserve(2 * buffer.min(header.file_bytes()) + TILE_BYTES * tile_count, OUTPUT)?;
+    if line > buffer {
+        return header.store(wide_rows(entry, bands, blobs), blobs);
     }
-    let held = BUFFER_BYTES / line as u64;
-    let mut above = 0;
-    let complete = &complete;
-    let rows = bands.flat_map(|Band { height, tiles }| {
-        let top = above;
-        above += height;
-        (0..height).step_by(held as usize).map(move |from| {
-            let count = held.min(height - from) as usize;
-            let mut out = vec![0; count * line];
-            for (blob, cols) in &tiles {
-                let width = (length(cols) * entry) as usize;
-                let mut rows = vec![0; count * width];
-                blobs.read(blob, from * width as u64, &mut rows)?;
-                let start = (cols.start * entry) as usize;
-                for (line, row) in out.chunks_exact_mut(line).zip(rows.chunks_exact(width)) {
-                    line[start..start + width].copy_from_slice(row);
-                }
+    let chunks = with_tops(bands)
+        .flat_map(|(top, band)| pieces(0..band.height, buffer / line).map(move |rows| (top, band, rows)));
+    let mut held = Vec::new();
+    let chunks = chunks.map(|(top, band, rows)| {
+        let mut out = vec![0; (length(&rows) * line) as usize];
+        for (blob, cols) in &band.tiles {
+            let width = length(cols) * entry;
+            if width == line {
+                blobs.read(blob, rows.start * width, &mut out)?;
+                continue;
             }
-            complete(top + from, &mut out)?;
-            Ok(out)
-        })
+            held.resize((length(&rows) * width) as usize, 0);
+            blobs.read(blob, rows.start * width, &mut held)?;
+            for (line, row) in out.chunks_exact_mut(line as usize).zip(held.chunks_exact(width as usize)) {
+                line[(cols.start * entry) as usize..][..row.len()].copy_from_slice(row);
+            }
+        }
+        let rows = top + rows.start..top + rows.end;
+        let filled = band.tiles.last().map_or(0, |(_, cols)| cols.end);
+        match dtype {
+            _ if !is_symmetric => {}
+            Dtype::F32 => mirror::<4>(bands, rows, filled, out.as_chunks_mut().0, blobs)?,
+            Dtype::F64 => mirror::<8>(bands, rows, filled, out.as_chunks_mut().0, blobs)?,
+        }
+        Ok(out)
     });
-    Header::c_order(dtype, shape).store(rows, blobs)
+    header.store(chunks, blobs)
+}
+
+/// Pairs each band with the index of its first row.
+fn with_tops(bands: &[Band]) -> impl Iterator<Item = (u64, &Band)> {
+    bands.iter().scan(0, |top, band| Some((core::mem::replace(top, *top + band.height), band)))
 }
 
 /// Reads the rows of `bands` in pieces of at most one buffer. `entry` is the size of an entry.
-fn wide_rows(
-    entry: u64,
-    bands: impl Iterator<Item = Band>,
-    blobs: &dyn Blobs,
-) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
-    let rows = bands.flat_map(|Band { height, tiles }| (0..height).map(move |row| (row, tiles.clone())));
+fn wide_rows(entry: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+    let rows = bands.iter().flat_map(|band| (0..band.height).map(move |row| (row, &band.tiles)));
     let ranges = rows.flat_map(move |(row, tiles)| {
-        tiles.into_iter().flat_map(move |(blob, cols)| {
-            let width = length(&cols) * entry;
+        tiles.iter().flat_map(move |(blob, cols)| {
+            let width = length(cols) * entry;
             pieces(row * width..(row + 1) * width, BUFFER_BYTES).map(move |range| (blob, range))
         })
     });
     ranges.map(move |(blob, range)| {
         let mut piece = vec![0; length(&range) as usize];
-        blobs.read(&blob, range.start, &mut piece)?;
+        blobs.read(blob, range.start, &mut piece)?;
         Ok(piece)
     })
 }
 
-/// Stores a matrix product. `parts` must be in tile order.
-///
-/// # Errors
-/// See [`store`].
-pub fn product(grid: &Grid, parts: &[TileResult], shape: &[u64], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
-    let bands = grid.tile_bands().map(|(first, across)| {
-        let tile = grid.tile(first);
-        let tiles = (first..first + across).map(|index| (parts[index as usize].blob, grid.tile(index).cols));
-        Band { height: length(&tile.products) * length(&tile.rows), tiles: tiles.collect() }
-    });
-    let complete =
-        |from: u64, rows: &mut [u8]| if grid.lower_only { mirror(grid, parts, from, rows, blobs) } else { Ok(()) };
-    store(grid.dtype, shape, grid.cols, bands, complete, blobs)
-}
-
-/// Fills the upper triangle of the rows starting at `from` by mirroring the lower triangle.
-fn mirror(grid: &Grid, parts: &[TileResult], from: u64, out: &mut [u8], blobs: &dyn Blobs) -> Result<(), Fault> {
-    let entry = grid.dtype.bytes() as usize;
-    let line = grid.cols as usize * entry;
-    let to = from + (out.len() / line) as u64;
-    for below in from + 1..grid.rows {
-        // Copy entries (below, from..to) of the strict lower triangle, one tile at a time.
-        let mut at = from;
-        let end = to.min(below);
-        while at < end {
-            let index = grid.lower_tile(below, at);
-            let tile = grid.tile(index);
-            let stop = tile.cols.end.min(end);
-            let width = tile.cols.end - tile.cols.start;
-            let mut row = vec![0; (stop - at) as usize * entry];
-            let place = (below - tile.rows.start) * width + (at - tile.cols.start);
-            blobs.read(&parts[index as usize].blob, place * entry as u64, &mut row)?;
-            for (above, bytes) in (at..stop).zip(row.chunks_exact(entry)) {
-                let place = (above - from) as usize * line + below as usize * entry;
-                out[place..place + entry].copy_from_slice(bytes);
+/// Fills `out`, which holds `rows` of a symmetric matrix, from column `filled` on. An entry has `N` bytes.
+fn mirror<const N: usize>(
+    bands: &[Band],
+    rows: Range<u64>,
+    filled: u64,
+    out: &mut [[u8; N]],
+    blobs: &dyn Blobs,
+) -> Result<(), Fault> {
+    /// Rows that are transposed together, so that whole cache lines are written.
+    const GROUP: u64 = 32;
+    let order = out.len() / length(&rows) as usize;
+    for (top, band) in with_tops(bands).filter(|(top, band)| top + band.height > filled) {
+        for (blob, cols) in band.tiles.iter().filter(|(_, cols)| cols.start < rows.end && rows.start < cols.end) {
+            let shared = cols.start.max(rows.start)..cols.end.min(rows.end);
+            let width = length(&shared) as usize;
+            for group in pieces(top.max(filled)..top + band.height, GROUP) {
+                let mut held = vec![[0; N]; length(&group) as usize * width];
+                // Whole rows of the tile are contiguous.
+                let per_read = if shared == *cols { held.len() } else { width };
+                for (below, part) in group.clone().zip(held.chunks_exact_mut(per_read)) {
+                    let first = (below - top) * length(cols) + shared.start - cols.start;
+                    blobs.read(blob, first * N as u64, part.as_flattened_mut())?;
+                }
+                let lines = out.chunks_exact_mut(order).skip((shared.start - rows.start) as usize);
+                for (at, line) in lines.take(width).enumerate() {
+                    let places = line[group.start as usize..].iter_mut();
+                    places.zip(held.chunks(width)).for_each(|(entry, row)| *entry = row[at]);
+                }
             }
-            at = stop;
         }
     }
     Ok(())

@@ -1,20 +1,20 @@
 //! Plans a tiled, left-looking Cholesky factorization `A = L·Lᵀ`.
 //!
 //! Each column of tiles takes two stages: the diagonal tile, then the tiles below it. An entry starts as `s = a_ij`, is
-//! updated as `s = RN(s - RN(l_ik·l_jk))` for ascending `k`, and finishes as `RN(s / l_jj)`, or `RN(√s)` on the
-//! diagonal. This order is independent of the tiling. Only the lower triangle of A is read.
+//! updated as `s = RN(s - l_ik·l_jk)` for ascending `k`, and finishes as `RN(s / l_jj)`, or `RN(√s)` on the diagonal,
+//! all in f64. It is then rounded to the output's dtype. This order is independent of the tiling. Only the lower
+//! triangle of A is read.
 
 use super::assemble::{self, Band};
-use super::grid::length;
-use super::payload::{FactorTile, TileResult};
-use super::shape::Operands;
-use super::spec::Spec;
+use super::cost::{factor_entry_ps, nanoseconds};
+use super::gemm::length;
+use super::grid::TILE_ENTRIES_MAX;
+use super::payload::FactorTile;
 use super::view::MatrixView;
-use crate::encoding::decode;
 use crate::npy::Dtype;
-use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::vec::Vec;
+use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use serde::{Deserialize, Serialize};
@@ -24,16 +24,20 @@ pub const TILES_ACROSS_MAX: u64 = 64;
 /// Target number of tiles along the diagonal.
 const TILES_ACROSS: u64 = 16;
 /// Minimum and maximum tile size chosen by the planner.
-const SIDES: [u64; 2] = [64, 2048];
-const TILE_ENTRIES_MAX: u64 = super::grid::TILE_ENTRIES_MAX;
+const SIDES: [u64; 2] = [512, 2048];
+
+/// The error code for a pivot that is zero or negative.
+pub const NOT_POSITIVE_DEFINITE: &str = "not-positive-definite";
+/// The error code for a pivot that is NaN or infinite, or whose square root the output's dtype cannot hold.
+pub const PIVOT_OUT_OF_RANGE: &str = "pivot-out-of-range";
 
 /// One stage: the diagonal tile of a column, or the tiles below it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CholeskyStage {
     pub dtype: Dtype,
-    a: MatrixView,
+    pub a: MatrixView,
     pub order: u64,
-    side: u64,
+    pub side: u64,
     /// Index of the tile column.
     col: u64,
     /// Finished tiles to the left of this column, in row-major order starting at row `col`.
@@ -43,14 +47,19 @@ pub struct CholeskyStage {
 }
 
 impl CholeskyStage {
-    /// Plans the stage that follows `done`.
+    /// Plans the stage that follows `done`, with the spec's `tile`.
     ///
     /// # Errors
     /// `too-many-tiles` or `tile-too-large`.
-    pub fn next(spec: &Spec, operands: Operands, done: &[FinishedStage<'_>]) -> Result<CholeskyStage, Fault> {
-        let order = operands.rows;
+    pub fn next(
+        a: MatrixView,
+        dtype: Dtype,
+        tile: Option<[u64; 2]>,
+        done: &[FinishedStage<'_>],
+    ) -> Result<CholeskyStage, Fault> {
+        let [_, order, _] = a.shape();
         let chosen = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
-        let side = spec.tile.map_or(chosen.max(order.div_ceil(TILES_ACROSS_MAX)), |tile| tile[0]).min(order);
+        let side = tile.map_or(chosen.max(order.div_ceil(TILES_ACROSS_MAX)), |tile| tile[0]).min(order);
         if side.saturating_mul(side) > TILE_ENTRIES_MAX {
             let detail = format!("a {side}×{side} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new("tile-too-large", detail));
@@ -66,7 +75,7 @@ impl CholeskyStage {
         let left = (col..last_row).flat_map(|row| (0..col).map(move |col| (row, col)));
         let left = left.map(|(row, col)| tiles.get(row, col)).collect();
         let diagonal = below.then(|| tiles.get(col, col));
-        Ok(CholeskyStage { dtype: spec.dtype, a: operands.a, order, side, col, left, diagonal })
+        Ok(CholeskyStage { dtype, a, order, side, col, left, diagonal })
     }
 
     /// Number of tiles along the diagonal.
@@ -92,50 +101,30 @@ impl CholeskyStage {
         let of_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();
         let below = if self.diagonal.is_some() { index + 1 } else { 0 };
         FactorTile {
-            tile: index,
+            index,
             dtype: self.dtype,
-            a: self.a.clone(),
-            order: self.order,
-            side: self.side,
-            row: self.col + below,
-            col: self.col,
+            a: self.a,
+            rows: self.range(self.col + below),
+            cols: self.range(self.col),
             left: of_row(below),
-            above: if below > 0 { of_row(0) } else { Vec::new() },
+            above: of_row(0),
             diagonal: self.diagonal,
         }
     }
 
-    /// Returns whether `result` has the index and shape of this tile.
-    pub fn accepts(&self, index: u64, result: &TileResult) -> bool {
-        let work = self.work(index);
-        result.fits(index, length(&work.range(work.row)), length(&work.range(work.col)), self.dtype)
+    /// Returns the matrix indices covered by tile row or column `at`.
+    fn range(&self, at: u64) -> Range<u64> {
+        at * self.side..((at + 1) * self.side).min(self.order)
     }
 
-    /// Shape of a full tile. Edge tiles may be smaller.
-    pub fn tile_shape(&self) -> [u64; 2] {
-        [self.side; 2]
-    }
-
-    /// Returns an upper bound on an agent's memory for one tile.
-    pub fn kernel_bytes(&self) -> u64 {
-        super::memory::kernel_bytes(self.dtype, 1, self.tile_shape(), self.col * self.side)
-    }
-
-    /// Estimated run time per tile.
-    pub fn tile_cost_ns(&self) -> u64 {
-        let products = self.side * self.side * (self.side * (self.col + 1) + 16);
-        products.saturating_mul(super::grid::PRODUCT_PS) / 1000
-    }
-
-    /// Returns the cost of each tile. An entry in column `j` is a sum of `j` products.
+    /// Returns the cost of each tile.
     pub fn costs(&self) -> ShardCosts {
-        let range = |tile: u64| tile * self.side..((tile + 1) * self.side).min(self.order);
         let rows = if self.diagonal.is_some() { self.col + 1..self.tiles_across() } else { self.col..self.col + 1 };
-        let products = |row: u64| -> u64 {
-            let rows = range(row);
-            range(self.col).map(|col| (rows.end - rows.start.max(col)) * (col + 16)).sum()
+        let cost = |rows: Range<u64>| {
+            let column_ps = |col| (rows.end - rows.start.max(col)) * factor_entry_ps(self.a.number, self.dtype, col);
+            nanoseconds(self.range(self.col).map(column_ps).map(u128::from).sum())
         };
-        rows.map(|row| super::grid::cost_ns(products(row), 1)).collect()
+        rows.map(|row| cost(self.range(row))).collect()
     }
 }
 
@@ -144,8 +133,7 @@ struct Tiles(Vec<Vec<Digest>>);
 
 impl Tiles {
     fn of(done: &[FinishedStage<'_>]) -> Tiles {
-        let blob = |result: &[u8]| decode::<TileResult>(result).expect("stored results passed their checks").blob;
-        Tiles(done.iter().map(|stage| ShardResults::of(stage).parts().map(blob).collect()).collect())
+        Tiles(done.iter().map(assemble::tiles_of).collect())
     }
 
     fn get(&self, row: u64, col: u64) -> Digest {
@@ -162,10 +150,10 @@ impl Tiles {
 /// If a blob cannot be read or stored.
 pub fn factor(last: &CholeskyStage, done: &[FinishedStage<'_>], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
     let tiles = Tiles::of(done);
-    let range = |at: u64| at * last.side..((at + 1) * last.side).min(last.order);
-    let bands = (0..last.tiles_across()).map(|row| Band {
-        height: length(&range(row)),
-        tiles: (0..=row).map(|col| (tiles.get(row, col), range(col))).collect(),
-    });
-    assemble::store(last.dtype, &[last.order; 2], last.order, bands, |_, _| Ok(()), blobs)
+    let band = |row: u64| Band {
+        height: length(&last.range(row)),
+        tiles: (0..=row).map(|col| (tiles.get(row, col), last.range(col))).collect(),
+    };
+    let bands: Vec<Band> = (0..last.tiles_across()).map(band).collect();
+    assemble::store(last.dtype, &[last.order; 2], last.order, &bands, false, blobs)
 }

@@ -17,12 +17,12 @@ pub fn describe() -> Kind {
             | `gemm_batched` | `gemm` on 3-D arrays, batched along the first axis |\n\
             | `cholesky` | the lower triangular L with A = L·Lᵀ |",
         fields: vec![
-            required("op", Type::Enum(&OPS), "The operation to perform."),
-            required("dtype", Type::Enum(&DTYPES), "Precision of the output and of all arithmetic."),
+            with_default("op", Type::Enum(&OPS), "gemm", "The operation to perform."),
+            optional("dtype", Type::Enum(&DTYPES), "Element type of the output; the arithmetic is always f64. Defaults to `f32` if NumPy's product of the operands would be float32, and to `f64` otherwise."),
             with_default("transA", Type::Boolean, false, "Transpose A. Not valid for `cholesky`."),
             with_default("transB", Type::Boolean, false, "Transpose B. Only valid for `gemm` and `gemm_batched`."),
             with_default("alpha", number(), 1.0, "Scalar multiplier of the product. Not valid for `cholesky`."),
-            with_default("beta", number(), 0.0, "Scalar multiplier of C. Not valid for `cholesky`."),
+            optional("beta", number(), "Scalar multiplier of C. Defaults to 1 if there is a `C`, and to 0 otherwise. Not valid for `cholesky`."),
             required("A", Type::Blob, "First matrix."),
             optional("B", Type::Blob, "Second matrix or vector. Required for `gemm`, `gemm_batched` and `gemv`; not valid otherwise."),
             optional("C", Type::Blob, "Matrix or vector to add. Required if `beta` is nonzero."),
@@ -32,8 +32,9 @@ pub fn describe() -> Kind {
                 "Height and width of the tile that each shard computes. Chosen automatically by default. Affects the plan, never the result.",
             )
             .unit("entries"),
+            with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
         ],
         variants: vec![],
-        example: json!({"op": "gemm", "dtype": "f64", "A": blob, "B": blob}),
+        example: json!({"op": "gemm", "A": blob, "B": blob}),
     }
 }

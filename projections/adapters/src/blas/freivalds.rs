@@ -1,174 +1,220 @@
-//! Freivalds' probabilistic check of a matrix product.
+//! Freivalds' check of a finished job, in one pass over each operand.
 //!
-//! Multiplies the tile and its factors by random ±1 vectors and compares `C·x` with `A·(B·x)`, both accumulated in f64.
-//! A residual above the worst-case rounding error bound proves the tile wrong. A residual that exceeds only the
-//! probabilistic bound marks its row as suspicious, and [`super::recompute`] then decides exactly. The probabilistic
-//! bound alone must never reject a tile, because correct results for constant or all-positive data exceed it.
+//! Compares `C·x` with `A·(B·x)` row by row, for a random vector `x`. A residual above the worst-case rounding error
+//! proves the output wrong, so a correct one always passes. `x` is derived from the digest of the whole output, which
+//! changes with every tile. Its entries have random signs and magnitudes in [1, 2), so one vector is enough: a wrong
+//! entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability below 1/t.
 //!
-//! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3; N.
-//! Higham and T. Mary 2019 for the probabilistic bound.
+//! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3.
 
-use super::gemm::{Gemm, ReferenceGemm};
-use super::memory::check_panels;
-use super::real::Real;
+use super::gemm::{length, pieces};
+use super::payload::Product;
+use super::view::{MatrixView, Reader};
 use crate::check_rng::CheckRng;
-use alloc::vec;
+use crate::npy::Dtype;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::ops::Range;
-use forge_projections::adapter::Fault;
+use forge_projections::adapter::{Blobs, Fault};
 
-/// Number of random vectors. A row whose error is four times the threshold passes one trial with probability at most
-/// 0.8125, and all trials with probability at most 1.3e-3. A single wrong entry is visible in every trial.
-pub const TRIALS: usize = 32;
-/// Multiple of the probabilistic bound above which a row is suspicious.
-const SUSPICIOUS: f64 = 8.0;
+/// The error code of a job whose output fails the check.
+pub const WRONG_OUTPUT: &str = "wrong-output";
 
-/// Reads the panel of a factor for a range of the inner dimension, in row-major order.
-pub type Panel<'a, T> = &'a mut dyn FnMut(Range<u64>) -> Result<Vec<T>, Fault>;
+/// Maximum length of the vectors, which bounds the memory. Longer dimensions are processed in pieces.
+const SIDE_MAX: u64 = 1 << 15;
+/// Added to magnitudes, so that relative bounds also cover underflow in f64.
+const FLOOR: f64 = 1e-150;
+/// Rows above this magnitude are not checked, because the check itself could overflow.
+const CEILING: f64 = 1e290;
 
-/// The equation `target = alpha·left·right + beta·c` to be checked.
-pub struct Equation<'a, T> {
-    pub rows: usize,
-    pub cols: usize,
-    pub inner: u64,
-    /// Rows × inner.
-    pub left: Panel<'a, T>,
-    /// Inner × columns.
-    pub right: Panel<'a, T>,
-    pub alpha: f64,
-    pub beta: f64,
-    pub c: &'a [T],
-    pub target: &'a [T],
-    /// Maximum amplification of an underflow error in the residual. At least 1.
-    pub underflow_factor: f64,
+/// What the check of a product saw, which tells whether a search for unusual entries is worthwhile.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Findings {
+    /// Whether some row could not be checked, because it involves NaN, an infinity or a possible overflow.
+    pub is_incomplete: bool,
+    /// Whether a nonzero row of the output lies in or below the subnormal range.
+    pub has_underflow: bool,
+    /// Whether the output has any nonzero entry.
+    pub is_nonzero: bool,
+    /// An upper bound on the magnitude of the entries and of their partial sums.
+    pub magnitude: f64,
 }
 
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct FreivaldsResult {
-    /// Whether some residual exceeds the worst-case rounding error.
-    pub wrong: bool,
-    /// Rows with NaN or infinities, for which the check is inconclusive.
-    pub non_finite_rows: Vec<usize>,
-    /// Columns of the right factor with NaN or infinities, which are excluded from the check.
-    pub non_finite_cols: Vec<usize>,
-    /// Rows with an improbably large residual, worst first.
-    pub suspicious_rows: Vec<usize>,
-}
-
-/// Per-row products with the random vectors, 1-norms and squared 2-norms.
-#[derive(Clone)]
-struct Sums {
-    products: Vec<f64>,
-    absolute: Vec<f64>,
-    squares: Vec<f64>,
-}
-
-impl Sums {
-    fn new(rows: usize) -> Sums {
-        Sums { products: vec![0.0; rows * TRIALS], absolute: vec![0.0; rows], squares: vec![0.0; rows] }
-    }
-
-    /// Computes the sums for `matrix · x`, treating excluded columns as zero.
-    fn of<T: Real>(matrix: &[T], excluded: &[bool], x: &[f64]) -> Sums {
-        let cols = excluded.len();
-        let rows = matrix.len() / cols;
-        let mut sums = Sums::new(rows);
-        let values: Vec<f64> =
-            matrix.iter().enumerate().map(|(at, e)| if excluded[at % cols] { 0.0 } else { e.to_f64() }).collect();
-        ReferenceGemm.f64([rows, cols, TRIALS], &values, x, &mut sums.products);
-        for (row, entries) in values.chunks_exact(cols).enumerate() {
-            sums.absolute[row] = entries.iter().map(|e| e.abs()).sum();
-            sums.squares[row] = entries.iter().map(|e| e * e).sum();
-        }
-        sums
-    }
-
-    /// Adds `left · right`, where `right` holds the sums of a block of the right factor.
-    fn add_product<T: Real>(&mut self, left: &[T], right: &Sums) {
-        let inner = right.absolute.len();
-        let values: Vec<f64> = left.iter().map(|e| e.to_f64()).collect();
-        ReferenceGemm.f64([self.absolute.len(), inner, TRIALS], &values, &right.products, &mut self.products);
-        for (row, entries) in values.chunks_exact(inner).enumerate() {
-            for (at, entry) in entries.iter().enumerate() {
-                self.absolute[row] += entry.abs() * right.absolute[at];
-                self.squares[row] += entry * entry * right.squares[at];
-            }
-        }
-    }
-}
-
-/// Runs the check.
+/// Checks that `output` is `product`.
 ///
 /// # Errors
-/// If a panel cannot be read.
-pub fn run<T: Real>(equation: &mut Equation<'_, T>, rng: &mut CheckRng) -> Result<FreivaldsResult, Fault> {
-    let (rows, cols) = (equation.rows, equation.cols);
-    let signs: Vec<u32> = (0..cols).map(|_| rng.next_u32()).collect();
-    let mut excluded = vec![false; cols];
-    let (product, x) = loop {
-        // Exclude non-finite columns, since 0 · ∞ is NaN.
-        let sign = |col: usize, trial: usize| match (excluded[col], signs[col] >> trial & 1) {
-            (true, _) => 0.0,
-            (false, 0) => 1.0,
-            (false, _) => -1.0,
-        };
-        let x: Vec<f64> = (0..cols * TRIALS).map(|at| sign(at / TRIALS, at % TRIALS)).collect();
-        let mut product = Sums::new(rows);
-        let mut found = vec![false; cols];
-        for inner in check_panels(rows as u64, cols as u64, equation.inner) {
-            let right = (equation.right)(inner.clone())?;
-            for (at, _) in right.iter().enumerate().filter(|(_, e)| !e.is_finite()) {
-                found[at % cols] = true;
-            }
-            product.add_product(&(equation.left)(inner)?, &Sums::of(&right, &excluded, &x));
-        }
-        if found == excluded {
-            break (product, x);
-        }
-        excluded = found;
-    };
-    let target = Sums::of(equation.target, &excluded, &x);
-    let added = match equation.beta {
-        0.0 => Sums::new(rows),
-        _ => Sums::of(equation.c, &excluded, &x),
-    };
-    let mut found = FreivaldsResult {
-        non_finite_cols: (0..cols).filter(|col| excluded[*col]).collect(),
-        ..FreivaldsResult::default()
-    };
-    let mut suspicious_rows = Vec::new();
-    for row in 0..rows {
-        let (alpha, beta) = (equation.alpha, equation.beta);
-        let residuals = (row * TRIALS..(row + 1) * TRIALS)
-            .map(|at| (alpha * product.products[at] + beta * added.products[at] - target.products[at]).abs());
-        // `f64::max` would drop a NaN.
-        let worst = residuals.fold(0.0, |worst: f64, r| if r <= worst { worst } else { r });
-        let size = alpha.abs() * product.absolute[row] + beta.abs() * added.absolute[row];
-        let rounding_bound = rounding_bound::<T>(equation, size, target.absolute[row]);
-        let spread = alpha.abs() * libm::sqrt(product.squares[row] * (equation.inner + 1) as f64)
-            + beta.abs() * libm::sqrt(added.squares[row])
-            + libm::sqrt(target.squares[row]);
-        let unlikely = SUSPICIOUS * T::UNIT_ROUNDOFF * spread;
-        match worst.is_finite() && rounding_bound.is_finite() {
-            false => found.non_finite_rows.push(row),
-            true if worst > rounding_bound => found.wrong = true,
-            true if worst > unlikely => suspicious_rows.push((row, worst / unlikely)),
-            true => {}
-        }
-    }
-    suspicious_rows.sort_by(|a, b| b.1.total_cmp(&a.1));
-    found.suspicious_rows = suspicious_rows.into_iter().map(|(row, _)| row).collect();
-    Ok(found)
+/// [`WRONG_OUTPUT`], or if a blob cannot be read.
+pub fn product(product: &Product, output: MatrixView, blobs: &dyn Blobs) -> Result<Findings, Fault> {
+    let (dtype, mut findings) = (product.dtype, Findings::default());
+    each_row(product, output, Probe::new(output), blobs, |row| {
+        let (cols, magnitude) = (row.cols as f64, row.sum_size.max(row.expected_size));
+        let is_tiny = row.found_size < dtype.min_normal();
+        findings.has_underflow |= is_tiny && (row.found_size > 0.0 || row.expected.abs() > row.rounding);
+        findings.is_nonzero |= row.found_size != 0.0;
+        findings.magnitude = findings.magnitude.max(magnitude);
+        let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
+        findings.is_incomplete |= !is_checked;
+        !is_checked || row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal()))
+    })?;
+    Ok(findings)
 }
 
-/// Bounds the residual of a correct row: rounding in the tile's dtype, rounding of this check in f64, and underflow.
-/// `size` is the row's entry of `|alpha| |A| |B| 1 + |beta| |C| 1`, and `tile` its entry of `|T| 1`.
-fn rounding_bound<T: Real>(equation: &Equation<'_, T>, size: f64, tile: f64) -> f64 {
-    let gamma = |count: f64, unit: f64| count * unit / (1.0 - count * unit);
-    let (inner, cols) = (equation.inner as f64, equation.cols as f64);
-    let in_tile = gamma(inner + 4.0, T::UNIT_ROUNDOFF) * size;
-    let in_check = gamma(inner + cols + 16.0, f64::UNIT_ROUNDOFF) * (size + tile);
-    let underflow = T::SMALLEST * cols * (inner + 4.0) * (2.0 + equation.underflow_factor);
-    // Allow for rounding in the bound itself.
-    1.001 * (in_tile + in_check + underflow)
+/// Checks that `a = factor·factorᵀ`. `diagonal_max` is the largest entry on the factor's diagonal.
+///
+/// # Errors
+/// [`WRONG_OUTPUT`], or if a blob cannot be read.
+pub fn factor(
+    a: MatrixView,
+    factor: MatrixView,
+    dtype: Dtype,
+    diagonal_max: f64,
+    blobs: &dyn Blobs,
+) -> Result<(), Fault> {
+    let inner = a.shape()[1];
+    let product = Product { dtype, alpha: 1.0, beta: 0.0, inner, a: factor, b: factor.transpose(), c: None };
+    each_row(&product, a, Probe::new(factor), blobs, |row| {
+        // The residual multiplies the underflow error of a quotient by its divisor.
+        let underflow = row.cols as f64 * dtype.min_normal() * diagonal_max;
+        row.found_size >= CEILING || row.agrees(2.0 * dtype.epsilon() * (row.expected_size + underflow))
+    })
+}
+
+/// One row of both sides of the equation, multiplied by the random vector. A *size* is the same with absolute values.
+struct Row {
+    cols: u64,
+    /// `alpha·A·(B·x) + beta·C·x`.
+    expected: f64,
+    expected_size: f64,
+    /// The size of `A·(B·x)`.
+    sum_size: f64,
+    /// `target·x`.
+    found: f64,
+    found_size: f64,
+    /// A bound on the rounding errors in f64, of both the shards and this check.
+    rounding: f64,
+}
+
+impl Row {
+    /// `stored` bounds the effect of rounding the output to its dtype.
+    fn agrees(&self, stored: f64) -> bool {
+        let tolerance = self.rounding + stored;
+        tolerance.is_finite() && (self.expected - self.found).abs() <= tolerance
+    }
+}
+
+/// Multiplies both sides of `target = product` by `x`, and fails unless `accepts` holds for every row.
+fn each_row(
+    product: &Product,
+    target: MatrixView,
+    x: Probe,
+    blobs: &dyn Blobs,
+    mut accepts: impl FnMut(&Row) -> bool,
+) -> Result<(), Fault> {
+    let (Product { alpha, beta, inner, .. }, [count, height, width]) = (*product, product.shape());
+    let [mut a, mut b, mut target] = [product.a, product.b, target].map(MatrixView::reader);
+    let mut c = product.c.map(MatrixView::reader);
+    let [mut right, mut sum, mut added, mut found]: [Probe; 4] = Default::default();
+    let blocks =
+        || pieces(0..height, SIDE_MAX).flat_map(|rows| pieces(0..width, SIDE_MAX).map(move |c| (rows.clone(), c)));
+    for (matrix, (rows, cols)) in (0..count).flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
+        sum.reset(&rows, FLOOR);
+        for terms in pieces(0..inner, SIDE_MAX) {
+            right.reset(&terms, FLOOR);
+            right.add(&mut b, matrix, [&terms, &cols], &x, blobs)?;
+            sum.add(&mut a, matrix, [&rows, &terms], &right, blobs)?;
+        }
+        added.reset(&rows, FLOOR);
+        if let Some(c) = &mut c {
+            added.add(c, matrix, [&rows, &cols], &x, blobs)?;
+        }
+        found.reset(&rows, 0.0);
+        found.add(&mut target, matrix, [&rows, &cols], &x, blobs)?;
+        // The unit roundoff is half of `EPSILON`, and every term is rounded once by a shard and once here.
+        let gamma = 1.01 * f64::EPSILON * (inner + length(&cols) + 8) as f64;
+        for (at, index) in rows.enumerate() {
+            let expected_size = alpha.abs() * sum.sizes[at] + beta.abs() * added.sizes[at];
+            let row = Row {
+                cols: length(&cols),
+                expected: alpha * sum.values[at] + beta * added.values[at],
+                expected_size,
+                sum_size: sum.sizes[at],
+                found: found.values[at],
+                found_size: found.sizes[at],
+                rounding: gamma * expected_size,
+            };
+            if !accepts(&row) {
+                let of = if count > 1 { format!(" of matrix {matrix}") } else { "".into() };
+                let detail = format!(
+                    "the output failed its final check at row {index}{of}, so an agent returned a wrong tile; submit \
+                     the job again with `critical` verification, which finds the agent"
+                );
+                return Err(Fault::new(WRONG_OUTPUT, detail));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A vector, and the sums of the absolute values of its entries' terms.
+#[derive(Default)]
+struct Probe {
+    values: Vec<f64>,
+    sizes: Vec<f64>,
+}
+
+impl Probe {
+    /// Returns the random vector for an output.
+    fn new(output: MatrixView) -> Probe {
+        let mut rng = CheckRng::new(&output.blob, 0, 0);
+        let mut values = vec![0.0; output.shape()[2].min(SIDE_MAX) as usize];
+        for value in &mut values {
+            let uniform = (f64::from(rng.next_u32().cast_signed()) + 0.5) / f64::from(1u32 << 31);
+            *value = uniform + uniform.signum();
+        }
+        Probe { sizes: values.iter().map(|value| value.abs()).collect(), values }
+    }
+
+    fn reset(&mut self, indices: &Range<u64>, size: f64) {
+        for (entries, value) in [(&mut self.values, 0.0), (&mut self.sizes, size)] {
+            entries.clear();
+            entries.resize(length(indices) as usize, value);
+        }
+    }
+
+    /// Adds the product of a block of a matrix and `x`.
+    fn add(
+        &mut self,
+        reader: &mut Reader,
+        matrix: u64,
+        block: [&Range<u64>; 2],
+        x: &Probe,
+        blobs: &dyn Blobs,
+    ) -> Result<(), Fault> {
+        reader.scan(matrix, block, blobs, &mut |run| {
+            if run.is_column {
+                let (factor, factor_size) = (x.values[run.col], x.sizes[run.col]);
+                let sums = self.values[run.row..].iter_mut().zip(&mut self.sizes[run.row..]);
+                for ((value, size), entry) in sums.zip(run.values) {
+                    *value += entry * factor;
+                    *size += entry.abs() * factor_size;
+                }
+            } else {
+                self.values[run.row] += dot(run.values, &x.values[run.col..], |entry| entry);
+                self.sizes[run.row] += dot(run.values, &x.sizes[run.col..], f64::abs);
+            }
+        })
+    }
+}
+
+/// Returns the sum of `map(row[i])·x[i]` over `row`, in a fixed order that compilers can vectorize.
+pub(super) fn dot(row: &[f64], x: &[f64], map: impl Fn(f64) -> f64) -> f64 {
+    const LANES: usize = 8;
+    let ((rows, row_rest), (xs, x_rest)) = (row.as_chunks::<LANES>(), x[..row.len()].as_chunks::<LANES>());
+    let mut sums = [0.0; LANES];
+    for (row, x) in rows.iter().zip(xs) {
+        for lane in 0..LANES {
+            sums[lane] += map(row[lane]) * x[lane];
+        }
+    }
+    row_rest.iter().zip(x_rest).map(|(entry, x)| map(*entry) * x).chain(sums).sum()
 }

@@ -1,6 +1,7 @@
 //! Matrix multiplication with a fixed order of operations.
 
-use super::real::Real;
+use alloc::vec;
+use alloc::vec::Vec;
 use core::ops::Range;
 
 /// Matrix multiplication, `acc += a·b`.
@@ -11,10 +12,6 @@ pub trait Gemm {
     /// `shape` is `[rows, inner, cols]`. `a` is rows × inner, `b` is inner × cols and `acc` is rows × cols, all
     /// row-major.
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]);
-    /// See [`Gemm::f64`].
-    fn f32(&self, shape: [usize; 3], a: &[f32], b: &[f32], acc: &mut [f32]) {
-        naive(shape, a, b, acc, libm::fmaf);
-    }
 }
 
 /// The naive triple loop. Optimized implementations must match it bit for bit.
@@ -22,34 +19,45 @@ pub trait Gemm {
 pub struct ReferenceGemm;
 
 impl Gemm for ReferenceGemm {
-    fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]) {
-        naive(shape, a, b, acc, libm::fma);
-    }
-}
-
-fn naive<T: Real>([_, inner, cols]: [usize; 3], a: &[T], b: &[T], acc: &mut [T], fma: impl Fn(T, T, T) -> T) {
-    if inner == 0 || cols == 0 {
-        return;
-    }
-    for (a, acc) in a.chunks_exact(inner).zip(acc.chunks_exact_mut(cols)) {
-        for (factor, b) in a.iter().zip(b.chunks_exact(cols)) {
-            for (sum, entry) in acc.iter_mut().zip(b) {
-                *sum = fma(*factor, *entry, *sum);
+    fn f64(&self, [_, inner, cols]: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]) {
+        if inner == 0 || cols == 0 {
+            return;
+        }
+        for (a, acc) in a.chunks_exact(inner).zip(acc.chunks_exact_mut(cols)) {
+            for (factor, b) in a.iter().zip(b.chunks_exact(cols)) {
+                for (sum, entry) in acc.iter_mut().zip(b) {
+                    *sum = libm::fma(*factor, *entry, *sum);
+                }
             }
         }
     }
 }
 
-/// Partitions `0..inner` into ascending blocks that take milliseconds to multiply and have panels of a few megabytes.
-pub fn inner_blocks(rows: u64, cols: u64, inner: u64) -> impl Iterator<Item = Range<u64>> {
-    let length = inner_block_length(rows, cols);
-    (0..inner.div_ceil(length)).map(move |at| at * length..((at + 1) * length).min(inner))
+/// Transposes a row-major matrix that has `cols` columns.
+pub fn transposed(matrix: &[f64], cols: usize) -> Vec<f64> {
+    // Eight rows at a time, so that whole cache lines are written.
+    const BAND: usize = 8;
+    if matrix.is_empty() {
+        return Vec::new();
+    }
+    let rows = matrix.len() / cols;
+    let mut out = vec![0.0; matrix.len()];
+    for (at, band) in matrix.chunks(BAND * cols).enumerate() {
+        for (col, line) in out.chunks_exact_mut(rows).enumerate() {
+            for (entry, row) in line[at * BAND..].iter_mut().zip(band.chunks(cols)) {
+                *entry = row[col];
+            }
+        }
+    }
+    out
 }
 
-/// Returns the length of all [`inner_blocks`] but the last.
-pub fn inner_block_length(rows: u64, cols: u64) -> u64 {
-    const PRODUCTS: u64 = 1 << 27;
-    const PANEL_ENTRIES: u64 = 1 << 23;
-    let few = (PRODUCTS / (rows * cols).max(1)).max(64);
-    few.min(PANEL_ENTRIES / (rows + cols)).max(1)
+/// Splits a range into consecutive ranges of at most `length`.
+pub fn pieces(range: Range<u64>, length: u64) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range.step_by(length as usize).map(move |start| start..end.min(start + length))
+}
+
+pub fn length(range: &Range<u64>) -> u64 {
+    range.end - range.start
 }

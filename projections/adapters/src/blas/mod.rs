@@ -1,41 +1,43 @@
 //! The `blas` kind: matrix products and Cholesky factorizations that are bit-identical across machines and tilings.
 //!
-//! An entry of a product starts as `acc = +0`, is updated as `acc = RN(acc + RN(a_ik·b_kj))` for ascending `k`, and
-//! finishes as `RN(RN(alpha·acc) + RN(beta·c))`, where `RN` rounds to nearest in the job's dtype. Each shard computes one
-//! tile of the output.
+//! All arithmetic is in f64, whatever the types of the operands. A block of [`payload::SUM_TERMS`] terms starts as
+//! `s = +0` and is updated as `s = RN(s + a_ik·b_kj)` for ascending `k`, where `RN` rounds to nearest. The blocks are
+//! added in order, and the entry finishes as `RN(RN(alpha·sum) + RN(beta·c))`, rounded to the output's dtype. Each shard
+//! computes one tile of the output, and reads the client's files as they are.
 
-pub mod assemble;
+mod assemble;
+mod caveats;
 pub mod cholesky;
+mod cost;
 pub mod factor;
 pub(crate) mod fields;
 mod freivalds;
 pub mod gemm;
 pub mod grid;
-mod memory;
+pub mod memory;
 pub mod payload;
-pub mod real;
-mod recompute;
 pub mod result;
-pub mod shape;
+mod shape;
 pub mod spec;
-pub mod verify;
+mod verify;
 pub mod view;
 
 use crate::canonical::{canonical, parse_checked};
 use crate::encoding::{decode, encode};
-use crate::faults::Faults;
+use crate::faults::{Faults, FileFault};
 use crate::json;
-use crate::npy::{self, Dtype};
+use crate::npy::Header;
 use crate::results::Document;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
-use cholesky::CholeskyStage;
+use cholesky::{CholeskyStage, NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE};
+use factor::Conditioning;
 use forge_event::{Digest, Resources, ShardIndex};
 use forge_projections::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts,
-    SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
+    ShardCosts, SpecFault, UploadLimit,
 };
 use grid::Grid;
 use payload::{Payload, TileResult};
@@ -44,32 +46,24 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shape::Operands;
 use spec::{Op, Spec};
+use view::MatrixView;
 
 /// The adapter for `blas` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Blas;
 
 /// The body of a plan.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 enum Stage {
     Product(Grid),
     Factor(CholeskyStage),
 }
 
 impl Stage {
-    fn next(spec: &Spec, past: &JobProgress<'_>, slots: u32, blobs: &dyn Blobs) -> Result<Stage, Fault> {
-        let mut faults = Faults::default();
-        // Convert integers and big-endian floats to the job's dtype first.
-        let plain = |blob: &Digest| npy::with_dtype(blobs, blob, spec.dtype);
-        let (b, c) = (spec.b.as_ref().map(plain).transpose()?, spec.c.as_ref().map(plain).transpose()?);
-        let spec = &Spec { a: plain(&spec.a)?, b, c, ..spec.clone() };
-        let Some(operands) = Operands::read(spec, blobs, &mut faults) else {
-            let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
-            return Err(Fault::new(first.code, format!("{}: {}", first.pointer, first.detail)));
-        };
+    fn next(spec: &Spec, operands: &Operands, done: &[FinishedStage<'_>], slots: u32) -> Result<Stage, Fault> {
         match spec.op {
-            Op::Cholesky => Ok(Stage::Factor(CholeskyStage::next(spec, operands, past.stages)?)),
-            _ => Ok(Stage::Product(Grid::new(spec, operands, slots)?)),
+            Op::Cholesky => CholeskyStage::next(operands.a, operands.dtype, spec.tile, done).map(Stage::Factor),
+            _ => Grid::new(spec, operands.product(spec), slots).map(Stage::Product),
         }
     }
 
@@ -92,20 +86,20 @@ impl Stage {
     }
 }
 
-impl Payload {
-    fn blobs(&self) -> Vec<Digest> {
-        let mut blobs: Vec<Digest> = match self {
-            Payload::Product(work) => {
-                [Some(&work.a), Some(&work.b), work.c.as_ref()].into_iter().flatten().map(|view| view.blob).collect()
-            }
-            Payload::Factor(work) => {
-                let tiles = work.left.iter().chain(&work.above).chain(&work.diagonal);
-                tiles.chain([&work.a.blob]).copied().collect()
-            }
-        };
-        blobs.sort_unstable();
-        blobs.dedup();
-        blobs
+/// Reads the headers of operands that were validated at submission.
+fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
+    let mut faults = Faults::default();
+    Operands::read(spec, blobs, &mut faults).ok_or_else(|| {
+        let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
+        Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
+    })
+}
+
+/// Returns what a `strict` job rejects about an operand, if anything.
+fn problem(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
+    match caveats::non_finite(name, view, blobs)? {
+        None => caveats::asymmetry(name, view, blobs),
+        found => Ok(found),
     }
 }
 
@@ -133,20 +127,25 @@ impl Adapter for Blas {
         let spec: Spec = parse_checked(spec);
         let mut faults = Faults::default();
         if let Some(operands) = Operands::read(&spec, blobs, &mut faults) {
-            let first = match spec.op {
-                Op::Cholesky => CholeskyStage::next(&spec, operands, &[]).map(drop),
-                _ => Grid::new(&spec, operands, 1).map(drop),
-            };
-            if let Err(fault) = first {
-                let pointer = if spec.tile.is_some() { "/spec/tile" } else { "/spec/A" };
-                faults.add(pointer, fault.code, fault.detail, "omit `tile` to let the planner choose");
+            if let Err(fault) = Stage::next(&spec, &operands, &[], 1) {
+                let (pointer, fix) = match spec.tile {
+                    Some(_) => ("/spec/tile", "omit `tile` to let the planner choose"),
+                    None => ("/spec/A", "split the matrices across several jobs"),
+                };
+                faults.add(pointer, fault.code, fault.detail, fix);
+            }
+            for (name, view) in operands.used(&spec).into_iter().filter(|_| spec.strict) {
+                if let Some(fault) = problem(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
+                    faults.add_file(&format!("/spec/{name}"), fault);
+                }
             }
         }
         faults.finish(Some(()))
     }
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-        let stage = Stage::next(&parse_checked(past.spec), past, hints.slots, blobs)?;
+        let spec: Spec = parse_checked(past.spec);
+        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?;
         let last = match &stage {
             Stage::Product(_) => true,
             Stage::Factor(level) => level.is_last(),
@@ -154,11 +153,8 @@ impl Adapter for Blas {
         Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
     }
 
-    fn shard_cost_ns(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        match Stage::decode(&plan.body) {
-            Stage::Product(grid) => grid.tile_cost_ns(),
-            Stage::Factor(level) => level.tile_cost_ns(),
-        }
+    fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
+        self.shard_costs(spec, plan).runs().map(|(_, ns)| ns).max().unwrap_or(0)
     }
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
@@ -171,32 +167,41 @@ impl Adapter for Blas {
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
         crate::memory::shard_resources(match Stage::decode(&plan.body) {
             Stage::Product(grid) => grid.kernel_bytes(),
-            Stage::Factor(level) => level.kernel_bytes(),
+            Stage::Factor(level) => memory::factor_bytes(level.side),
         })
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known = json::object([("op", spec.op.name().into()), ("dtype", spec::dtype_name(spec.dtype).into())]);
-        let (shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
+        let mut known = json::object([("op", spec.op.name().into())]);
+        let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
             None => return known,
-            Some(Stage::Product(grid)) => {
-                (spec.op.shape(grid.products, grid.rows, grid.cols), grid.inner, grid.tile_shape())
+            Some(Stage::Product(Grid { product, tile_shape: [_, height, width], .. })) => {
+                (product.dtype, product.shape(), product.a.shape()[2], [height, width])
             }
-            Some(Stage::Factor(level)) => (spec.op.shape(1, level.order, level.order), level.order, level.tile_shape()),
+            Some(Stage::Factor(level)) => (level.dtype, level.a.shape(), level.order, [level.side; 2]),
         };
-        known.extend(json::object([("shape", shape.into()), ("inner", inner.into()), ("tile", tile.to_vec().into())]));
+        known.extend(json::object([
+            ("dtype", spec::dtype_name(dtype).into()),
+            ("shape", spec.op.shape(shape).into()),
+            ("inner", inner.into()),
+            ("tile", tile.to_vec().into()),
+        ]));
         known
     }
 
     fn is_permanent(&self, code: &str) -> bool {
-        code == "not-positive-definite"
+        [NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE].contains(&code)
     }
 
     fn advice(&self, code: &str) -> &'static str {
         match code {
-            "not-positive-definite" => {
-                "check that A is symmetric positive definite, or add a small multiple of the identity to it"
+            NOT_POSITIVE_DEFINITE => {
+                "check that A is symmetric positive definite, or add a small multiple of the identity to it; if A is \
+                 nearly singular and the output is f32, set `dtype=f64`"
+            }
+            PIVOT_OUT_OF_RANGE => {
+                "set `strict=true` to locate NaN and infinite values in A; if there are none, rescale A"
             }
             _ => adapter::DEFAULT_ADVICE,
         }
@@ -218,18 +223,11 @@ impl Adapter for Blas {
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
-        let (lengths, dtype) = match Stage::decode(plan).work(shard) {
-            Payload::Product(work) => ([work.products, work.rows, work.cols], work.dtype),
-            Payload::Factor(work) => ([0..1, work.range(work.row), work.range(work.col)], work.dtype),
-        };
-        UploadLimit::one_blob(lengths.iter().map(grid::length).fold(dtype.bytes(), u64::saturating_mul))
+        UploadLimit::one_blob(Stage::decode(plan).work(shard).tile_bytes())
     }
 
-    fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
-        let is_valid = decode::<TileResult>(result).is_some_and(|result| match Stage::decode(plan) {
-            Stage::Product(grid) => grid.accepts(shard.into(), &result),
-            Stage::Factor(level) => level.accepts(shard.into(), &result),
-        });
+    fn check_result(&self, _spec: &[u8], _plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
+        let is_valid = decode::<TileResult>(result).is_some_and(|result| result.index == u64::from(shard));
         if is_valid { 0 } else { verify::CHECK_FORM }
     }
 
@@ -246,39 +244,41 @@ impl Adapter for Blas {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         let Some(result) = decode::<TileResult>(result) else { return Ok(verify::CHECK_FORM) };
-        match Stage::decode(plan).work(shard) {
-            Payload::Product(work) => match work.dtype {
-                Dtype::F32 => verify::product::<f32>(&work, &result, blobs),
-                Dtype::F64 => verify::product::<f64>(&work, &result, blobs),
-            },
-            Payload::Factor(work) => match work.dtype {
-                Dtype::F32 => factor::check::<f32>(&work, &result, blobs),
-                Dtype::F64 => factor::check::<f64>(&work, &result, blobs),
-            },
+        let stage = Stage::decode(plan);
+        let work = stage.work(shard);
+        if blobs.bytes(&result.blob)? != work.tile_bytes() {
+            return Ok(verify::CHECK_LENGTH);
+        }
+        match work {
+            Payload::Product(work) => verify::product(&work, result.blob, stage.tile_count(), blobs),
+            Payload::Factor(work) => verify::factor(&work, result.blob, blobs),
         }
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let spec: Spec = parse_checked(past.spec);
+        let operands = operands(&spec, blobs)?;
+        let (dtype, shape) = (operands.dtype, spec.op.shape(operands.product(&spec).shape()));
+        let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
         let last = past.stages.last().expect("a job that is reduced has a stage");
-        let (shape, output) = match Stage::decode(last.plan) {
+        let (output, warnings) = match Stage::decode(last.plan) {
             Stage::Product(grid) => {
-                let parts: Option<Vec<TileResult>> = ShardResults::of(last).parts().map(decode).collect();
-                let parts = parts.expect("stored results passed their checks");
-                let shape = spec.op.shape(grid.products, grid.rows, grid.cols);
-                let kept = assemble::product(&grid, &parts, &shape, blobs)?;
-                (shape, kept)
+                let output = assemble::product(&grid, assemble::tiles_of(last), &shape, blobs)?;
+                let findings = freivalds::product(&grid.product, view(output), blobs)?;
+                (output, caveats::of_product(&grid.product, &operands.used(&spec), view(output), findings, blobs)?)
             }
             Stage::Factor(level) => {
-                let shape = spec.op.shape(1, level.order, level.order);
-                (shape, cholesky::factor(&level, past.stages, blobs)?)
+                let output = cholesky::factor(&level, past.stages, blobs)?;
+                let conditioning = Conditioning::of(view(output), blobs)?;
+                freivalds::factor(level.a, view(output), dtype, conditioning.diagonal_max, blobs)?;
+                (output, caveats::of_factor(level.a, dtype, conditioning, blobs)?)
             }
         };
-        Ok(BlasResult { op: spec.op, dtype: spec.dtype, shape, output: output.into() }.encode())
+        Ok(BlasResult { op: spec.op, dtype, shape, output: output.into(), warnings }.encode())
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        256 + plan.shard_count * (payload::TILE_RESULT_BYTES_MAX + ENTRY_BYTES as u64)
+        256 + plan.shard_count * (TileResult::BYTES_MAX + ENTRY_BYTES as u64)
     }
 
     fn accumulators_are_small(&self) -> bool {

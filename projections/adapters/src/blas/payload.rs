@@ -1,92 +1,154 @@
 //! Shard payloads and results.
 
-use super::real::Real;
-use super::view::{MatrixView, Read};
+use super::gemm::length;
+use super::view::MatrixView;
 use crate::npy::Dtype;
-use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of an encoded [`TileResult`].
-pub const TILE_RESULT_BYTES_MAX: u64 = 32 + 4 * 10;
+/// The products of an entry are summed in blocks of this many terms, and the blocks are then added in order. The
+/// rounding error of a sum of `k` terms therefore grows with `SUM_TERMS + k / SUM_TERMS` instead of `k`.
+pub const SUM_TERMS: u64 = 4096;
 
 /// The work of one shard.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Payload {
     Product(ProductTile),
     Factor(FactorTile),
 }
 
-/// A tile of `alpha·A·B + beta·C`, or several whole products stacked vertically.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ProductTile {
-    pub tile: u64,
+impl Payload {
+    /// Returns the blobs that the shard reads, sorted and deduplicated.
+    pub fn blobs(&self) -> Vec<Digest> {
+        let mut blobs: Vec<Digest> = match self {
+            Payload::Product(ProductTile { product, .. }) => {
+                [product.a, product.b].iter().chain(&product.c).map(|view| view.blob).collect()
+            }
+            Payload::Factor(work) => {
+                work.left.iter().chain(&work.above).chain(&work.diagonal).chain([&work.a.blob]).copied().collect()
+            }
+        };
+        blobs.sort_unstable();
+        blobs.dedup();
+        blobs
+    }
+
+    /// Returns the size of the tile that the shard stores.
+    pub fn tile_bytes(&self) -> u64 {
+        let (shape, dtype) = match self {
+            Payload::Product(work) => (work.tile.shape(), work.product.dtype),
+            Payload::Factor(work) => (work.shape(), work.dtype),
+        };
+        shape.iter().product::<u64>() * dtype.bytes()
+    }
+}
+
+/// A batch of `alpha·A·B + beta·C`.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Product {
+    /// The type of the output.
     pub dtype: Dtype,
-    /// The bit pattern of an f64, rounded to `dtype` before use. Likewise `beta`.
-    pub alpha: u64,
-    pub beta: u64,
+    pub alpha: f64,
+    pub beta: f64,
+    /// Terms per entry. 0 if `alpha` is 0, so that A and B are not read and their NaNs do not propagate.
     pub inner: u64,
     pub a: MatrixView,
     pub b: MatrixView,
+    /// `None` if `beta` is 0, for the same reason.
     pub c: Option<MatrixView>,
-    /// Whether C is symmetric, in which case only its lower triangle is read.
-    pub symmetric: bool,
-    pub products: Range<u64>,
+}
+
+impl Product {
+    /// Returns the number of matrices, rows and columns of the output.
+    pub fn shape(&self) -> [u64; 3] {
+        let ([count, rows, _], [_, _, cols]) = (self.a.shape(), self.b.shape());
+        [count, rows, cols]
+    }
+
+    /// Turns `sums` into `RN(RN(alpha·sum) + RN(beta·c))`, given the same entries of C if it is used.
+    pub fn scale(&self, sums: &mut [f64], c: Option<Vec<f64>>) {
+        match c {
+            None => sums.iter_mut().for_each(|sum| *sum *= self.alpha),
+            Some(c) if self.alpha == 0.0 => sums.iter_mut().zip(c).for_each(|(sum, c)| *sum = self.beta * c),
+            Some(c) => sums.iter_mut().zip(c).for_each(|(sum, c)| *sum = self.alpha * *sum + self.beta * c),
+        }
+    }
+}
+
+/// Position of a tile in the output: a block of one matrix, or several whole matrices.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Tile {
+    pub matrices: Range<u64>,
     pub rows: Range<u64>,
     pub cols: Range<u64>,
+}
+
+impl Tile {
+    /// Returns the number of matrices, rows and columns.
+    pub fn shape(&self) -> [u64; 3] {
+        [&self.matrices, &self.rows, &self.cols].map(length)
+    }
+}
+
+/// A tile of a product.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct ProductTile {
+    /// Index of the shard in its stage.
+    pub index: u64,
+    pub product: Product,
+    pub tile: Tile,
 }
 
 /// A tile of a Cholesky factor.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FactorTile {
-    pub tile: u64,
+    /// Index of the shard in its stage.
+    pub index: u64,
     pub dtype: Dtype,
     pub a: MatrixView,
-    /// Order of the matrix.
-    pub order: u64,
-    pub side: u64,
-    /// Row index of the tile, in tiles. Likewise `col`.
-    pub row: u64,
-    pub col: u64,
-    /// Finished tiles to the left of this one.
+    /// The tile's rows in the matrix. Likewise `cols`.
+    pub rows: Range<u64>,
+    pub cols: Range<u64>,
+    /// Finished tiles to the left of this one, which are all equally wide.
     pub left: Vec<Digest>,
-    /// Finished tiles to the left of the column's diagonal tile. Empty for the diagonal tile itself.
+    /// Finished tiles to the left of the column's diagonal tile.
     pub above: Vec<Digest>,
     /// The column's diagonal tile. `None` for the diagonal tile itself.
     pub diagonal: Option<Digest>,
 }
 
+impl FactorTile {
+    /// Returns the number of matrices, rows and columns.
+    pub fn shape(&self) -> [u64; 3] {
+        [1, length(&self.rows), length(&self.cols)]
+    }
+
+    /// Yields the tiles of `left` and `above` in pairs, from left to right.
+    pub fn finished(&self) -> impl Iterator<Item = [MatrixView; 2]> + '_ {
+        self.left.iter().zip(&self.above).map(|(left, above)| {
+            let side = self.cols.start / self.left.len() as u64;
+            let view = |blob: &Digest, rows| MatrixView::tile(*blob, self.dtype, [1, length(rows), side]);
+            [view(left, &self.rows), view(above, &self.cols)]
+        })
+    }
+
+    /// Views the column's diagonal tile, unless this is it.
+    pub fn diagonal(&self) -> Option<MatrixView> {
+        self.diagonal.map(|blob| MatrixView::tile(blob, self.dtype, [1, length(&self.cols), length(&self.cols)]))
+    }
+}
+
 /// A computed tile. Its blob holds little-endian entries in row-major order, without a header.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TileResult {
-    pub tile: u64,
-    /// Total rows across all products in the shard.
-    pub rows: u64,
-    pub cols: u64,
+    /// Index of the shard in its stage.
+    pub index: u64,
     pub blob: Digest,
-    pub bytes: u64,
 }
 
 impl TileResult {
-    /// Returns whether the index, shape and size match the plan.
-    pub fn fits(&self, tile: u64, rows: u64, cols: u64, dtype: Dtype) -> bool {
-        (self.tile, self.rows, self.cols) == (tile, rows, cols) && self.bytes == rows * cols * dtype.bytes()
-    }
-}
-
-impl ProductTile {
-    /// Reads this tile of C, or returns zeros if C is unused.
-    ///
-    /// # Errors
-    /// Propagates errors from `read`.
-    pub fn c_entries<T: Real, E>(&self, product: u64, read: Read<'_, E>) -> Result<Vec<T>, E> {
-        let (rows, cols) = (self.rows.clone(), self.cols.clone());
-        match &self.c {
-            Some(c) if self.symmetric => c.symmetric(product, rows, cols, read),
-            Some(c) => c.block(product, rows, cols, read),
-            None => Ok(vec![T::ZERO; ((rows.end - rows.start) * (cols.end - cols.start)) as usize]),
-        }
-    }
+    /// Maximum size of the encoding.
+    pub const BYTES_MAX: u64 = 10 + 32;
 }

@@ -5,7 +5,7 @@ use crate::fields::{Field, Type, required};
 use crate::npy::Dtype;
 use crate::results::format::grouped;
 use crate::results::report::{Content, Heatmaps, Raster, Report, Summary};
-use crate::results::{Document, File, list_of, unsigned};
+use crate::results::{Document, File, list_of, unsigned, warnings_field};
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -20,6 +20,7 @@ pub struct BlasResult {
     pub shape: Vec<u64>,
     #[serde(rename = "C")]
     pub output: File,
+    pub warnings: Vec<String>,
 }
 
 impl Document for BlasResult {
@@ -31,6 +32,7 @@ impl Document for BlasResult {
             required("dtype", Type::Enum(&DTYPES), "Element type of the output."),
             required("shape", list_of(unsigned()), "Shape of the output."),
             required("C", File::describe(), "The output as a `.npy` file; for `cholesky`, the factor L."),
+            warnings_field(),
         ]
     }
 
@@ -47,7 +49,7 @@ impl Document for BlasResult {
             Op::GemmBatched => "Shape of the batched matrix product A·B",
             Op::Cholesky => "Shape of the Cholesky factor L, where A = L·Lᵀ",
         };
-        let mut report = Report { caption: caption.into(), ..Report::default() };
+        let mut report = Report { caption: caption.into(), warnings: self.warnings.clone(), ..Report::default() };
         report.statistic("Operation", OPS[self.op as usize]);
         report.statistic("Shape", self.summary().number);
         report.statistic("Data type", DTYPES[self.dtype as usize]);

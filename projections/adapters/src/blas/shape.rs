@@ -1,64 +1,64 @@
 //! Reads the operands' shapes from their headers and checks that they are conformable.
 
-use super::spec::{Op, Spec, dtype_name};
+use super::payload::Product;
+use super::spec::{Op, Spec};
 use super::view::MatrixView;
 use crate::faults::Faults;
-use crate::npy::Header;
+use crate::npy::{Dtype, Header};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::Blobs;
 
-/// Keeps the output's size in bytes within an `i64`.
-const ENTRIES_MAX: u64 = 1 << 59;
+/// Maximum size of the output's entries, which is also the limit for an uploaded file.
+const OUTPUT_BYTES_MAX: u64 = 64 << 30;
 
-/// The operands of `products` multiplications of a rows × inner matrix by an inner × cols matrix.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// A job's input matrices.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Operands {
-    pub products: u64,
-    pub rows: u64,
-    pub cols: u64,
-    pub inner: u64,
+    /// The type of the output.
+    pub dtype: Dtype,
+    /// The matrices as they are in the files, except that a symmetric one is read from its lower triangle.
     pub a: MatrixView,
-    /// For `syrk`, A transposed; for `cholesky`, A.
-    pub b: MatrixView,
-    pub c: Option<MatrixView>,
+    b: Option<MatrixView>,
+    c: Option<MatrixView>,
 }
 
 impl Operands {
     /// Reads the headers of all operands. Faults point to the spec fields that reference the blobs.
     pub fn read(spec: &Spec, blobs: &dyn Blobs, faults: &mut Faults) -> Option<Operands> {
-        let mut read = |name, blob: Digest| operand(name, &blob, spec, blobs, faults).ok_or(());
+        let mut read = |name, blob: Digest| {
+            operand(name, &blob, spec, blobs, faults).map(|header| (MatrixView::new(blob, &header), header)).ok_or(())
+        };
         let a = read("A", spec.a);
         let b = spec.b.map(|blob| read("B", blob)).transpose();
         let c = spec.c.map(|blob| read("C", blob)).transpose();
-        let (a, b, c) = (a.ok()?, b.ok()?, c.ok()?);
-        let matrix = |header: &Header, transposed: bool| match (header.shape.as_slice(), transposed) {
-            (&[.., rows, cols], false) | (&[.., cols, rows], true) => (rows, cols),
-            (&[length], _) => (length, 1),
-            ([], _) => (1, 1),
+        let ((a, _), b, (c, c_header)) = (a.ok()?, b.ok()?.map(|(view, _)| view), c.ok()?.unzip());
+        let c = c.filter(|_| spec.beta() != 0.0);
+        let numbers: Vec<_> = [a].iter().chain(&b).chain(&c).map(|view| view.number).collect();
+        let operands = Operands {
+            dtype: spec.dtype.unwrap_or_else(|| Dtype::promoted(&numbers)),
+            a: if spec.op == Op::Cholesky { a.symmetric() } else { a },
+            b,
+            c: if spec.op == Op::Syrk { c.map(MatrixView::symmetric) } else { c },
         };
-        let view = |blob: Digest, header: &Header, transposed| MatrixView::new(blob, header, transposed);
-        let (rows, inner) = matrix(&a, spec.trans_a);
-        let a_view = view(spec.a, &a, spec.trans_a);
-        let (cols, b_view) = match (&b, spec.b) {
-            (Some(b), Some(blob)) => {
-                let (b_rows, cols) = matrix(b, spec.trans_b);
-                if b_rows != inner {
-                    let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
-                    faults.add("/spec/B", "shape-mismatch", detail, "check `transA` and `transB`");
-                }
-                (cols, view(blob, b, spec.trans_b))
-            }
-            _ => (rows, a_view.transpose()),
-        };
-        let products = a.shape[..a.shape.len() - 2].first().copied().unwrap_or(1);
-        if b.as_ref().is_some_and(|b| b.shape.len() == 3 && b.shape[0] != products) {
-            let detail = format!("A has a batch size of {products}, but B does not");
+        let product = operands.product(spec);
+        let ([products, rows, inner], [b_products, b_rows, cols]) = (product.a.shape(), product.b.shape());
+        if b.is_some() && b_rows != inner {
+            let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
+            let fix = match (b_rows == rows, cols == inner && spec.op != Op::Gemv) {
+                (true, false) => format!("did you mean `transA={}`?", !spec.trans_a),
+                (false, true) => format!("did you mean `transB={}`?", !spec.trans_b),
+                _ => "check `transA` and `transB`".into(),
+            };
+            faults.add("/spec/B", "shape-mismatch", detail, &fix);
+        }
+        if b_products != products {
+            let detail = format!("A has a batch size of {products}, but B has {b_products}");
             faults.add("/spec/B", "shape-mismatch", detail, "use the same batch size for both");
         }
-        let shape = spec.op.shape(products, rows, cols);
-        if let Some(c) = c.as_ref().filter(|c| c.shape != shape) {
+        let shape = spec.op.shape([products, rows, cols]);
+        if let Some(c) = c_header.filter(|c| c.shape != shape) {
             let detail = format!("C has shape {:?}, but the product has {shape:?}", c.shape);
             faults.add("/spec/C", "shape-mismatch", detail, "reshape C to match the product, or omit it");
         }
@@ -70,19 +70,33 @@ impl Operands {
             let detail = format!("the output would be empty, with shape {shape:?}");
             faults.add("/spec/A", "empty", detail, "use matrices with at least one row and column");
         }
-        let count = shape.iter().try_fold(1u64, |count, axis| count.checked_mul(*axis));
-        if count.is_none_or(|count| count > ENTRIES_MAX) {
-            let detail = format!("an output of shape {shape:?} exceeds the limit of 2^59 entries");
+        let bytes = shape.iter().try_fold(operands.dtype.bytes(), |bytes, axis| bytes.checked_mul(*axis));
+        if bytes.is_none_or(|bytes| bytes > OUTPUT_BYTES_MAX) {
+            let detail = format!("an output of shape {shape:?} exceeds the limit of {} GiB", OUTPUT_BYTES_MAX >> 30);
             faults.add("/spec/A", "too-large", detail, "split the matrices across several jobs");
         }
-        let c = c.zip(spec.c).map(|(c, blob)| view(blob, &c, false));
-        faults.is_empty().then_some(Operands { products, rows, cols, inner, a: a_view, b: b_view, c })
+        faults.is_empty().then_some(operands)
+    }
+
+    /// Returns the product that a spec describes. Without a B, it is `op(A)·op(A)ᵀ`.
+    pub fn product(&self, spec: &Spec) -> Product {
+        let op = |view: MatrixView, is_transposed: bool| if is_transposed { view.transpose() } else { view };
+        let a = op(self.a, spec.trans_a);
+        let b = self.b.map_or(a.transpose(), |b| op(b, spec.trans_b));
+        let inner = if spec.alpha == 0.0 { 0 } else { a.shape()[2] };
+        Product { dtype: self.dtype, alpha: spec.alpha, beta: spec.beta(), inner, a, b, c: self.c }
+    }
+
+    /// Returns the operands that the job reads, with the names of their fields.
+    pub fn used(&self, spec: &Spec) -> Vec<(&'static str, MatrixView)> {
+        let all = [("A", Some(self.a)), ("B", self.b), ("C", self.c)].into_iter();
+        all.skip(if spec.alpha == 0.0 { 2 } else { 0 }).filter_map(|(name, view)| Some((name, view?))).collect()
     }
 }
 
 impl Op {
-    /// Returns the shape of the output.
-    pub fn shape(self, products: u64, rows: u64, cols: u64) -> Vec<u64> {
+    /// Returns the shape of the output, given its number of matrices, rows and columns.
+    pub fn shape(self, [products, rows, cols]: [u64; 3]) -> Vec<u64> {
         match self {
             Op::Gemm | Op::Syrk | Op::Cholesky => [rows, cols].to_vec(),
             Op::Gemv => [rows].to_vec(),
@@ -99,7 +113,7 @@ impl Op {
     }
 }
 
-/// Reads an operand's header and checks its dtype and number of dimensions.
+/// Reads an operand's header and checks its number of dimensions.
 fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &mut Faults) -> Option<Header> {
     let pointer = format!("/spec/{name}");
     let header = Header::of_blob(blobs, blob).map_err(|fault| faults.add_file(&pointer, fault)).ok()?;
@@ -109,17 +123,17 @@ fn operand(name: &str, blob: &Digest, spec: &Spec, blobs: &dyn Blobs, faults: &m
         faults.add(pointer, "npy-fortran-order", detail, fix);
         return None;
     }
-    if !spec.dtype.holds(header.number) {
-        let (found, asked) = (header.number.descr(), dtype_name(spec.dtype));
-        let detail = format!("`{name}` has dtype {found}, but the job's dtype is {asked}");
-        let fix = "convert it with a.astype('f8') for f64, or a.astype('f4') for f32";
-        faults.add(pointer, "dtype-mismatch", detail, fix);
-        return None;
-    }
+
     let axes = spec.op.axes(name);
     if header.shape.len() != axes {
         let detail = format!("{} requires `{name}` to be {axes}-D, got {}-D", spec.op.name(), header.shape.len());
-        faults.add(pointer, "shape-mismatch", detail, "reshape it with numpy.reshape");
+        let fix = match (spec.op, name, header.shape.len()) {
+            (Op::Gemm, "B", 1) => "set `op=gemv` to multiply by a vector",
+            (Op::Gemv, "B", 2) => "set `op=gemm` to multiply by a matrix",
+            (Op::Gemm, "A" | "B", 3) => "set `op=gemm_batched` if both operands are stacks of matrices",
+            _ => "reshape it with numpy.reshape",
+        };
+        faults.add(pointer, "shape-mismatch", detail, fix);
         return None;
     }
     Some(header)

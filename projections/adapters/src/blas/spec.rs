@@ -41,14 +41,15 @@ impl Op {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Spec {
     pub op: Op,
-    pub dtype: Dtype,
+    /// The type of the output. `None` derives it from the operands.
+    pub dtype: Option<Dtype>,
     #[serde(rename = "transA")]
     pub trans_a: bool,
     #[serde(rename = "transB")]
     pub trans_b: bool,
-    /// Rounded to `dtype` before use, and finite after rounding. Likewise `beta`.
     pub alpha: f64,
-    pub beta: f64,
+    /// See [`Spec::beta`].
+    beta: Option<f64>,
     #[serde(rename = "A")]
     pub a: Digest,
     #[serde(rename = "B")]
@@ -57,20 +58,20 @@ pub struct Spec {
     pub c: Option<Digest>,
     /// Tile height and width.
     pub tile: Option<[u64; 2]>,
+    pub strict: bool,
 }
 
 impl Spec {
     /// Validates a client's spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let spec: Spec = describe().read(value, faults)?;
-        for (name, number) in [("alpha", spec.alpha), ("beta", spec.beta)] {
-            if spec.dtype == Dtype::F32 && !(number as f32).is_finite() {
-                let detail = format!("`{name}` overflows f32; its magnitude must be at most {:?}", f32::MAX);
-                faults.add(format!("/spec/{name}"), "out-of-range", detail, "scale the matrix instead");
-            }
-        }
         spec.check_operands(faults);
-        Some(spec)
+        Some(Spec { beta: Some(spec.beta()), ..spec })
+    }
+
+    /// Returns the multiplier of C. It defaults to 1 if there is a C, which would otherwise be silently ignored.
+    pub fn beta(&self) -> f64 {
+        self.beta.unwrap_or(if self.c.is_some() && self.op != Op::Cholesky { 1.0 } else { 0.0 })
     }
 
     /// Returns the input blobs, sorted and deduplicated.
@@ -96,14 +97,15 @@ impl Spec {
         unused("transB", (one_operand || self.op == Op::Gemv) && self.trans_b, "there is no B to transpose");
         unused("transA", factor && self.trans_a, "A is symmetric");
         unused("alpha", factor && self.alpha != 1.0, "nothing is scaled");
-        unused("beta", factor && self.beta != 0.0, "nothing is added");
+        unused("beta", factor && self.beta() != 0.0, "nothing is added");
         unused("C", factor && self.c.is_some(), "nothing is added");
         if !one_operand && self.b.is_none() {
-            faults.missing("/spec/B", "\"blake3:…\"");
+            let fix = "add `B=@b.npy`, or set `op=syrk` or `op=cholesky`, which take only A";
+            faults.add("/spec/B", "missing-field", format!("`B` is required for {op}"), fix);
         }
-        if !factor && self.beta != 0.0 && self.c.is_none() {
+        if !factor && self.beta() != 0.0 && self.c.is_none() {
             let detail = "`C` is required when `beta` is nonzero";
-            faults.add("/spec/C", "missing-field", detail, "add \"C\": \"blake3:…\", or omit `beta`");
+            faults.add("/spec/C", "missing-field", detail, "add `C=@c.npy`, or omit `beta`");
         }
         if factor && self.tile.is_some_and(|[rows, cols]| rows != cols) {
             let detail = "cholesky requires square tiles";

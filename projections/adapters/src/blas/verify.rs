@@ -1,115 +1,120 @@
-//! Checks a computed tile against its input blobs.
+//! Checks a tile as it arrives, by recomputing a few of its entries bit for bit.
+//!
+//! This catches an agent whose tiles are mostly wrong, in time to have another agent compute them. The entries are
+//! chosen from the tile's digest, so an agent could search for a wrong tile that passes. Errors in a few entries are
+//! left to spot checks and to [`super::freivalds`].
 
-use super::freivalds::{self, Equation};
-use super::grid::length;
-use super::memory::{self, BLOCK_SIDE_MAX, pieces};
-use super::payload::{ProductTile, TileResult};
-use super::real::{Real, numbers};
-use super::recompute::EntriesToRecompute;
+use super::gemm::{Gemm, ReferenceGemm, length, pieces};
+use super::payload::{FactorTile, ProductTile, SUM_TERMS};
+use super::view::MatrixView;
 use crate::check_rng::CheckRng;
+use crate::npy::Dtype;
 use alloc::vec;
-use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
-/// The result is malformed, or its index or shape does not match the plan.
+/// The result is malformed, or belongs to another shard.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The blob's size differs from the size reported in the result.
+/// The blob does not have the size of the tile.
 pub const CHECK_LENGTH: u32 = 1 << 1;
-/// A residual exceeds the worst-case rounding error.
-pub const CHECK_RESIDUAL: u32 = 1 << 2;
 /// A recomputed entry is not bit-identical.
-pub const CHECK_BITS: u32 = 1 << 3;
+pub const CHECK_BITS: u32 = 1 << 2;
 /// A factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and finite.
-pub const CHECK_TRIANGLE: u32 = 1 << 4;
+pub const CHECK_TRIANGLE: u32 = 1 << 3;
 
-/// Number of entries that are encoded at a time to compare them with their stored form.
-const COMPARED_ENTRIES: usize = 4096;
+/// Side of the block that is recomputed in a product, and the number of entries recomputed in a factor.
+const SAMPLE_SIDE: u64 = 4;
+/// A block costs up to two reads per term, so on average a product is sampled only once per this many entries…
+const ENTRIES_PER_SAMPLE: u64 = 1 << 20;
+/// …or this often, whichever is more. Smaller tiles then add nothing to the total.
+const SAMPLES_MIN: u64 = 8;
 
-/// Reads a tile. Returns `None` if it has the wrong size or contains a non-canonical NaN.
-///
-/// # Errors
-/// If the blob cannot be read.
-pub fn tile<T: Real>(result: &TileResult, blobs: &dyn Blobs) -> Result<Option<Vec<T>>, Fault> {
-    if blobs.bytes(&result.blob)? != result.bytes {
-        return Ok(None);
-    }
-    let mut raw = vec![0; result.bytes as usize];
-    blobs.read(&result.blob, 0, &mut raw)?;
-    let tile: Vec<T> = numbers(&raw);
-    let mut chunks = tile.chunks(COMPARED_ENTRIES).zip(raw.chunks(COMPARED_ENTRIES * T::BYTES));
-    let is_canonical = chunks.all(|(entries, raw)| super::real::bytes(entries) == raw);
-    Ok(is_canonical.then_some(tile))
-}
-
-/// Checks a product tile and returns a bit mask of the failed checks.
+/// Checks one of the `tile_count` tiles of a product, and returns a bit mask of the failed checks.
 ///
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
-pub fn product<T: Real>(work: &ProductTile, result: &TileResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let (rows, cols) = (length(&work.rows), length(&work.cols));
-    let bytes = memory::product_check_bytes(length(&work.products), rows, cols, work.inner, work.c.is_some());
-    blobs.reserve(bytes, memory::TILE)?;
-    let Some(all) = tile::<T>(result, blobs)? else { return Ok(CHECK_LENGTH) };
-    let mut bits = 0;
-    let mut block = work.clone();
-    for (product, tile) in work.products.clone().zip(all.chunks_exact((rows * cols) as usize)) {
-        let mut rng = CheckRng::new(&result.blob, work.tile, product);
-        for down in pieces(0..rows, BLOCK_SIDE_MAX) {
-            for across in pieces(0..cols, BLOCK_SIDE_MAX) {
-                blobs.ensure_wanted()?;
-                let mut entries = Vec::with_capacity((length(&down) * length(&across)) as usize);
-                for start in down.clone().map(|row| row * cols) {
-                    entries.extend_from_slice(&tile[(start + across.start) as usize..(start + across.end) as usize]);
-                }
-                block.rows = work.rows.start + down.start..work.rows.start + down.end;
-                block.cols = work.cols.start + across.start..work.cols.start + across.end;
-                bits |= check_block(&block, product, &entries, &mut rng, blobs)?;
-            }
-        }
+pub fn product(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let ProductTile { product, tile, .. } = work;
+    let rng = &mut CheckRng::new(&blob, work.index, 0);
+    let shape @ [count, height, width] = tile.shape();
+    let chances = (count * height * width).max(ENTRIES_PER_SAMPLE * SAMPLES_MIN / tile_count);
+    if below(rng, ENTRIES_PER_SAMPLE) >= chances {
+        return Ok(0);
     }
-    Ok(bits)
+    let matrix = below(rng, count);
+    let [rows, cols] = [height, width].map(|side| {
+        let start = below(rng, side.div_ceil(SAMPLE_SIDE)) * SAMPLE_SIDE;
+        start..side.min(start + SAMPLE_SIDE)
+    });
+    let found = MatrixView::tile(blob, product.dtype, shape).reader().block(matrix, [&rows, &cols], blobs)?;
+
+    let (matrix, rows, cols) = (tile.matrices.start + matrix, shift(rows, &tile.rows), shift(cols, &tile.cols));
+    let (mut a, mut b) = (product.a.reader(), product.b.reader());
+    let mut sums = vec![0.0; found.len()];
+    for terms in pieces(0..product.inner, SUM_TERMS) {
+        let (a, b) = (a.block(matrix, [&rows, &terms], blobs)?, b.block(matrix, [&terms, &cols], blobs)?);
+        let mut block = vec![0.0; found.len()];
+        ReferenceGemm.f64([&rows, &terms, &cols].map(|range| length(range) as usize), &a, &b, &mut block);
+        sums.iter_mut().zip(block).for_each(|(sum, block)| *sum = if terms.start == 0 { block } else { *sum + block });
+    }
+    product.scale(&mut sums, product.c.map(|c| c.reader().block(matrix, [&rows, &cols], blobs)).transpose()?);
+    let agrees = found.iter().zip(sums).all(|(found, sum)| is_rounded(*found, sum, product.dtype));
+    Ok(if agrees { 0 } else { CHECK_BITS })
 }
 
-/// Checks the entries at `work`'s rows and columns of one product.
-fn check_block<T: Real>(
-    work: &ProductTile,
-    product: u64,
-    entries: &[T],
-    rng: &mut CheckRng,
-    blobs: &dyn Blobs,
-) -> Result<u32, Fault> {
-    let (rows, cols) = (length(&work.rows) as usize, length(&work.cols) as usize);
-    let scaling = work.scaling::<T>();
-    let inner = if scaling.uses_product() { work.inner } else { 0 };
-    let read = |blob: &Digest, first: u64, buffer: &mut [u8]| blobs.read(blob, first, buffer);
-    let c: Vec<T> = work.c_entries(product, &mut { read })?;
-    if inner == 0 {
-        // With nothing to sum, recomputing every entry is the cheapest check.
-        let agrees = entries.iter().zip(&c).all(|(entry, c)| entry.same_bits(scaling.finish(T::ZERO, *c)));
-        return Ok(if agrees { 0 } else { CHECK_BITS });
+/// Checks a tile of a Cholesky factor, and returns a bit mask of the failed checks.
+///
+/// # Errors
+/// If a blob cannot be read, which does not imply that the result is wrong.
+pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let shape @ [_, height, width] = work.shape();
+    let (tile, is_diagonal) = (MatrixView::tile(blob, work.dtype, shape), work.diagonal.is_none());
+    if is_diagonal && !is_triangular(tile, blobs)? {
+        return Ok(CHECK_TRIANGLE);
     }
-    let left = |inner: Range<u64>| work.a.block(product, work.rows.clone(), inner, &mut { read });
-    let right = |inner: Range<u64>| work.b.block(product, inner, work.cols.clone(), &mut { read });
-    let mut equation = Equation {
-        rows,
-        cols,
-        inner,
-        left: &mut { left },
-        right: &mut { right },
-        alpha: scaling.alpha.to_f64(),
-        beta: scaling.beta.to_f64(),
-        c: &c,
-        target: entries,
-        underflow_factor: scaling.alpha.to_f64().abs().max(1.0),
-    };
-    let found = freivalds::run(&mut equation, rng)?;
-    if found.wrong {
-        return Ok(CHECK_RESIDUAL);
+    let diagonal = work.diagonal().unwrap_or(tile);
+    let row_of = |view: MatrixView, row: u64| view.reader().block(0, [&(row..row + 1), &(0..view.shape()[2])], blobs);
+    let subtract = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
+    let rng = &mut CheckRng::new(&blob, work.index, 0);
+    for _ in 0..SAMPLE_SIDE {
+        let row = below(rng, height);
+        let col = below(rng, if is_diagonal { row + 1 } else { width });
+        let place = [&shift(row..row + 1, &work.rows), &shift(col..col + 1, &work.cols)];
+        let mut sum = work.a.reader().block(0, place, blobs)?[0];
+        for [left, above] in work.finished() {
+            sum = row_of(left, row)?.iter().zip(&row_of(above, col)?).fold(sum, subtract);
+        }
+        let (own, above, at) = (row_of(tile, row)?, row_of(diagonal, col)?, col as usize);
+        sum = own[..at].iter().zip(&above).fold(sum, subtract);
+        let expected = if is_diagonal && row == col { libm::sqrt(sum) } else { sum / above[at] };
+        if !is_rounded(own[at], expected, work.dtype) {
+            return Ok(CHECK_BITS);
+        }
     }
-    let chosen = EntriesToRecompute::new(&found, entries, cols, inner, rng);
-    let finish = |row: usize, col: usize, sum: T| scaling.finish(sum, c[row * cols + col]);
-    let agrees = chosen.matches(entries, cols, inner, &mut { left }, &mut { right }, &|_, _| T::ZERO, &finish)?;
-    Ok(if agrees { 0 } else { CHECK_BITS })
+    Ok(0)
+}
+
+/// Returns whether a square tile has a positive, finite diagonal and `+0` above it.
+fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
+    let (all, mut is_valid) = (0..tile.shape()[1], true);
+    tile.reader().scan(0, [&all, &all], blobs, &mut |run| {
+        for (col, entry) in (run.col..).zip(run.values).skip(run.row.saturating_sub(run.col)) {
+            is_valid &= if col == run.row { *entry > 0.0 && entry.is_finite() } else { entry.to_bits() == 0 };
+        }
+    })?;
+    Ok(is_valid)
+}
+
+fn is_rounded(found: f64, exact: f64, dtype: Dtype) -> bool {
+    found.to_bits() == dtype.round(exact).to_bits() || (found.is_nan() && exact.is_nan())
+}
+
+fn below(rng: &mut CheckRng, end: u64) -> u64 {
+    rng.next_below(end as usize) as u64
+}
+
+/// Converts indices within a tile to indices within the matrix.
+fn shift(range: Range<u64>, tile: &Range<u64>) -> Range<u64> {
+    tile.start + range.start..tile.start + range.end
 }

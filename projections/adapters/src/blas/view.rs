@@ -1,116 +1,185 @@
-//! A view of a matrix stored in a blob, possibly transposed or part of a batch.
+//! Reads matrices from blobs as doubles, whatever their element type, byte order and memory order.
 
-use super::real::{Real, numbers};
-use crate::npy::Header;
+use super::gemm::{length, pieces, transposed};
+use crate::npy::{Dtype, Header};
+use crate::number::Number;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
-/// The storage layout of `op(X)`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// Size of a sequential read. It stays in the L2 cache while it is decoded.
+const WINDOW_BYTES: u64 = 256 << 10;
+/// Reading across a gap of this size costs about as much as another system call.
+const GAP_BYTES_MAX: u64 = 2048;
+/// Maximum length of a [`Run`].
+const RUN_ENTRIES_MAX: u64 = 4096;
+
+/// The storage layout of a batch of matrices, each of which is a sequence of contiguous *lines*.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MatrixView {
     pub blob: Digest,
+    pub number: Number,
     /// Byte offset of the first entry.
     first: u64,
-    /// Batch stride, in entries.
-    stride: u64,
-    /// Leading dimension: the stride between stored rows, in entries.
-    row: u64,
-    /// Whether the stored rows are the columns of `op(X)`.
-    transposed: bool,
+    /// Number of matrices.
+    count: u64,
+    lines: u64,
+    /// Entries per line.
+    line_length: u64,
+    /// Whether the lines are the columns.
+    is_column_major: bool,
+    /// Whether the upper triangle is read from the lower one.
+    is_symmetric: bool,
 }
-
-/// Fills a buffer from an offset in a blob.
-pub type Read<'a, E> = &'a mut dyn FnMut(&Digest, u64, &mut [u8]) -> Result<(), E>;
 
 impl MatrixView {
     /// Views the last two dimensions of an array, treating a vector as a single column.
     ///
     /// The array must have one to three dimensions, or at most two in Fortran order.
-    pub fn new(blob: Digest, header: &Header, transposed: bool) -> MatrixView {
-        let (stored, row) = match (header.shape.as_slice(), header.fortran) {
-            (&[n], _) => (n, 1),
-            (&[rows, cols], true) => (rows * cols, rows),
-            (&[.., rows, cols], _) => (rows * cols, cols),
-            ([], _) => (1, 1),
+    pub fn new(blob: Digest, header: &Header) -> MatrixView {
+        let (count, rows, cols) = match *header.shape.as_slice() {
+            [.., count, rows, cols] => (count, rows, cols),
+            [rows, cols] => (1, rows, cols),
+            _ => (1, header.count(), 1),
         };
-        // A matrix in Fortran order is its transpose in C order.
-        let transposed = transposed != (header.fortran && header.shape.len() == 2);
-        MatrixView { blob, first: header.data_start, stride: stored, row, transposed }
+        // A single row or column is one line in either order.
+        let is_column_major = cols == 1 || (header.fortran && rows > 1);
+        let (lines, line_length) = if is_column_major { (cols, rows) } else { (rows, cols) };
+        let (number, first) = (header.number, header.data_start);
+        MatrixView { blob, number, first, count, lines, line_length, is_column_major, is_symmetric: false }
     }
 
-    /// Views a headerless tile stored by an earlier shard.
-    pub fn tile(blob: Digest, cols: u64, transposed: bool) -> MatrixView {
-        MatrixView { blob, first: 0, stride: 0, row: cols, transposed }
+    /// Views a tile that a shard stored: `count` row-major matrices without a header.
+    pub fn tile(blob: Digest, dtype: Dtype, [count, rows, cols]: [u64; 3]) -> MatrixView {
+        let shape = vec![count, rows, cols];
+        MatrixView::new(blob, &Header { number: dtype.number(), shape, fortran: false, data_start: 0 })
     }
 
-    pub fn transpose(&self) -> MatrixView {
-        MatrixView { transposed: !self.transposed, ..self.clone() }
+    pub fn transpose(self) -> MatrixView {
+        MatrixView { is_column_major: self.is_column_major == self.is_symmetric, ..self }
     }
 
-    /// Reads a block of `op(X)` in row-major order.
+    /// Returns the symmetric matrix that has this square matrix's lower triangle.
+    pub fn symmetric(self) -> MatrixView {
+        MatrixView { is_symmetric: true, ..self }
+    }
+
+    /// Returns the matrix as it is stored, if only its lower triangle is read.
+    pub fn both_triangles(self) -> Option<MatrixView> {
+        self.is_symmetric.then_some(MatrixView { is_symmetric: false, ..self })
+    }
+
+    /// Returns the number of matrices, rows and columns.
+    pub fn shape(&self) -> [u64; 3] {
+        match self.is_column_major {
+            true => [self.count, self.line_length, self.lines],
+            false => [self.count, self.lines, self.line_length],
+        }
+    }
+
+    pub fn reader(self) -> Reader {
+        Reader { view: self, window: Vec::new(), held: 0..0, values: Vec::new() }
+    }
+}
+
+/// Consecutive entries of a row or a column of a block.
+#[derive(Clone, Copy, Debug)]
+pub struct Run<'a> {
+    /// Row and column of the first entry, relative to the block.
+    pub row: usize,
+    pub col: usize,
+    pub is_column: bool,
+    pub values: &'a [f64],
+}
+
+/// Reads blocks of a view, with read-ahead where they are nearly contiguous.
+#[derive(Debug)]
+pub struct Reader {
+    view: MatrixView,
+    window: Vec<u8>,
+    /// The bytes of the blob that are in `window`.
+    held: Range<u64>,
+    values: Vec<f64>,
+}
+
+impl Reader {
+    /// Visits every entry of a block of matrix `index` once, in the order in which they are stored.
     ///
     /// # Errors
-    /// Propagates errors from `read`.
-    pub fn block<T: Real, E>(
-        &self,
-        product: u64,
-        rows: Range<u64>,
-        cols: Range<u64>,
-        read: Read<'_, E>,
-    ) -> Result<Vec<T>, E> {
-        let (height, width) = ((rows.end - rows.start) as usize, (cols.end - cols.start) as usize);
-        let (lines, along) = if self.transposed { (cols, rows) } else { (rows, cols) };
-        let length = (along.end - along.start) as usize;
-        let count = (lines.end - lines.start) as usize;
-        let mut bytes = vec![0; length * count * T::BYTES];
-        let at = |line: u64| self.first + (product * self.stride + line * self.row + along.start) * T::BYTES as u64;
-        if bytes.is_empty() {
-            return Ok(Vec::new());
-        }
-        if length as u64 == self.row {
-            read(&self.blob, at(lines.start), &mut bytes)?;
-        } else {
-            for (line, result) in (lines.start..).zip(bytes.chunks_exact_mut(length * T::BYTES)) {
-                read(&self.blob, at(line), result)?;
-            }
-        }
-        let stored: Vec<T> = numbers(&bytes);
-        if !self.transposed {
-            return Ok(stored);
-        }
-        let mut transposed = vec![T::ZERO; stored.len()];
-        for (c, column) in stored.chunks_exact(height).enumerate() {
-            for (r, entry) in column.iter().enumerate() {
-                transposed[r * width + c] = *entry;
-            }
-        }
-        Ok(transposed)
-    }
-
-    /// Reads a block of a symmetric matrix from its lower triangle.
-    ///
-    /// # Errors
-    /// Propagates errors from `read`.
-    pub fn symmetric<T: Real, E>(
-        &self,
-        product: u64,
-        rows: Range<u64>,
-        cols: Range<u64>,
-        read: Read<'_, E>,
-    ) -> Result<Vec<T>, E> {
-        let width = (cols.end - cols.start) as usize;
-        let mut block = self.block(product, rows.clone(), cols.clone(), read)?;
-        if cols.end > rows.start + 1 {
-            let mirrored: Vec<T> = self.transpose().block(product, rows.clone(), cols.clone(), read)?;
-            for (at, entry) in mirrored.into_iter().enumerate() {
-                if cols.start + (at % width) as u64 > rows.start + (at / width) as u64 {
-                    block[at] = entry;
+    /// If the blob cannot be read.
+    pub fn scan(
+        &mut self,
+        index: u64,
+        [rows, cols]: [&Range<u64>; 2],
+        blobs: &dyn Blobs,
+        visit: &mut dyn FnMut(Run<'_>),
+    ) -> Result<(), Fault> {
+        let view = self.view;
+        // The upper triangle of a symmetric matrix is a second pass, in which rows and columns swap roles.
+        for is_mirrored in [false, true].into_iter().take(1 + usize::from(view.is_symmetric)) {
+            let is_column = view.is_column_major != is_mirrored;
+            let (lines, along) = if is_column { (cols, rows) } else { (rows, cols) };
+            let is_dense = (view.line_length - length(along)) * view.number.bytes() <= GAP_BYTES_MAX;
+            for line in lines.clone() {
+                let stored = match (view.is_symmetric, view.is_column_major) {
+                    (false, _) => along.clone(),
+                    (true, false) => along.start..along.end.min(line + u64::from(!is_mirrored)),
+                    (true, true) => along.start.max(line + u64::from(is_mirrored))..along.end,
+                };
+                let origin = (index * view.lines + line) * view.line_length;
+                for run in pieces(stored.clone(), RUN_ENTRIES_MAX) {
+                    let needed =
+                        if is_dense { view.count * view.lines * view.line_length } else { origin + stored.end };
+                    let values = self.decode(origin + run.start..origin + run.end, needed, blobs)?;
+                    let (line, start) = ((line - lines.start) as usize, (run.start - along.start) as usize);
+                    let (row, col) = if is_column { (start, line) } else { (line, start) };
+                    visit(Run { row, col, is_column, values });
                 }
             }
         }
-        Ok(block)
+        Ok(())
     }
+
+    /// Decodes a range of the stored entries, reading ahead as far as entry `needed`.
+    fn decode(&mut self, entries: Range<u64>, needed: u64, blobs: &dyn Blobs) -> Result<&[f64], Fault> {
+        let offset = |entry: u64| self.view.first + entry * self.view.number.bytes();
+        let (start, end) = (offset(entries.start), offset(entries.end));
+        if start < self.held.start || end > self.held.end {
+            let wanted = start..offset(needed).min(start + WINDOW_BYTES);
+            self.held = 0..0;
+            blobs.read(&self.view.blob, start, prefix(&mut self.window, length(&wanted)))?;
+            self.held = wanted;
+        }
+        let values = prefix(&mut self.values, length(&entries));
+        self.view.number.decode(&self.window[(start - self.held.start) as usize..], values);
+        Ok(values)
+    }
+
+    /// Returns a block of matrix `index` in row-major order.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn block(&mut self, index: u64, block: [&Range<u64>; 2], blobs: &dyn Blobs) -> Result<Vec<f64>, Fault> {
+        let [height, width] = block.map(|range| length(range) as usize);
+        let mut entries = Vec::with_capacity(height * width);
+        if !self.view.is_symmetric {
+            self.scan(index, block, blobs, &mut |run| entries.extend_from_slice(run.values))?;
+            return Ok(if self.view.is_column_major { transposed(&entries, height) } else { entries });
+        }
+        entries.resize(height * width, 0.0);
+        self.scan(index, block, blobs, &mut |run| {
+            let places = entries[run.row * width + run.col..].iter_mut().step_by(if run.is_column { width } else { 1 });
+            places.zip(run.values).for_each(|(entry, value)| *entry = *value);
+        })?;
+        Ok(entries)
+    }
+}
+
+/// Returns the first `count` items of a buffer, which grows as needed.
+fn prefix<T: Copy + Default>(buffer: &mut Vec<T>, count: u64) -> &mut [T] {
+    buffer.resize(buffer.len().max(count as usize), T::default());
+    &mut buffer[..count as usize]
 }

@@ -24,7 +24,6 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/op", json!("gemmm"), "", "unknown-value"),
             ("/op", json!("lu"), "", "unknown-value"),
             ("/dtype", json!("f16"), "", "unknown-value"),
-            ("/dtype", json!(null), "", "missing-field"),
             ("/transA", json!("no"), "", "wrong-type"),
             ("/A", json!(null), "", "missing-field"),
             ("/B", json!(null), "", "missing-field"),
@@ -51,10 +50,7 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/tile", json!(4), "", "wrong-type"),
         ],
     );
-    let single = with(good, "/dtype", json!("f32"));
-    of.spec("scalar that overflows the dtype", with(&single, "/alpha", json!(1e39)), "/alpha", "out-of-range");
-    let both = with(&with(&single, "/beta", json!(-1e39)), "/C", good["A"].clone());
-    of.spec("scalar that overflows the dtype", both, "/beta", "out-of-range");
+
     let gemv = with(&with(good, "/op", json!("gemv")), "/transB", json!(true));
     of.spec("field that does not apply to the op", gemv, "/transB", "not-applicable");
     let syrk = with(good, "/op", json!("syrk"));
@@ -83,7 +79,7 @@ fn arrays(cases: &mut Cases, good: &Value) {
         ("object dtype", file("'|O'", "False", "(2, 2)", 32), "npy-object"),
         ("structured dtype", file(structured, "False", "(2, 2)", 32), "npy-structured"),
         ("wrong dtype", file("'<c16'", "False", "(2, 2)", 64), "npy-dtype"),
-        ("wrong dtype", file("'<f4'", "False", "(2, 2)", 16), "dtype-mismatch"),
+        ("not an array", b"PK\x03\x04 an .npz file".to_vec(), "not-npy"),
         ("shape that disagrees with the file size", file("'<f8'", "False", "(2, 2)", 31), "npy-length"),
         ("shape that disagrees with the file size", file("'<f8'", "False", "(2, 3)", 32), "npy-length"),
         ("overflowing shape", file("'<f8'", "False", "(4294967296, 4294967296)", 32), "npy-shape-overflow"),
@@ -102,6 +98,12 @@ fn arrays(cases: &mut Cases, good: &Value) {
             cases.of(KIND, &scaled).fields(what, [(at, bad.clone(), "", code)]);
         }
     }
+    let strict = with(good, "/strict", json!(true));
+    let (nan, lopsided) = (npy(&[2, 2], &[1.0, f64::NAN, 0.0, 1.0]), npy(&[2, 2], &[2.0, 1.0, 0.0, 2.0]));
+    let (nan, lopsided) = (cases.keep(&nan), cases.keep(&lopsided));
+    cases.of(KIND, &strict).fields("warnings of a strict job", [("/B", nan, "", "non-finite")]);
+    let factor = json!({"op": "cholesky", "A": good["A"], "strict": true});
+    cases.of(KIND, &factor).fields("warnings of a strict job", [("/A", lopsided, "", "not-symmetric")]);
     let missing: String = format!("{}", Digest::of(b"not uploaded"));
     cases.of(KIND, good).fields("missing blob", [("/B", json!(missing), "", "blob-missing")]);
     let fortran = cases.keep(&file("'<f8'", "True", "(1, 2, 2)", 32));
@@ -135,6 +137,8 @@ fn shapes(cases: &mut Cases) {
     }
     let factor = json!({"op": "cholesky", "dtype": "f64", "A": zeros(cases, &[0, 0])});
     cases.of(KIND, &factor).spec("empty m or n", factor.clone(), "/A", "empty");
+    let spec = json!({"op": "syrk", "A": zeros(cases, &[100_000, 0])});
+    cases.of(KIND, &spec).spec("output beyond the limit", spec.clone(), "/A", "too-large");
     let sums = json!({"op": "gemm", "dtype": "f64", "A": zeros(cases, &[3, 0]), "B": null});
     let none = zeros(cases, &[0, 2]);
     cases.of(KIND, &sums).accepted("empty inner dimension", "/B", none);

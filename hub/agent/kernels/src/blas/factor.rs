@@ -1,91 +1,104 @@
 //! Computes a tile of a Cholesky factor.
+//!
+//! The tile is held transposed, so that its columns are contiguous and every update is a matrix multiplication. Adding
+//! a product with one negated factor is bit-identical to subtracting it.
 
+use super::simd::SimdGemm;
 use crate::host::{Host, Stop};
 use alloc::format;
-use alloc::vec;
 use alloc::vec::Vec;
-use core::cmp::Ordering;
-use forge_adapters::blas::factor::{negated, transposed};
-use forge_adapters::blas::gemm::{Gemm, inner_blocks};
-use forge_adapters::blas::payload::{FactorTile, TileResult};
-use forge_adapters::blas::real::{Real, bytes};
-use forge_adapters::blas::view::Read;
+use core::ops::Range;
+use forge_adapters::blas::cholesky::{NOT_POSITIVE_DEFINITE, PIVOT_OUT_OF_RANGE};
+use forge_adapters::blas::gemm::{Gemm, transposed};
+use forge_adapters::blas::payload::FactorTile;
+use forge_adapters::blas::spec::dtype_name;
+use forge_adapters::blas::view::MatrixView;
 
-/// Runs a shard.
+/// Computes and encodes a tile.
 ///
 /// # Errors
-/// `not-positive-definite` if a pivot is not positive, or any [`Stop`] from the host.
-pub fn run<T: Real>(work: &FactorTile, host: &mut dyn Host, gemm: &dyn Gemm) -> Result<TileResult, Stop> {
-    let (rows, cols) = (work.range(work.row), work.range(work.col));
-    let (height, width) = ((rows.end - rows.start) as usize, (cols.end - cols.start) as usize);
-    let mut tile: Vec<T> = work.entries(&mut |blob, first, buffer| host.read(blob, first, buffer))?;
-    // The steps are the columns to the left of the tile, then its rows.
-    let (left_steps, steps) = (work.inner(), work.inner() + height as u64);
-    for inner in inner_blocks(height as u64, width as u64, work.inner()) {
-        let read: Read<'_, Stop> = &mut |blob, first, buffer| host.read(blob, first, buffer);
-        // Adding the negated product is bit-identical to subtracting it.
-        let left = negated(work.left::<T, Stop>(inner.clone(), read)?);
-        let right = work.above_transposed::<T, Stop>(inner.clone(), read)?;
-        T::multiply(gemm, [height, (inner.end - inner.start) as usize, width], &left, &right, &mut tile);
-        host.progress(inner.end, steps)?;
+/// If a pivot is not positive or out of range, or any [`Stop`] from the host.
+pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let [_, height, width] = work.shape().map(|side| side as usize);
+    let mut columns = transposed(&work.a.reader().block(0, [&work.rows, &work.cols], host.blobs())?, width);
+    let mut done = 0;
+    for [left, above] in work.finished() {
+        let (left, mut above) = (whole(left.transpose(), host)?, whole(above, host)?);
+        above.iter_mut().for_each(|entry| *entry = -*entry);
+        let inner = above.len() / width;
+        SimdGemm::default().f64([width, inner, height], &above, &left, &mut columns);
+        done += inner as u64;
+        host.progress(done, work.cols.end)?;
     }
-    if work.is_diagonal() {
-        factor_diagonal(&mut tile, width, cols.start, &mut |rows| host.progress(left_steps + rows, steps))?;
-    } else {
-        let diagonal = work.diagonal(&mut |blob, first, buffer| host.read(blob, first, buffer))?;
-        let above: Vec<T> = transposed(&diagonal, width);
-        for (done, row) in (1..).zip(tile.chunks_exact_mut(width)) {
-            for col in 0..width {
-                row[col] = row[col] / above[col * width + col];
-                subtract(row, col, width, &above);
-            }
-            host.progress(left_steps + done, steps)?;
-        }
-    }
-    let raw = bytes(&tile);
-    let blob = host.put(&raw)?;
-    Ok(TileResult { tile: work.tile, rows: height as u64, cols: width as u64, blob, bytes: raw.len() as u64 })
+    let diagonal = work.diagonal().map(|view| whole(view.transpose(), host)).transpose()?;
+    let mut solver = Solver { work, height, width, columns, diagonal };
+    solver.solve(0..width, host)?;
+    let mut out = Vec::with_capacity(height * width * work.dtype.bytes() as usize);
+    work.dtype.encode(&transposed(&solver.columns, height), &mut out);
+    Ok(out)
 }
 
-/// Applies the rank-1 update from column `col` to `row[col + 1..end]`. `above` is the transposed factor.
-fn subtract<T: Real>(row: &mut [T], col: usize, end: usize, above: &[T]) {
-    let width = row.len();
-    let factor = -row[col];
-    let others = &above[col * width + col + 1..col * width + end];
-    for (sum, other) in row[col + 1..end].iter_mut().zip(others) {
-        *sum = *sum + factor * *other;
-    }
+fn whole(view: MatrixView, host: &dyn Host) -> Result<Vec<f64>, Stop> {
+    let [_, rows, cols] = view.shape();
+    Ok(view.reader().block(0, [&(0..rows), &(0..cols)], host.blobs())?)
 }
 
-/// Factors a diagonal tile in place. `first` is the tile's first row in the matrix, and `tick` receives the rows done.
-fn factor_diagonal<T: Real>(
-    tile: &mut [T],
+/// Finishes a tile from which the products of all tiles to its left have been subtracted.
+struct Solver<'a> {
+    work: &'a FactorTile,
+    height: usize,
     width: usize,
-    first: u64,
-    tick: &mut dyn FnMut(u64) -> Result<(), Stop>,
-) -> Result<(), Stop> {
-    let mut above = vec![T::ZERO; width * width];
-    for col in 0..width {
-        let pivot = tile[col * width + col];
-        if !(pivot.to_f64() > 0.0 && pivot.is_finite()) {
-            let (at, found) = (first + col as u64, pivot.to_f64());
-            let detail = format!("A is not positive definite: at row {at}, the pivot is {found:?}");
-            return Err(Stop::failed("not-positive-definite", detail));
+    /// The tile in column-major order.
+    columns: Vec<f64>,
+    /// The diagonal tile in column-major order. `None` if it is this tile.
+    diagonal: Option<Vec<f64>>,
+}
+
+impl Solver<'_> {
+    /// Finishes the columns `cols`: the first half, then its effect on the second half, then the second half.
+    fn solve(&mut self, cols: Range<usize>, host: &mut dyn Host) -> Result<(), Stop> {
+        if cols.len() == 1 {
+            self.finish(cols.start)?;
+            return host.progress(self.work.cols.start + cols.end as u64, self.work.cols.end);
         }
-        let square_root = pivot.square_root();
-        for row in col..width {
-            let entry = if row == col { square_root } else { tile[row * width + col] / square_root };
-            tile[row * width + col] = entry;
-            above[col * width + row] = entry;
+        let middle = cols.start.midpoint(cols.end);
+        let (first, second) = (cols.start..middle, middle..cols.end);
+        self.solve(first.clone(), host)?;
+        let diagonal = self.diagonal.as_ref().unwrap_or(&self.columns);
+        let mut factors = Vec::with_capacity(second.len() * first.len());
+        for row in second.clone() {
+            factors.extend(first.clone().map(|col| -diagonal[col * self.width + row]));
         }
-        for (at, row) in tile.chunks_exact_mut(width).enumerate() {
-            match at.cmp(&col) {
-                Ordering::Less => {}
-                Ordering::Equal => row[col + 1..].fill(T::ZERO),
-                Ordering::Greater => subtract(row, col, at + 1, &above),
-            }
-        }
-        tick(col as u64 + 1)?;
+        let both = &mut self.columns[cols.start * self.height..cols.end * self.height];
+        let (finished, open) = both.split_at_mut(first.len() * self.height);
+        SimdGemm::default().f64([second.len(), first.len(), self.height], &factors, finished, open);
+        drop(factors);
+        self.solve(second, host)
     }
-    Ok(())
+
+    /// Divides a column by the square root of its pivot.
+    fn finish(&mut self, col: usize) -> Result<(), Stop> {
+        let (dtype, column) = (self.work.dtype, &mut self.columns[col * self.height..][..self.height]);
+        let (divisor, below) = match &self.diagonal {
+            Some(diagonal) => (diagonal[col * self.width + col], column),
+            None => {
+                let (pivot, row) = (column[col], self.work.cols.start + col as u64);
+                let root = dtype.round(libm::sqrt(pivot));
+                if pivot <= 0.0 && pivot.is_finite() {
+                    let detail = format!("A is not positive definite: at row {row}, the pivot is {pivot:?}");
+                    return Err(Stop::failed(NOT_POSITIVE_DEFINITE, detail));
+                }
+                if !(root >= dtype.min_normal() && root.is_finite()) {
+                    let dtype = dtype_name(dtype);
+                    let detail = format!("at row {row}, the pivot is {pivot:?}, which is out of range for {dtype}");
+                    return Err(Stop::failed(PIVOT_OUT_OF_RANGE, detail));
+                }
+                column[..col].fill(0.0);
+                column[col] = root;
+                (root, &mut column[col + 1..])
+            }
+        };
+        below.iter_mut().for_each(|entry| *entry = dtype.round(*entry / divisor));
+        Ok(())
+    }
 }

@@ -11,12 +11,14 @@ use core::ops::Range;
 use forge_adapters::blas::gemm::Gemm;
 use pulp::{Arch, Simd, WithSimd};
 
+/// Rows of a register block.
+const HEIGHT: usize = 6;
 /// Depth of the packed panels, such that a panel of A stays in the L1 cache.
 const DEPTH: usize = 256;
-/// Rows of A packed at a time. A multiple of every register block's height.
-const ROWS: usize = 1056;
+/// Rows of A packed at a time. A multiple of `HEIGHT`.
+const ROWS: usize = 2112;
 /// Panels of B packed at a time, such that they stay in the L2 cache.
-const PANELS: usize = 10;
+const PANELS: usize = 8;
 /// Entries in a cache line.
 const LINE: usize = 8;
 
@@ -45,14 +47,14 @@ impl WithSimd for Product<'_> {
     #[inline(always)]
     fn with_simd<S: Simd>(self, simd: S) {
         // The sums, a row of B and an entry of A must fit in the registers.
-        if S::REGISTER_COUNT >= 32 { self.run::<S, 8, 3>(simd) } else { self.run::<S, 6, 2>(simd) }
+        if S::REGISTER_COUNT >= 32 { self.run::<S, 4>(simd) } else { self.run::<S, 2>(simd) }
     }
 }
 
 impl Product<'_> {
     /// Multiplies in register blocks of `HEIGHT` rows of `VECTORS` vectors.
     #[inline(always)]
-    fn run<S: Simd, const HEIGHT: usize, const VECTORS: usize>(mut self, simd: S) {
+    fn run<S: Simd, const VECTORS: usize>(mut self, simd: S) {
         let [rows, inner, cols] = self.shape;
         let (width, depth) = (VECTORS * S::F64_LANES, DEPTH.min(inner));
         let a_entries = ROWS.min(rows.next_multiple_of(HEIGHT)) * depth;
@@ -64,12 +66,12 @@ impl Product<'_> {
         for down in pieces(0..rows, ROWS) {
             // The order must be ascending, because each block continues the sums of the previous one.
             for along in pieces(0..inner, DEPTH) {
-                self.pack_a::<HEIGHT>(a_panels, down.clone(), along.clone());
+                self.pack_a(a_panels, down.clone(), along.clone());
                 for across in pieces(0..cols, PANELS * width) {
                     self.pack_b(b_panels, along.clone(), across.clone(), width);
                     for (rows, a) in pieces(down.clone(), HEIGHT).zip(a_panels.chunks_exact(along.len() * HEIGHT)) {
                         for (cols, b) in pieces(across.clone(), width).zip(b_panels.chunks_exact(along.len() * width)) {
-                            self.block::<S, HEIGHT, VECTORS>(simd, a, b, rows.clone(), cols, edge);
+                            self.block::<S, VECTORS>(simd, a, b, rows.clone(), cols, edge);
                         }
                     }
                 }
@@ -79,7 +81,7 @@ impl Product<'_> {
 
     /// Packs `HEIGHT` rows at a time, column by column. The last row is repeated as padding.
     #[inline(always)]
-    fn pack_a<const HEIGHT: usize>(&self, panels: &mut [f64], down: Range<usize>, along: Range<usize>) {
+    fn pack_a(&self, panels: &mut [f64], down: Range<usize>, along: Range<usize>) {
         for (rows, panel) in pieces(down, HEIGHT).zip(panels.chunks_exact_mut(along.len() * HEIGHT)) {
             let mut lines = [self.a; HEIGHT];
             for (row, line) in (rows.start..).zip(&mut lines) {
@@ -112,7 +114,7 @@ impl Product<'_> {
 
     /// Adds the product of two packed panels to a register block. Partial blocks go through the `edge` buffer.
     #[inline(always)]
-    fn block<S: Simd, const HEIGHT: usize, const VECTORS: usize>(
+    fn block<S: Simd, const VECTORS: usize>(
         &mut self,
         simd: S,
         a: &[f64],
@@ -124,12 +126,12 @@ impl Product<'_> {
         let (stride, width) = (self.shape[2], VECTORS * S::F64_LANES);
         let acc = &mut self.acc[rows.start * stride + cols.start..];
         if rows.len() == HEIGHT && cols.len() == width {
-            return microkernel::<S, HEIGHT, VECTORS>(simd, a, b, acc, stride);
+            return microkernel::<S, VECTORS>(simd, a, b, acc, stride);
         }
         for (row, held) in edge.chunks_exact_mut(width).take(rows.len()).enumerate() {
             held[..cols.len()].copy_from_slice(&acc[row * stride..][..cols.len()]);
         }
-        microkernel::<S, HEIGHT, VECTORS>(simd, a, b, edge, width);
+        microkernel::<S, VECTORS>(simd, a, b, edge, width);
         for (row, held) in edge.chunks_exact(width).take(rows.len()).enumerate() {
             acc[row * stride..][..cols.len()].copy_from_slice(&held[..cols.len()]);
         }
@@ -138,13 +140,7 @@ impl Product<'_> {
 
 /// `stride` is the distance between the rows of `acc`.
 #[inline(always)]
-fn microkernel<S: Simd, const HEIGHT: usize, const VECTORS: usize>(
-    simd: S,
-    a: &[f64],
-    b: &[f64],
-    acc: &mut [f64],
-    stride: usize,
-) {
+fn microkernel<S: Simd, const VECTORS: usize>(simd: S, a: &[f64], b: &[f64], acc: &mut [f64], stride: usize) {
     let width = VECTORS * S::F64_LANES;
     let mut sums = [[simd.splat_f64s(0.0); VECTORS]; HEIGHT];
     for (row, sums) in sums.iter_mut().enumerate() {
@@ -178,7 +174,7 @@ mod tests {
     use pulp::{Scalar, Scalar128b, Scalar256b};
 
     const SHAPES: [[usize; 3]; 8] =
-        [[1, 1, 1], [8, 8, 24], [5, 0, 7], [7, 3, 17], [13, 257, 9], [25, 513, 49], [3, 260, 251], [1060, 2, 25]];
+        [[1, 1, 1], [6, 8, 32], [5, 0, 7], [7, 3, 17], [13, 257, 9], [25, 513, 49], [3, 260, 259], [2115, 2, 33]];
 
     /// Returns signed numbers of varying magnitude, including zeros of both signs.
     fn noise(count: usize, state: &mut u64) -> Vec<f64> {
@@ -195,9 +191,9 @@ mod tests {
         let levels: [fn(Product<'_>); _] = [
             |product| Arch::new().dispatch(product),
             |product| Arch::Scalar.dispatch(product),
-            |product| product.run::<_, 8, 3>(Scalar),
-            |product| product.run::<_, 8, 3>(Scalar128b),
-            |product| product.run::<_, 6, 2>(Scalar256b),
+            |product| product.run::<_, 4>(Scalar),
+            |product| product.run::<_, 4>(Scalar128b),
+            |product| product.run::<_, 2>(Scalar256b),
             #[cfg(target_arch = "x86_64")]
             |product| pulp::x86::V3::try_new().map_or(Arch::Scalar, Arch::V3).dispatch(product),
         ];

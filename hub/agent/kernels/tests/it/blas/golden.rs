@@ -60,11 +60,12 @@ fn encodings_match_golden_files() {
         "C": npy(blobs, &[3, 5], &rng.matrix::<f32>(15))});
     let factor = json!({"op": "cholesky", "dtype": "f64", "tile": [2, 2],
         "A": npy(blobs, &[5, 5], &definite::<f64>(rng, 5))});
-    for (name, spec, golden) in [
-        ("gemm", gemm, include_str!("../../golden/gemm.txt")),
-        ("cholesky", factor, include_str!("../../golden/cholesky.txt")),
-    ] {
-        let found = stage_encodings(spec, blobs);
-        assert_eq!(found, golden, "{name}: output differs from the golden file; found:\n{found}");
+    for (name, spec) in [("gemm", gemm), ("cholesky", factor)] {
+        let (path, found) = (format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")), stage_encodings(spec, blobs));
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            std::fs::write(&path, &found).expect("the golden file is writable");
+        }
+        let golden = std::fs::read_to_string(path).expect("the golden file exists");
+        assert_eq!(found, golden, "{name} changed; rerun with UPDATE_GOLDEN=1 and review the diff");
     }
 }

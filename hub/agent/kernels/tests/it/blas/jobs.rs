@@ -1,8 +1,7 @@
 //! End-to-end `blas` jobs for every operation, dtype and tiling, compared with naive loops.
 
-use super::{SplitMix64, cholesky, conforming, definite, every_tile, gemm, npy, test_job, transposed};
+use super::{Real, SplitMix64, cholesky, conforming, definite, every_tile, gemm, npy, stored, test_job, transposed};
 use forge_adapters::blas::Blas;
-use forge_adapters::blas::real::Real;
 use forge_conformance::MemoryBlobs;
 use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ fn tiles() -> Vec<Value> {
 }
 
 fn word<T: Real>() -> &'static str {
-    if T::BYTES == 4 { "f32" } else { "f64" }
+    if size_of::<T>() == 4 { "f32" } else { "f64" }
 }
 
 fn gemm_in<T: Real>() {
@@ -120,7 +119,7 @@ fn matrix_that_is_not_positive_definite_fails_the_job() {
             let spec = json!({"op": "cholesky", "dtype": "f64", "A": npy(blobs, &[20, 20], &a), "tile": tile});
             let (code, detail) =
                 test_job(spec, blobs).job(None, false).expect_err("the matrix is not positive definite");
-            assert_eq!(code, "not-positive-definite");
+            assert_eq!(code, if value.is_finite() { "not-positive-definite" } else { "pivot-out-of-range" });
             assert!(detail.contains(&format!("row {at},")), "{detail}");
         }
     }
@@ -144,6 +143,21 @@ fn arrays_in_fortran_order_are_read() {
     let spec = json!({"op": "gemm", "dtype": "f64", "A": fortran(4, 6, &transposed(6, 4, &a)), "transA": true,
         "B": npy(blobs, &[4, 5], &b)});
     every_tile(spec, &tiles()[..4], blobs, &expected);
+    // The lower triangle of a file in Fortran order is the upper triangle of its bytes.
+    let mut a = definite::<f64>(rng, 9);
+    let expected = cholesky(9, &a);
+    (0..9).for_each(|i| a[i * 9 + i + 1..(i + 1) * 9].fill(0.0));
+    every_tile(json!({"op": "cholesky", "A": fortran(9, 9, &a)}), &[json!(null), json!([4, 4])], blobs, &expected);
+}
+
+#[test]
+fn outputs_longer_than_the_vectors_of_the_check_are_accepted() {
+    let (rng, blobs) = (&mut SplitMix64(9), &MemoryBlobs::default());
+    let (long, short) = (rng.matrix::<f64>(33_000), rng.matrix::<f64>(1));
+    for (m, n, a, b) in [(33_000, 1, &long, &short), (1, 33_000, &short, &long)] {
+        let spec = json!({"A": npy(blobs, &[m as u64, 1], a), "B": npy(blobs, &[1, n as u64], b)});
+        every_tile(spec, &[json!(null)], blobs, &gemm([m, 1, n], a, b, 1.0, 0.0, &[]));
+    }
 }
 
 #[test]
@@ -207,10 +221,10 @@ const B: &str = "blake3:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb
 
 #[test]
 fn defaults_are_filled_in_and_the_order_is_fixed() {
-    let spec = json!({"B": B, "A": A, "dtype": "f32", "op": "gemm", "alpha": 2});
+    let spec = json!({"B": B, "A": A, "alpha": 2});
     let checked = Blas.check_spec(&spec, None).expect("valid spec");
     let expected = format!(
-        r#"{{"op":"gemm","dtype":"f32","transA":false,"transB":false,"alpha":2.0,"beta":0.0,"A":"{A}","B":"{B}","C":null,"tile":null}}"#
+        r#"{{"op":"gemm","dtype":null,"transA":false,"transB":false,"alpha":2.0,"beta":0.0,"A":"{A}","B":"{B}","C":null,"tile":null,"strict":false}}"#
     );
     assert_eq!(String::from_utf8(checked.spec), Ok(expected));
     assert_eq!(checked.inputs.iter().map(ToString::to_string).collect::<Vec<_>>(), [A, B]);
@@ -239,15 +253,8 @@ fn tiles_at_the_limits_are_accepted() {
     }
 }
 
-/// Stores a `.npy` file with the given header fields and data.
-fn stored(blobs: &MemoryBlobs, descr: &str, fortran: &str, shape: &str, entries: &[u8]) -> String {
-    let text = format!("{{'descr': '{descr}', 'fortran_order': {fortran}, 'shape': {shape}, }}\n");
-    let start = [&b"\x93NUMPY\x01\x00"[..], &(text.len() as u16).to_le_bytes(), text.as_bytes()].concat();
-    blobs.keep(&[&start, entries].concat()).to_string()
-}
-
 #[test]
-fn integers_and_big_endian_floats_are_converted() {
+fn every_element_type_and_order_is_read_as_it_is() {
     let blobs = &MemoryBlobs::default();
     let numbers: Vec<i32> = (0..12).map(|i| i * i * 1000 - 7000).collect();
     let doubles: Vec<f64> = numbers.iter().map(|x| f64::from(*x)).collect();
@@ -261,14 +268,54 @@ fn integers_and_big_endian_floats_are_converted() {
     let turned: Vec<u8> = (0..12).flat_map(|i| numbers[i % 3 * 4 + i / 3].to_be_bytes()).collect();
     for a in [
         stored(blobs, "<i8", "False", "(3L, 4L)", &long),
+        npy(blobs, &[3, 4], &doubles.iter().map(|x| *x as f32).collect::<Vec<_>>()),
         stored(blobs, ">f8", "False", "(3, 4)", &big),
         stored(blobs, ">i4", "True", "(3, 4)", &turned),
     ] {
         assert_eq!(document(a), expected);
     }
-    // An f32 cannot hold every i32.
-    let narrow = json!({"op": "gemv", "dtype": "f32", "A": stored(blobs, "<i4", "False", "(1, 1)", &[1, 0, 0, 0]),
-        "B": npy(blobs, &[1], &[1f32])});
-    let checked = Blas.check_spec(&narrow, None).expect("valid spec");
-    assert_eq!(Blas.check_inputs(&checked.spec, blobs).expect_err("the conversion is lossy")[0].code, "dtype-mismatch");
+}
+
+#[test]
+fn dtype_defaults_to_numpys_result_type() {
+    let blobs = &MemoryBlobs::default();
+    let one = |descr: &str| stored(blobs, descr, "False", "(1, 1)", &[0; 8][..usize::from(descr.as_bytes()[2] - b'0')]);
+    let rows = [
+        ("<f4", ">f4", "f32"),
+        ("<f4", "<i2", "f32"),
+        ("<f4", "<i4", "f64"),
+        ("<f4", "<f8", "f64"),
+        ("|b1", "|u1", "f64"),
+    ];
+    for (a, b, expected) in rows {
+        let document = test_job(json!({"A": one(a), "B": one(b)}), blobs).job(None, false).expect("the job succeeds");
+        assert_eq!(serde_json::from_slice::<Value>(&document).expect("JSON")["dtype"], expected, "{a} {b}");
+    }
+}
+
+#[test]
+fn c_is_added_unless_beta_says_otherwise() {
+    let blobs = &MemoryBlobs::default();
+    let a = npy(blobs, &[1, 1], &[3.0]);
+    assert_eq!(conforming::<f64>(json!({"A": a, "B": a, "C": a}), blobs).1, [12.0]);
+}
+
+#[test]
+fn a_vector_or_a_transposed_operand_gets_a_hint() {
+    let blobs = &MemoryBlobs::default();
+    let (a, b) = (npy(blobs, &[2, 3], &[0.0; 6]), npy(blobs, &[4, 3], &[0.0; 12]));
+    for (b, hint) in [(b, "`transB=true`"), (npy(blobs, &[3], &[0.0; 3]), "`op=gemv`")] {
+        let spec = Blas.check_spec(&json!({"A": a, "B": b}), None).expect("valid spec").spec;
+        let fix = Blas.check_inputs(&spec, blobs).expect_err("the shapes do not match").remove(0).fix;
+        assert!(fix.as_ref().is_some_and(|fix| fix.contains(hint)), "{fix:?}");
+    }
+}
+
+#[test]
+fn matrix_vector_products_are_priced_by_the_bytes_they_read() {
+    let blobs = &MemoryBlobs::default();
+    let spec =
+        json!({"op": "gemv", "A": npy(blobs, &[100, 100], &[1.0; 10_000]), "B": npy(blobs, &[100], &[1.0; 100])});
+    let (nanoseconds, _) = test_job(spec, blobs).check_with_cost().cost;
+    assert!((80_000..400_000).contains(&nanoseconds), "{nanoseconds} ns for 80,000 bytes");
 }

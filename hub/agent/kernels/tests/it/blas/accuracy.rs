@@ -1,0 +1,111 @@
+//! Long sums against closed forms, and the warnings where a result cannot be trusted.
+
+use super::{Real, SplitMix64, definite, npy, numbers, stored, test_job};
+use forge_adapters::blas::result::BlasResult;
+use forge_conformance::MemoryBlobs;
+use serde_json::{Value, json};
+
+fn run(spec: Value, blobs: &MemoryBlobs) -> BlasResult {
+    serde_json::from_slice(&test_job(spec, blobs).job(None, false).expect("the job succeeds")).expect("a result")
+}
+
+fn sum_of_squares<T: Real>(row: &[T]) -> T {
+    let blobs = &MemoryBlobs::default();
+    let result = run(json!({"op": "syrk", "A": npy(blobs, &[1, row.len() as u64], row)}), blobs);
+    assert_eq!((result.dtype, result.warnings), (T::DTYPE, vec![]));
+    let file = blobs.get(&result.output.digest).expect("the output exists");
+    numbers(&file[file.len() - size_of::<T>()..])[0]
+}
+
+#[test]
+fn long_f32_sums_are_correctly_rounded() {
+    // In f32, 2²⁴ + 1 is 2²⁴. The full size also has more terms than f32 has significands.
+    let count = if std::env::var_os("FORGE_FULL").is_some() { 17_000_000 } else { 50_000 };
+    let mut row = vec![1f32; count + 1];
+    row[0] = 4096.0;
+    assert_eq!(sum_of_squares(&row), ((1 << 24) + count) as f32);
+    // Temperatures in eighths of a kelvin, whose squares can be summed exactly as integers.
+    let rng = &mut SplitMix64(1);
+    let eighths: Vec<u64> = (0..count).map(|_| 2000 + rng.next() % 560).collect();
+    let row: Vec<f32> = eighths.iter().map(|x| *x as f32 / 8.0).collect();
+    assert_eq!(sum_of_squares(&row), eighths.iter().map(|x| x * x).sum::<u64>() as f32 / 64.0);
+}
+
+#[test]
+fn long_f64_sums_are_blocked() {
+    // Added one by one, every small term would be lost.
+    let mut row = vec![1f64; 3 * 4096];
+    row[0] = f64::from(1 << 27);
+    assert_eq!(sum_of_squares(&row), ((1u64 << 54) + 2 * 4096) as f64);
+}
+
+/// Asserts that a job has exactly one warning for each of `expected`, which contains it.
+#[track_caller]
+fn assert_warnings(spec: Value, blobs: &MemoryBlobs, expected: &[&str]) {
+    let found = run(spec, blobs).warnings;
+    let agree = found.len() == expected.len() && found.iter().zip(expected).all(|(found, part)| found.contains(part));
+    assert!(agree, "{found:?}");
+}
+
+#[test]
+fn non_finite_inputs_are_located() {
+    let blobs = &MemoryBlobs::default();
+    let (a, b) = (npy(blobs, &[2, 2], &[1.0; 4]), npy(blobs, &[3, 2], &[1.0, 1.0, 1.0, f64::NAN, f64::INFINITY, 1.0]));
+    let expected = ["B has 2 NaN or infinite values (the first at row 1, column 1)", "the output has 4 NaN"];
+    assert_warnings(json!({"A": a, "B": b, "transB": true}), blobs, &expected);
+}
+
+#[test]
+fn overflow_and_underflow_are_reported() {
+    let blobs = &MemoryBlobs::default();
+    let single = |x: f32| json!({"op": "syrk", "A": npy(blobs, &[1, 2], &[x, x])});
+    let double = |x: f64| json!({"op": "syrk", "A": npy(blobs, &[1, 2], &[x, x])});
+    assert_warnings(single(1e20), blobs, &["f32 overflowed; set `dtype=f64`"]);
+    assert_warnings(double(1e160), blobs, &["f64 overflowed"]);
+    for spec in [single(1e-21), single(1e-30), double(1e-158), double(1e-200)] {
+        assert_warnings(spec, blobs, &["underflow"]);
+    }
+    for spec in [single(1e19), single(1e-18), single(0.0), double(1e153), double(1e-153), double(0.0)] {
+        assert_warnings(spec, blobs, &[]);
+    }
+    // The terms overflow f32, but they cancel.
+    let (a, b) = (npy(blobs, &[1, 2], &[1e30f32, 1e30]), npy(blobs, &[2, 1], &[1e30f32, -1e30]));
+    assert_warnings(json!({"A": a, "B": b}), blobs, &[]);
+}
+
+#[test]
+fn inexact_integer_products_are_reported() {
+    let blobs = &MemoryBlobs::default();
+    let square = |x: i64, dtype: &str| json!({"op": "syrk", "dtype": dtype, "A": stored(blobs, "<i8", "False", "(1, 1)", &x.to_le_bytes())});
+    assert_warnings(square(100_000_001, "f64"), blobs, &["2^53"]);
+    assert_warnings(square(90_000_001, "f64"), blobs, &[]);
+    assert_warnings(square(4097, "f32"), blobs, &["2^24"]);
+    assert_warnings(square(4095, "f32"), blobs, &[]);
+}
+
+#[test]
+fn asymmetry_beyond_the_precision_of_the_file_is_reported() {
+    let blobs = &MemoryBlobs::default();
+    let mut a = definite::<f32>(&mut SplitMix64(2), 8);
+    a[2 * 8 + 5] += 1e-5;
+    assert_warnings(json!({"op": "cholesky", "A": npy(blobs, &[8, 8], &a)}), blobs, &[]);
+    let a = npy(blobs, &[8, 8], &a.into_iter().map(f64::from).collect::<Vec<_>>());
+    assert_warnings(json!({"op": "cholesky", "A": a}), blobs, &["A is not symmetric: A[5, 2] is"]);
+    assert_warnings(json!({"op": "syrk", "A": a, "C": a}), blobs, &["C is not symmetric"]);
+}
+
+#[test]
+fn ill_conditioning_is_reported_but_bad_scaling_is_not() {
+    let blobs = &MemoryBlobs::default();
+    let factor = |n: u64, dtype: &str, entry: &dyn Fn(u64, u64) -> f64| {
+        let entries: Vec<f64> = (0..n * n).map(|at| entry(at / n, at % n)).collect();
+        json!({"op": "cholesky", "dtype": dtype, "A": npy(blobs, &[n, n], &entries)})
+    };
+    // Hilbert matrices of order 6 and 12 have condition numbers of 1.5·10⁷ and 1.7·10¹⁶.
+    let hilbert = |i, j| 1.0 / (i + j + 1) as f64;
+    assert_warnings(factor(12, "f64", &hilbert), blobs, &["ill-conditioned for f64"]);
+    assert_warnings(factor(6, "f32", &hilbert), blobs, &["ill-conditioned for f32"]);
+    assert_warnings(factor(6, "f64", &hilbert), blobs, &[]);
+    let scaled = |i, j| 1e-9f64.powi((i + j) as i32) * if i == j { 1.0 } else { 0.3 };
+    assert_warnings(factor(6, "f64", &scaled), blobs, &[]);
+}

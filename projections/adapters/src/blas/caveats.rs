@@ -1,0 +1,170 @@
+//! Warnings about a job's operands and output.
+//!
+//! A search for unusual entries takes a pass over a matrix, so it runs only if the final check saw a reason for it.
+
+use super::factor::Conditioning;
+use super::freivalds::Findings;
+use super::gemm::{length, pieces};
+use super::payload::Product;
+use super::spec::dtype_name;
+use super::view::MatrixView;
+use crate::faults::FileFault;
+use crate::npy::Dtype;
+use crate::results::format::counted;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_projections::adapter::{Blobs, Fault};
+
+/// Side of the blocks in which the two triangles are compared.
+const BLOCK_SIDE: u64 = 512;
+/// A factor is reported as ill-conditioned if a solve with it can be expected to have a larger relative error.
+const SOLVE_ERROR_MAX: f64 = 1e-3;
+
+/// The unusual entries of an array.
+struct Census {
+    non_finite: u64,
+    /// The matrix, row and column of the first of them, in row-major order.
+    first: [u64; 3],
+    /// The largest finite magnitude.
+    largest: f64,
+}
+
+impl Census {
+    fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<Census, Fault> {
+        let ([count, rows, cols], mut reader) = (view.shape(), view.reader());
+        let mut census = Census { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
+        for matrix in 0..count {
+            reader.scan(matrix, [&(0..rows), &(0..cols)], blobs, &mut |run| {
+                for (at, entry) in run.values.iter().enumerate() {
+                    if entry.is_finite() {
+                        census.largest = census.largest.max(entry.abs());
+                        continue;
+                    }
+                    let (row, col) = if run.is_column { (run.row + at, run.col) } else { (run.row, run.col + at) };
+                    census.first = census.first.min([matrix, row as u64, col as u64]);
+                    census.non_finite += 1;
+                }
+            })?;
+        }
+        Ok(census)
+    }
+
+    /// Describes the non-finite entries of the array `name`, if there are any.
+    fn text(&self, name: &str, view: MatrixView) -> Option<String> {
+        let [matrix, row, col] = self.first;
+        let of = if view.shape()[0] > 1 { format!(" of matrix {matrix}") } else { String::new() };
+        let count = counted(self.non_finite, "NaN or infinite value");
+        (self.non_finite > 0).then(|| format!("{name} has {count} (the first at row {row}, column {col}{of})"))
+    }
+}
+
+/// Returns the problem of an operand that has NaN or infinite entries.
+///
+/// # Errors
+/// If the operand cannot be read.
+pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
+    let text = Census::of(view, blobs)?.text(name, view);
+    Ok(text.map(|text| FileFault::new("non-finite", text, "replace them, for example with numpy.nan_to_num")))
+}
+
+/// Returns the problem of an operand of which only the lower triangle is read, if the upper one differs from it by more
+/// than rounding in the file's precision explains.
+///
+/// # Errors
+/// If the operand cannot be read.
+pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
+    let Some(view) = view.both_triangles() else { return Ok(None) };
+    let tolerance = if Dtype::of(view.number) == Some(Dtype::F32) { 1e-4 } else { 1e-8 };
+    let (mut lower, mut upper) = (view.reader(), view.transpose().reader());
+    // Rounding errors scale with the diagonal, not with an entry, which may be the result of cancellation.
+    let mut scales = Vec::new();
+    for rows in pieces(0..view.shape()[1], BLOCK_SIDE) {
+        for cols in [rows.clone()].into_iter().chain(pieces(0..rows.start, BLOCK_SIDE)) {
+            let (below, above) = (lower.block(0, [&rows, &cols], blobs)?, upper.block(0, [&rows, &cols], blobs)?);
+            let width = length(&cols) as usize;
+            if cols == rows {
+                scales.extend(below.iter().step_by(width + 1).map(|entry| libm::sqrt(entry.abs())));
+            }
+            for (at, (x, y)) in below.iter().zip(&above).enumerate().filter(|(_, (x, y))| x != y) {
+                let (row, col) = (rows.start as usize + at / width, cols.start as usize + at % width);
+                let is_close = (x - y).abs() <= tolerance * x.abs().max(scales[row] * scales[col]);
+                if col < row && !is_close && x.is_finite() {
+                    let detail = format!(
+                        "{name} is not symmetric: {name}[{row}, {col}] is {x:?}, but {name}[{col}, {row}] is {y:?}; \
+                         only the lower triangle is read"
+                    );
+                    return Ok(Some(FileFault::new("not-symmetric", detail, "symmetrize it with (a + a.T) / 2")));
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the warnings about a product. `operands` are the matrices that it read, by name.
+///
+/// # Errors
+/// If a blob cannot be read.
+pub fn of_product(
+    product: &Product,
+    operands: &[(&str, MatrixView)],
+    output: MatrixView,
+    findings: Findings,
+    blobs: &dyn Blobs,
+) -> Result<Vec<String>, Fault> {
+    let (dtype, mut warnings) = (dtype_name(product.dtype), Vec::new());
+    let fix = if product.dtype == Dtype::F32 { "set `dtype=f64`" } else { "rescale the operands" };
+    if findings.is_incomplete {
+        for (name, view) in operands {
+            warnings.extend(non_finite(name, *view, blobs)?.map(|fault| fault.detail));
+        }
+        let cause = if warnings.is_empty() { format!(" because {dtype} overflowed; {fix}") } else { String::new() };
+        warnings.extend(Census::of(output, blobs)?.text("the output", output).map(|text| text + &cause));
+    }
+    for (name, view) in operands {
+        warnings.extend(asymmetry(name, *view, blobs)?.map(|fault| fault.detail));
+    }
+    let largest = |view| Census::of(view, blobs).map(|census| census.largest);
+    let mut has_underflow = findings.has_underflow;
+    if !findings.is_nonzero && product.inner > 0 {
+        // Terms that underflow in f64 also vanish from the check.
+        let (a, b) = (largest(product.a)?, largest(product.b)?);
+        has_underflow |= a > 0.0 && b > 0.0 && a * b * product.alpha.abs().min(1.0) < f64::MIN_POSITIVE;
+    }
+    if has_underflow {
+        warnings
+            .push(format!("some rows of the output underflow {dtype}, and lost some or all of their digits; {fix}"));
+    }
+    let exact_max = |dtype: Dtype| 2.0 / dtype.epsilon();
+    let has_integers = operands.iter().all(|(_, view)| Dtype::of(view.number).is_none());
+    if has_integers && findings.magnitude >= exact_max(product.dtype) {
+        if largest(output)? >= exact_max(Dtype::F64)
+            || largest(product.a)? * largest(product.b)? >= exact_max(Dtype::F64)
+        {
+            warnings.push("the operands are integers, but their product exceeds 2^53 and may be rounded".into());
+        } else if largest(output)? >= exact_max(product.dtype) {
+            warnings
+                .push(format!("the operands are integers, but their product exceeds 2^24 and may be rounded; {fix}"));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns the warnings about the Cholesky factor of `a`.
+///
+/// # Errors
+/// If `a` cannot be read.
+pub fn of_factor(a: MatrixView, dtype: Dtype, found: Conditioning, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+    let mut warnings = Vec::from_iter(asymmetry("A", a, blobs)?.map(|fault| fault.detail));
+    let precision = Dtype::of(a.number).map_or(dtype, |input| input.min(dtype));
+    if found.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {
+        warnings.push(format!(
+            "A is ill-conditioned for {}: its condition number is at least {:.1e}, even with its diagonal scaled to 1, \
+             so solves with the factor may have few correct digits",
+            dtype_name(precision),
+            found.condition_min
+        ));
+    }
+    Ok(warnings)
+}

@@ -1,0 +1,39 @@
+//! The cost model: core time for arithmetic, for fetching every operand once, and for storing the output.
+
+use super::payload::Product;
+use crate::npy::Dtype;
+use crate::number::Number;
+
+/// Picoseconds per multiply-add.
+const TERM_PS: u64 = 60;
+/// Picoseconds to download, verify and decode a byte, or to encode and upload it.
+const BYTE_PS: u64 = 2000;
+/// Picoseconds to set up the multiplication of one matrix of a batch.
+const MATRIX_PS: u64 = 1_000_000;
+
+/// Returns the picoseconds per entry of a product. Operands are shared out evenly, so that tiling has no effect.
+pub fn product_entry_ps(product: &Product) -> u64 {
+    let [_, rows, cols] = product.shape();
+    let per_term = |ps: u64| product.inner.saturating_mul(ps);
+    let read = |number: Number| number.bytes() * BYTE_PS;
+    let parts = [
+        per_term(TERM_PS),
+        per_term(read(product.a.number)) / cols,
+        per_term(read(product.b.number)) / rows,
+        product.c.map_or(0, |c| read(c.number)),
+        product.dtype.bytes() * BYTE_PS,
+        MATRIX_PS / (rows * cols),
+    ];
+    parts.into_iter().fold(0, u64::saturating_add)
+}
+
+/// Returns the picoseconds per entry in column `col` of a Cholesky factor, which is a sum of `col` terms.
+pub fn factor_entry_ps(input: Number, dtype: Dtype, col: u64) -> u64 {
+    // The entry is stored, and fetched again by later stages.
+    col * TERM_PS + (input.bytes() + 2 * dtype.bytes()) * BYTE_PS
+}
+
+/// Converts picoseconds to nanoseconds.
+pub fn nanoseconds(picoseconds: u128) -> u64 {
+    u64::try_from(picoseconds / 1000).unwrap_or(u64::MAX)
+}
