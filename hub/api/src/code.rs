@@ -73,7 +73,7 @@ codes! {
         "the upload is at byte 1048576; resume with Upload-Offset: 1048576, or restart from 0";
     UnsupportedCodec "unsupported-codec" 422 no "Codec not supported by the container"
         "The output container does not support one of the selected codecs. Choose a different container or codec."
-        "#/spec/container: mp4 does not support ffv1";
+        "#/spec/video/codec: webm does not support ffv1";
     NotSupported "not-supported" 422 no "Not supported"
         "The request is well-formed, but this node cannot serve it. `detail` names the missing capability."
         "this node has no blob storage";

@@ -120,8 +120,9 @@ fn blas_says_what_its_heatmaps_omit() {
 fn ffmpeg_previews_only_what_browsers_can_play() {
     let video = |container: &str, codec: &str| {
         let document = json!({"output": file(), "container": container, "frames": 180, "time_base": [1, 30],
-            "first_pts": 0, "last_pts": 179, "audio": [{"track": 0, "codec": "aac", "samples": 264_600}],
-            "subtitles": [{"track": 0, "codec": "srt", "cues": 1}], "agent_class": null, "warnings": ["odd input"]});
+            "first_pts": 0, "last_pts": 179, "audio": [{"track": 0, "codec": "aac", "channels": 2}],
+            "resolution": [640, 360], "pix_fmt": "yuv420p",
+            "subtitles": [{"track": 0, "codec": "srt"}], "agent_class": "ffmpeg-5.1", "warnings": ["odd input"]});
         let report = report::<ffmpeg::result::FfmpegResult>(document, Value::Null, json!({"codec": codec}));
         (report.sections.len(), report.follow_up.is_some())
     };

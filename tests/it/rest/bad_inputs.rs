@@ -1,9 +1,8 @@
 //! Invalid inputs are rejected with a pointer to the field and a suggested fix, and have no side effects.
 //!
 //! The cases come from `projections/adapters/tests/bad_input`. Some faults only fail the job at run time:
-//! - `ffmpeg`: `input-unreadable`, `input-truncated`, `input-damaged`, `no-video`, `no-frames`, `unsupported-format`,
-//!   `resolution-changes`, `negative-pts`, `non-monotonic-timestamps`, `audio-unreadable`, `subtitle-unreadable`,
-//!   `cues-overlap`, and `unsupported-codec` for copied tracks;
+//! - `ffmpeg`: whatever takes ffmpeg to find, such as `input-unreadable`, `input-damaged`, `no-video`, `encode-failed`,
+//!   and `unsupported-codec` outside WebM;
 //! - `climate_pca`: faults in values or in NetCDF-4 files, `rank-deficient` and `not-converged`;
 //! - `blas`: `not-positive-definite`.
 

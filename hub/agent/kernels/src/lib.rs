@@ -28,4 +28,3 @@ pub mod climate_pca;
 pub mod host;
 pub mod math;
 pub mod monte_carlo;
-pub mod mp4_track;

@@ -106,8 +106,7 @@ impl Scratch {
         self.add_blob_ranges(name, digest, &[whole], host)
     }
 
-    /// Like [`Scratch::add_blob`], but the contents outside `ranges` are unspecified, and those inside are not checked
-    /// against the digest. The caller must verify what it reads, and fall back to [`Scratch::add_blob`] on a mismatch.
+    /// Like [`Scratch::add_blob`], but the contents outside `ranges` are unspecified.
     ///
     /// The file is a hard link into the agent's cache if possible, and otherwise a copy.
     ///

@@ -4,6 +4,7 @@ use forge_adapters::ffmpeg::Ffmpeg;
 use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::Digest;
+use forge_projections::adapter::Adapter;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::Command;
@@ -70,23 +71,9 @@ impl MediaDir {
         String::from_utf8(self.read("cues")).expect("UTF-8").replace('\r', "")
     }
 
-    /// Returns the start and end in milliseconds of each cue in the first subtitle track of an MP4 or MOV file.
-    pub fn spans(&self, name: &str) -> Vec<(i64, i64)> {
-        let args = ["-v", "error", "-select_streams", "s:0", "-show_entries", "packet=pts_time,duration_time,size"];
-        let output = Command::new("ffprobe").args(args).args(["-of", "csv=p=0"]).arg(self.path(name)).output();
-        let output = String::from_utf8(output.expect("ffprobe starts").stdout).expect("UTF-8");
-        let read = |line: &str| {
-            let ms = |text: &str| (text.parse::<f64>().expect("a time") * 1000.0).round() as i64;
-            let fields: Vec<&str> = line.split(',').collect();
-            (fields[2] != "2").then(|| (ms(fields[0]), ms(fields[0]) + ms(fields[1])))
-        };
-        output.lines().filter_map(read).collect()
-    }
-
-    /// Codec, default flag and language of each subtitle track.
-    pub fn subtitles(&self, name: &str) -> Vec<String> {
-        let entries = "stream=codec_name:stream_disposition=default:stream_tags=language";
-        let args = ["-v", "error", "-select_streams", "s", "-show_entries", entries, "-of", "csv=p=0"];
+    /// Returns ffprobe's output lines for `entries`.
+    pub fn probe(&self, name: &str, entries: &str) -> Vec<String> {
+        let args = ["-v", "error", "-show_entries", entries, "-of", "default=nw=1"];
         let output = Command::new("ffprobe").args(args).arg(self.path(name)).output().expect("ffprobe starts");
         String::from_utf8(output.stdout).expect("UTF-8").lines().map(String::from).collect()
     }
@@ -135,4 +122,18 @@ pub fn transcode(dir: &MediaDir, source: &str, spec: Value, groupings: &[Option<
 pub fn bench<'a>(blobs: &'a MemoryBlobs, input: Digest, mut spec: Value, groupings: &[Option<u64>]) -> TestJob<'a> {
     spec["input"] = json!(input.to_string());
     TestJob { adapter: &Ffmpeg, spec, groupings: groupings.to_vec(), blobs, run: &ffmpeg::run }
+}
+
+/// Returns the code and message of a job's failure, which must be one that is not retried on every agent.
+pub fn failure(dir: &MediaDir, source: &str, spec: Value) -> (&'static str, String) {
+    let blobs = MemoryBlobs::default();
+    let input = blobs.keep(&dir.read(source));
+    let (code, detail) = bench(&blobs, input, spec, &[]).job(None, false).expect_err("the job fails");
+    assert!(Ffmpeg.is_permanent(code), "{code}: {detail}");
+    (code, detail)
+}
+
+pub fn warned(document: &Value, words: &str) -> bool {
+    let warnings = document["warnings"].as_array().map(Vec::as_slice).unwrap_or_default();
+    warnings.iter().any(|warning| warning.as_str().expect("a string").contains(words))
 }

@@ -1,11 +1,52 @@
-//! The allowlist of codecs, encoder options and filters, and their translation to ffmpeg arguments.
-//!
-//! Only numbers and the names listed here ever reach a command line. Client-supplied strings never do.
+//! The containers, codecs and filters that a spec can name.
 
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
+use core::fmt;
 use serde::{Deserialize, Serialize};
+
+/// One of ffmpeg's names, such as `yuv420p` or `bt2020-10`.
+///
+/// Apart from numbers, only words pass from a spec, a source or another agent to a command line. A word cannot be an
+/// option, a path or a piece of filtergraph syntax.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Word(String);
+
+impl Word {
+    const BYTES_MAX: usize = 32;
+
+    /// Returns `None` unless `text` is a word.
+    pub fn new(text: &str) -> Option<Word> {
+        let is_word = text.len() <= Word::BYTES_MAX
+            && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+        is_word.then(|| Word(text.into()))
+    }
+
+    /// Like [`Word::new`], but falls back to `unknown`.
+    pub fn or_unknown(text: &str) -> Word {
+        Word::new(text).unwrap_or_else(|| Word("unknown".into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for Word {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Word, &'static str> {
+        Word::new(&text).ok_or("expected letters, digits, `_` and `-`")
+    }
+}
+
+impl fmt::Display for Word {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 /// Container format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -14,14 +55,29 @@ pub enum Container {
     Mp4,
     Mov,
     Mkv,
+    Webm,
 }
 
 impl Container {
     /// Names in variant order.
-    pub const NAMES: [&'static str; 3] = ["mp4", "mov", "mkv"];
+    pub const NAMES: [&'static str; 4] = ["mp4", "mov", "mkv", "webm"];
 
     pub fn name(self) -> &'static str {
         Container::NAMES[self as usize]
+    }
+
+    /// Whether this is Matroska or its subset WebM, whose timestamps are whole milliseconds.
+    pub fn is_matroska(self) -> bool {
+        matches!(self, Container::Mkv | Container::Webm)
+    }
+
+    /// The codec to which text subtitles are converted if they cannot be copied.
+    pub fn subtitle_codec(self) -> &'static str {
+        match self {
+            Container::Mp4 | Container::Mov => "mov_text",
+            Container::Mkv => "subrip",
+            Container::Webm => "webvtt",
+        }
     }
 }
 
@@ -39,8 +95,8 @@ pub enum VideoCodec {
     Ffv1,
 }
 
-const PIXELS_8: [&str; 3] = ["yuv420p", "yuv422p", "yuv444p"];
-const PIXELS: [&str; 8] =
+/// The pixel formats that a spec can ask for.
+pub const PIXEL_FORMATS: [&str; 8] =
     ["yuv420p", "yuv422p", "yuv444p", "yuv420p10le", "yuv422p10le", "yuv444p10le", "gray", "gray10le"];
 const PRESETS: [&str; 9] =
     ["ultrafast", "superfast", "veryfast", "faster", "fast", "medium", "slow", "slower", "veryslow"];
@@ -56,114 +112,56 @@ impl VideoCodec {
         VideoCodec::NAMES[self as usize]
     }
 
-    /// Whether `container` supports this codec.
-    pub fn fits(self, container: Container) -> bool {
-        match container {
-            Container::Mp4 => self != VideoCodec::Ffv1,
-            Container::Mov => !matches!(self, VideoCodec::SvtAv1 | VideoCodec::Vp9),
-            Container::Mkv => true,
-        }
-    }
-
-    /// Maximum `crf`, or 0 if the codec has no such option.
-    pub fn crf_max(self) -> u64 {
+    /// The default and the maximum of `crf`, or `None` if the codec is always lossless.
+    pub fn crf(self) -> Option<(u64, u64)> {
         match self {
-            VideoCodec::X264 | VideoCodec::X265 => 51,
-            VideoCodec::SvtAv1 | VideoCodec::Vp9 => 63,
-            VideoCodec::Ffv1 => 0,
+            VideoCodec::X264 => Some((23, 51)),
+            VideoCodec::X265 => Some((28, 51)),
+            VideoCodec::SvtAv1 => Some((35, 63)),
+            VideoCodec::Vp9 => Some((32, 63)),
+            VideoCodec::Ffv1 => None,
         }
     }
 
-    /// Whether the codec has a constant-QP mode. `qp` has the same range as `crf`.
-    pub fn has_qp(self) -> bool {
-        matches!(self, VideoCodec::X264 | VideoCodec::X265 | VideoCodec::SvtAv1)
-    }
-
-    pub fn has_lossless(self) -> bool {
-        self != VideoCodec::SvtAv1
-    }
-
-    /// Valid values of `preset`.
-    pub fn presets(self) -> &'static [&'static str] {
+    /// The default `preset` and all valid ones, or `None` if the codec has no presets.
+    pub fn presets(self) -> Option<(&'static str, &'static [&'static str])> {
         match self {
-            VideoCodec::X264 | VideoCodec::X265 => &PRESETS,
-            VideoCodec::SvtAv1 => &SPEEDS,
-            VideoCodec::Vp9 => &SPEEDS[..9],
-            VideoCodec::Ffv1 => &[],
+            VideoCodec::X264 | VideoCodec::X265 => Some(("medium", &PRESETS)),
+            VideoCodec::SvtAv1 => Some(("10", &SPEEDS)),
+            VideoCodec::Vp9 => Some(("2", &SPEEDS[..9])),
+            VideoCodec::Ffv1 => None,
         }
     }
 
-    /// Default quality and preset.
-    pub fn defaults(self) -> (Quality, Option<&'static str>) {
-        match self {
-            VideoCodec::X264 => (Quality::Crf(23), Some("medium")),
-            VideoCodec::X265 => (Quality::Crf(28), Some("medium")),
-            VideoCodec::SvtAv1 => (Quality::Crf(35), Some("10")),
-            VideoCodec::Vp9 => (Quality::Crf(32), Some("2")),
-            VideoCodec::Ffv1 => (Quality::Lossless, None),
-        }
-    }
-
-    /// Pixel formats that the encoder accepts.
+    /// Valid values of `pix_fmt`.
     pub fn pixel_formats(self) -> &'static [&'static str] {
         match self {
-            VideoCodec::X264 | VideoCodec::Ffv1 => &PIXELS,
-            VideoCodec::X265 => &PIXELS[..6],
+            VideoCodec::X264 | VideoCodec::Ffv1 => &PIXEL_FORMATS,
+            VideoCodec::X265 | VideoCodec::Vp9 => &PIXEL_FORMATS[..6],
             VideoCodec::SvtAv1 => &["yuv420p", "yuv420p10le"],
-            VideoCodec::Vp9 => &PIXELS_8,
         }
     }
 
-    /// Estimated encoding time per pixel at the default preset, in nanoseconds.
-    pub fn pixel_cost_ns(self) -> u64 {
+    /// A segment length, in frames, that is about a multiple of the encoder's default keyframe interval. Cutting at its
+    /// multiples adds no keyframes to those of a single run.
+    pub fn segment_unit(self) -> u32 {
         match self {
-            VideoCodec::X264 | VideoCodec::SvtAv1 => 60,
-            VideoCodec::X265 => 300,
-            VideoCodec::Vp9 => 200,
-            VideoCodec::Ffv1 => 15,
+            VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Ffv1 => 250,
+            VideoCodec::SvtAv1 => 320,
+            VideoCodec::Vp9 => 256,
         }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Quality {
-    Crf(u8),
-    Qp(u8),
-    Lossless,
-}
-
-/// Target of the `format` filter.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PixelFormat {
-    Yuv420p,
-    Yuv422p,
-    Yuv444p,
-    Yuv420p10le,
-    Yuv422p10le,
-    Yuv444p10le,
-    Gray,
-    Gray10le,
-}
-
-impl PixelFormat {
-    /// Names in variant order.
-    pub const NAMES: [&'static str; 8] = PIXELS;
-
-    pub fn name(self) -> &'static str {
-        PixelFormat::NAMES[self as usize]
     }
 }
 
 /// A stateless filter: each output frame depends on a single input frame.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Filter {
     /// Width, height.
     Scale(u32, u32),
     /// Width, height, left, top.
     Crop(u32, u32, u32, u32),
-    Format(PixelFormat),
+    Format(Word),
     Eq {
         brightness: f64,
         contrast: f64,
@@ -175,77 +173,14 @@ pub enum Filter {
 impl Filter {
     /// Formats the filter in ffmpeg's filtergraph syntax.
     pub fn to_filtergraph(&self) -> String {
-        match *self {
+        match self {
             Filter::Scale(w, h) => format!("scale={w}:{h}"),
             Filter::Crop(w, h, x, y) => format!("crop={w}:{h}:{x}:{y}:exact=1"),
-            Filter::Format(format) => format!("format={}", format.name()),
+            Filter::Format(format) => format!("format={format}"),
             Filter::Eq { brightness, contrast, saturation, gamma } => {
                 format!("eq=brightness={brightness}:contrast={contrast}:saturation={saturation}:gamma={gamma}")
             }
         }
-    }
-}
-
-/// Encoding settings for the output video stream.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Video {
-    pub codec: VideoCodec,
-    pub quality: Quality,
-    /// Index into [`VideoCodec::presets`].
-    pub preset: Option<u8>,
-    /// Index into [`VideoCodec::pixel_formats`].
-    pub pix_fmt: Option<u8>,
-    pub filters: Vec<Filter>,
-}
-
-impl Video {
-    pub fn lossless(&self) -> bool {
-        self.quality == Quality::Lossless
-    }
-
-    /// Whether the bitstream depends on the ffmpeg build and the CPU. It does for everything except FFV1 with no
-    /// filter other than `crop` and no pixel format conversion.
-    pub fn depends_on_encoder(&self) -> bool {
-        let alters_pixels = self.filters.iter().any(|f| !matches!(f, Filter::Crop(..)));
-        self.codec != VideoCodec::Ffv1 || self.pix_fmt.is_some() || alters_pixels
-    }
-
-    /// Formats the filters as an ffmpeg filter chain with a trailing comma.
-    pub fn filter_chain(&self) -> String {
-        let mut chain: String = self.filters.iter().map(|f| f.to_filtergraph() + ",").collect();
-        if let Some(position) = self.pix_fmt {
-            chain += &format!("format={},", self.codec.pixel_formats()[usize::from(position)]);
-        }
-        chain
-    }
-
-    /// Returns encoder arguments for reproducible output: one thread, closed GOPs, no version string in the bitstream.
-    pub fn encoder(&self) -> String {
-        let preset = self.preset.map_or("", |position| self.codec.presets()[usize::from(position)]);
-        let quality = match (self.quality, self.codec) {
-            (Quality::Crf(crf), _) => format!("-crf {crf}"),
-            (Quality::Qp(qp), _) => format!("-qp {qp}"),
-            (Quality::Lossless, VideoCodec::Vp9) => "-lossless 1".into(),
-            (Quality::Lossless, VideoCodec::X265 | VideoCodec::Ffv1) => String::new(),
-            (Quality::Lossless, _) => "-qp 0".into(),
-        };
-        let options = match self.codec {
-            // Strip SEI NAL units (type 6), which contain the encoder version.
-            VideoCodec::X264 => format!(
-                "-preset {preset} {quality} -x264-params open-gop=0:sliced-threads=0 -bsf:v filter_units=remove_types=6"
-            ),
-            VideoCodec::X265 => {
-                let lossless = if self.lossless() { ":lossless=1" } else { "" };
-                format!(
-                    "-preset {preset} {quality} -tag:v hvc1 -x265-params \
-                    open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{lossless}"
-                )
-            }
-            VideoCodec::SvtAv1 => format!("-preset {preset} {quality} -svtav1-params lp=1"),
-            VideoCodec::Vp9 => format!("-cpu-used {preset} {quality} -b:v 0 -row-mt 0"),
-            VideoCodec::Ffv1 => "-level 3 -g 1 -slices 4 -slicecrc 1".into(),
-        };
-        format!("-c:v {} -threads:v 1 -flags:v +bitexact {options}", self.codec.name())
     }
 }
 
@@ -266,88 +201,14 @@ pub enum AudioCodec {
 }
 
 impl AudioCodec {
-    pub const ALL: [AudioCodec; 7] = [
-        AudioCodec::Aac,
-        AudioCodec::Opus,
-        AudioCodec::Flac,
-        AudioCodec::PcmS16,
-        AudioCodec::PcmS24,
-        AudioCodec::Copy,
-        AudioCodec::Drop,
-    ];
-    /// Names in the order of [`AudioCodec::ALL`].
+    /// Names in variant order.
     pub const NAMES: [&'static str; 7] = ["aac", "libopus", "flac", "pcm_s16le", "pcm_s24le", "copy", "drop"];
 
     pub fn name(self) -> &'static str {
         AudioCodec::NAMES[self as usize]
     }
 
-    /// Whether `container` supports this codec. For `copy`, see [`copy_fits`].
-    pub fn fits(self, container: Container) -> bool {
-        match container {
-            Container::Mov => !matches!(self, AudioCodec::Flac | AudioCodec::Opus),
-            Container::Mp4 => !matches!(self, AudioCodec::PcmS16 | AudioCodec::PcmS24),
-            Container::Mkv => true,
-        }
-    }
-
-    /// Whether the output decodes to exactly the source's samples.
-    pub fn lossless(self) -> bool {
-        !matches!(self, AudioCodec::Aac | AudioCodec::Opus)
-    }
-
-    /// Returns the codec to use when the spec has no `audio` list.
-    pub fn default_for(container: Container, lossless: bool) -> AudioCodec {
-        match (container, lossless) {
-            (_, false) => AudioCodec::Aac,
-            (Container::Mov, true) => AudioCodec::PcmS24,
-            (Container::Mp4 | Container::Mkv, true) => AudioCodec::Flac,
-        }
-    }
-
-    /// Supported channel layouts, for encoders where ffmpeg fails to negotiate one.
-    pub fn channel_layouts(self) -> Option<&'static str> {
-        (self == AudioCodec::Opus).then_some("mono|stereo|3.0|quad|5.0|5.1|6.1|7.1")
-    }
-
-    /// Default bitrate in bits per second, if the codec has one.
-    pub fn default_bitrate(self) -> Option<u32> {
-        match self {
-            AudioCodec::Aac => Some(128_000),
-            AudioCodec::Opus => Some(96_000),
-            _ => None,
-        }
-    }
-}
-
-/// Whether an audio stream in `codec` can be stream-copied into `container`.
-pub fn copy_fits(codec: &str, container: Container) -> bool {
-    let mp4 = ["aac", "mp3", "ac3", "eac3", "alac", "opus", "flac"].contains(&codec);
-    let mov =
-        ["aac", "mp3", "ac3", "eac3", "alac", "pcm_s16le", "pcm_s24le", "pcm_s16be", "pcm_s24be"].contains(&codec);
-    match container {
-        Container::Mp4 => mp4,
-        Container::Mov => mov,
-        // Part files are MP4 or MOV even when the output is Matroska.
-        Container::Mkv => mp4 || mov,
-    }
-}
-
-/// Encoding settings for one output audio track.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Audio {
-    /// Zero-based index among the source's audio tracks.
-    pub track: u8,
-    pub codec: AudioCodec,
-    /// Bits per second. `None` if the codec has no bitrate or the encoder should derive it from the channel count.
-    pub bitrate: Option<u32>,
-}
-
-impl Audio {
-    /// Returns the encoder arguments.
-    pub fn encoder(&self) -> String {
-        let exact = if self.codec == AudioCodec::Copy { "" } else { "-threads:a 1 -flags:a +bitexact" };
-        let bitrate = self.bitrate.map_or(String::new(), |bitrate| format!("-b:a {bitrate}"));
-        format!("-c:a {} {exact} {bitrate}", self.codec.name())
+    pub fn has_bitrate(self) -> bool {
+        matches!(self, AudioCodec::Aac | AudioCodec::Opus)
     }
 }

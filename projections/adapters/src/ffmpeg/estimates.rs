@@ -1,24 +1,34 @@
-//! Estimates the memory, scratch space and time that the shards of each stage need.
+//! Estimates the time, memory, scratch space and uploads that the shards of each stage need.
 //!
-//! An agent kills a shard that exceeds its memory or scratch space, so those are upper bounds. The source is not
-//! counted: it stays in the agent's cache.
+//! An agent kills a shard that exceeds its memory or scratch space, and the hub refuses uploads beyond the limit, so
+//! those are upper bounds. Blobs that a shard reads are not counted: they stay in the agent's cache.
 
-use super::codec::{Container, Filter, Video, VideoCodec};
-use super::segment_table::SegmentTable;
+use super::codec::{AudioCodec, Filter, VideoCodec};
+use super::outline::{AudioEncoding, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
 use super::source_size::SourceSize;
-use super::spec::Spec;
-use super::stages::{AudioTrack, OUTPUT_BYTES_MAX, SourceSummary, Stage};
-use forge_event::Resources;
+use super::spec::{Deinterlace, Video};
+use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, SegmentFile, Stage, Summary, group};
+use alloc::vec::Vec;
+use forge_event::{Resources, ShardIndex};
+use forge_projections::adapter::{ShardCosts, UploadLimit};
 
 const MIB: u64 = 1 << 20;
 /// An ffmpeg process without any frames, plus the agent's buffers.
 const BASE_MEMORY_BYTES: u64 = 128 * MIB;
-/// Logs and progress reports.
-const BASE_SCRATCH_BYTES: u64 = 64 * MIB;
+/// Logs, progress reports and container headers.
+const BASE_FILE_BYTES: u64 = 64 * MIB;
 /// H.264 and HEVC allow 16 reference frames. As many again cover motion vectors, queues and rotation.
 const DECODER_FRAMES: u64 = 32;
-/// Memory for a frame's entries in the index and the sample tables, and disk space for its line in frame lists.
-const FRAME_ENTRY_BYTES: u64 = 512;
+/// What an encoder that allocates frames on demand holds during the trial.
+const TRIAL_FRAMES: u64 = 32;
+/// A packet's entry in the sample table of a demuxer or a muxer.
+const PACKET_BYTES: u64 = 64;
+/// A frame's entries in the index and in the lists that are derived from it.
+const FRAME_ENTRY_BYTES: u64 = 128;
+/// A frame's headers, which for a keyframe may include the encoder's settings.
+const FRAME_HEADER_BYTES: u64 = 4096;
+/// The packets that ffmpeg buffers when it opens a file, and one audio encoder.
+const INPUT_BYTES: u64 = 16 * MIB;
 /// Codecs pad frames to whole blocks and add a border.
 const PADDING: u64 = 64;
 /// A source that does not declare its frame size is taken to be 1080p up to this size, and 4K above.
@@ -26,22 +36,121 @@ const SMALL_SOURCE_BYTES: u64 = 16 * MIB;
 /// The pixel format assumed before the probe.
 const ASSUMED_FORMAT: &str = "yuv420p10le";
 
-/// Every stage that reads a whole video costs at least this much.
-const STAGE_NS_MIN: u64 = 5_000_000_000;
-/// Decoding and hashing, per compressed byte and per pixel.
-const DECODE_BYTE_NS: u64 = 150;
-const DECODE_PIXEL_NS: u64 = 5;
-/// Encoding a frame, however small, including its share of starting ffmpeg.
-const FRAME_NS_MIN: u64 = 20_000_000;
-/// Demuxing or muxing, including the transfer.
-const COPY_BYTE_NS: u64 = 10;
-/// Encoding one second of audio.
-const AUDIO_SECOND_NS: u64 = 20_000_000;
-const TRACK_NS_MIN: u64 = 1_000_000_000;
+/// Starting ffmpeg or ffprobe.
+const PROCESS_NS: u64 = 150_000_000;
+/// The probe's processes and its trial.
+const PROBE_NS: u64 = 2_000_000_000;
+/// Transferring a byte, and demuxing or muxing it.
+const BYTE_NS: u64 = 8;
+/// Demuxing, muxing or listing a packet, however small.
+const PACKET_NS: u64 = 10_000;
+/// Passing a frame through decoder, filters and encoder, however small.
+const FRAME_NS: u64 = 100_000;
+/// Decoding, including the frames between a keyframe and the start of a segment.
+const DECODE_PIXEL_NS: u64 = 4;
+const DEINTERLACE_PIXEL_NS: u64 = 3;
+/// Opening a segment's file, which decodes its first frame.
+const OPEN_NS: u64 = 20_000_000;
+/// Decoding and encoding one audio sample of one channel.
+const LOSSY_SAMPLE_NS: u64 = 200;
+const LOSSLESS_SAMPLE_NS: u64 = 15;
+
+/// Returns the encoding time per pixel. Rough figures for one core; they vary several-fold with the content.
+fn pixel_ns(video: &Video) -> u64 {
+    let by_preset: &[u64] = match video.codec {
+        VideoCodec::X264 => &[5, 10, 15, 28, 42, 55, 85, 170, 360],
+        VideoCodec::X265 => &[45, 60, 100, 105, 140, 200, 500, 1900, 3400],
+        VideoCodec::SvtAv1 => &[30_000, 14_000, 6000, 3000, 1600, 900, 450, 250, 140, 90, 60, 45, 35, 25],
+        VideoCodec::Vp9 => &[1500, 450, 270, 200, 160, 130, 130, 130, 130],
+        VideoCodec::Ffv1 => &[15],
+    };
+    let presets = video.codec.presets().map_or(&[][..], |(_, presets)| presets);
+    let preset = video.args.preset.as_ref().and_then(|preset| presets.iter().position(|name| *name == preset.as_str()));
+    by_preset[preset.unwrap_or(0)]
+}
+
+/// Estimates the time to decode, filter and encode one source frame.
+pub fn frame_ns(video: &Video, source: &FrameFormat, output: &FrameFormat) -> u64 {
+    let deinterlacing = if video.deinterlace == Deinterlace::Off { 0 } else { DEINTERLACE_PIXEL_NS };
+    let encoding = FRAME_NS + source.pixels() * deinterlacing + output.pixels() * pixel_ns(video);
+    source.pixels() * DECODE_PIXEL_NS + u64::from(video.frames_per_frame()) * encoding
+}
+
+fn samples(audio: &AudioEncoding) -> u64 {
+    (u64::from(audio.seconds) * u64::from(audio.sample_rate)).saturating_mul(audio.channels.into())
+}
+
+fn total(terms: impl Iterator<Item = u64>) -> u64 {
+    terms.fold(0, u64::saturating_add)
+}
+
+/// Estimates the time to encode all audio tracks.
+pub fn audio_ns(outline: &Outline) -> u64 {
+    total(outline.audio().map(|(_, audio)| match audio.codec {
+        AudioCodec::Copy => 0,
+        codec if codec.has_bitrate() => samples(audio).saturating_mul(LOSSY_SAMPLE_NS),
+        _ => samples(audio).saturating_mul(LOSSLESS_SAMPLE_NS),
+    }))
+}
+
+/// Returns the size of those output tracks that is known before encoding: PCM, and video with a target bitrate.
+pub fn known_output_bytes(video: &Video, outline: &Outline) -> u64 {
+    let pcm = outline.audio().map(|(_, audio)| match audio.codec {
+        AudioCodec::PcmS16 => samples(audio).saturating_mul(2),
+        AudioCodec::PcmS24 => samples(audio).saturating_mul(3),
+        _ => 0,
+    });
+    total(pcm.chain([u64::from(video.args.bitrate.unwrap_or(0) / 8) * (outline.duration_us / 1_000_000)]))
+}
+
+/// Returns an upper bound on the size of everything in the output but the video.
+pub fn other_bytes_max(outline: &Outline, source_bytes: u64) -> u64 {
+    let encoded = outline.audio().map(|(_, audio)| match audio.codec {
+        AudioCodec::Copy => 0,
+        // These encoders stay below 48 kB/s per channel, whatever the sample rate.
+        codec if codec.has_bitrate() => {
+            samples(audio).max(48_000 * u64::from(audio.seconds) * u64::from(audio.channels))
+        }
+        _ => samples(audio).saturating_mul(4),
+    });
+    let is_copied = |role: &Role| match role {
+        Role::Video(_) => false,
+        Role::Audio(audio) => audio.codec == AudioCodec::Copy,
+        _ => true,
+    };
+    let copied = if outline.tracks.iter().any(|track| is_copied(&track.role)) { source_bytes } else { 0 };
+    total(encoded.chain([copied, PACKET_BYTES * outline.packet_count, BASE_FILE_BYTES])).min(OUTPUT_BYTES_MAX)
+}
+
+fn video_bytes(files: &[SegmentFile]) -> u64 {
+    total(files.iter().map(|file| file.blob.bytes)).min(OUTPUT_BYTES_MAX)
+}
+
+/// Estimates the run time of each shard of a stage.
+pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
+    let single = match stage {
+        Stage::Probe(source) => PROBE_NS + source.bytes * BYTE_NS,
+        Stage::Encode { summary, segments, group_len } => {
+            // The output is taken to be as large as the source.
+            let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
+            let frame = frame_ns(video, &summary.source, &summary.output) + transfer;
+            let segment = |frames: &u32| frame.saturating_mul((*frames).into()).saturating_add(2 * PROCESS_NS);
+            return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment))).collect();
+        }
+        Stage::Mux { summary, files } => {
+            // The segments come in and go out again. Each other track is a pass over the source.
+            let bytes = 2 * video_bytes(files) + summary.source_bytes + summary.source_bytes / 8 * summary.track_count;
+            let copying = bytes * BYTE_NS + 2 * summary.packet_count * PACKET_NS + files.len() as u64 * OPEN_NS;
+            summary.audio_ns.saturating_add(copying + 2 * PROCESS_NS)
+        }
+    };
+    ShardCosts::even(1, 1, single)
+}
 
 /// Returns the size of a decoded frame.
 fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
     let half_bytes = match () {
+        () if format.starts_with("yuva") => 8,
         () if ["420", "gray", "nv12", "p010"].iter().any(|name| format.contains(name)) => 3,
         () if format.contains("422") => 4,
         () if format.starts_with("yuv444") => 6,
@@ -51,34 +160,14 @@ fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
     (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * half_bytes * depth / 2
 }
 
-/// The frames of a job after its filters.
-pub struct Filtered {
-    pixels: u64,
-    pub frame_bytes: u64,
-    /// The size of one frame at each step of the filter chain, in total.
-    chain_bytes: u64,
-}
-
-impl Filtered {
-    pub fn of(video: &Video, source: &SourceSummary) -> Filtered {
-        let (mut size, mut format, mut chain_bytes) = ((source.width, source.height), source.pix_fmt.as_str(), 0);
-        for filter in &video.filters {
-            match *filter {
-                Filter::Scale(width, height) | Filter::Crop(width, height, ..) => size = (width, height),
-                Filter::Format(target) => format = target.name(),
-                Filter::Eq { .. } => {}
-            }
-            chain_bytes += frame_bytes(size, format);
-        }
-        let format = video.pix_fmt.map_or(format, |position| video.codec.pixel_formats()[usize::from(position)]);
-        Filtered { pixels: u64::from(size.0) * u64::from(size.1), frame_bytes: frame_bytes(size, format), chain_bytes }
-    }
+fn bytes_of(format: &FrameFormat) -> u64 {
+    frame_bytes((format.width, format.height), format.pix_fmt.as_str())
 }
 
 /// Returns an encoder's memory as a multiple of the frame size: at least 1.4 times the most that ffmpeg 5.1 was
 /// measured to use, which was 135 for x264 and x265 at `medium`, 246 at `veryslow`, 118 for SVT-AV1 and 100 for VP9.
 fn encoder_frames(video: &Video) -> u64 {
-    let is_slow = video.preset.is_some_and(|position| video.codec.presets()[usize::from(position)].contains("slow"));
+    let is_slow = video.args.preset.as_ref().is_some_and(|preset| preset.as_str().contains("slow"));
     match video.codec {
         VideoCodec::X264 | VideoCodec::X265 if is_slow => 360,
         VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Vp9 => 200,
@@ -88,109 +177,83 @@ fn encoder_frames(video: &Video) -> u64 {
     }
 }
 
-/// Returns what ffmpeg and the agent need for a file of this size, apart from its frames. Memory holds its sample
-/// tables, and scratch space the lists of its packets.
-fn container(file_bytes: u64) -> Resources {
-    let scratch_bytes = BASE_SCRATCH_BYTES + file_bytes.saturating_mul(16).min(1024 * MIB);
-    Resources { scratch_bytes, ..Resources::one_core(BASE_MEMORY_BYTES + (file_bytes / 8).min(1024 * MIB)) }
+/// Returns the memory for the frames between filters, each of which may be in the largest format that a spec can name.
+fn filter_bytes(video: &Video, mut size: (u32, u32)) -> u64 {
+    let steps = video.filters.iter().map(|filter| {
+        if let Filter::Scale(width, height) | Filter::Crop(width, height, ..) = *filter {
+            size = (width, height);
+        }
+        4 * frame_bytes(size, "yuv444p10le")
+    });
+    total(steps)
 }
 
-fn needs(memory_bytes: u64, scratch_bytes: u64) -> Resources {
-    Resources { memory_bytes, scratch_bytes, ..Resources::NONE }
+/// Returns an upper bound on the size of a segment's file.
+fn segment_bytes(video: &Video, summary: &Summary, frames: u32) -> u64 {
+    // Noise can make a frame larger than it was before encoding.
+    let frame = u64::from(video.frames_per_frame()) * (2 * bytes_of(&summary.output) + FRAME_HEADER_BYTES);
+    frame.saturating_mul(frames.into()).saturating_add(BASE_FILE_BYTES).min(OUTPUT_BYTES_MAX)
 }
 
-/// Returns the size of a remuxed copy of a source.
-fn remuxed_bytes(source_bytes: u64) -> u64 {
-    source_bytes.saturating_add(source_bytes / 4)
+/// Returns an upper bound on the size of the probe's remuxed copy. MP4 and Matroska files are never remuxed.
+fn remuxed_bytes(source: &SourceSize) -> u64 {
+    if source.frame.is_some() { 0 } else { source.bytes + source.bytes / 4 + MIB }
 }
 
-/// Returns an upper bound on the size of an encoded audio track. It may be longer than the video.
-fn audio_bytes(track: &AudioTrack, source: &SourceSummary, source_bytes: u64) -> u64 {
-    // Lossless: up to eight channels of 24 bits at 192 kHz.
-    let (per_second, expansion) = if track.audio.codec.lossless() { (5 * MIB, 128) } else { (MIB / 4, 32) };
-    (source.seconds() as u64 + 1).saturating_mul(per_second).max(source_bytes.saturating_mul(expansion))
+fn output_bytes(summary: &Summary, files: &[SegmentFile]) -> u64 {
+    (video_bytes(files) + summary.other_bytes_max).min(OUTPUT_BYTES_MAX)
 }
 
-/// Returns the number of frames in the longest video shard.
-fn shard_frames(segments: &SegmentTable) -> u64 {
-    segments.group_frames.iter().copied().max().unwrap_or(0).into()
-}
-
-/// Returns an upper bound on what any shard of a stage needs.
-pub fn resources(spec: &Spec, stage: &Stage) -> Resources {
-    match stage {
-        Stage::Probe(SourceSize { bytes, frame }) => {
-            let assumed = if *bytes <= SMALL_SOURCE_BYTES { (1920, 1080) } else { (3840, 2160) };
-            // MP4 and Matroska files are never remuxed.
-            let copy = if frame.is_some() { 0 } else { remuxed_bytes(*bytes) };
+/// Returns an upper bound on what any shard of a stage needs. A file is on disk twice while it is uploaded.
+pub fn resources(video: &Video, stage: &Stage) -> Resources {
+    let (memory, scratch) = match stage {
+        Stage::Probe(source) => {
+            let assumed = if source.bytes <= SMALL_SOURCE_BYTES { (1920, 1080) } else { (3840, 2160) };
+            let size = source.frame.unwrap_or(assumed);
             // The header states the display size, which may be less than the coded size.
-            let frame = frame_bytes(frame.unwrap_or(assumed), ASSUMED_FORMAT).max(4 * MIB);
-            container(*bytes).plus(needs(DECODER_FRAMES * frame, copy))
+            let decoded = frame_bytes(size, ASSUMED_FORMAT).max(4 * MIB);
+            // With one side given, allow for an aspect ratio of 2:1.
+            let (width, height) =
+                (video.width.or(video.height.map(|h| 2 * h)), video.height.or(video.width.map(|w| 2 * w)));
+            let sizes: Vec<_> = video.scaled_sizes().chain(width.zip(height)).collect();
+            let encoded = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
+            let held = encoder_frames(video);
+            let held = if video.codec == VideoCodec::SvtAv1 { held } else { held.min(TRIAL_FRAMES) };
+            let frames = DECODER_FRAMES * decoded + filter_bytes(video, size) + held * encoded;
+            // The sample tables and the packet list grow with the source, and so do the attachments in the trial.
+            let tables = 16 * source.bytes;
+            (frames + tables.min(768 * MIB), tables.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source))
         }
-        Stage::Encode { audio_tracks, segments, summary, source_bytes, .. } => {
-            let video = spec.video();
-            let output = Filtered::of(&video, summary);
-            let entries = FRAME_ENTRY_BYTES * u64::from(segments.frame_count());
-            let memory = DECODER_FRAMES * frame_bytes((summary.width, summary.height), &summary.pix_fmt)
-                + 4 * output.chain_bytes
-                + encoder_frames(&video) * output.frame_bytes;
-            // Noise can make a frame larger than it was before encoding.
-            let encoded = shard_frames(segments).saturating_mul(2 * output.frame_bytes);
-            let part =
-                audio_tracks.iter().map(|track| audio_bytes(track, summary, *source_bytes)).fold(encoded, u64::max);
-            let copy = if summary.is_remuxed { remuxed_bytes(*source_bytes) } else { 0 };
-            // A part is on disk twice while it is uploaded.
-            let scratch = (2 * part.min(OUTPUT_BYTES_MAX) + entries).saturating_add(copy);
-            container(*source_bytes).plus(needs(memory + entries, scratch))
+        Stage::Encode { summary, segments, .. } => {
+            let frames = DECODER_FRAMES * bytes_of(&summary.source)
+                + filter_bytes(video, (summary.source.width, summary.source.height))
+                + encoder_frames(video) * bytes_of(&summary.output);
+            let tables = PACKET_BYTES * summary.packet_count + FRAME_ENTRY_BYTES * summary.frame_count;
+            (frames + tables, 2 * segment_bytes(video, summary, segments.iter().copied().max().unwrap_or(0)))
         }
-        Stage::Mux { index, subtitle_parts, frame_bytes, .. } => {
-            let bytes = part_bytes(stage).min(OUTPUT_BYTES_MAX);
-            // The index has at least 16 bytes per frame.
-            let entries = index.bytes / 16 * FRAME_ENTRY_BYTES;
-            let is_matroska = spec.container == Container::Mkv;
-            // ffmpeg buffers up to 10 s of the other streams while it waits for the next subtitle.
-            let queued = if is_matroska && !subtitle_parts.is_empty() { bytes } else { bytes / 8 };
-            let scratch = BASE_SCRATCH_BYTES + entries + if is_matroska { 9 * bytes / 4 } else { bytes };
-            let decoder = if is_matroska { 8 * frame_bytes } else { 0 };
-            Resources::one_core(BASE_MEMORY_BYTES).plus(needs(entries + bytes / 8 + queued + decoder, scratch))
-        }
-        Stage::Check { output, expected, frame_bytes } => {
-            let entries = FRAME_ENTRY_BYTES * u64::from(expected.frame_count);
-            container(output.bytes).plus(needs(DECODER_FRAMES * frame_bytes + entries, entries))
-        }
-    }
-}
-
-/// Returns the total size of the parts that a mux stage joins.
-fn part_bytes(stage: &Stage) -> u64 {
-    let Stage::Mux { video_parts, audio_parts, subtitle_parts, .. } = stage else { return 0 };
-    let others = audio_parts.iter().map(|audio| audio.part).chain(subtitle_parts.iter().map(|text| text.part));
-    video_parts.iter().copied().chain(others).map(|part| part.bytes).fold(0, u64::saturating_add)
-}
-
-/// Estimates the run time of an audio or subtitle shard, which reads the whole source.
-pub fn track_cost_ns(source: &SourceSummary, source_bytes: u64) -> u64 {
-    let encoding = (source.seconds() as u64).saturating_mul(AUDIO_SECOND_NS);
-    encoding.saturating_add(source_bytes.saturating_mul(COPY_BYTE_NS)).max(TRACK_NS_MIN)
-}
-
-/// Estimates the run time of the longest shard of a stage.
-pub fn cost_ns(spec: &Spec, stage: &Stage) -> u64 {
-    let whole_video = match stage {
-        Stage::Probe(source) => source.bytes.saturating_mul(DECODE_BYTE_NS),
-        Stage::Encode { audio_tracks, subtitle_tracks, segments, summary, source_bytes, .. } => {
-            let decoding = u64::from(summary.width) * u64::from(summary.height) * DECODE_PIXEL_NS;
-            let encoding = Filtered::of(&spec.video(), summary).pixels * spec.codec().pixel_cost_ns();
-            let frame = (decoding + encoding).max(FRAME_NS_MIN);
-            let reads_source = summary.is_remuxed || !audio_tracks.is_empty() || !subtitle_tracks.is_empty();
-            let track = if reads_source { track_cost_ns(summary, *source_bytes) } else { 0 };
-            return shard_frames(segments).saturating_mul(frame).max(track);
-        }
-        Stage::Mux { .. } => part_bytes(stage).saturating_mul(COPY_BYTE_NS),
-        Stage::Check { expected, frame_bytes, .. } => {
-            // Hashing dominates, so a byte of a frame counts like a pixel.
-            u64::from(expected.frame_count).saturating_mul(frame_bytes * DECODE_PIXEL_NS)
+        Stage::Mux { summary, files } => {
+            let inputs = (summary.track_count + 1) * (INPUT_BYTES + PACKET_BYTES * summary.packet_count);
+            let frames = DECODER_FRAMES * bytes_of(&summary.source).max(bytes_of(&summary.output));
+            let output = output_bytes(summary, files);
+            // The muxer buffers up to 10 s of all tracks while it waits for a sparse one, and holds the attachments.
+            let queued = output.min(output / (summary.duration_us / 20_000_000).max(1) + 256 * MIB).min(2048 * MIB);
+            (inputs + frames + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }
     };
-    whole_video.max(STAGE_NS_MIN)
+    Resources { scratch_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_core(BASE_MEMORY_BYTES + memory) }
+}
+
+/// Returns an upper bound on what a shard uploads.
+pub fn uploads(video: &Video, stage: &Stage, shard: ShardIndex) -> UploadLimit {
+    match stage {
+        Stage::Probe(source) => {
+            UploadLimit { bytes: OUTLINE_BYTES_MAX + INDEX_BYTES_MAX + remuxed_bytes(source), blobs: 3 }
+        }
+        Stage::Encode { summary, segments, group_len } => {
+            let own = &segments[group(segments, *group_len, shard)];
+            let bytes = total(own.iter().map(|frames| segment_bytes(video, summary, *frames)));
+            UploadLimit { bytes, blobs: own.len() as u64 }
+        }
+        Stage::Mux { summary, files } => UploadLimit::one_blob(output_bytes(summary, files)),
+    }
 }

@@ -1,12 +1,12 @@
 //! Field descriptions for `ffmpeg` specs, including the `video.args` of each codec.
 
-use super::codec::{AudioCodec, Container, PixelFormat, Quality, VideoCodec};
+use super::codec::{AudioCodec, Container, PIXEL_FORMATS, VideoCodec};
 use crate::fields::{Field, Kind, Type, Variant, between, list, optional, required, with_default};
 use alloc::vec;
 use alloc::vec::Vec;
 use serde_json::{Value, json};
 
-/// Maximum width or height, in pixels.
+/// Maximum width or height that a spec can ask for, in pixels.
 const SIDE_MAX: u64 = 16_384;
 const SEGMENT_FRAMES_MAX: u64 = 100_000;
 const TRACKS_MAX: usize = 32;
@@ -15,44 +15,59 @@ const FILTERS_MAX: usize = 16;
 const INPUT: &str = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
 
 pub fn describe() -> Kind {
+    let side = || Type::Integer(2..=SIDE_MAX);
     let video = vec![
-        required("codec", Type::Enum(&VideoCodec::NAMES), "Video encoder. `mp4` does not support `ffv1`; `mov` does not support `libsvtav1` or `libvpx-vp9`."),
+        with_default("codec", Type::Enum(&VideoCodec::NAMES), "libx264", "Video encoder. For `webm`, the default is `libvpx-vp9`."),
         optional("args", Type::Variants, "Encoder options. They depend on the codec; see below."),
+        optional("width", side(), "Scales to this width after `filters`, keeping the aspect ratio. With `height`, scales to the largest size that fits both.").unit("pixels"),
+        optional("height", side(), "Scales to this height after `filters`, keeping the aspect ratio.").unit("pixels"),
+        with_default("deinterlace", Type::Enum(&["off", "frame", "field"]), "off", "Deinterlaces with `bwdif` before `filters`. `frame` keeps the frame rate; `field` outputs a frame per field, which doubles it."),
         with_default("filters", list(Type::Choice(filters()), 0..=FILTERS_MAX), json!([]), "Filter chain, applied in order. Each item is an object with exactly one filter."),
-        optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments. Defaults to the source's longest GOP, clamped to between 2 and 10 seconds.").unit("frames"),
+        optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments, each of which starts with a keyframe. Defaults to a multiple of the encoder's keyframe interval, at least 250 frames. A video has at most 1,000 segments.").unit("frames"),
     ];
     let track = vec![
         required("track", Type::Integer(0..=255), "Zero-based index of the audio track in the source."),
         required(
             "codec",
             Type::Enum(&AudioCodec::NAMES),
-            "Audio encoder. `copy` passes the stream through without re-encoding, and `drop` omits it. `mp4` does not support PCM; `mov` does not support `flac` or `libopus`.",
+            "Audio encoder. `copy` passes the stream through without re-encoding, and `drop` omits it.",
         ),
         optional(
             "bitrate",
-            Type::Integer(6_000..=510_000),
-            "Target bitrate for `aac` (default 128,000) or `libopus` (default 96,000).",
+            Type::Integer(6_000..=1_536_000),
+            "Target bitrate for `aac` or `libopus`. By default, the encoder derives it from the number of channels.",
         )
         .unit("bit/s"),
     ];
     Kind {
         name: "ffmpeg",
-        summary: "Transcodes a video. Requires agents with `ffmpeg` and `ffprobe` on their `PATH`. \
-            The output has the same timestamps as a single ffmpeg run and, with a lossless codec, the same pixels.",
+        summary: "Transcodes a video. Requires agents with `ffmpeg` and `ffprobe` on their `PATH`. The output has the \
+            same frames, timestamps, tracks and metadata as a single ffmpeg run with `-map 0`.",
         fields: vec![
             required("input", Type::Blob, "Source video."),
-            required("video", Type::Object(video), "Video encoding settings."),
+            with_default("video", Type::Object(video), json!({}), "Video encoding settings."),
             optional(
                 "audio",
                 list(Type::Object(track), 0..=TRACKS_MAX),
-                "Audio tracks to include; `[]` for none. Defaults to every source track, in a codec that the container supports.",
+                "Audio tracks to include; `[]` for none. Defaults to every source track, as AAC, as Opus in `webm`, or \
+                with lossless video as FLAC (PCM in `mov`).",
             ),
-            required("container", Type::Enum(&Container::NAMES), "Output container."),
+            optional(
+                "downmix",
+                Type::Enum(&["mono", "stereo"]),
+                "Mixes down every re-encoded audio track that has more channels than this.",
+            ),
+            with_default(
+                "container",
+                Type::Enum(&Container::NAMES),
+                "mp4",
+                "Output container. For `ffv1`, the default is `mkv`.",
+            ),
             with_default(
                 "subtitle",
-                Type::Enum(&["drop", "copy"]),
-                "drop",
-                "Whether to drop subtitles or copy them. Only text subtitles can be copied.",
+                Type::Enum(&["copy", "drop"]),
+                "copy",
+                "Whether to keep subtitles. Text subtitles are converted if the container requires it.",
             ),
             with_default(
                 "keep_offset",
@@ -91,46 +106,35 @@ fn filters() -> Vec<Field> {
         optional("scale", list(side(), 2..=2), "Scales to `[width, height]`.").unit("pixels"),
         optional("crop", list(Type::Integer(0..=SIDE_MAX), 4..=4), "Crops to `[width, height, left, top]`.")
             .unit("pixels"),
-        optional("format", Type::Enum(&PixelFormat::NAMES), "Converts to this pixel format."),
+        optional("format", Type::Enum(&PIXEL_FORMATS), "Converts to this pixel format."),
         optional("eq", Type::Object(colors), "Adjusts brightness, contrast, saturation and gamma."),
     ]
 }
 
 fn args(codec: VideoCodec) -> Variant {
-    let (quality, preset) = codec.defaults();
     let mut fields = Vec::new();
-    if codec.crf_max() > 0 {
-        let crf = Type::Integer(0..=codec.crf_max());
-        let meaning = "Constant rate factor; lower means higher quality. Mutually exclusive with `qp` and `lossless`.";
-        fields.push(match quality {
-            Quality::Crf(default) => with_default("crf", crf, default, meaning),
-            _ => optional("crf", crf, meaning),
-        });
+    if let Some((default, max)) = codec.crf() {
+        let meaning = "Constant rate factor; lower means higher quality.";
+        fields.push(with_default("crf", Type::Integer(0..=max), default, meaning));
+        let meaning = "Target average bitrate, encoded in one pass. Replaces `crf`.";
+        fields.push(optional("bitrate", Type::Integer(10_000..=2_000_000_000), meaning).unit("bit/s"));
+        if codec != VideoCodec::Vp9 {
+            fields.push(optional("qp", Type::Integer(0..=max), "Constant quantization parameter. Replaces `crf`."));
+        }
     }
-    if codec.has_qp() {
-        fields.push(optional(
-            "qp",
-            Type::Integer(0..=codec.crf_max()),
-            "Constant quantization parameter. Replaces `crf`.",
-        ));
+    match codec {
+        VideoCodec::SvtAv1 => {}
+        VideoCodec::Ffv1 => fields.push(with_default("lossless", Type::Boolean, true, "Always true.")),
+        _ => fields.push(with_default("lossless", Type::Boolean, false, "Encode losslessly. Replaces `crf`.")),
     }
-    if codec.has_lossless() {
-        let is_default = quality == Quality::Lossless;
-        let meaning = if is_default { "Always true." } else { "Encode losslessly. Replaces `crf`." };
-        fields.push(with_default("lossless", Type::Boolean, is_default, meaning));
-    }
-    if let Some(default) = preset {
-        fields.push(with_default(
-            "preset",
-            Type::Enum(codec.presets()),
-            default,
-            "Trade-off between encoding speed and compression.",
-        ));
+    if let Some((default, presets)) = codec.presets() {
+        let meaning = "Trade-off between encoding speed and compression.";
+        fields.push(with_default("preset", Type::Enum(presets), default, meaning));
     }
     fields.push(optional(
         "pix_fmt",
         Type::Enum(codec.pixel_formats()),
-        "Output pixel format. Defaults to the source's.",
+        "Output pixel format. Defaults to the source's, or the closest that the encoder supports.",
     ));
     Variant {
         object: "/video/args",

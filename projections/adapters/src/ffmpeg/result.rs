@@ -1,9 +1,8 @@
 //! The result document of an `ffmpeg` job.
 
-use super::codec::Filter;
 use super::spec::Spec;
 use crate::fields::{Field, Type, list, optional, required};
-use crate::results::format::{counted, grouped, rounded_to};
+use crate::results::format::{counted, rounded_to};
 use crate::results::report::{Content, FollowUp, Report, Summary};
 use crate::results::{Document, File, list_of, unsigned, warnings_field};
 use alloc::string::String;
@@ -18,56 +17,53 @@ pub struct FfmpegResult {
     pub output: File,
     pub container: String,
     pub frames: u32,
+    pub resolution: (u32, u32),
+    pub pix_fmt: String,
     pub time_base: (u32, u32),
     pub first_pts: u64,
     pub last_pts: u64,
     pub audio: Vec<AudioSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subtitles: Option<Vec<SubtitleSummary>>,
-    pub agent_class: Option<String>,
+    pub agent_class: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AudioSummary {
-    pub track: u8,
+    pub track: u16,
     pub codec: String,
-    pub samples: u64,
+    pub channels: u8,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SubtitleSummary {
-    pub track: u32,
+    pub track: u16,
     pub codec: String,
-    pub cues: u32,
 }
 
 impl Document for FfmpegResult {
     const KIND: &'static str = "ffmpeg";
 
     fn fields() -> Vec<Field> {
-        let tracks = |count, description| {
-            list_of(Type::Object(vec![
-                required("track", unsigned(), "Index among the source's tracks of this type."),
-                required("codec", Type::String, "Output codec."),
-                required(count, unsigned(), description),
-            ]))
-        };
+        let track = vec![
+            required("track", unsigned(), "Index among the source's tracks of this type."),
+            required("codec", Type::String, "Output codec."),
+        ];
+        let audio = [track.clone(), vec![required("channels", unsigned(), "Number of channels.")]].concat();
         vec![
             required("output", File::describe(), "The transcoded video."),
             required("container", Type::String, "Container format of the output."),
             required("frames", unsigned(), "Number of video frames."),
+            required("resolution", list(unsigned(), 2..=2), "Width and height in pixels."),
+            required("pix_fmt", Type::String, "Pixel format."),
             required("time_base", list(unsigned(), 2..=2), "Timestamp unit in seconds, as numerator and denominator."),
             required("first_pts", unsigned(), "Presentation timestamp of the first frame."),
             required("last_pts", unsigned(), "Presentation timestamp of the last frame."),
-            required("audio", tracks("samples", "Number of samples per channel."), "Audio tracks."),
-            optional(
-                "subtitles",
-                tracks("cues", "Number of cues."),
-                "Subtitle tracks; only with `\"subtitle\": \"copy\"`.",
-            ),
-            optional("agent_class", Type::String, "The ffmpeg build and CPU class used; `null` for lossless output."),
+            required("audio", list_of(Type::Object(audio)), "Audio tracks."),
+            optional("subtitles", list_of(Type::Object(track)), "Subtitle tracks; absent with `subtitle=drop`."),
+            required("agent_class", Type::String, "The ffmpeg build and CPU class used."),
             warnings_field(),
         ]
     }
@@ -87,27 +83,13 @@ impl Document for FfmpegResult {
             let value = known(name).as_f64().map(|value| format!("{} {unit}", rounded_to(value, 4)));
             report.statistics.extend(value.map(|value| (label.into(), value)));
         }
-
-        // The metadata describes the source; filters and encoder options override it.
-        let mut size = <(u32, u32)>::deserialize(known("resolution")).ok();
-        let mut pixel_format = known("pix_fmt").as_str();
-        if let Ok(video) = Spec::deserialize(spec).map(|spec| spec.video()) {
-            for filter in &video.filters {
-                match *filter {
-                    Filter::Scale(width, height) | Filter::Crop(width, height, ..) => size = Some((width, height)),
-                    Filter::Format(format) => pixel_format = Some(format.name()),
-                    Filter::Eq { .. } => {}
-                }
-            }
-            pixel_format = video.pix_fmt.map(|index| video.codec.pixel_formats()[usize::from(index)]).or(pixel_format);
+        report.statistic("Resolution", format!("{} × {}", self.resolution.0, self.resolution.1));
+        report.statistic("Pixel format", &self.pix_fmt);
+        for AudioSummary { track, codec, channels } in &self.audio {
+            report.statistic(format!("Audio {track}"), format!("{codec}, {}", counted((*channels).into(), "channel")));
         }
-        report.statistics.extend(size.map(|(width, height)| ("Resolution".into(), format!("{width} × {height}"))));
-        report.statistics.extend(pixel_format.map(|format| ("Pixel format".into(), format.into())));
-        for AudioSummary { track, codec, samples } in &self.audio {
-            report.statistic(format!("Audio {track}"), format!("{codec}, {} samples", grouped(*samples)));
-        }
-        for SubtitleSummary { track, codec, cues } in self.subtitles.iter().flatten() {
-            report.statistic(format!("Subtitles {track}"), format!("{codec}, {}", counted((*cues).into(), "cue")));
+        for SubtitleSummary { track, codec } in self.subtitles.iter().flatten() {
+            report.statistic(format!("Subtitles {track}"), codec);
         }
 
         let output = report.file("output", "Video", &self.container, self.output);

@@ -2,17 +2,17 @@
 //!
 //! The frame size is only a hint for the probe's reservation. A header that understates it fails its own job.
 
-use super::mp4_reader::{ByteReader, child};
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use serde::{Deserialize, Serialize};
 
-/// How much of a Matroska file, or of each track of an MP4 file, is searched.
+/// How much of a Matroska file is searched.
 const HEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of boxes that are examined at each level of an MP4 file.
-const BOXES_MAX: usize = 64;
+pub(super) const BOXES_MAX: usize = 64;
 const MATROSKA: [u8; 4] = [0x1a, 0x45, 0xdf, 0xa3];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -29,63 +29,58 @@ impl SourceSize {
     /// Fails if the blob cannot be read.
     pub fn read(input: &Digest, blobs: &dyn Blobs) -> Result<SourceSize, Fault> {
         let bytes = blobs.bytes(input)?;
-        let head = |first: u64, end: u64| {
-            let mut head = vec![0; HEAD_BYTES.min(end - first) as usize];
-            blobs.read(input, first, &mut head).map(|()| head)
+        let mut front = vec![0; HEAD_BYTES.min(bytes) as usize];
+        blobs.read(input, 0, &mut front)?;
+        let frames = match front.starts_with(&MATROSKA) {
+            true => front.windows(8).filter_map(matroska_frame).collect(),
+            false => mp4_frames(input, bytes, blobs)?,
         };
-        let front = head(0, bytes)?;
-        let mut frames = vec![];
-        if front.starts_with(&MATROSKA) {
-            frames.extend(front.windows(8).filter_map(matroska_frame));
-        } else if let Some(moov) = boxes(input, (0, bytes), b"moov", blobs)?.first() {
-            for trak in boxes(input, *moov, b"trak", blobs)? {
-                frames.extend(mp4_frame(&head(trak.0, trak.1)?));
-            }
-        }
         let frame = frames.into_iter().max_by_key(|(width, height)| width * height);
         Ok(SourceSize { bytes, frame: frame.filter(|(width, height)| width * height > 0) })
     }
 }
 
-/// Returns the start and end of the body of each box of one type within a range of a file.
-fn boxes(
-    input: &Digest,
-    (mut at, end): (u64, u64),
-    name: &[u8; 4],
-    blobs: &dyn Blobs,
-) -> Result<Vec<(u64, u64)>, Fault> {
+/// The type of an MP4 box, and the range of its body in the file.
+type Atom = ([u8; 4], Range<u64>);
+
+/// Lists the first boxes in a range of an MP4 or MOV file. The body of a truncated box ends with the range.
+///
+/// Source: ISO/IEC 14496-12, 4.2.
+pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) -> Result<Vec<Atom>, Fault> {
     let (mut found, mut header) = (vec![], [0; 16]);
-    for _ in 0..BOXES_MAX {
-        if end - at < header.len() as u64 {
+    while found.len() < BOXES_MAX && range.end - range.start >= header.len() as u64 {
+        blobs.read(input, range.start, &mut header)?;
+        let (fields, remaining) = (u128::from_be_bytes(header), range.end - range.start);
+        let (header_bytes, size) = match (fields >> 96) as u64 {
+            0 => (8, remaining),
+            1 => (16, remaining.min(fields as u64)),
+            size => (8, remaining.min(size)),
+        };
+        if size < header_bytes {
             break;
         }
-        blobs.read(input, at, &mut header)?;
-        let Some((header_bytes, size)) = box_extent(&header, end - at) else { break };
-        if &header[4..8] == name {
-            found.push((at + header_bytes, at + size));
-        }
-        at += size;
+        found.push((((fields >> 64) as u32).to_be_bytes(), range.start + header_bytes..range.start + size));
+        range.start += size;
     }
     Ok(found)
 }
 
-/// Returns the size of a box's header and of the whole box, or `None` unless it fits into the `remaining` bytes.
-pub fn box_extent(header: &[u8], remaining: u64) -> Option<(u64, u64)> {
-    let mut fields = ByteReader(header);
-    let (size, _) = (fields.u32()?, fields.u32()?);
-    let (header_bytes, size) = match size {
-        0 => (8, remaining),
-        1 => (16, fields.u64()?),
-        size => (8, size.into()),
+/// Reads the frame size from each track header of an MP4 or MOV file.
+fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32, u32)>, Fault> {
+    let named = |range, name: &'static [u8; 4]| {
+        boxes(input, range, blobs).map(|all| all.into_iter().filter(move |atom| atom.0 == *name).map(|atom| atom.1))
     };
-    (header_bytes..=remaining).contains(&size).then_some((header_bytes, size))
-}
-
-/// Reads the frame size from the track header at the start of a `trak` box.
-fn mp4_frame(trak: &[u8]) -> Option<(u32, u32)> {
-    let tkhd = child(trak, b"tkhd")?;
-    let mut fields = ByteReader(tkhd.last_chunk::<8>()?);
-    Some((fields.u32()? >> 16, fields.u32()? >> 16))
+    let mut frames = vec![];
+    let Some(moov) = named(0..bytes, b"moov")?.next() else { return Ok(frames) };
+    for trak in named(moov, b"trak")? {
+        if let Some(tkhd) = named(trak, b"tkhd")?.find(|body| body.end - body.start >= 8) {
+            // It ends with the width and the height in 16.16 fixed point.
+            let mut size = [0; 8];
+            blobs.read(input, tkhd.end - 8, &mut size)?;
+            frames.push((u16::from_be_bytes([size[0], size[1]]).into(), u16::from_be_bytes([size[4], size[5]]).into()));
+        }
+    }
+    Ok(frames)
 }
 
 /// Matches a `PixelWidth` element that is followed by a `PixelHeight` element, each of one or two bytes.

@@ -1,20 +1,21 @@
 //! Plans, payloads and results for each stage.
 
-use super::codec::{Audio, Container, Video};
-use super::segment_table::{SegmentRows, SegmentTable};
-use super::source_index::{AudioStream, SourceIndex};
+use super::codec::Word;
+use super::outline::{FRAMES_MAX, FrameFormat};
 use super::source_size::SourceSize;
-use super::subtitles::{ExpectedSubtitles, SubtitleResult, SubtitleTrack};
 use crate::encoding;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use core::ops::Range;
+use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Format version of plans and payloads.
 pub const FORMAT: u8 = 1;
-/// Maximum size of the output, and of a part of it.
-pub const OUTPUT_BYTES_MAX: u64 = 2 << 30;
+/// Maximum size of the output, which is that of any blob.
+pub const OUTPUT_BYTES_MAX: u64 = 64 << 30;
+/// Maximum size of the packet index.
+pub const INDEX_BYTES_MAX: u64 = 40 * FRAMES_MAX as u64;
 
 /// Digest and length of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,111 +24,15 @@ pub struct BlobRef {
     pub bytes: u64,
 }
 
-/// An audio track to encode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct AudioTrack {
-    /// Stream index in the source container.
-    pub stream: u32,
-    pub audio: Audio,
-    /// Whether to encode into MOV rather than MP4 before muxing.
-    pub as_mov: bool,
-}
-
-/// Result of an audio shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct AudioResult {
-    pub part: BlobRef,
-    /// Decoded samples per channel.
-    pub sample_count: u64,
-    /// MD5 of the decoded samples as `pcm_s32le`, if the codec is lossless.
-    pub md5: Option<[u8; 16]>,
-}
-
-/// What the check stage must find when it decodes the output.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ExpectedOutput {
-    pub frame_count: u32,
-    /// Ticks per second.
-    pub timescale: u32,
-    /// BLAKE3 of all timestamps (u64, little-endian).
-    pub pts_digest: Digest,
-    /// BLAKE3 of the MD5s of all frames, if the codec is lossless.
-    pub frames_digest: Option<Digest>,
-    /// Per track, the sample count and the MD5 from its [`AudioResult`]. `None` values are not compared.
-    pub audio: Vec<(Option<u64>, Option<[u8; 16]>)>,
-    pub subtitles: Vec<ExpectedSubtitles>,
-}
-
-const SUMMARY_AUDIO_MAX: usize = 32;
-const CODEC_CHARS_MAX: usize = 32;
-
-/// Summary of the source, shown to users.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SourceSummary {
-    pub width: u32,
-    pub height: u32,
-    pub pix_fmt: String,
-    /// Seconds per tick, as `(numerator, denominator)`.
-    pub time_base: (u32, u32),
-    /// In ticks.
-    pub duration: u64,
-    /// Codecs of the first [`SUMMARY_AUDIO_MAX`] audio tracks, truncated to [`CODEC_CHARS_MAX`] characters.
-    pub audio_codecs: Vec<String>,
-    /// Whether shards first copy the source to remove its timestamp discontinuities.
-    pub is_remuxed: bool,
-}
-
-impl SourceSummary {
-    pub fn of(index: &SourceIndex) -> SourceSummary {
-        let named = |stream: &AudioStream| stream.codec.chars().take(CODEC_CHARS_MAX).collect();
-        SourceSummary {
-            width: index.width,
-            height: index.height,
-            pix_fmt: index.pix_fmt.clone(),
-            time_base: index.time_base,
-            duration: index.duration(),
-            audio_codecs: index.audio_tracks.iter().take(SUMMARY_AUDIO_MAX).map(named).collect(),
-            is_remuxed: !index.remuxed_streams.is_empty(),
-        }
-    }
-
-    pub fn seconds(&self) -> f64 {
-        self.duration as f64 * f64::from(self.time_base.0) / f64::from(self.time_base.1)
-    }
-
-    /// Average frames per second.
-    pub fn fps(&self, frames: u64) -> f64 {
-        frames as f64 / self.seconds()
-    }
-}
-
 /// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// One shard decodes the source.
+    /// One shard lists the source's packets and runs the trial.
     Probe(SourceSize),
-    /// One shard per audio track, then one per copied subtitle track, then one per group of segments.
-    Encode {
-        index: BlobRef,
-        agent_class: String,
-        audio_tracks: Vec<AudioTrack>,
-        subtitle_tracks: Vec<SubtitleTrack>,
-        segments: SegmentTable,
-        summary: SourceSummary,
-        source_bytes: u64,
-    },
-    /// One shard muxes the part files.
-    Mux {
-        index: BlobRef,
-        agent_class: String,
-        video_parts: Vec<BlobRef>,
-        audio_parts: Vec<AudioResult>,
-        subtitle_parts: Vec<SubtitleResult>,
-        /// The size of a decoded frame of the output.
-        frame_bytes: u64,
-    },
-    /// One shard decodes the output.
-    Check { output: BlobRef, expected: ExpectedOutput, frame_bytes: u64 },
+    /// Each shard encodes `group_len` consecutive segments. `segments` has the frame count of each.
+    Encode { summary: Summary, segments: Vec<u32>, group_len: u32 },
+    /// One shard joins the segments and adds all other tracks.
+    Mux { summary: Summary, files: Vec<SegmentFile> },
 }
 
 impl Stage {
@@ -145,70 +50,38 @@ impl Stage {
     }
 }
 
-/// Returns the subtitle parts that contain cues. Empty tracks are omitted from the output.
-pub fn with_cues(subtitles: &[SubtitleResult]) -> impl Iterator<Item = BlobRef> {
-    subtitles.iter().filter(|result| result.cue_count > 0).map(|result| result.part)
+/// Returns the positions of the segments that an encode shard works on.
+pub fn group(segments: &[u32], group_len: u32, shard: ShardIndex) -> Range<usize> {
+    let first = shard as usize * group_len as usize;
+    first..segments.len().min(first + group_len as usize)
 }
 
-/// Probe options, derived from the spec.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ProbeOptions {
-    /// Record the agent's class in the index.
-    pub pins_class: bool,
-    /// List the subtitle tracks in the result.
-    pub lists_subtitles: bool,
-    /// The audio tracks to include, or `None` for every decodable track.
-    pub audio_tracks: Option<Vec<u8>>,
-    /// Preserve the source's start time.
-    pub keep_offset: bool,
-    /// Treat defects as errors instead of warnings.
-    pub strict: bool,
-}
-
-/// The work of one shard.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub enum Task {
-    /// Result: [`ProbeResult`].
-    Probe { input: Digest, options: ProbeOptions },
-    /// Result: [`VideoResult`].
-    Segments(SegmentsTask),
-    /// Result: [`AudioResult`].
-    Audio { input: Digest, index: BlobRef, track: AudioTrack },
-    /// Result: [`SubtitleResult`].
-    Subtitles(SubtitlesTask),
-    /// `parts` holds the video, audio and subtitle parts. Result: the output's [`BlobRef`].
-    Mux { index: BlobRef, parts: [Vec<BlobRef>; 3], container: Container },
-    /// Result: `expected`, if the output matches it.
-    Check { output: BlobRef, expected: ExpectedOutput },
-}
-
-/// Encodes consecutive segments.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct SegmentsTask {
-    pub input: Digest,
-    pub index: BlobRef,
-    pub video: Video,
-    pub container: Container,
-    /// First frame of the first segment.
-    pub first: u32,
-    /// Number of frames of each segment.
-    pub segments: SegmentRows,
-}
-
-/// Encodes a subtitle track.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct SubtitlesTask {
-    pub input: Digest,
-    pub index: BlobRef,
-    /// Index among the source's subtitle tracks.
-    pub track: u32,
-    pub source_track: SubtitleTrack,
-    pub container: Container,
+/// The part of the outline that prices, reservations and metadata need, since they cannot read blobs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Summary {
+    pub probed: ProbeResult,
+    pub agent_class: String,
+    pub source_bytes: u64,
+    pub source: FrameFormat,
+    pub output: FrameFormat,
+    pub frame_count: u64,
+    pub duration_us: u64,
+    pub packet_count: u64,
+    /// Number of output streams other than attachments.
+    pub track_count: u64,
+    /// Upper bound on the size of everything in the output but the video.
+    pub other_bytes_max: u64,
+    /// Estimated time to encode the audio tracks.
+    pub audio_ns: u64,
+    pub audio_codecs: Vec<Word>,
+    pub subtitle_codecs: Vec<Word>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Payload {
     pub format: u8,
+    /// The job's [`Spec`](super::spec::Spec), as canonical JSON.
+    pub spec: Vec<u8>,
     /// The agent class that must run the shard, or empty for any.
     pub agent_class: String,
     pub task: Task,
@@ -225,17 +98,59 @@ impl Payload {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ProbeResult {
-    pub index: BlobRef,
-    pub frame_count: u32,
-    /// Empty unless the job copies subtitles.
-    pub subtitle_tracks: Vec<SubtitleTrack>,
+/// The work of one shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Task {
+    /// Result: [`ProbeResult`].
+    Probe,
+    /// Result: a list of [`EncodedSegment`].
+    Encode { probed: ProbeResult, segments: Range<usize> },
+    /// Result: [`MuxResult`].
+    Mux { probed: ProbeResult, files: Vec<SegmentFile> },
 }
 
-/// Result of a video shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct VideoResult {
-    pub part: BlobRef,
+pub struct ProbeResult {
+    /// The [`Outline`](super::outline::Outline).
+    pub outline: Digest,
+    /// The index of the video's packets, which only agents read.
+    pub index: Digest,
+    /// A copy of the source without timestamp discontinuities, if it had any. Later stages read it instead.
+    pub remuxed: Option<Digest>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EncodedSegment {
+    /// `None` if no frame could be decoded.
+    pub file: Option<SegmentFile>,
+    /// Hash of the codec's global headers, which must be the same in all segments.
+    pub headers_hash: u32,
+    /// Source frames minus decoded frames. Where packets have no PTS, the decoder's delay moves frames into the next
+    /// segment, so only the sum over all segments is meaningful.
+    pub frames_lost: i32,
+    /// Whether the decoder concealed errors.
+    pub is_damaged: bool,
+    /// Output time of the first lost frame, or else of the segment's start.
+    pub time_ms: u64,
+}
+
+/// An encoded segment: a file in the output's container format with nothing but the video.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SegmentFile {
+    pub blob: BlobRef,
     pub frame_count: u32,
+    /// Output time of the first frame, in ticks.
+    pub first_pts: u64,
+    /// Hash of the frames' timestamps relative to the first.
+    pub times_hash: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MuxResult {
+    pub output: BlobRef,
+    /// Timestamps of the first and the last frame, in ticks.
+    pub first_pts: u64,
+    pub last_pts: u64,
+    /// Whether some audio or subtitle packets could not be decoded.
+    pub has_decoding_errors: bool,
 }

@@ -1,46 +1,30 @@
-//! Input and result checks that need no codec. They are exact, so an honest result never fails.
+//! Input and result checks. They read no media: whether a file holds the right frames is left to spot checks.
 
-use super::memory::{INPUT, READ_FACTOR};
-use super::mp4_layout::{Layout, layout_of_parts};
-use super::mp4_reader::VideoPresence;
-use super::part_file::{AudioHeader, VideoHeader, read_header};
-use super::plan::{PartKind, part_kind};
-use super::source_index::{INDEX_BYTES_MAX, SourceIndex};
-use super::spec::Spec;
-use super::stages::{AudioResult, BlobRef, ExpectedOutput, ProbeResult, Stage, VideoResult, with_cues};
-use super::subtitles::{SUBTITLE_TRACKS_MAX, SubtitleHeader, SubtitleResult, SubtitleTrack};
-use super::{codec::Container, part_file};
-use crate::encoding;
+use super::outline::{FRAMES_MAX, Outline};
+use super::source_size::{BOXES_MAX, boxes};
+use super::stages::{BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Stage, group};
+use crate::encoding::decode;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, SpecFault};
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The number of frames differs from the plan.
+/// The number of segments or frames contradicts the plan.
 pub const CHECK_FRAMES: u32 = 1 << 1;
-/// The output does not match its part files.
-pub const CHECK_OUTPUT: u32 = 1 << 2;
-/// The source index is invalid or contradicts the result.
-pub const CHECK_INDEX: u32 = 1 << 3;
-/// A part file has inconsistent frames, samples or lengths.
-pub const CHECK_PART: u32 = 1 << 4;
-
-/// Buffer size for comparing blobs.
-const WINDOW: u64 = 1 << 20;
+/// A file has another size than the result states, or the output is too small for its segments.
+pub const CHECK_SIZE: u32 = 1 << 2;
+/// The outline is invalid, or contradicts the index.
+pub const CHECK_OUTLINE: u32 = 1 << 3;
 
 /// Magic bytes of playlists and manifests.
 const PLAYLISTS: [&[u8]; 4] = [b"#EXTM3U", b"ffconcat", b"<?xml", b"<MPD"];
-/// Magic bytes of still images.
-const IMAGES: [&[u8]; 2] = [b"\x89PNG", b"\xff\xd8\xff"];
 /// Number of bytes needed to identify a format.
 const PEEK_BYTES: usize = 16;
-/// Larger `moov` boxes are left to the probe.
-const MOOV_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of top-level boxes to scan.
-const BOXES_MAX: usize = 100_000;
+/// Upper bound on the headers of a segment's file, which the output does not repeat.
+const SEGMENT_HEADER_BYTES: u64 = 16 << 10;
 
-/// Rejects inputs that are clearly not a complete video file, without running a demuxer.
+/// Rejects inputs that ffmpeg is certain to reject, without running a demuxer.
 pub fn check_input(input: &Digest, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
     let (code, detail, fix) = match find_fault(input, blobs) {
         Ok(None) => return Ok(()),
@@ -63,53 +47,15 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(&'static str,
     if PLAYLISTS.iter().any(|text| front.starts_with(text)) {
         return Ok(Some(("input-is-a-playlist", "input is a playlist or manifest, not a video file")));
     }
-    if IMAGES.iter().any(|text| front.starts_with(text)) {
-        return Ok(Some(("unsupported-format", "input is a still image, not a video")));
-    }
-    if front.starts_with(b"GIF8") {
-        let detail = "GIF input is not supported; convert it to MP4 with ffmpeg";
-        return Ok(Some(("unsupported-format", detail)));
-    }
-    if &front[4..8] != b"ftyp" {
-        return Ok(None);
-    }
-    let (mut at, mut moov, mut fragments) = (0, None, false);
-    for _ in 0..BOXES_MAX {
-        if bytes - at < PEEK_BYTES as u64 {
-            break;
+    if &front[4..8] == b"ftyp" {
+        let boxes = boxes(input, 0..bytes, blobs)?;
+        // An AVIF or HEIF image has a `meta` box instead.
+        if boxes.len() < BOXES_MAX && !boxes.iter().any(|(name, _)| [b"moov", b"meta"].contains(&name)) {
+            let detail = "`moov` atom not found; the file may be truncated or the recording unfinished";
+            return Ok(Some(("input-unreadable", detail)));
         }
-        blobs.read(input, at, &mut front)?;
-        fragments |= &front[4..8] == b"moof";
-        let wide =
-            u64::from_be_bytes([front[8], front[9], front[10], front[11], front[12], front[13], front[14], front[15]]);
-        let size = match u32::from_be_bytes([front[0], front[1], front[2], front[3]]) {
-            0 => bytes - at,
-            1 => wide,
-            size => u64::from(size),
-        };
-        if size < 8 || size > bytes - at {
-            return Ok(Some(("input-truncated", "input is truncated: an MP4 box extends past the end of the file")));
-        }
-        if &front[4..8] == b"moov" {
-            moov = Some((at, size));
-        }
-        at += size;
     }
-    let Some((first, size)) = moov else {
-        let detail = "`moov` atom not found; the file may be truncated or the recording unfinished";
-        return Ok(Some(("input-unreadable", detail)));
-    };
-    if size > MOOV_BYTES_MAX {
-        return Ok(None);
-    }
-    blobs.reserve(size, INPUT)?;
-    let mut moov = alloc::vec![0; size as usize];
-    blobs.read(input, first, &mut moov)?;
-    Ok(match VideoPresence::of(&moov) {
-        VideoPresence::NoTrack => Some(("no-video", "input has no video track")),
-        VideoPresence::NoSample if !fragments => Some(("no-frames", "the video track has no frames")),
-        _ => None,
-    })
+    Ok(None)
 }
 
 fn bit(broken: bool, bit: u32) -> u32 {
@@ -117,182 +63,70 @@ fn bit(broken: bool, bit: u32) -> u32 {
 }
 
 /// Runs the checks that need no blobs.
-pub fn check_result(spec: &Spec, stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
+pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     match stage {
-        Stage::Probe(_) => {
-            let tracks_max = if spec.copies_subtitles() { SUBTITLE_TRACKS_MAX } else { 0 };
-            let is_valid = |ProbeResult { frame_count, subtitle_tracks, .. }| {
-                frame_count > 0
-                    && subtitle_tracks.len() <= tracks_max
-                    && subtitle_tracks.iter().all(SubtitleTrack::is_valid)
+        Stage::Probe(_) => bit(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
+        Stage::Encode { segments, group_len, .. } => {
+            let Some(encoded) = decode::<Vec<EncodedSegment>>(result) else { return CHECK_FORM };
+            let planned = &segments[group(segments, *group_len, shard)];
+            let adds_up = |(segment, planned): (&EncodedSegment, &u32)| {
+                let frames = segment.file.map_or(0, |file| i64::from(file.frame_count));
+                // Two packets may be the fields of one frame, but any other missing frame must be reported.
+                let accounted = 2 * frames + 1 + 2 * i64::from(segment.frames_lost);
+                (frames > 0) == segment.file.is_some()
+                    && frames <= 4 * FRAMES_MAX as i64
+                    && accounted >= i64::from(*planned)
             };
-            bit(!encoding::decode(result).is_some_and(is_valid), CHECK_FORM)
+            let is_too_large = encoded.iter().filter_map(|s| s.file).any(|file| file.blob.bytes > OUTPUT_BYTES_MAX);
+            bit(encoded.len() != planned.len() || !encoded.iter().zip(planned).all(adds_up), CHECK_FRAMES)
+                | bit(is_too_large, CHECK_SIZE)
         }
-        Stage::Encode { audio_tracks, subtitle_tracks, segments, .. } => {
-            match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
-                PartKind::Audio(track) => {
-                    let codec = audio_tracks[track].audio.codec;
-                    let form = |h: AudioResult| h.sample_count > 0 && h.md5.is_some() == keeps_samples(codec);
-                    bit(!encoding::decode::<AudioResult>(result).is_some_and(form), CHECK_FORM)
-                }
-                PartKind::Subtitles(_) => bit(encoding::decode::<SubtitleResult>(result).is_none(), CHECK_FORM),
-                PartKind::Video(group) => {
-                    let Some(video) = encoding::decode::<VideoResult>(result) else { return CHECK_FORM };
-                    bit(video.frame_count != segments.group_frames[group], CHECK_FRAMES)
-                }
-            }
-        }
-        Stage::Mux { .. } => {
-            let Some(output) = encoding::decode::<BlobRef>(result) else { return CHECK_FORM };
-            bit(output.bytes == 0 || spec.container != Container::Mkv && output.bytes < 64, CHECK_OUTPUT)
-        }
-        Stage::Check { expected, .. } => {
-            encoding::decode::<ExpectedOutput>(result).map_or(CHECK_FORM, |found| bit(found != *expected, CHECK_OUTPUT))
+        Stage::Mux { files, .. } => {
+            let Some(muxed) = decode::<MuxResult>(result) else { return CHECK_FORM };
+            let media: u64 = files.iter().map(|file| file.blob.bytes.saturating_sub(SEGMENT_HEADER_BYTES)).sum();
+            bit(muxed.first_pts > muxed.last_pts, CHECK_FRAMES) | bit(muxed.output.bytes <= media / 2, CHECK_SIZE)
         }
     }
 }
 
-fn keeps_samples(codec: super::codec::AudioCodec) -> bool {
-    codec.lossless() && codec != super::codec::AudioCodec::Copy
+/// Returns the media files that a result refers to.
+fn files(stage: &Stage, result: &[u8]) -> Vec<BlobRef> {
+    match stage {
+        Stage::Probe(_) => Vec::new(),
+        Stage::Encode { .. } => {
+            let encoded = decode::<Vec<EncodedSegment>>(result).unwrap_or_default();
+            encoded.iter().filter_map(|segment| Some(segment.file?.blob)).collect()
+        }
+        Stage::Mux { .. } => decode::<MuxResult>(result).map(|muxed| muxed.output).into_iter().collect(),
+    }
+}
+
+fn probe_result(stage: &Stage, result: &[u8]) -> Option<ProbeResult> {
+    decode(result).filter(|_| matches!(stage, Stage::Probe(_)))
 }
 
 /// Returns the blobs that a result refers to.
 pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
-    let named = match stage {
-        Stage::Probe(_) => encoding::decode::<ProbeResult>(result).map(|probed| probed.index.digest),
-        Stage::Encode { .. } => {
-            // A subtitle result has the same encoding as a video result: a blob and a count.
-            let video = encoding::decode::<VideoResult>(result).map(|p| p.part.digest);
-            video.or_else(|| encoding::decode::<AudioResult>(result).map(|h| h.part.digest))
-        }
-        Stage::Mux { .. } => encoding::decode::<BlobRef>(result).map(|b| b.digest),
-        Stage::Check { .. } => None,
-    };
-    named.into_iter().collect()
-}
-
-/// Runs the checks that read blobs.
-pub fn check_blobs(
-    spec: &Spec,
-    stage: &Stage,
-    shard: ShardIndex,
-    result: &[u8],
-    blobs: &dyn Blobs,
-) -> Result<u32, Fault> {
-    match stage {
-        Stage::Probe(_) => {
-            let probed: ProbeResult = encoding::decode(result).expect("check_result accepted it");
-            check_index(spec, &probed, blobs)
-        }
-        Stage::Encode { audio_tracks, subtitle_tracks, segments, .. } => {
-            match part_kind(shard, audio_tracks.len(), subtitle_tracks.len()) {
-                PartKind::Audio(_) => {
-                    let audio: AudioResult = encoding::decode(result).expect("check_result accepted it");
-                    check_audio(&audio, blobs)
-                }
-                PartKind::Subtitles(track) => {
-                    let subtitle: SubtitleResult = encoding::decode(result).expect("check_result accepted it");
-                    check_subtitles(&subtitle, &subtitle_tracks[track], spec.container, blobs)
-                }
-                PartKind::Video(group) => {
-                    let video: VideoResult = encoding::decode(result).expect("check_result accepted it");
-                    check_video(&video, &segments.rows(group).read(blobs)?, spec.video().lossless(), blobs)
-                }
-            }
-        }
-        Stage::Mux { index, video_parts, audio_parts, subtitle_parts, .. } => {
-            let output: BlobRef = encoding::decode(result).expect("check_result accepted it");
-            if blobs.bytes(&output.digest)? != output.bytes {
-                return Ok(CHECK_OUTPUT);
-            }
-            if spec.container == Container::Mkv {
-                return Ok(0);
-            }
-            let audio: Vec<BlobRef> = audio_parts.iter().map(|audio| audio.part).collect();
-            let subtitles: Vec<BlobRef> = with_cues(subtitle_parts).collect();
-            let parts = [video_parts.as_slice(), &audio, &subtitles];
-            let layout = layout_of_parts(spec.container, &SourceIndex::read(index, blobs)?, parts, blobs)?;
-            Ok(bit(!matches_layout(&output, &layout, &parts.concat(), blobs)?, CHECK_OUTPUT))
-        }
-        Stage::Check { .. } => Ok(0),
+    let mut digests: Vec<Digest> = files(stage, result).iter().map(|file| file.digest).collect();
+    if let Some(probed) = probe_result(stage, result) {
+        digests.extend([probed.outline, probed.index].into_iter().chain(probed.remuxed));
     }
+    digests.sort_unstable();
+    digests.dedup();
+    digests
 }
 
-fn check_index(spec: &Spec, probed: &ProbeResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let bytes = blobs.bytes(&probed.index.digest)?;
-    if bytes != probed.index.bytes || bytes > INDEX_BYTES_MAX {
-        return Ok(CHECK_INDEX);
+/// Runs the checks that need blobs.
+pub fn check_blobs(stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
+    if let Some(probed) = probe_result(stage, result) {
+        let index_bytes = blobs.bytes(&probed.index)?;
+        let fits_index = |outline: Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
+        return Ok(bit(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
     }
-    blobs.reserve(READ_FACTOR * bytes, INPUT)?;
-    let index = SourceIndex::decode(&blobs.whole(&probed.index.digest, INDEX_BYTES_MAX)?);
-    // Error concealment varies between ffmpeg builds, so an index with warnings must also pin the agent class.
-    let bound = |f: &SourceIndex| spec.depends_on_encoder() || !f.warnings.is_empty();
-    let good = |f: &SourceIndex| f.frame_count() == probed.frame_count && f.agent_class.is_empty() != bound(f);
-    // The class is shown to users, so restrict it to plain printable ASCII.
-    let plain = |f: &SourceIndex| f.agent_class.bytes().all(|b| (b' '..=b'~').contains(&b) && b != b'"' && b != b'\\');
-    Ok(bit(!index.is_some_and(|f| good(&f) && plain(&f)), CHECK_INDEX))
-}
-
-/// Whether a sample entry is exactly one box.
-fn is_entry(entry: &[u8]) -> bool {
-    entry.len() >= 16 && entry[..4] == (entry.len() as u32).to_be_bytes()
-}
-
-fn check_video(video: &VideoResult, segments: &[u32], lossless: bool, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let Some((header, media)) = read_header::<VideoHeader>(&video.part, blobs)? else { return Ok(CHECK_PART) };
-    let is_valid = header.format == part_file::FORMAT
-        && header.segments.len() == segments.len()
-        && header.segments.iter().zip(segments).all(|(segment, frames)| segment.is_valid(*frames, lossless))
-        && is_entry(&header.entry)
-        && media + header.media_bytes() == video.part.bytes;
-    Ok(bit(!is_valid, CHECK_PART))
-}
-
-fn check_audio(audio: &AudioResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let Some((header, media)) = read_header::<AudioHeader>(&audio.part, blobs)? else { return Ok(CHECK_PART) };
-    let is_valid = header.is_valid() && is_entry(&header.entry) && media + header.sizes.sum() == audio.part.bytes;
-    Ok(bit(!is_valid, CHECK_PART))
-}
-
-fn check_subtitles(
-    result: &SubtitleResult,
-    track: &SubtitleTrack,
-    container: Container,
-    blobs: &dyn Blobs,
-) -> Result<u32, Fault> {
-    let Some((header, media)) = read_header::<SubtitleHeader>(&result.part, blobs)? else { return Ok(CHECK_PART) };
-    let has_media = match container {
-        Container::Mkv => (media < result.part.bytes) != header.cues.is_empty(),
-        _ => is_entry(&header.entry) && media + header.media_bytes() == result.part.bytes,
-    };
-    let is_valid = header.is_valid(track, container) && header.cues.len() == result.cue_count as usize && has_media;
-    Ok(bit(!is_valid, CHECK_PART))
-}
-
-/// Compares the output with its layout byte by byte.
-fn matches_layout(output: &BlobRef, layout: &Layout, parts: &[BlobRef], blobs: &dyn Blobs) -> Result<bool, Fault> {
-    if layout.bytes() != output.bytes {
-        return Ok(false);
-    }
-    let mut found = alloc::vec![0; layout.header.len()];
-    blobs.read(&output.digest, 0, &mut found)?;
-    if found != layout.header {
-        return Ok(false);
-    }
-    let mut at = layout.header.len() as u64;
-    for piece in &layout.pieces {
-        let mut done = 0;
-        while done < piece.bytes {
-            let length = WINDOW.min(piece.bytes - done) as usize;
-            let (mut found, mut expected) = (alloc::vec![0; length], alloc::vec![0; length]);
-            blobs.read(&output.digest, at, &mut found)?;
-            blobs.read(&parts[piece.part].digest, piece.first + done, &mut expected)?;
-            if found != expected {
-                return Ok(false);
-            }
-            done += length as u64;
-            at += length as u64;
+    for file in files(stage, result) {
+        if blobs.bytes(&file.digest)? != file.bytes {
+            return Ok(CHECK_SIZE);
         }
     }
-    Ok(true)
+    Ok(0)
 }

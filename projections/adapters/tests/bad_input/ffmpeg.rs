@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 const KIND: &str = "ffmpeg";
 
 pub fn add(cases: &mut Cases) {
-    let video = cases.keep(&file(&[&movie(&track(b"vide", 25)), &mdat()]));
+    let video = cases.keep(&file(&[&movie(), &mdat()]));
     let good = json!({"input": video, "video": {"codec": "ffv1"}, "container": "mov"});
     specs(cases, &good);
     containers(cases, &good);
@@ -22,12 +22,9 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/input", json!(null), "", "missing-field"),
             ("/input", json!("video.mp4"), "", "bad-digest"),
             ("/input", json!(7), "", "wrong-type"),
-            ("/video", json!(null), "", "missing-field"),
             ("/video", json!("ffv1"), "", "wrong-type"),
-            ("/video/codec", json!(null), "", "missing-field"),
             ("/video/codec", json!("copy"), "", "unknown-value"),
             ("/container", json!("avi"), "", "unknown-value"),
-            ("/container", json!(null), "", "missing-field"),
             ("/args", json!("-y"), "", "unknown-field"),
         ],
     );
@@ -58,10 +55,7 @@ fn specs(cases: &mut Cases, good: &Value) {
     );
     of.fields(
         "invalid frame size",
-        [
-            ("/video/filters", filter(json!({"scale": [16_384, 16_384]})), "/0/scale", "frame-too-large"),
-            ("/video/filters", json!([{"scale": [64, 48]}, {"crop": [64, 48, 1, 0]}]), "/1/crop", "crop-out-of-bounds"),
-        ],
+        [("/video/filters", filter(json!({"scale": [16_384, 16_384]})), "/0/scale", "frame-too-large")],
     );
     of.fields(
         "invalid audio tracks",
@@ -91,57 +85,29 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/video/args/b", json!("2M"), "", "unknown-field"),
             ("/video/args/crf", json!(52), "", "out-of-range"),
             ("/video/args", json!({"crf": 20, "qp": 20}), "/qp", "conflicting"),
+            ("/video/args", json!({"crf": 20, "bitrate": 1_000_000}), "/bitrate", "conflicting"),
             ("/video/args/preset", json!("placebo -y"), "", "unknown-value"),
             ("/video/args/pix_fmt", json!("rgb24"), "", "unknown-value"),
-            ("/video/args", json!({"lossless": true, "pix_fmt": "yuv420p10le"}), "/pix_fmt", "conflicting"),
             ("/video/args", json!("-crf 20"), "", "wrong-type"),
         ],
     );
-    for (codec, args) in [("libx264", json!({"pix_fmt": "yuv420p"})), ("libx265", json!({"pix_fmt": "yuv422p"}))] {
-        let video = json!({"codec": codec, "args": args, "filters": [{"scale": [63, 48]}]});
-        let spec = with(good, "/video", video);
-        cases.of(KIND, good).spec(
-            "odd dimensions with chroma subsampling",
-            spec,
-            "/video/filters/0/scale",
-            "odd-dimensions",
-        );
-    }
-    let whole = json!({"codec": "libx264", "args": {"pix_fmt": "yuv444p"}, "filters": [{"scale": [63, 47]}]});
-    cases.of(KIND, good).accepted("odd dimensions without chroma subsampling", "/video", whole);
     let lossy = with(good, "/video/args", json!({"lossless": false}));
     cases.of(KIND, good).spec("lossy ffv1", lossy, "/video/args/lossless", "out-of-range");
 }
 
 fn containers(cases: &mut Cases, good: &Value) {
-    for (container, codec) in [("mp4", "ffv1"), ("mov", "libsvtav1"), ("mov", "libvpx-vp9")] {
-        let spec = with(&with(good, "/container", json!(container)), "/video/codec", json!(codec));
-        let what = "codec not supported by the container";
-        cases.of(KIND, good).spec(what, spec, "/video/codec", "unsupported-codec");
-    }
-    let x264 = with(good, "/video/codec", json!("libx264"));
-    for (container, codec) in [("mov", "flac"), ("mov", "libopus"), ("mp4", "pcm_s16le"), ("mp4", "pcm_s24le")] {
-        let audio = with(&x264, "/audio", json!([{"track": 0, "codec": codec}]));
-        let spec = with(&audio, "/container", json!(container));
-        let what = "codec not supported by the container";
-        cases.of(KIND, good).spec(what, spec, "/audio/0/codec", "unsupported-codec");
-    }
+    let (what, webm) = ("codec not supported by the container", with(good, "/container", json!("webm")));
+    cases.of(KIND, good).spec(what, webm.clone(), "/video/codec", "unsupported-codec");
+    let aac = with(&with(&webm, "/video/codec", json!("libvpx-vp9")), "/audio", json!([{"track": 0, "codec": "aac"}]));
+    cases.of(KIND, good).spec(what, aac, "/audio/0/codec", "unsupported-codec");
 }
 
 fn boxed(name: &[u8; 4], body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32 + 8).to_be_bytes(), &name[..], body].concat()
 }
 
-/// Builds a `trak` box with the given handler type and sample count.
-fn track(handler: &[u8; 4], samples: u32) -> Vec<u8> {
-    let hdlr = boxed(b"hdlr", &[&[0; 8], &handler[..], &[0; 13]].concat());
-    let stsz = boxed(b"stsz", &[&[0; 8][..], &samples.to_be_bytes()].concat());
-    let minf = boxed(b"minf", &boxed(b"stbl", &stsz));
-    boxed(b"trak", &boxed(b"mdia", &[hdlr, minf].concat()))
-}
-
-fn movie(tracks: &[u8]) -> Vec<u8> {
-    boxed(b"moov", &[&boxed(b"mvhd", &[0; 100])[..], tracks].concat())
+fn movie() -> Vec<u8> {
+    boxed(b"moov", &boxed(b"mvhd", &[0; 100]))
 }
 
 fn mdat() -> Vec<u8> {
@@ -154,19 +120,12 @@ fn file(parts: &[&Vec<u8>]) -> Vec<u8> {
 }
 
 fn inputs(cases: &mut Cases, good: &Value) {
-    let (video, audio) = (movie(&track(b"vide", 25)), movie(&track(b"soun", 25)));
     let cut = mdat()[..80].to_vec();
-    let fragmented = movie(&[track(b"vide", 0), boxed(b"mvex", &[0; 32])].concat());
     let rows = [
         ("no moov", file(&[&mdat()]), "input-unreadable"),
-        ("truncation", file(&[&video, &cut]), "input-truncated"),
+        ("truncation", file(&[&cut]), "input-unreadable"),
         ("truncation", Vec::new(), "input-unreadable"),
         ("truncation", b"short".to_vec(), "input-unreadable"),
-        ("zero frames", file(&[&movie(&track(b"vide", 0)), &mdat()]), "no-frames"),
-        ("zero frames", file(&[&fragmented]), "no-frames"),
-        ("no video", file(&[&audio, &mdat()]), "no-video"),
-        ("image as video", b"\x89PNG\r\n\x1a\n 0123456789".to_vec(), "unsupported-format"),
-        ("image as video", b"\xff\xd8\xff\xe0\0\x10JFIF\0 0123456789".to_vec(), "unsupported-format"),
         ("playlists", b"#EXTM3U\n#EXT-X-VERSION:3\n".to_vec(), "input-is-a-playlist"),
         ("playlists", b"ffconcat version 1.0\nfile x".to_vec(), "input-is-a-playlist"),
         ("playlists", b"<?xml version=\"1.0\"?><MPD></MPD>".to_vec(), "input-is-a-playlist"),
@@ -177,10 +136,6 @@ fn inputs(cases: &mut Cases, good: &Value) {
     }
     let missing = json!(format!("{}", Digest::of(b"not uploaded")));
     cases.of(KIND, good).fields("missing blob", [("/input", missing, "", "blob-missing")]);
-    let both = cases.keep(&file(&[&movie(&[track(b"soun", 25), track(b"vide", 25)].concat()), &mdat()]));
-    let mut of = cases.of(KIND, good);
-    of.accepted("video is not the first stream", "/input", both);
-    let fragment = boxed(b"moof", &[0; 16]);
-    let fragments = of.keep(&file(&[&fragmented, &fragment, &mdat()]));
-    of.accepted("fragmented MP4", "/input", fragments);
+    let truncated = cases.keep(&file(&[&movie(), &cut]));
+    cases.of(KIND, good).accepted("a truncated file that ffmpeg can read", "/input", truncated);
 }

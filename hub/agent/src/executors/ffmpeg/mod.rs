@@ -1,22 +1,25 @@
 //! Executor for the `ffmpeg` kind. Runs the `ffmpeg` and `ffprobe` binaries found on `PATH`.
 //!
-//! Only numbers and allowlisted names reach a command line. Each process runs in the sandbox, in a scratch
+//! Only numbers and [words](forge_adapters::ffmpeg::codec::Word) reach a command line. Each process runs in the sandbox, in a scratch
 //! directory that contains its only inputs.
 
-mod discontinuities;
 mod encode;
-mod encoded_file;
 mod ffprobe;
-mod frame_list;
-mod output;
+mod findings;
+mod index;
+mod losses;
+mod mux;
+mod packets;
 mod probe;
-mod subtitles;
 mod timestamps;
 mod tool;
+mod tracks;
+mod video;
 
 use crate::capabilities::cpu_class;
-use forge_adapters::encoding;
-use forge_adapters::ffmpeg::stages::{Payload, Task};
+use forge_adapters::ffmpeg::outline::Outline;
+use forge_adapters::ffmpeg::spec::Spec;
+use forge_adapters::ffmpeg::stages::{Payload, ProbeResult, Task};
 use forge_kernels::host::{Host, Stop};
 use std::sync::OnceLock;
 
@@ -28,6 +31,7 @@ pub(crate) use tool::version_text;
 /// Fails if the shard is cancelled or ffmpeg fails. `forge_adapters::ffmpeg` lists the codes for bad inputs.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
+    let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
     let Some(own_class) = agent_class() else {
         return Err(Stop::failed(
             "ffmpeg-missing",
@@ -42,16 +46,16 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         return Err(Stop::failed(forge_event::ShardReportedFailed::OTHER_BUILD, detail));
     }
     match payload.task {
-        Task::Probe { input, options } => probe::run(&input, &options, own_class, host),
-        Task::Segments(task) => encode::run_segments(&task, host),
-        Task::Audio { input, index, track } => encode::run_audio(&input, &index, &track, host),
-        Task::Subtitles(task) => subtitles::run(&task, host),
-        Task::Mux { index, parts, container } => output::mux(&index, &parts, container, host),
-        Task::Check { output, expected } => {
-            output::check(&output, &expected, host)?;
-            Ok(encoding::encode(&expected))
-        }
+        Task::Probe => probe::run(&spec, own_class, host),
+        Task::Encode { probed, segments } => encode::run(&spec, &outline(&probed, host)?, &probed, segments, host),
+        Task::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
     }
+}
+
+/// Reads the outline, which another agent may have written.
+fn outline(probed: &ProbeResult, host: &dyn Host) -> Result<Outline, Stop> {
+    let outline = Outline::read(&probed.outline, host.blobs())?;
+    outline.filter(|outline| tool::is_self_contained(outline.demuxer.as_str())).ok_or(Stop::BadPayload)
 }
 
 /// Whether both `ffmpeg` and `ffprobe` are installed, and run in the sandbox.

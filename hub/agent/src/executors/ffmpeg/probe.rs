@@ -1,381 +1,284 @@
-//! The probe stage: decodes the source and records its frames and defects.
-//!
-//! The first pass aborts on any error. If it fails, a second pass uses ffmpeg's default error tolerance and reports
-//! the errors as warnings.
+//! The probe stage: lists the source's packets, runs the trial and cuts the video into segments.
 
-mod damage;
-
-use super::discontinuities;
-use super::ffprobe::{Packet, Source, Stream};
-use super::frame_list::{self, AudioSpan, FrameList};
-use super::timestamps::{TICKS_MAX, make_monotonic, seconds};
-use super::tool::{self, INPUT, INPUT_GUARDS, Meter, QUIET_FLAGS, ToolError};
-use crate::runner::{LOG, Scratch};
+use super::encode::{Encoder, SEGMENT, SourceVideo};
+use super::ffprobe::{Frame, Media, Stream, ratio};
+use super::findings::{Findings, located};
+use super::index::{Access, Index};
+use super::losses;
+use super::mux::{Muxer, OUTPUT};
+use super::packets::{JUMP_US, Listing, Occurrences, Packet};
+use super::tool::{self, INPUT, Meter};
+use super::tracks::{self, Wanted};
+use super::video::Properties;
+use crate::runner::Scratch;
 use forge_adapters::encoding;
-use forge_adapters::ffmpeg::defects::{Defect, Warning};
-use forge_adapters::ffmpeg::source_index::{AudioStream, FORMAT, FRAMES_MAX, OutputAudio, SourceIndex};
-use forge_adapters::ffmpeg::stages::{BlobRef, ProbeOptions, ProbeResult};
-use forge_adapters::ffmpeg::subtitles::SUBTITLE_TRACKS_MAX;
+use forge_adapters::ffmpeg::codec::Word;
+use forge_adapters::ffmpeg::estimates::frame_ns;
+use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_US_MAX, TIMESCALE_MAX, Track};
+use forge_adapters::ffmpeg::spec::Spec;
+use forge_adapters::ffmpeg::stages::ProbeResult;
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use std::collections::BTreeMap;
-use std::io::BufReader;
 
-/// Audio that starts up to this many seconds before the first frame is treated as encoder priming and trimmed.
-const LEAD_S: f64 = 0.1;
-/// Minimum length of a reported audio gap, in seconds.
-const GAP_S: f64 = 0.1;
-/// MPEG timestamps are 33 bits wide and wrap around.
-const CLOCK_WRAPS: i64 = 1 << 33;
+/// The least encoding time of a default segment, which keeps the cost of starting ffmpeg below a tenth.
+const SEGMENT_NS_MIN: u64 = 4_000_000_000;
+/// The least duration of a default segment with a target bitrate. Rate control needs time to settle.
+const BITRATE_SEGMENT_US_MIN: u64 = 20_000_000;
+/// The coarsest time base of an MP4 or MOV output, as in ffmpeg.
+const TIMESCALE_MIN: u32 = 10_000;
+/// How many more packets are decoded if the first ones produce no frame.
+const DAMAGED_START_PACKETS: usize = 600;
 
 /// Probes the source and returns an encoded [`ProbeResult`].
 ///
 /// # Errors
-/// Fails if the input cannot be transcoded, or if it has defects and the job is `strict`.
-pub fn run(input: &Digest, options: &ProbeOptions, class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let scratch = tool::scratch_with(input, host)?;
-    let source = Source::probe(&scratch, host)?;
-    let mut probe = Probe::new(&source, options, &scratch, host)?;
-    let decoded = probe.decode(&scratch, host)?;
-    let mut index = probe.build_index(&decoded)?;
-    if options.pins_class || !index.warnings.is_empty() {
-        index.agent_class = class.into();
+/// Fails if ffmpeg rejects the source or the spec, or if the source has defects and the job is `strict`.
+pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let (scratch, mut findings) = (Scratch::for_shard(host)?, Findings::new(spec.strict));
+    scratch.add_blob(INPUT, &spec.input, host)?;
+    host.progress(200, 1000)?;
+    let mut source = Source::read(&scratch, host)?;
+    let start_us = source.media.start_us();
+    let Listing { is_truncated, has_corrupt_packets, .. } = source.listing;
+    source.video()?;
+    tracks::retain_usable(&mut source.media.streams, spec, &source.listing, &mut findings)?;
+    let remuxed = source.remove_discontinuities(&mut findings, &scratch, host)?;
+    if is_truncated {
+        findings.defect("input-truncated", "the source is truncated", "the output ends with its last packet")?;
+    } else if has_corrupt_packets {
+        findings.defect("input-damaged", "the source has corrupt packets", "video and audio may have glitches")?;
     }
-    if let Some(warning) = index.warnings.first().filter(|_| options.strict) {
-        let detail = format!("{}; ffmpeg: {}", warning.message(), probe.first_error);
-        return Err(Stop::failed(strict_code(warning.defect), detail));
+    host.progress(600, 1000)?;
+
+    let (stream, demuxer) = (source.video()?, source.media.demuxer());
+    let packets = &source.listing.of(stream).video;
+    let index = Index::new(packets, stream, demuxer);
+    let times = index.times();
+    let frame = first_frame(&index, stream, demuxer, &scratch, host)?;
+    let (Some(&first), Some(&last), Some(frame)) = (times.first(), times.last(), frame) else {
+        return Err(Stop::failed("no-frames", format!("no frame of {} can be decoded", stream.label())));
+    };
+    let origin_us = match (spec.keep_offset, remuxed) {
+        (false, _) => source.media.start_us(),
+        (true, None) => 0,
+        (true, Some(_)) => source.media.start_us() - start_us.max(0),
+    };
+    // No container stores frames before time 0.
+    let origin_us = if index.has_pts { origin_us.min(index.us(first)) } else { origin_us };
+    // In these formats, ffmpeg 5 replaces an offset that equals the file's start time with the start time of the streams
+    // that it reads, which would shift the tracks against each other. A microsecond less is still the same tick.
+    let is_replaced = origin_us == source.media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&demuxer);
+    let origin_us = origin_us - i64::from(is_replaced);
+    if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
+        return Err(Stop::failed("time-out-of-range", format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
     }
-    let bytes = index.encode();
-    if SourceIndex::decode(&bytes).as_ref() != Some(&index) {
-        return Err(Stop::failed(
-            "unsupported-input",
-            "the input's timestamps, formats or stream count exceed the supported limits",
-        ));
+    check_duplicates(&index, &times, &mut findings)?;
+    let is_last = |packet: &&Packet| packet.pts == Some(last) && packet.duration > 0 && index.has_pts;
+    let last_us = packets.iter().rfind(is_last).map(|packet| index.us(packet.duration).unsigned_abs());
+    let span_us = index.us(last - first).unsigned_abs();
+
+    let wanted = tracks::wanted(&source.media.streams, stream, spec, &source.listing, &mut findings)?;
+    let mut outline = Outline {
+        agent_class: agent_class.into(),
+        demuxer: Word::or_unknown(demuxer),
+        origin_us,
+        timescale: timescale(spec, &index),
+        source: format_of(&frame),
+        output: format_of(&frame),
+        duration_us: (span_us + last_us.unwrap_or(span_us / (times.len() as u64 - 1).max(1))).max(1),
+        last_frame_us: last_us
+            .filter(|_| spec.video.frames_per_frame() == 1)
+            .map(|duration_us| (index.us(last).abs_diff(origin_us), duration_us)),
+        packet_count: source.listing.streams.values().map(|packets| packets.count).sum(),
+        segments: Vec::new(),
+        tracks: wanted.iter().map(Wanted::preferred).collect(),
+        warnings: Vec::new(),
+    };
+    let has_fields = frame.interlaced_frame == 1 || !["", "unknown", "progressive"].contains(&&*stream.field_order);
+    let has_packet_pairs = matches!((&*stream.codec_name, has_fields), ("h264", true) | ("vp8" | "mpeg4", _));
+    let mut video = SourceVideo { index, properties: Properties::of(stream, &frame), has_packet_pairs };
+
+    Encoder::new(spec, &outline, &video).trial(&scratch, host)?.map_err(|error| error.into_stop("encode-failed"))?;
+    let start_us = source.media.start_us();
+    let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
+    let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
+    else {
+        return Err(Stop::failed("encode-failed", "the trial's output has no decodable frame"));
+    };
+    losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings);
+    losses::of_tracks(&tracks, &output, spec, &mut findings);
+    let aspect = ratio(&output_stream.sample_aspect_ratio).unwrap_or((0, 1));
+    video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
+    (outline.tracks, outline.output) = (tracks, format_of(output_frame));
+    outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
+    outline.warnings = findings.into_warnings();
+    if !outline.is_valid() {
+        return Err(Stop::failed("unsupported-input", "the frame size, duration or packet count exceeds its limit"));
     }
-    let index = BlobRef { digest: host.put(&bytes)?, bytes: bytes.len() as u64 };
-    let subtitle_tracks = if options.lists_subtitles { source.subtitle_tracks() } else { Vec::new() };
-    if subtitle_tracks.len() > SUBTITLE_TRACKS_MAX {
-        let detail = format!(
-            "{} subtitle tracks exceed the limit of {SUBTITLE_TRACKS_MAX}; set `subtitle` to `drop`",
-            subtitle_tracks.len()
-        );
-        return Err(Stop::failed("unsupported-input", detail));
-    }
-    Ok(encoding::encode(&ProbeResult { index, frame_count: decoded.lines.len() as u32, subtitle_tracks }))
+    host.progress(900, 1000)?;
+    let (outline, index) = (host.put(&encoding::encode(&outline))?, host.put(&encoding::encode(&video))?);
+    Ok(encoding::encode(&ProbeResult { outline, index, remuxed }))
 }
 
-/// Returns the failure code for a defect in a `strict` job.
-fn strict_code(defect: Defect) -> &'static str {
-    match defect {
-        Defect::TimestampJumps | Defect::DuplicateTimestamps => "non-monotonic-timestamps",
-        Defect::FramesLost | Defect::FramesDamaged => "input-damaged",
-        Defect::Truncated => "input-truncated",
-        Defect::AudioDamaged(_) | Defect::AudioGaps(_) | Defect::AudioDropped(_) => "audio-unreadable",
+/// The streams and packets of [`INPUT`].
+struct Source {
+    media: Media,
+    listing: Listing,
+}
+
+impl Source {
+    fn read(scratch: &Scratch, host: &mut dyn Host) -> Result<Source, Stop> {
+        let demuxers = tool::demuxers(scratch, host)?;
+        let media = match Media::probe((INPUT, demuxers), "-show_streams -show_format", scratch, host)? {
+            Ok(media) => media,
+            Err(error) if error.0.contains("not on whitelist") => {
+                return Err(Stop::failed("input-is-a-playlist", "the input's format references other files or URLs"));
+            }
+            Err(error) => return Err(error.into_stop("input-unreadable")),
+        };
+        let listing = Listing::read(&media.streams, media.demuxer(), scratch, host)?;
+        Ok(Source { media, listing })
     }
-}
 
-/// An audio track that is a candidate for the output.
-struct AudioProbe {
-    track: u8,
-    language: [u8; 3],
-    /// Stream index in the working file, which is the source or its remuxed copy.
-    stream: u32,
-    /// `None` if nothing can be decoded.
-    span: Option<AudioSpan>,
-}
+    /// Returns the first video stream. Remuxing can turn cover art into a stream with one frame, so those come last.
+    fn video(&self) -> Result<&Stream, Stop> {
+        let videos = self.media.streams.iter().filter(|stream| stream.is_video());
+        let video = videos.min_by_key(|stream| 2 - self.listing.of(stream).count.min(2));
+        video.ok_or_else(|| Stop::failed("no-video", "input has no decodable video stream"))
+    }
 
-/// State of a probe in progress.
-struct Probe<'a> {
-    source: &'a Source,
-    options: &'a ProbeOptions,
-    video: &'a Stream,
-    time_base: (u32, u32),
-    /// Index of the video stream in the working file.
-    stream: u32,
-    remuxed_streams: Vec<u32>,
-    /// Start time of the working file.
-    start_us: i64,
-    audio: Vec<AudioProbe>,
-    packets: Vec<Packet>,
-    /// Each defect with its count and the time of its first occurrence, in seconds in the working file.
-    defects: Vec<(Defect, u32, f64)>,
-    /// Log excerpt from the first pass.
-    first_error: String,
-}
-
-impl<'a> Probe<'a> {
-    /// Selects the streams, and remuxes them if they have timestamp discontinuities.
-    fn new(
-        source: &'a Source,
-        options: &'a ProbeOptions,
+    /// Replaces a source that has timestamp discontinuities with a continuous copy, and uploads that.
+    ///
+    /// They are common in broadcasts and joined recordings. ffmpeg removes them from MPEG-TS and MPEG-PS by shifting all
+    /// later packets, which works only when it reads from the start.
+    fn remove_discontinuities(
+        &mut self,
+        findings: &mut Findings,
         scratch: &Scratch,
         host: &mut dyn Host,
-    ) -> Result<Probe<'a>, Stop> {
-        let video = source.video().ok_or_else(|| Stop::failed("no-video", "input has no video stream"))?;
-        let mut probe = Probe {
-            source,
-            options,
-            video,
-            time_base: video.time_base()?,
-            stream: video.index,
-            remuxed_streams: Vec::new(),
-            start_us: source.start_us(),
-            audio: Vec::new(),
-            packets: Vec::new(),
-            defects: Vec::new(),
-            first_error: String::new(),
+    ) -> Result<Option<Digest>, Stop> {
+        let is_continuous = |stream: &&Stream| stream.is_video() || stream.codec_type == "audio";
+        let jumps = self.media.streams.iter().filter(is_continuous).map(|stream| self.listing.of(stream).jumps);
+        let jumps = jumps.max_by_key(|jumps| jumps.count).unwrap_or_default();
+        if jumps.count == 0 || !["mpegts", "mpeg"].contains(&self.media.demuxer()) {
+            return Ok(None);
+        }
+        let problem = format!("the source has {}", located(jumps, "timestamp jump"));
+        findings.defect("non-monotonic-timestamps", &problem, "the output is continuous")?;
+        let is_kept = |stream: &&Stream| {
+            self.listing.of(stream).count > 0 && (is_continuous(stream) || stream.codec_type == "subtitle")
         };
-        for (track, audio_stream) in (0..=u8::MAX).zip(source.audio_streams()) {
-            let wanted = options.audio_tracks.as_ref().is_none_or(|tracks| tracks.contains(&track));
-            if wanted && audio_stream.is_decodable_audio() {
-                let (language, stream) = (audio_stream.language(), audio_stream.index);
-                probe.audio.push(AudioProbe { track, language, stream, span: None });
-            } else if wanted {
-                probe.defects.push((Defect::AudioDropped(track), 1, 0.0));
-            }
+        let (kept, dropped): (Vec<&Stream>, Vec<&Stream>) = self.media.streams.iter().partition(is_kept);
+        for stream in dropped {
+            findings.warn(format!("dropped {} while removing timestamp jumps", stream.label()));
         }
-        if let Some(tracks) = &options.audio_tracks {
-            // Output tracks follow the order in the spec.
-            probe.audio.sort_by_key(|audio| tracks.iter().position(|track| *track == audio.track));
-        }
-        let may_jump = discontinuities::can_jump(source.demuxer());
-        let selected = if may_jump { String::new() } else { video.index.to_string() };
-        probe.packets = source.packets(&selected, scratch, host)?;
-        if may_jump {
-            let streams: Vec<u32> =
-                [video.index].into_iter().chain(probe.audio.iter().map(|audio| audio.stream)).collect();
-            let jumps = |stream: &u32| {
-                let stream = source.streams.iter().find(|s| s.index == *stream)?;
-                let time_base = stream.time_base().ok()?;
-                let packets = probe.packets.iter().filter(|p| p.stream == stream.index);
-                let times = |p: &Packet| Some((seconds(p.dts?, time_base), seconds(p.pts, time_base)));
-                Some(discontinuities::find_jumps(packets.filter_map(times)))
-            };
-            let worst =
-                streams.iter().filter_map(jumps).max_by_key(|(count, _)| *count).filter(|(count, _)| *count > 0);
-            if let Some((count, first)) = worst {
-                probe.defects.push((Defect::TimestampJumps, count, first));
-                probe.remux(streams, scratch, host)?;
-            }
-        }
-        Ok(probe)
-    }
-
-    /// Replaces the source with a remuxed copy of `streams`.
-    fn remux(&mut self, streams: Vec<u32>, scratch: &Scratch, host: &mut dyn Host) -> Result<(), Stop> {
-        discontinuities::remux(&streams, scratch, host)?;
-        self.remuxed_streams = streams;
-        let remuxed = Source::probe(scratch, host)?;
-        let video = remuxed.streams.first();
-        self.time_base = video
-            .ok_or_else(|| Stop::failed("input-unreadable", "remuxing the input produced no streams"))?
-            .time_base()?;
-        self.stream = 0;
-        self.start_us = remuxed.start_us();
-        (1..).zip(&mut self.audio).for_each(|(stream, audio)| audio.stream = stream);
-        self.packets = remuxed.packets("0", scratch, host)?;
-        Ok(())
-    }
-
-    /// Decodes the video and audio streams and returns the video frame list.
-    fn decode(&mut self, scratch: &Scratch, host: &mut dyn Host) -> Result<FrameList, Stop> {
-        let frames = self.packets.iter().filter(|packet| packet.stream == self.stream).count() as u64;
-        let is_intact = loop {
-            let args = format!("{QUIET_FLAGS} -xerror {}", self.decode_args());
-            match tool::ffmpeg(&args, scratch, Meter::frames(frames, 0..950), host)? {
-                Ok(()) => {
-                    let error = tool::summarize_log(scratch);
-                    // If a transport stream starts mid-GOP, ffmpeg logs errors but still succeeds.
-                    if error.is_empty() || !discontinuities::can_jump(self.source.demuxer()) {
-                        break true;
-                    }
-                    self.first_error = error;
-                }
-                Err(ToolError(error)) => self.first_error = error,
-            }
-            let args = format!("-nostdin -hide_banner -y -v repeat+warning {}", self.decode_args());
-            match tool::ffmpeg(&args, scratch, Meter::frames(frames, 0..950), host)? {
-                Ok(()) => break false,
-                Err(_) if self.drop_undecodable_audio() => {}
-                Err(ToolError(error)) => {
-                    let code = match () {
-                        () if is_truncated(&self.first_error) => "input-truncated",
-                        () if error.contains("Cannot determine format of input stream") => "no-frames",
-                        () => "input-damaged",
-                    };
-                    return Err(Stop::failed(code, self.first_error.clone()));
-                }
-            }
-        };
-        let unreadable = || Stop::failed("input-unreadable", "failed to parse ffmpeg's frame list");
-        let decoded = frame_list::read(&scratch.text("decoded")?).ok_or_else(unreadable)?;
-        let log = if is_intact { tool::summarize_log(scratch) } else { scratch.text(LOG)? };
-        let is_truncated = is_truncated(&log);
-        if decoded.lines.is_empty() {
-            let code = if is_truncated { "input-truncated" } else { "no-frames" };
-            return Err(Stop::failed(code, format!("input has no decodable frames; {}", self.first_error)));
-        }
-        self.check(&decoded)?;
-        for audio in &mut self.audio {
-            audio.span =
-                frame_list::span(BufReader::new(scratch.open(&format!("audio_frames{}", audio.track))?), GAP_S);
-        }
-        if is_truncated {
-            let last = decoded.lines[decoded.lines.len() - 1];
-            self.defects.push((Defect::Truncated, 1, seconds(last.pts, self.time_base)));
-            self.first_error = if is_intact { log.clone() } else { self.first_error.clone() };
-        }
-        if !is_intact {
-            let damaged = self.damaged_positions(&log, scratch, host)?;
-            self.record_damage(&decoded, &damaged);
-        }
-        if self.options.audio_tracks.is_none() {
-            let silent = self.audio.extract_if(.., |audio| audio.span.is_none());
-            self.defects.extend(silent.map(|audio| (Defect::AudioDropped(audio.track), 1, 0.0)));
-        }
-        Ok(decoded)
-    }
-
-    /// Drops one undecodable audio track unless the spec lists the tracks. Returns whether it dropped one.
-    fn drop_undecodable_audio(&mut self) -> bool {
-        let is_undecodable =
-            |audio: &AudioProbe| self.first_error.contains(&format!("not found for input stream #0:{}", audio.stream));
-        let position = self.audio.iter().position(is_undecodable).filter(|_| self.options.audio_tracks.is_none());
-        let dropped = position.map(|position| self.audio.remove(position));
-        self.defects.extend(dropped.as_ref().map(|audio| (Defect::AudioDropped(audio.track), 1, 0.0)));
-        dropped.is_some()
-    }
-
-    fn decode_args(&self) -> String {
-        let (num, den) = self.time_base;
-        // `-autoscale 0` stops ffmpeg from hiding resolution changes by scaling to the first frame's size.
-        let mut args = format!(
-            "{INPUT_GUARDS} -copyts -i file:{INPUT} -map 0:{} -autoscale 0 -fps_mode passthrough \
-            -enc_time_base {num}:{den} -f framemd5 decoded",
-            self.stream
+        let args = format!(
+            "-v error -fflags +genpts {} {} -c copy -bsf setts=dts=DTS:pts=if(gt(abs(PTS-DTS)*TB\\,{})\\,DTS\\,PTS) \
+            -fflags +bitexact -f nut copy",
+            tool::input(INPUT, self.media.demuxer()),
+            kept.iter().map(|stream| format!("-map 0:{}", stream.index)).collect::<Vec<_>>().join(" "),
+            JUMP_US / 1_000_000
         );
-        for AudioProbe { track, stream, .. } in &self.audio {
-            args += &format!(" -map 0:{stream} -c:a pcm_s16le -f framecrc audio_frames{track}");
-        }
-        args
-    }
-
-    fn check(&self, decoded: &FrameList) -> Result<(), Stop> {
-        if decoded.lines.len() > FRAMES_MAX {
-            return Err(Stop::failed("too-many-frames", format!("input exceeds the limit of {FRAMES_MAX} frames")));
-        }
-        if decoded.lines.iter().any(|line| !(-TICKS_MAX..=TICKS_MAX).contains(&line.pts)) {
-            return Err(Stop::failed("time-out-of-range", format!("a timestamp exceeds {TICKS_MAX} ticks")));
-        }
-        if decoded.time_base != self.time_base {
-            return Err(Stop::failed("input-unreadable", "the decoded time base does not match the stream's"));
-        }
-        if decoded.lines.iter().any(|l| l.bytes != decoded.lines[0].bytes) {
-            return Err(Stop::failed("resolution-changes", "the frame size changes mid-stream"));
-        }
-        Ok(())
-    }
-
-    /// Builds the source index, with timestamps on the output timeline.
-    fn build_index(&mut self, decoded: &FrameList) -> Result<SourceIndex, Stop> {
-        let packets: BTreeMap<i64, &Packet> =
-            self.packets.iter().filter(|p| p.stream == self.stream).map(|p| (p.pts, p)).collect();
-        let mut times: Vec<i64> = decoded.lines.iter().map(|line| line.pts).collect();
-        let keyframes =
-            (0..).zip(&times).filter(|(_, pts)| packets.get(pts).is_some_and(|p| p.is_key)).map(|(at, _)| at);
-        let keyframes: Vec<u32> = keyframes.collect();
-        let has_index = self.remuxed_streams.is_empty()
-            && ["mov", "matroska"].iter().any(|name| self.source.demuxer().starts_with(name));
-        let offsets: Option<Vec<u64>> = keyframes.iter().map(|key| packets[&times[*key as usize]].offset).collect();
-        let keyframe_offsets = offsets.filter(|offsets| has_index && offsets.is_sorted()).unwrap_or_default();
-        let moved = make_monotonic(&mut times);
-        if let Some(first) = moved.first() {
-            self.defects.push((
-                Defect::DuplicateTimestamps,
-                moved.len() as u32,
-                seconds(times[*first], self.time_base),
-            ));
-        }
-        let origin = self.output_origin(times[0]);
-        // If the audio starts well before the video, hold the first frame from time 0, as ffmpeg does.
-        let is_held = !self.options.keep_offset && origin != 0 && origin < times[0];
-        if is_held {
-            times[0] = origin;
-        }
-        let first_pts = u64::try_from(times[0] - origin).map_err(|_| {
-            let detail = format!("the first frame has negative PTS {}; turn off `keep_offset`", times[0]);
-            Stop::failed("negative-pts", detail)
-        })?;
-        let pts_deltas: Vec<u64> = times.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
-        let last = decoded.lines[decoded.lines.len() - 1];
-        let packet_duration = packets.get(&last.pts).map(|p| p.duration).filter(|d| *d > 0);
-        let stream = |track: usize, audio_stream: &Stream| {
-            let read = self.audio.iter().find(|audio| usize::from(audio.track) == track);
-            read.map_or(audio_stream.index, |audio| audio.stream)
-        };
-        let audio_stream =
-            |(track, s): (usize, &Stream)| AudioStream { stream: stream(track, s), codec: s.codec_name.clone() };
-        let origin_us = (seconds(origin, self.time_base) * 1e6).round() as i64;
-        // A remuxed copy starts at 0.
-        let source_us = if self.remuxed_streams.is_empty() { 0 } else { self.source.start_us() };
-        Ok(SourceIndex {
-            format: FORMAT,
-            agent_class: String::new(),
-            demuxer: if self.remuxed_streams.is_empty() { self.source.demuxer().into() } else { "nut".into() },
-            stream: self.stream,
-            time_base: self.time_base,
-            width: self.video.width,
-            height: self.video.height,
-            pix_fmt: self.video.pix_fmt.clone(),
-            first_pts,
-            last_duration: packet_duration.or(pts_deltas.last().copied()).unwrap_or(last.duration).max(1),
-            pts_deltas,
-            frame_md5s: decoded.lines.iter().map(|l| l.md5).collect(),
-            keyframes,
-            keyframe_offsets,
-            start_us: self.start_us,
-            audio_tracks: self.source.audio_streams().enumerate().map(audio_stream).collect(),
-            origin_pts: origin,
-            remuxed_streams: self.remuxed_streams.clone(),
-            is_retimed: is_held || !moved.is_empty(),
-            output_audio: self.audio.iter().map(|a| OutputAudio { track: a.track, language: a.language }).collect(),
-            tags: self.source.tags(source_us.saturating_add(origin_us)),
-            warnings: self.warnings(origin),
-        })
-    }
-
-    /// Returns the timestamp in the working file that maps to 0 in the output.
-    fn output_origin(&self, first: i64) -> i64 {
-        let ticks = |seconds: f64| {
-            let (num, den) = self.time_base;
-            ((seconds * f64::from(den) / f64::from(num)).floor() as i64).clamp(-TICKS_MAX, TICKS_MAX)
-        };
-        if self.options.keep_offset {
-            return match () {
-                () if !self.remuxed_streams.is_empty() => -ticks(self.source.start_us() as f64 / 1e6).max(0),
-                () if first < 0 && discontinuities::can_jump(self.source.demuxer()) => -CLOCK_WRAPS,
-                () => 0,
-            };
-        }
-        let starts = self.audio.iter().filter_map(|audio| audio.span).map(|span| ticks(span.start));
-        let earliest = starts.chain([first]).min().unwrap_or(first);
-        // A source that starts at 0 is not shifted.
-        if earliest != 0 && first - earliest < ticks(LEAD_S) { first } else { earliest }
-    }
-
-    fn warnings(&self, origin: i64) -> Vec<Warning> {
-        let origin = seconds(origin, self.time_base);
-        let first_ms = |first: f64| ((first - origin).max(0.0) * 1000.0).round() as u64;
-        let warning = |(defect, count, first): &(Defect, u32, f64)| {
-            // Discontinuities are already relative to the start of the file.
-            let first_ms = if *defect == Defect::TimestampJumps { (first * 1000.0) as u64 } else { first_ms(*first) };
-            Warning { defect: *defect, count: *count, first_ms }
-        };
-        self.defects.iter().map(warning).collect()
+        let meter = Meter::frames(self.listing.of(self.video()?).count, 300..500);
+        tool::ffmpeg(&args, scratch, meter, host)?.map_err(|error| error.into_stop("unsupported-input"))?;
+        scratch.rename("copy", INPUT)?;
+        let mut copy = Source::read(scratch, host)?;
+        copy.media.streams.iter_mut().zip(kept).for_each(|(stream, original)| stream.number = original.number);
+        *self = copy;
+        Ok(Some(tool::upload(INPUT, scratch, host)?.digest))
     }
 }
 
-/// Whether ffmpeg reported a truncated file.
-fn is_truncated(error: &str) -> bool {
-    ["partial file", "ended prematurely", "Truncat"].iter().any(|sign| error.contains(sign))
+fn first_frame(
+    index: &Index,
+    stream: &Stream,
+    demuxer: &str,
+    scratch: &Scratch,
+    host: &mut dyn Host,
+) -> Result<Option<Frame>, Stop> {
+    for packets in [0, DAMAGED_START_PACKETS].map(|more| index.packets_to_first_frame() + more) {
+        let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_frames", stream.index);
+        let media = Media::probe((INPUT, demuxer), &shown, scratch, host)?;
+        if let Some(frame) = media.map_err(|error| error.into_stop("no-frames"))?.first_frame(stream.index) {
+            return Ok(Some(frame.clone()));
+        }
+    }
+    Ok(None)
+}
+
+fn format_of(frame: &Frame) -> FrameFormat {
+    FrameFormat { width: frame.width, height: frame.height, pix_fmt: Word::or_unknown(&frame.pix_fmt) }
+}
+
+fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings) -> Result<(), Stop> {
+    let mut duplicates = Occurrences::default();
+    times.windows(2).filter(|pair| pair[0] == pair[1]).for_each(|pair| duplicates.add(index.us(pair[0] - times[0])));
+    if duplicates.count == 0 {
+        return Ok(());
+    }
+    let problem = format!("the video has {}", located(duplicates, "duplicate timestamp"));
+    findings.defect("non-monotonic-timestamps", &problem, "those frames were delayed by one tick")
+}
+
+/// Returns the ticks per second of the output: a multiple of the source's, where the container allows it.
+fn timescale(spec: &Spec, index: &Index) -> u32 {
+    if spec.container.is_matroska() {
+        return 1000;
+    }
+    let mut timescale = index.time_base.1.max(1);
+    if timescale <= TIMESCALE_MAX / 2 {
+        timescale *= spec.video.frames_per_frame();
+    }
+    while timescale < TIMESCALE_MIN {
+        timescale *= 2;
+    }
+    timescale.min(TIMESCALE_MAX)
+}
+
+/// Muxes the trial's segment with the first second of the other tracks. Returns the tracks that ffmpeg accepts, what
+/// ffprobe shows of the output, and the index of its video stream.
+fn mux_trial(
+    spec: &Spec,
+    outline: &Outline,
+    wanted: &[Wanted<'_>],
+    origin_us: i64,
+    findings: &mut Findings,
+    scratch: &Scratch,
+    host: &mut dyn Host,
+) -> Result<(Vec<Track>, Media, usize), Stop> {
+    let mut position = 0;
+    let mut try_mux = |tracks: &[Track]| {
+        let muxer = Muxer { container: spec.container, outline, tracks, origin_us };
+        position = muxer.video_position();
+        muxer.write(&[(SEGMENT.into(), 0)], "-t 1", Meter::NONE, scratch, host)
+    };
+    let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
+    let shown = "-show_streams -show_frames -read_intervals %+#256";
+    let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), shown, scratch, host)?;
+    Ok((tracks, output.map_err(|error| error.into_stop("mux-failed"))?, position))
+}
+
+/// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.
+fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
+    let (video, least) = (&spec.video, frames.div_ceil(SEGMENTS_MAX as u64));
+    let length = match video.cell_frames.map(u64::from) {
+        Some(length) if length < least => {
+            findings.warn(format!("`video.cell_frames` was raised to {least}, for at most {SEGMENTS_MAX} segments"));
+            least
+        }
+        Some(length) => length,
+        None => {
+            let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
+            let by_rate = video.args.bitrate.map_or(0, |_| frames * BITRATE_SEGMENT_US_MIN / outline.duration_us);
+            least.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
+        }
+    };
+    if index.access == Access::Sequential && frames > length {
+        findings.warn(format!(
+            "the video was encoded on one agent, because ffmpeg cannot seek exactly in this `{}` file; remux it to \
+            MP4 or Matroska to encode it in parallel",
+            outline.demuxer
+        ));
+    }
+    index.segments(length as usize, video.cell_frames.is_some())
 }

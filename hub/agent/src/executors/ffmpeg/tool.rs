@@ -2,15 +2,17 @@
 
 use crate::disk;
 use crate::runner::{self, LOG, Limits, Program, STDOUT, Scratch, Task};
-use forge_event::{Digest, Resources};
+use forge_adapters::ffmpeg::codec::Container;
+use forge_adapters::ffmpeg::stages::{BlobRef, OUTPUT_BYTES_MAX};
+use forge_event::Resources;
 use forge_kernels::host::{Host, Stop};
 use rustix::process::Signal;
+use std::io::{BufRead, BufReader, Read};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-const INPUT_BYTES_MAX: u64 = 64 << 30;
 /// A last resort. The hub normally ends an attempt much earlier, based on its estimate for the shard.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 const VERSION_TIME_MAX: Duration = Duration::from_secs(60);
@@ -22,39 +24,112 @@ const REPORT_BYTES: u64 = 1024;
 const EXCERPT_BYTES_MAX: usize = 1200;
 const LINES_MAX: usize = 40;
 const LOG_BYTES_MAX: u64 = 1 << 20;
+/// A longer line of output is read as several.
+const LINE_BYTES_MAX: u64 = 4096;
 
 /// `strerror` messages for `ENOSPC` and `EDQUOT`.
 const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
-/// Arguments that precede every `-i`: local files only, no playlists, one thread.
-pub const INPUT_GUARDS: &str = "-protocol_whitelist file,pipe \
-    -format_whitelist mov,matroska,mpegts,mpeg,avi,flv,ogg,nut,mxf,ivf,yuv4mpegpipe -threads 1";
-/// Arguments that start every `ffmpeg` command.
-pub const QUIET_FLAGS: &str = "-nostdin -hide_banner -y -v error";
+/// Demuxers and devices that open other files or URLs, or run scripts.
+const REFERENCING_DEMUXERS: [&str; 16] = [
+    "avisynth",
+    "concat",
+    "dash",
+    "dvdvideo",
+    "hls",
+    "image2",
+    "imf",
+    "lavfi",
+    "mlv",
+    "rtp",
+    "rtsp",
+    "sap",
+    "sdp",
+    "vapoursynth",
+    "vobsub",
+    "webm_dash_manifest",
+];
+/// The demuxers for the files that shards write.
+pub const OUTPUT_DEMUXERS: &str = "mov,matroska";
 
 /// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
 
-/// Creates a scratch directory with a blob as [`INPUT`].
+pub fn is_self_contained(demuxer: &str) -> bool {
+    !REFERENCING_DEMUXERS.contains(&demuxer)
+}
+
+/// Returns the self-contained demuxers of the installed ffmpeg, separated by commas.
 ///
 /// # Errors
-/// Fails if the blob cannot be read, or with `input-too-large` or `scratch-unwritable`.
-pub fn scratch_with(input: &Digest, host: &mut dyn Host) -> Result<Scratch, Stop> {
-    let bytes = host.blobs().bytes(input)?;
-    if bytes > INPUT_BYTES_MAX {
-        let detail = format!("input size of {bytes} bytes exceeds the limit of {INPUT_BYTES_MAX}");
-        return Err(Stop::failed("input-too-large", detail));
+/// Fails with `ffmpeg-missing`, or see [`ffmpeg`].
+pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<&'static str, Stop> {
+    static NAMES: OnceLock<String> = OnceLock::new();
+    if let Some(names) = NAMES.get() {
+        return Ok(names);
     }
-    let scratch = Scratch::for_shard(host)?;
-    scratch.add_blob(INPUT, input, host)?;
-    Ok(scratch)
+    ffprobe("-v error -demuxers", scratch, host)?.map_err(|error| error.into_stop("ffmpeg-missing"))?;
+    let table = scratch.text(STDOUT)?;
+    // After the legend, each row has flags, a name and a description.
+    let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
+    let names = rows.filter_map(|row| row.split_whitespace().find(|word| !["D", "DE", "d"].contains(word)));
+    Ok(NAMES.get_or_init(|| names.filter(|name| is_self_contained(name)).collect::<Vec<_>>().join(",")))
+}
+
+/// Returns the arguments that open a scratch file with one of `demuxers`, and decode it on one thread.
+pub fn input(file: &str, demuxers: &str) -> String {
+    format!("-protocol_whitelist file -format_whitelist {demuxers} -threads 1 -i file:{file}")
+}
+
+/// Returns the arguments that select a muxer, with reproducible output and `timescale` ticks per second for video.
+pub fn muxer(container: Container, timescale: u32) -> String {
+    // Edit lists, which place the first frame, are in the movie's timescale.
+    let timescales = format!("-video_track_timescale {timescale} -movie_timescale {timescale}");
+    match container {
+        Container::Mp4 | Container::Mov => format!("-fflags +bitexact {timescales} -f {}", container.name()),
+        Container::Mkv => "-fflags +bitexact -f matroska".into(),
+        Container::Webm => "-fflags +bitexact -f webm".into(),
+    }
+}
+
+/// Uploads a scratch file.
+///
+/// # Errors
+/// Fails with `output-too-large`, or if the upload does.
+pub fn upload(name: &str, scratch: &Scratch, host: &dyn Host) -> Result<BlobRef, Stop> {
+    let bytes = scratch.bytes(name)?;
+    if bytes > OUTPUT_BYTES_MAX {
+        return Err(Stop::failed("output-too-large", format!("{bytes} bytes exceed the limit of {OUTPUT_BYTES_MAX}")));
+    }
+    let (digest, bytes) = host.blobs().put(&mut scratch.parts(name.into(), 0..bytes))?;
+    Ok(BlobRef { digest, bytes })
+}
+
+/// Reads a scratch file line by line.
+///
+/// # Errors
+/// Fails if it cannot be opened.
+pub fn lines(name: &str, scratch: &Scratch) -> Result<impl Iterator<Item = String> + use<>, Stop> {
+    let mut reader = BufReader::new(scratch.open(name)?);
+    Ok(std::iter::from_fn(move || {
+        let mut line = Vec::new();
+        let bytes = reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).ok()?;
+        (bytes > 0).then(|| String::from_utf8_lossy(line.trim_ascii_end()).into_owned())
+    }))
+}
+
+/// Whether the last run's log contains one of `messages`.
+///
+/// # Errors
+/// Fails if the log cannot be opened.
+pub fn is_logged(messages: &[&str], scratch: &Scratch) -> Result<bool, Stop> {
+    Ok(lines(LOG, scratch)?.any(|line| messages.iter().any(|message| line.contains(message))))
 }
 
 /// Translates ffmpeg's progress reports into the progress of the shard.
 #[derive(Clone, Debug)]
 pub struct Meter {
-    /// The field of the reports to follow, and its value when ffmpeg is done.
-    field: &'static str,
+    /// Number of video frames when ffmpeg is done.
     total: u64,
     /// The shard's progress before and after this run, in permille.
     span: Range<u64>,
@@ -62,21 +137,17 @@ pub struct Meter {
 
 impl Meter {
     /// For a run that is short compared with its shard.
-    pub const NONE: Meter = Meter { field: "", total: 0, span: 0..0 };
+    pub const NONE: Meter = Meter { total: 0, span: 0..0 };
 
     pub fn frames(total: u64, span: Range<u64>) -> Meter {
-        Meter { field: "frame=", total, span }
-    }
-
-    pub fn microseconds(total: u64, span: Range<u64>) -> Meter {
-        Meter { field: "out_time_us=", total, span }
+        Meter { total, span }
     }
 
     fn permille(&self, scratch: &Scratch) -> u64 {
         let last_report = || {
             let end = scratch.bytes(STDOUT).ok()?;
             let tail = scratch.read_range(STDOUT, end.saturating_sub(REPORT_BYTES)..end).ok()?;
-            String::from_utf8_lossy(&tail).lines().rev().find_map(|line| line.strip_prefix(self.field)?.parse().ok())
+            String::from_utf8_lossy(&tail).lines().rev().find_map(|line| line.strip_prefix("frame=")?.parse().ok())
         };
         let done: u64 = if self.total > 0 { last_report().unwrap_or(0) } else { 0 };
         let fraction = done.min(self.total) as f64 / self.total.max(1) as f64;
@@ -102,7 +173,13 @@ impl ToolError {
 pub fn ffmpeg(args: &str, scratch: &Scratch, meter: Meter, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
     let limits = Limits::new(host.resources(), TIME_MAX);
     let tick = &mut || host.progress(meter.permille(scratch), 1000);
-    let result = run("ffmpeg", &format!("-progress pipe:1 {args}"), scratch, limits, tick)?;
+    let result = run(
+        "ffmpeg",
+        &format!("-nostdin -hide_banner -y -filter_threads 1 -progress pipe:1 {args}"),
+        scratch,
+        limits,
+        tick,
+    )?;
     tick()?;
     Ok(result)
 }
@@ -196,12 +273,6 @@ fn without_address(line: &str) -> String {
     }
 }
 
-/// Formats microseconds as seconds for a command line.
-pub fn seconds_arg(us: i64) -> String {
-    let (sign, us) = (if us < 0 { "-" } else { "" }, us.unsigned_abs());
-    format!("{sign}{}.{:06}", us / 1_000_000, us % 1_000_000)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -226,7 +297,6 @@ mod tests {
         let scratch = scratch_with_file(STDOUT, reports);
         assert_eq!(Meter::frames(40, 200..600).permille(&scratch), 500);
         assert_eq!(Meter::frames(20, 200..600).permille(&scratch), 600);
-        assert_eq!(Meter::microseconds(1_000_000, 0..1000).permille(&scratch), 400);
         assert_eq!(Meter::NONE.permille(&scratch), 0);
     }
 }

@@ -1,0 +1,50 @@
+//! The warnings that the probe collects.
+
+use super::packets::Occurrences;
+use forge_adapters::ffmpeg::outline::WARNINGS_MAX;
+use forge_adapters::results::format::counted;
+use forge_kernels::host::Stop;
+
+pub struct Findings {
+    is_strict: bool,
+    warnings: Vec<String>,
+}
+
+impl Findings {
+    pub fn new(is_strict: bool) -> Findings {
+        Findings { is_strict, warnings: Vec::new() }
+    }
+
+    /// Records something that the output lacks, or that the user may not expect.
+    pub fn warn(&mut self, message: String) {
+        if !self.warnings.contains(&message) {
+            self.warnings.push(message);
+        }
+    }
+
+    /// Records damage to the source.
+    ///
+    /// # Errors
+    /// Fails with `code` if the job is `strict`.
+    pub fn defect(&mut self, code: &'static str, problem: &str, remedy: &str) -> Result<(), Stop> {
+        if self.is_strict {
+            return Err(Stop::failed(code, problem));
+        }
+        self.warn(format!("{problem}; {remedy}"));
+        Ok(())
+    }
+
+    pub fn into_warnings(mut self) -> Vec<String> {
+        if self.warnings.len() > WARNINGS_MAX {
+            let omitted = self.warnings.split_off(WARNINGS_MAX - 1).len();
+            self.warnings.push(format!("{omitted} more warnings were omitted"));
+        }
+        self.warnings
+    }
+}
+
+/// Formats occurrences as in "2 gaps (first at 1.500 s)".
+pub fn located(found: Occurrences, noun: &str) -> String {
+    let first = if found.count > 1 { "first " } else { "" };
+    format!("{} ({first}at {:.3} s)", counted(found.count, noun), found.first_us as f64 / 1e6)
+}

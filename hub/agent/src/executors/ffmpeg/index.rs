@@ -1,0 +1,214 @@
+//! The index of the source's video: when each frame is shown, where to seek for it and which bytes it needs.
+
+use super::ffprobe::Stream;
+use super::packets::Packet;
+use super::timestamps::{MICROSECONDS, TICKS_MAX, TimeBase, rescale};
+use forge_adapters::ffmpeg::outline::SEGMENTS_MAX;
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+
+/// Demuxers that store timestamps, so that a frame has the same one after a seek.
+const SEEKABLE: [&str; 13] =
+    ["mov", "matroska", "mpegts", "mpeg", "avi", "flv", "ogg", "nut", "mxf", "ivf", "yuv4mpegpipe", "asf", "dv"];
+/// A decoder holds back at most 16 frames. As many again cover ffmpeg's queues.
+const DELAY_FRAMES: usize = 32;
+/// How far before a keyframe to seek in MPEG-TS and MPEG-PS, which have no index.
+const LEAD_US: i64 = 500_000;
+/// ffmpeg may seek up to 130 ms before the requested time.
+const SEEK_SLACK_US: i64 = 200_000;
+/// ffmpeg analyses up to 5 MB of packets when it opens a file.
+const ANALYSIS_BYTES: u64 = 6 << 20;
+/// Covers the cluster header and the other streams' packets around a video packet.
+const MARGIN_BYTES: u64 = 1 << 20;
+/// By default, a segment starts at most this many segment lengths after a keyframe. Beyond that, decoding up to its
+/// start would cost more than encoding it.
+const PREROLL_SEGMENTS_MAX: usize = 8;
+
+/// How a segment's frames are reached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Access {
+    /// By seeking with the container's index. Only some ranges of the file are needed.
+    Ranges,
+    /// By seeking, anywhere in the file.
+    Seek,
+    /// By seeking to a little before a keyframe, anywhere in the file.
+    Search,
+    /// Only by decoding from the start, so the video is one segment.
+    Sequential,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Entry {
+    /// The PTS, or the DTS if the stream lacks PTS.
+    time: i64,
+    /// PTS minus DTS.
+    lead: u32,
+    offset: u64,
+    bytes: u32,
+    is_key: bool,
+    is_shown: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Index {
+    pub time_base: TimeBase,
+    pub access: Access,
+    /// If not, each frame gets the DTS of the packet that pushes it out of the decoder.
+    pub has_pts: bool,
+    /// In file order.
+    entries: Vec<Entry>,
+}
+
+impl Index {
+    pub fn new(packets: &[Packet], stream: &Stream, demuxer: &str) -> Index {
+        let timed = packets.iter().filter(|packet| packet.pts.or(packet.dts).is_some()).count();
+        // The second field of a frame may have no timestamps.
+        let is_timed = 2 * timed >= packets.len();
+        let has_pts = is_timed && packets.iter().all(|packet| packet.pts.is_some() || packet.dts.is_none());
+        let mut next = 0;
+        let entry = |packet: &Packet| {
+            let stated = if has_pts { packet.pts } else { packet.dts.or(packet.pts) }.filter(|_| is_timed);
+            let time = stated.unwrap_or(next);
+            next = (time + packet.duration.max(1)).min(TICKS_MAX);
+            Entry {
+                time,
+                lead: packet.dts.map_or(0, |dts| (time - dts).clamp(0, u32::MAX.into()) as u32),
+                offset: packet.offset.unwrap_or(0),
+                bytes: packet.bytes,
+                is_key: packet.is_key && stated.is_some(),
+                is_shown: !packet.is_discarded && (stated.is_some() || !is_timed),
+            }
+        };
+        let entries: Vec<Entry> = packets.iter().map(entry).collect();
+        // The sample table of a fragmented MP4 file is spread over the whole file.
+        let has_table = stream.nb_frames.parse().is_ok_and(|count: usize| count >= entries.len());
+        let access = match demuxer {
+            _ if !is_timed || !SEEKABLE.contains(&demuxer) => Access::Sequential,
+            "mpegts" | "mpeg" => Access::Search,
+            "mov" if has_table => Access::Ranges,
+            "matroska" => Access::Ranges,
+            _ => Access::Seek,
+        };
+        Index { time_base: stream.time_base(), access, has_pts, entries }
+    }
+
+    pub fn is_valid(&self) -> bool {
+        self.entries.iter().all(|entry| (-TICKS_MAX..=TICKS_MAX).contains(&entry.time))
+    }
+
+    /// Returns the source time of each frame, ascending.
+    pub fn times(&self) -> Vec<i64> {
+        let mut times: Vec<i64> = self.entries.iter().filter(|entry| entry.is_shown).map(|entry| entry.time).collect();
+        times.sort_unstable();
+        times
+    }
+
+    pub fn us(&self, ticks: i64) -> i64 {
+        rescale(ticks, self.time_base, MICROSECONDS)
+    }
+
+    /// Returns how many packets a decoder needs to produce the first frame of an intact stream.
+    pub fn packets_to_first_frame(&self) -> usize {
+        let first = |has: fn(&Entry) -> bool| self.entries.iter().position(has).unwrap_or(0);
+        first(|entry| entry.is_key).max(first(|entry| entry.is_shown)) + 2
+    }
+
+    /// Returns the number of frames in each segment, which is `length` where possible.
+    ///
+    /// Unless `is_exact`, there is no cut long after a keyframe, and a short remainder joins the last segment.
+    pub fn segments(&self, length: usize, is_exact: bool) -> Vec<u32> {
+        let times = self.times();
+        let mut keys: Vec<i64> = self.entries.iter().filter(|entry| entry.is_key).map(|entry| entry.time).collect();
+        keys.sort_unstable();
+        let position = |time: i64| times.partition_point(|other| *other < time);
+        let preroll = |cut: usize| {
+            let before = &keys[..keys.partition_point(|key| *key <= times[cut])];
+            cut - before.last().map_or(0, |key| position(*key))
+        };
+        let is_worthwhile =
+            |cut: &usize| times.len() - cut > length / 4 && preroll(*cut) <= PREROLL_SEGMENTS_MAX * length;
+        let candidates = (length..times.len()).step_by(length).filter(|_| self.access != Access::Sequential);
+        // Segments are spans of time, so frames with the same timestamp stay together.
+        let cuts = candidates.filter(|cut| is_exact || is_worthwhile(cut)).map(|cut| position(times[cut]));
+        let mut bounds: Vec<usize> = [0].into_iter().chain(cuts.take(SEGMENTS_MAX - 1)).chain([times.len()]).collect();
+        bounds.dedup();
+        bounds.windows(2).map(|pair| (pair[1] - pair[0]) as u32).collect()
+    }
+
+    /// Returns the position in the file of the last keyframe that is shown at or before `time`, unless it is the first.
+    ///
+    /// Going by the time at which it is shown puts the leading frames of an open GOP with the previous keyframe.
+    fn keyframe_before(&self, time: i64) -> Option<usize> {
+        let keys = || self.entries.iter().enumerate().filter(|(_, entry)| entry.is_key);
+        let (first, _) = keys().next()?;
+        let (found, _) = keys().filter(|(_, entry)| entry.time <= time).max_by_key(|(_, entry)| entry.time)?;
+        (found > first).then_some(found)
+    }
+
+    /// Returns the source time to seek to for the frames from `time` on, or `None` to decode from the start.
+    pub fn seek_us(&self, time: i64) -> Option<i64> {
+        let key = self.entries[self.keyframe_before(time)?];
+        match self.access {
+            Access::Ranges | Access::Seek => Some(self.us(key.time) + 1),
+            Access::Search => Some(self.us(key.time - i64::from(key.lead)) - LEAD_US),
+            Access::Sequential => None,
+        }
+    }
+
+    /// Returns the time of the frame from which to decode so that `times[frame]` is right.
+    pub fn decode_from(&self, times: &[i64], frame: usize) -> i64 {
+        times[frame.saturating_sub(if self.has_pts { 0 } else { DELAY_FRAMES })]
+    }
+
+    /// Returns the ranges of a file of `bytes` that ffmpeg reads for the frames from `first` to `last`, or `None` if it
+    /// may read anywhere.
+    pub fn byte_ranges(&self, first: i64, last: i64, bytes: u64) -> Option<Vec<Range<u64>>> {
+        if self.access != Access::Ranges || bytes <= 2 * ANALYSIS_BYTES {
+            return None;
+        }
+        let slack = rescale(SEEK_SLACK_US, MICROSECONDS, self.time_base) + 1;
+        let from = self.keyframe_before(first).and_then(|key| self.keyframe_before(self.entries[key].time - slack));
+        let to = self.entries.iter().rposition(|entry| entry.time <= last)? + DELAY_FRAMES;
+        let span = |entries: &[Entry]| {
+            let start = entries.iter().map(|entry| entry.offset).min()?;
+            let end = entries.iter().map(|entry| entry.offset.saturating_add(entry.bytes.into())).max()?;
+            Some(start.min(bytes)..end.min(bytes))
+        };
+        let count = self.entries.len();
+        let (head, all) = (span(&self.entries[..count.min(2)])?, span(&self.entries)?);
+        let own = span(self.entries.get(from.unwrap_or(0)..count.min(to))?)?;
+        // The container's tables are before or after the packets.
+        Some(vec![
+            0..bytes.min(head.end + ANALYSIS_BYTES),
+            own.start.saturating_sub(MARGIN_BYTES)..bytes.min(own.end + MARGIN_BYTES),
+            all.end.saturating_sub(MARGIN_BYTES)..bytes,
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds an index in milliseconds from each packet's PTS and whether it is a keyframe.
+    fn index(packets: impl Iterator<Item = (i64, bool)>) -> Index {
+        let entry = |(time, is_key)| Entry { time, lead: 0, offset: 0, bytes: 0, is_key, is_shown: true };
+        Index { time_base: (1, 1000), access: Access::Seek, has_pts: true, entries: packets.map(entry).collect() }
+    }
+
+    #[test]
+    fn cuts_avoid_short_remainders_long_prerolls_and_equal_timestamps() {
+        let with_gop = |frames: i64, gop: i64| index((0..frames).map(|frame| (frame, frame % gop == 0)));
+        assert_eq!(with_gop(310, 7).segments(100, false), [100, 100, 110]);
+        assert_eq!(with_gop(310, 7).segments(100, true), [100, 100, 100, 10]);
+        assert_eq!(with_gop(140, 120).segments(10, false), [10, 10, 10, 10, 10, 10, 10, 10, 40, 10, 10]);
+        assert_eq!(index((0..8).map(|frame| (frame / 2, true))).segments(3, true), [2, 4, 2]);
+    }
+
+    #[test]
+    fn leading_frames_of_an_open_gop_are_decoded_from_the_previous_keyframe() {
+        let times = [0, 30, 10, 20, 60, 40, 50, 90, 70, 80];
+        let index = index(times.into_iter().map(|time| (time, time % 30 == 0)));
+        assert_eq!([20, 50, 60].map(|time| index.seek_us(time)), [None, Some(30_001), Some(60_001)]);
+    }
+}

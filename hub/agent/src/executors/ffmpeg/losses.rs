@@ -1,0 +1,88 @@
+//! Compares the trial's output with the source, and warns about what ffmpeg lost without failing.
+
+use super::ffprobe::{Frame, Media, Stream};
+use super::findings::Findings;
+use forge_adapters::ffmpeg::codec::{Filter, VideoCodec};
+use forge_adapters::ffmpeg::outline::{Role, Track};
+use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
+
+/// Side data that matters to viewers: part of ffmpeg's name for it, and ours.
+const SIDE_DATA: [(&str, &str); 8] = [
+    ("Mastering display", "HDR mastering display metadata"),
+    ("Content light level", "HDR content light level"),
+    ("HDR Dynamic", "dynamic HDR metadata"),
+    ("Dolby Vision", "Dolby Vision metadata"),
+    ("Closed Captions", "closed captions"),
+    ("Spherical", "spherical video metadata"),
+    ("Stereo", "stereoscopic 3D metadata"),
+    ("ICC", "ICC profile"),
+];
+
+/// Pixel formats that hold the same samples in another layout.
+const EQUIVALENT: [&[&str]; 8] = [
+    &["rgb24", "bgr24", "rgb0", "bgr0", "0rgb", "0bgr", "gbrp"],
+    &["rgba", "bgra", "argb", "abgr", "gbrap", "pal8"],
+    &["rgb48le", "rgb48be", "gbrp16le"],
+    &["rgba64le", "rgba64be", "gbrap16le"],
+    &["gray16le", "gray16be"],
+    &["yuv420p", "yuvj420p", "nv12", "nv21"],
+    &["yuv422p", "yuvj422p", "uyvy422", "yuyv422"],
+    &["yuv444p", "yuvj444p"],
+];
+
+fn is_full_range(frame: &Frame) -> bool {
+    frame.color_range == "pc" || frame.pix_fmt.starts_with("yuvj")
+}
+
+fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
+    let all = stream.side_data_list.iter().chain(&frame.side_data_list);
+    all.filter_map(|data| data.get("side_data_type")?.as_str()).any(|kind| kind.contains(name))
+}
+
+/// Compares the video streams and their first frames.
+pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spec, findings: &mut Findings) {
+    let (video, before, after) = (&spec.video, source.1, output.1);
+    let (from, to) = (before.pix_fmt.as_str(), after.pix_fmt.as_str());
+    let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
+    let side_data = SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
+    let is_specified = |value: &str| !["", "unknown", "reserved"].contains(&value);
+    let is_lost = |before: &str, after: &str| is_specified(before) && !is_specified(after);
+    let colour = [
+        (loses_range && from == to, "full-range flag"),
+        (is_lost(&before.color_primaries, &after.color_primaries), "colour primaries"),
+        (is_lost(&before.color_transfer, &after.color_transfer), "transfer characteristics"),
+    ];
+    let colour = colour.into_iter().filter(|(is_lost, _)| *is_lost).map(|(_, name)| name);
+    for name in side_data.map(|(_, name)| *name).chain(colour) {
+        let (codec, container) = (video.codec.name(), spec.container.name());
+        findings.warn(format!(
+            "the output lacks the source's {name}, which ffmpeg does not write for `{codec}` in `{container}`"
+        ));
+    }
+    let is_same = from == to || !loses_range && EQUIVALENT.iter().any(|set| set.contains(&from) && set.contains(&to));
+    let is_requested =
+        video.filters.iter().any(|filter| matches!(filter, Filter::Format(format) if format.as_str() == to));
+    if video.args.lossless && !is_same && !is_requested {
+        findings.warn(format!("the output is not lossless: the pixel format was converted from {from} to {to}"));
+    }
+    if before.interlaced_frame == 1 && video.deinterlace == Deinterlace::Off && video.codec != VideoCodec::Ffv1 {
+        let fix = "to deinterlace it, use `video.deinterlace=frame` or `video.deinterlace=field`";
+        findings.warn(format!("the source is interlaced, but was encoded as progressive video; {fix}"));
+    }
+}
+
+/// Looks for cover art and attachments, which some muxers ignore.
+pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings) {
+    let covers = output.streams.iter().filter(|stream| stream.is_cover()).count();
+    let attachments = output.streams.iter().filter(|stream| stream.codec_type == "attachment").count();
+    let planned = |role: Role| tracks.iter().filter(|track| track.role == role).count();
+    // A demuxer shows an attached image of a type that it does not know as an attachment.
+    let lacks_covers = covers + attachments.saturating_sub(planned(Role::Attachment)) < planned(Role::Cover);
+    for (is_lost, label) in
+        [(lacks_covers, "the cover art"), (attachments < planned(Role::Attachment), "the attachments")]
+    {
+        if is_lost {
+            findings.warn(format!("dropped {label}, which ffmpeg cannot write to `{}`", spec.container.name()));
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The mux stage: one ffmpeg run joins the segments and takes everything else from the source.
+
+use super::ffprobe::Written;
+use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
+use super::tool::{self, INPUT, Meter, ToolError};
+use crate::runner::Scratch;
+use forge_adapters::encoding;
+use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
+use forge_adapters::ffmpeg::outline::{AudioEncoding, Outline, Role, Track};
+use forge_adapters::ffmpeg::spec::Spec;
+use forge_adapters::ffmpeg::stages::{MuxResult, ProbeResult, SegmentFile};
+use forge_kernels::host::{Host, Stop};
+
+/// The scratch file that the output is written to.
+pub const OUTPUT: &str = "output";
+/// The scratch file that lists the segments for ffmpeg's `concat` demuxer.
+const LIST: &str = "list";
+/// The layouts that Opus supports. ffmpeg fails to negotiate one by itself.
+const OPUS_LAYOUTS: &str = "mono|stereo|3.0|quad|5.0|5.1|6.1|7.1";
+/// How ffmpeg releases report a packet that cannot be decoded.
+const DECODING_ERRORS: [&str; 4] =
+    ["Error while decoding stream", "Error submitting packet to decoder", "Decoding error", "Error decoding subtitles"];
+/// Segments are placed to the microsecond, which can round them by a tick if there are this many per second.
+const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
+
+/// Writes, checks and uploads the output, and returns a [`MuxResult`].
+///
+/// # Errors
+/// Fails with `mux-failed`, `output-mismatch`, `output-too-large` or, in a `strict` job, `audio-unreadable`.
+pub fn run(
+    spec: &Spec,
+    outline: &Outline,
+    probed: &ProbeResult,
+    files: &[SegmentFile],
+    host: &mut dyn Host,
+) -> Result<Vec<u8>, Stop> {
+    let scratch = Scratch::for_shard(host)?;
+    scratch.add_blob(INPUT, &probed.remuxed.unwrap_or(spec.input), host)?;
+    let mut segments = Vec::new();
+    for (done, file) in (1..).zip(files) {
+        let name = format!("segment{done}");
+        scratch.add_blob(&name, &file.blob.digest, host)?;
+        segments.push((name, rescale(first_pts(file), (1, outline.timescale), MICROSECONDS)));
+        host.progress(200 * done / files.len() as u64, 1000)?;
+    }
+    let muxer = Muxer { container: spec.container, outline, tracks: &outline.tracks, origin_us: outline.origin_us };
+    let video = muxer.video_position();
+    let mut options = if spec.container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
+    if let Some((start_us, duration_us)) = outline.last_frame_us {
+        // The margin covers rounding to milliseconds.
+        let (from, duration) = (start_us as f64 / 1e6 - 0.001, duration_us as f64 / 1e6);
+        options += &format!(
+            " -bsf:{video} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
+        );
+    }
+    let meter = Meter::frames(files.iter().map(|file| u64::from(file.frame_count)).sum(), 200..850);
+    muxer.write(&segments, &options, meter, &scratch, host)?.map_err(|error| error.into_stop("mux-failed"))?;
+    let has_decoding_errors = tool::is_logged(&DECODING_ERRORS, &scratch)?;
+    if has_decoding_errors && spec.strict {
+        return Err(Stop::failed("audio-unreadable", tool::summarize_log(&scratch)));
+    }
+    let times = Written::read(OUTPUT, video, &scratch, host)?.times;
+    let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;
+    host.progress(900, 1000)?;
+    let output = tool::upload(OUTPUT, &scratch, host)?;
+    Ok(encoding::encode(&MuxResult { output, first_pts, last_pts, has_decoding_errors }))
+}
+
+fn first_pts(file: &SegmentFile) -> i64 {
+    file.first_pts.min(TICKS_MAX as u64) as i64
+}
+
+/// Checks that the output has the frames of the segments at their times, and returns the first and the last time.
+///
+/// A common shift is allowed, because Matroska makes room for an audio encoder's priming samples by delaying all tracks.
+fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(u64, u64), Stop> {
+    let expected: usize = files.iter().map(|file| file.frame_count as usize).sum();
+    let (Some(first), Some(last), true) = (times.first(), times.last(), times.len() == expected) else {
+        let detail = format!("the output has {} frames, but {expected} were encoded", times.len());
+        return Err(Stop::failed("output-mismatch", detail));
+    };
+    let (shift, tolerance) = (first - first_pts(&files[0]), u64::from(timescale >= ROUNDED_TIMESCALE_MIN));
+    let mut rest = times;
+    for (position, file) in files.iter().enumerate() {
+        let own;
+        (own, rest) = rest.split_at(file.frame_count as usize);
+        let is_placed = own.first().is_some_and(|time| time.abs_diff(first_pts(file) + shift) <= tolerance);
+        if !is_placed || hash_times(own) != file.times_hash {
+            return Err(Stop::failed("output-mismatch", format!("the timestamps of segment {position} have changed")));
+        }
+    }
+    Ok((first.unsigned_abs(), last.unsigned_abs()))
+}
+
+/// Writes [`OUTPUT`] from segments and [`INPUT`].
+pub struct Muxer<'a> {
+    pub container: Container,
+    pub outline: &'a Outline,
+    pub tracks: &'a [Track],
+    /// The source time that becomes 0 in the output.
+    pub origin_us: i64,
+}
+
+impl Muxer<'_> {
+    /// Whether a track becomes an attachment. If it were mapped, Matroska would store cover art as a video track.
+    fn is_attached(&self, track: &Track) -> bool {
+        track.role == Role::Cover && self.container == Container::Mkv
+    }
+
+    fn mapped(&self) -> impl Iterator<Item = &Track> {
+        self.tracks.iter().filter(|track| !self.is_attached(track))
+    }
+
+    /// Returns the index of the encoded video among the output's streams.
+    pub fn video_position(&self) -> usize {
+        // MP4 stores cover art in its metadata, so a demuxer lists it after the tracks.
+        let mut stored = self.tracks.iter().filter(|track| track.role != Role::Cover);
+        stored.position(|track| matches!(track.role, Role::Video(_))).unwrap_or(0)
+    }
+
+    /// Runs ffmpeg. `segments` has the name of each scratch file and the output time of its first frame.
+    ///
+    /// # Errors
+    /// See [`tool::ffmpeg`].
+    pub fn write(
+        &self,
+        segments: &[(String, i64)],
+        options: &str,
+        meter: Meter,
+        scratch: &Scratch,
+        host: &mut dyn Host,
+    ) -> Result<Result<(), ToolError>, Stop> {
+        // `concat` starts each file where the previous one's duration ends. Each duration is the difference of two
+        // rounded times, so rounding errors do not accumulate.
+        let entries =
+            segments.iter().enumerate().map(|(position, (name, start_us))| match segments.get(position + 1) {
+                Some((_, next_us)) => format!("file {name}\nduration {}\n", seconds(next_us - start_us)),
+                None => format!("file {name}\n"),
+            });
+        scratch.write(LIST, entries.map(|entry| Ok(entry.into_bytes())))?;
+        let (mut extracted, mut attached) = (String::new(), String::new());
+        let covers = self.tracks.iter().filter(|track| self.is_attached(track));
+        for (number, (position, cover)) in (self.mapped().count()..).zip(covers).enumerate() {
+            let (extension, subtype) = match cover.codec.as_str() {
+                "mjpeg" => ("jpg", "jpeg"),
+                codec => (codec, codec),
+            };
+            let name = if number == 0 { format!("cover.{extension}") } else { format!("cover{number}.{extension}") };
+            extracted += &format!(" -map 0:{} -c copy -frames:v 1 -f rawvideo {name}", cover.stream);
+            attached += &format!(" -attach {name} -metadata:s:{position} mimetype=image/{subtype}");
+        }
+        let source = tool::input(INPUT, self.outline.demuxer.as_str());
+        if !extracted.is_empty()
+            && let Err(error) = tool::ffmpeg(&format!("-v error {source}{extracted}"), scratch, Meter::NONE, host)?
+        {
+            return Ok(Err(error));
+        }
+        let (input_count, streams) = self.streams();
+        let args = format!(
+            "-v error -copyts -max_error_rate 1 -itsoffset {} -f concat -auto_convert 0 {} {} {streams} {attached} \
+            -map_metadata 1 -map_chapters 1 -threads 1 -flags +bitexact -strict experimental {options} {} {OUTPUT}",
+            seconds(segments.first().map_or(0, |(_, start_us)| *start_us)),
+            tool::input(LIST, &format!("concat,{}", tool::OUTPUT_DEMUXERS)),
+            format!(" -itsoffset {} {source}", seconds(-self.origin_us)).repeat(input_count),
+            tool::muxer(self.container, self.outline.timescale),
+        );
+        tool::ffmpeg(&args, scratch, meter, host)
+    }
+
+    /// Returns how often the source is opened, and the options of each output stream.
+    ///
+    /// Each track reads the source separately. If they shared an input, the search for a sparse track's next packet
+    /// would push the others far ahead of the video, and the output would be badly interleaved.
+    fn streams(&self) -> (usize, String) {
+        let (mut input_count, mut args) = (0, String::new());
+        for (position, Track { stream, role, .. }) in self.mapped().enumerate() {
+            let has_packets = !matches!(role, Role::Video(_) | Role::Attachment);
+            input_count += usize::from(has_packets);
+            let source = if has_packets { input_count } else { 1 };
+            args += &format!(" -map_metadata:s:{position} {source}:s:{stream} ");
+            args += &match role {
+                Role::Video(dispositions) => {
+                    let names: Vec<&str> = dispositions.iter().map(Word::as_str).collect();
+                    let flags = if names.is_empty() { "0".into() } else { names.join("+") };
+                    format!(
+                        "-map 0:0 -c:{position} copy -disposition:{position} {flags} \
+                        -map_metadata:s:{position} 0:s:0 -metadata:s:{position} encoder="
+                    )
+                }
+                Role::Audio(audio) if audio.codec != AudioCodec::Copy => {
+                    format!("-map {source}:{stream} {}", audio_options(audio, position))
+                }
+                Role::Subtitle { is_converted: true } => {
+                    format!("-map {source}:{stream} -c:{position} {}", self.container.subtitle_codec())
+                }
+                _ => format!("-map {source}:{stream} -c:{position} copy"),
+            };
+        }
+        (input_count.max(1), args)
+    }
+}
+
+fn audio_options(audio: &AudioEncoding, position: usize) -> String {
+    let mut options = format!("-c:{position} {} -metadata:s:{position} encoder=", audio.codec.name());
+    if let Some(bitrate) = audio.bitrate {
+        options += &format!(" -b:{position} {bitrate}");
+    }
+    let mut filters = Vec::from_iter(audio.fills_gaps.then(|| "aresample=async=1".to_string()));
+    if audio.is_downmixed {
+        options += &format!(" -ac:{position} {}", audio.channels);
+    } else if audio.codec == AudioCodec::Opus {
+        filters.push(format!("aformat=channel_layouts={OPUS_LAYOUTS}"));
+    }
+    if !filters.is_empty() {
+        options += &format!(" -filter:{position} {}", filters.join(","));
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::ffmpeg::stages::BlobRef;
+    use forge_event::Digest;
+
+    #[test]
+    fn lost_and_moved_frames_are_detected_but_a_common_shift_is_not() {
+        let blob = BlobRef { digest: Digest::of(b""), bytes: 0 };
+        let file = |first_pts| SegmentFile { blob, frame_count: 2, first_pts, times_hash: hash_times(&[0, 40]) };
+        let check = |times: &[i64]| check_times(times, &[file(0), file(80)], 1000).ok();
+        assert_eq!(check(&[23, 63, 103, 143]), Some((23, 143)));
+        for times in [&[0, 40, 80][..], &[0, 40, 81, 121], &[0, 41, 80, 120], &[0, 40, 40, 80, 120], &[]] {
+            assert_eq!(check(times), None, "{times:?}");
+        }
+    }
+}

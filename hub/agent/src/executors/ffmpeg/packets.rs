@@ -1,0 +1,146 @@
+//! Lists the source's packets in one pass, without decoding them.
+
+use super::ffprobe::{Stream, timestamp};
+use super::timestamps::{MICROSECONDS, rescale};
+use super::tool::{self, INPUT};
+use crate::runner::{STDOUT, Scratch};
+use forge_adapters::ffmpeg::outline::FRAMES_MAX;
+use forge_kernels::host::{Host, Stop};
+use std::collections::BTreeMap;
+
+/// A forward jump that counts as a discontinuity. Matches ffmpeg's `dts_delta_threshold`.
+pub const JUMP_US: i64 = 10_000_000;
+/// A backward jump that counts as a discontinuity, and a pause that counts as a gap in an audio track.
+const GAP_US: i64 = 100_000;
+
+/// Timestamps are in the stream's time base.
+#[derive(Clone, Copy, Debug)]
+pub struct Packet {
+    pub pts: Option<i64>,
+    pub dts: Option<i64>,
+    pub duration: i64,
+    /// Position in the file.
+    pub offset: Option<u64>,
+    pub bytes: u32,
+    pub is_key: bool,
+    /// Whether an edit list trims this packet.
+    pub is_discarded: bool,
+}
+
+/// How often something occurs in a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Occurrences {
+    pub count: u64,
+    /// Time from the start of the stream to the first.
+    pub first_us: i64,
+}
+
+impl Occurrences {
+    pub fn add(&mut self, at_us: i64) {
+        self.first_us = if self.count == 0 { at_us } else { self.first_us };
+        self.count += 1;
+    }
+}
+
+/// The packets of one stream.
+#[derive(Debug, Default)]
+pub struct StreamPackets {
+    pub count: u64,
+    /// All packets in file order, if this is a video stream.
+    pub video: Vec<Packet>,
+    pub jumps: Occurrences,
+    pub gaps: Occurrences,
+    /// The sum of the packets' durations and of the gaps between them.
+    pub duration_us: i64,
+    /// The time of the first packet, and the time and the duration of the latest.
+    seen_us: Option<(i64, i64, i64)>,
+}
+
+impl StreamPackets {
+    fn add(&mut self, packet: Packet, stream: &Stream) {
+        self.count += 1;
+        if stream.is_video() {
+            self.video.push(packet);
+        }
+        let us = |ticks| rescale(ticks, stream.time_base(), MICROSECONDS);
+        let duration = us(packet.duration);
+        self.duration_us = self.duration_us.saturating_add(duration);
+        let Some(time) = packet.dts.or(packet.pts).map(us) else { return };
+        let (start, latest, latest_duration) = self.seen_us.unwrap_or((time, time, 0));
+        let (step, lead) = (time - latest, packet.pts.map_or(0, |pts| us(pts) - time));
+        // A PTS far from its DTS is corrupt.
+        if step - latest_duration > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
+            self.jumps.add(latest - start);
+        }
+        if latest_duration > 0 && step - latest_duration > GAP_US {
+            self.gaps.add(latest + latest_duration - start);
+        }
+        self.duration_us = self.duration_us.saturating_add((step - latest_duration).max(0));
+        self.seen_us = Some((start, time, duration));
+    }
+}
+
+/// The packets of a file.
+#[derive(Debug)]
+pub struct Listing {
+    /// By stream index. Every stream has an entry.
+    pub streams: BTreeMap<u16, StreamPackets>,
+    pub is_truncated: bool,
+    pub has_corrupt_packets: bool,
+}
+
+impl Listing {
+    /// Lists the packets of [`INPUT`].
+    ///
+    /// # Errors
+    /// Fails with `input-unreadable` or `too-many-frames`.
+    pub fn read(streams: &[Stream], demuxer: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Listing, Stop> {
+        let entries = "packet=stream_index,pts,dts,duration,size,pos,flags";
+        let args = format!("-v warning -show_entries {entries} -of csv=p=0 {}", tool::input(INPUT, demuxer));
+        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop("input-unreadable"))?;
+        let mut listed: BTreeMap<u16, _> = streams.iter().map(|s| (s.index, (StreamPackets::default(), s))).collect();
+        let mut frames = 0;
+        for (index, packet) in tool::lines(STDOUT, scratch)?.filter_map(|line| parse(&line)) {
+            let Some((packets, stream)) = listed.get_mut(&index) else { continue };
+            packets.add(packet, stream);
+            frames += usize::from(stream.is_video());
+            if frames > FRAMES_MAX {
+                return Err(Stop::failed("too-many-frames", format!("input exceeds the limit of {FRAMES_MAX} frames")));
+            }
+        }
+        Ok(Listing {
+            streams: listed.into_iter().map(|(index, (packets, _))| (index, packets)).collect(),
+            is_truncated: tool::is_logged(&["partial file", "ended prematurely", "Truncat"], scratch)?,
+            has_corrupt_packets: tool::is_logged(&["Packet corrupt", "as first byte of an EBML number"], scratch)?,
+        })
+    }
+
+    pub fn of(&self, stream: &Stream) -> &StreamPackets {
+        &self.streams[&stream.index]
+    }
+}
+
+fn parse(line: &str) -> Option<(u16, Packet)> {
+    let mut fields = line.split(',');
+    let stream = fields.next()?.parse().ok()?;
+    let (pts, dts, duration) = (timestamp(fields.next()?), timestamp(fields.next()?), timestamp(fields.next()?));
+    let (bytes, offset, flags) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok(), fields.next()?);
+    let (is_key, is_discarded) = (flags.starts_with('K'), flags.contains('D'));
+    Some((stream, Packet { pts, dts, duration: duration.unwrap_or(0).max(0), offset, bytes, is_key, is_discarded }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jumps_and_gaps_are_counted_and_located() {
+        let stream: Stream = serde_json::from_str(r#"{"time_base": "1/1000"}"#).expect("a stream");
+        let mut packets = StreamPackets::default();
+        for time in [500, 540, 580, 900, 860, 100, 140, 60_000] {
+            packets.add(parse(&format!("0,{time},{time},40,9,N/A,K_")).expect("a packet").1, &stream);
+        }
+        assert_eq!(packets.gaps, Occurrences { count: 2, first_us: 120_000 });
+        assert_eq!(packets.jumps, Occurrences { count: 2, first_us: 360_000 });
+    }
+}

@@ -1,0 +1,200 @@
+//! Decides which of the source's streams the output gets, and how. Whether the container accepts them is left to ffmpeg.
+
+use super::ffprobe::Stream;
+use super::findings::{Findings, located};
+use super::packets::Listing;
+use super::tool::ToolError;
+use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
+use forge_adapters::ffmpeg::outline::{AudioEncoding, Role, TRACKS_MAX, Track};
+use forge_adapters::ffmpeg::spec::{Downmix, Spec, Subtitle};
+use forge_kernels::host::Stop;
+
+/// A stream that the output should have.
+pub struct Wanted<'a> {
+    stream: &'a Stream,
+    /// The ways to include it, best first.
+    roles: Vec<Role>,
+    /// Whether the spec names it, so that the job fails rather than do without it.
+    is_required: bool,
+}
+
+impl Wanted<'_> {
+    fn track(&self, role: &Role) -> Track {
+        let Stream { index, number, codec_name, .. } = self.stream;
+        Track { stream: *index, number: *number, codec: Word::or_unknown(codec_name), role: role.clone() }
+    }
+
+    pub fn preferred(&self) -> Track {
+        self.track(&self.roles[0])
+    }
+}
+
+/// Removes the streams that the spec drops, and those that are empty or unknown to ffmpeg.
+///
+/// # Errors
+/// Fails with `no-such-track`, or with `audio-unreadable` in a `strict` job.
+pub fn retain_usable(
+    streams: &mut Vec<Stream>,
+    spec: &Spec,
+    listing: &Listing,
+    findings: &mut Findings,
+) -> Result<(), Stop> {
+    let mut listed = spec.audio.iter().flatten().filter(|audio| audio.codec != AudioCodec::Drop);
+    let mut kept = Vec::new();
+    for stream in streams.drain(..) {
+        let is_readable = listing.of(&stream).count > 0 && !["", "unknown"].contains(&stream.codec_name.as_str());
+        match stream.codec_type.as_str() {
+            "audio" if spec.audio.is_some() && !listed.clone().any(|audio| stream.number == u16::from(audio.track)) => {
+            }
+            "audio" if !is_readable || stream.sample_rate() == 0 || stream.channels == 0 => {
+                let problem = format!("{} is empty or cannot be decoded", stream.label());
+                findings.defect("audio-unreadable", &problem, "it was dropped")?;
+            }
+            "video" if stream.is_video() && listing.of(&stream).count > 0 && stream.width == 0 => {
+                findings.warn(format!("dropped {}, whose format is unknown", stream.label()));
+            }
+            "subtitle" if spec.subtitle == Subtitle::Drop => {}
+            // The muxer writes timecode and chapter tracks again, from the metadata.
+            "data" if ["tmcd", "text"].contains(&stream.codec_tag_string.as_str()) => {}
+            _ => kept.push(stream),
+        }
+    }
+    *streams = kept;
+    let exists = |track: u8| streams.iter().any(|s| s.codec_type == "audio" && s.number == u16::from(track));
+    match listed.find(|audio| !exists(audio.track)) {
+        Some(audio) => Err(Stop::failed("no-such-track", format!("audio track {} is absent or empty", audio.track))),
+        None => Ok(()),
+    }
+}
+
+/// Lists the streams of the output in order. `video` is the one to encode.
+///
+/// # Errors
+/// Fails with `unsupported-input` if there are too many, or with `audio-unreadable` in a `strict` job.
+pub fn wanted<'a>(
+    streams: &'a [Stream],
+    video: &Stream,
+    spec: &Spec,
+    listing: &Listing,
+    findings: &mut Findings,
+) -> Result<Vec<Wanted<'a>>, Stop> {
+    let listed =
+        |stream: &Stream| spec.audio.iter().flatten().position(|audio| stream.number == u16::from(audio.track));
+    // The audio tracks keep their places among the streams, but follow the order in the spec.
+    let mut audio: Vec<&Stream> = streams.iter().filter(|stream| stream.codec_type == "audio").collect();
+    audio.sort_by_key(|stream| listed(stream));
+    let (mut audio, mut wanted) = (audio.into_iter(), Vec::new());
+    for mut stream in streams {
+        let roles = match stream.codec_type.as_str() {
+            _ if stream.index == video.index => {
+                let set = stream.disposition.iter().filter(|(_, value)| **value == 1);
+                vec![Role::Video(set.filter_map(|(name, _)| Word::new(name)).collect())]
+            }
+            _ if stream.is_cover() => vec![Role::Cover],
+            "audio" => {
+                stream = audio.next().unwrap_or(stream);
+                let choices = match listed(stream).zip(spec.audio.as_ref()) {
+                    Some((position, list)) => vec![(list[position].codec, list[position].bitrate)],
+                    None => vec![(spec.default_audio_codec(), None), (AudioCodec::Copy, None)],
+                };
+                let gaps = listing.of(stream).gaps;
+                if gaps.count > 0 && choices[0].0 != AudioCodec::Copy {
+                    let problem = format!("audio track {} has {}", stream.number, located(gaps, "gap"));
+                    findings.defect("audio-unreadable", &problem, "silence was inserted")?;
+                }
+                choices.into_iter().map(|choice| Role::Audio(encoding(stream, choice, spec, listing))).collect()
+            }
+            "subtitle" => {
+                let converts_first = !spec.container.is_matroska() && stream.codec_name != "mov_text";
+                [converts_first, !converts_first].map(|is_converted| Role::Subtitle { is_converted }).into()
+            }
+            "attachment" => vec![Role::Attachment],
+            _ => vec![Role::Other],
+        };
+        wanted.push(Wanted { stream, roles, is_required: stream.codec_type == "audio" && spec.audio.is_some() });
+    }
+    // Demuxers list these last, and muxers expect them there.
+    wanted.sort_by_key(|wanted| matches!(wanted.roles[0], Role::Cover | Role::Attachment));
+    let count = wanted.iter().filter(|wanted| wanted.roles[0] != Role::Attachment).count();
+    if count > TRACKS_MAX {
+        let detail = format!("{count} tracks exceed the limit of {TRACKS_MAX}; try `subtitle=drop`");
+        return Err(Stop::failed("unsupported-input", detail));
+    }
+    Ok(wanted)
+}
+
+fn encoding(
+    stream: &Stream,
+    (codec, bitrate): (AudioCodec, Option<u32>),
+    spec: &Spec,
+    listing: &Listing,
+) -> AudioEncoding {
+    let (packets, channels) = (listing.of(stream), stream.channels.min(u8::MAX.into()) as u8);
+    let downmix = spec.downmix.map(|downmix| if downmix == Downmix::Mono { 1 } else { 2 });
+    let downmix = downmix.filter(|count| *count < channels && codec != AudioCodec::Copy);
+    AudioEncoding {
+        codec,
+        bitrate,
+        channels: downmix.unwrap_or(channels),
+        is_downmixed: downmix.is_some(),
+        fills_gaps: packets.gaps.count > 0,
+        sample_rate: stream.sample_rate(),
+        seconds: u32::try_from(packets.duration_us / 1_000_000 + 1).unwrap_or(u32::MAX),
+    }
+}
+
+/// Writes a short output with these tracks.
+pub type TryMux<'a> = &'a mut dyn FnMut(&[Track]) -> Result<Result<(), ToolError>, Stop>;
+
+/// Returns the tracks that ffmpeg accepts. The last call of `try_mux` has exactly those.
+///
+/// # Errors
+/// Fails with `unsupported-codec` if it rejects a track that the spec names, or with `mux-failed`.
+pub fn negotiate(
+    wanted: &[Wanted<'_>],
+    spec: &Spec,
+    try_mux: TryMux<'_>,
+    findings: &mut Findings,
+) -> Result<Vec<Track>, Stop> {
+    let mut tracks: Vec<Track> = wanted.iter().map(Wanted::preferred).collect();
+    if try_mux(&tracks)?.is_err() {
+        let video: Vec<Track> = tracks.drain(..).filter(|track| matches!(track.role, Role::Video(_))).collect();
+        // Similar streams fare alike, and a file can have hundreds of fonts.
+        let mut verdicts: Vec<(Track, Result<(), String>)> = Vec::new();
+        for wanted in wanted {
+            let mut error = None;
+            for track in wanted.roles.iter().map(|role| wanted.track(role)) {
+                let known = verdicts.iter().find(|(other, _)| other.codec == track.codec && other.role == track.role);
+                let verdict = match known {
+                    _ if video.contains(&track) => Ok(()),
+                    Some((_, verdict)) => verdict.clone(),
+                    None => try_mux(&[&video[..], std::slice::from_ref(&track)].concat())?.map_err(|error| error.0),
+                };
+                verdicts.push((track.clone(), verdict.clone()));
+                error = verdict.err();
+                if error.is_none() {
+                    tracks.push(track);
+                    break;
+                }
+            }
+            let Some(error) = error else { continue };
+            let (label, container) = (wanted.stream.label(), spec.container.name());
+            if wanted.is_required {
+                let detail = format!("ffmpeg cannot write {label} to `{container}` as requested: {error}");
+                return Err(Stop::failed("unsupported-codec", detail));
+            }
+            findings.warn(format!("dropped {label}, which ffmpeg cannot write to `{container}`"));
+        }
+        try_mux(&tracks)?.map_err(|error| error.into_stop("mux-failed"))?;
+    }
+    for wanted in wanted {
+        let is_copied = |track: &Track| match &track.role {
+            Role::Audio(audio) => audio.codec == AudioCodec::Copy && !wanted.is_required,
+            role => *role == Role::Other && wanted.stream.is_video(),
+        };
+        if tracks.iter().any(|track| track.stream == wanted.stream.index && is_copied(track)) {
+            findings.warn(format!("copied {} without re-encoding it", wanted.stream.label()));
+        }
+    }
+    Ok(tracks)
+}

@@ -1,0 +1,115 @@
+//! Builds the filters and the encoder options for a segment.
+
+use super::ffprobe::{Frame, SideData, Stream, ratio};
+use forge_adapters::ffmpeg::codec::{Container, Filter, VideoCodec, Word};
+use forge_adapters::ffmpeg::spec::{Spec, Video};
+use serde::{Deserialize, Serialize};
+
+/// The properties of the first frame, which every segment is given.
+///
+/// An encoder takes them from the first frame it sees. Without this, a source that changes them midway, such as a
+/// broadcast with adverts, would produce segments that cannot be joined.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Properties {
+    pix_fmt: Word,
+    /// Range, matrix, primaries and transfer characteristics.
+    colour: [Word; 4],
+    /// SMPTE ST 2086: x and y of green, blue, red and white in units of 0.00002, then the maximum and the minimum
+    /// luminance in units of 0.0001 cd/m².
+    mastering_display: Option<[u64; 10]>,
+    /// MaxCLL and MaxFALL in cd/m².
+    light_level: Option<[u64; 2]>,
+    /// The output's width and height and its sample aspect ratio, once the trial has determined them.
+    pub geometry: Option<((u32, u32), (u32, u32))>,
+}
+
+impl Properties {
+    pub fn of(stream: &Stream, frame: &Frame) -> Properties {
+        let side_data = || frame.side_data_list.iter().chain(&stream.side_data_list);
+        let colour = [&frame.color_range, &frame.color_space, &frame.color_primaries, &frame.color_transfer];
+        Properties {
+            pix_fmt: Word::or_unknown(&frame.pix_fmt),
+            colour: colour.map(|name| Word::or_unknown(if name == "reserved" { "" } else { name })),
+            mastering_display: side_data().find_map(mastering_display),
+            light_level: side_data()
+                .find_map(|data| Some([data.get("max_content")?.as_u64()?, data.get("max_average")?.as_u64()?])),
+            geometry: None,
+        }
+    }
+
+    /// Returns the filters that precede the deinterlacer.
+    pub fn conform(&self) -> String {
+        let [range, matrix, primaries, transfer] = &self.colour;
+        format!(
+            "format={},setparams=range={range}:colorspace={matrix}:color_primaries={primaries}:color_trc={transfer}",
+            self.pix_fmt
+        )
+    }
+
+    /// Returns the filters that follow the deinterlacer.
+    pub fn filters(&self, video: &Video) -> Vec<String> {
+        let mut chain: Vec<String> = video.filters.iter().map(Filter::to_filtergraph).collect();
+        chain.extend(match (video.width, video.height) {
+            (None, None) => None,
+            (Some(width), None) => Some(format!("scale={width}:-2")),
+            (None, Some(height)) => Some(format!("scale=-2:{height}")),
+            (Some(w), Some(h)) => {
+                Some(format!("scale={w}:{h}:force_original_aspect_ratio=decrease:force_divisible_by=2"))
+            }
+        });
+        if let Some(((width, height), (num, den))) = self.geometry {
+            chain.push(format!("scale={width}:{height},setsar=sar={num}/{den}:max=65535"));
+        }
+        chain
+    }
+
+    /// Returns HDR10 metadata as parameters of x264 or x265, which name them differently.
+    fn hdr_parameters(&self, display_key: &str, level_key: &str) -> String {
+        let display = self.mastering_display.map(|[gx, gy, bx, by, rx, ry, wx, wy, max, min]| {
+            format!(":{display_key}=G({gx},{gy})B({bx},{by})R({rx},{ry})WP({wx},{wy})L({max},{min})")
+        });
+        let level = self.light_level.map(|[content, average]| format!(":{level_key}={content},{average}"));
+        display.into_iter().chain(level).collect()
+    }
+
+    /// Returns encoder options for reproducible, joinable segments: one thread, closed GOPs and constant headers.
+    pub fn encoder(&self, spec: &Spec) -> String {
+        let (codec, args) = (spec.video.codec, &spec.video.args);
+        let preset = args.preset.as_ref().map_or("", Word::as_str);
+        let if_lossless = |option| if args.lossless { option } else { "" };
+        let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact", codec.name())];
+        options.extend(args.pix_fmt.as_ref().map(|format| format!("-pix_fmt {format}")));
+        options.extend(args.crf.map(|crf| format!("-crf {crf} -b:v 0")));
+        options.extend(args.bitrate.map(|bitrate| format!("-b:v {bitrate}")));
+        options.extend(args.qp.map(|qp| format!("-qp {qp}")));
+        options.push(match codec {
+            VideoCodec::X264 => format!(
+                "-preset {preset} {} -x264-params stitchable=1{}",
+                if_lossless("-qp 0"),
+                self.hdr_parameters("mastering-display", "cll")
+            ),
+            VideoCodec::X265 => format!(
+                "-preset {preset} -x265-params open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{}{} {}",
+                if_lossless(":lossless=1"),
+                self.hdr_parameters("master-display", "max-cll"),
+                // Apple's players require this tag.
+                if matches!(spec.container, Container::Mp4 | Container::Mov) { "-tag:v hvc1" } else { "" }
+            ),
+            VideoCodec::SvtAv1 => format!("-preset {preset} -svtav1-params lp=1"),
+            VideoCodec::Vp9 => format!("-cpu-used {preset} -row-mt 0 {}", if_lossless("-lossless 1")),
+            VideoCodec::Ffv1 => "-level 3 -g 1 -slicecrc 1".into(),
+        });
+        options.join(" ")
+    }
+}
+
+fn mastering_display(data: &SideData) -> Option<[u64; 10]> {
+    let value = |name: String, unit: u64| {
+        let (num, den) = ratio(data.get(&name)?.as_str()?)?;
+        (u64::from(num) * unit + u64::from(den / 2)).checked_div(den.into())
+    };
+    let points = ["green", "blue", "red", "white_point"].into_iter();
+    let points = points.flat_map(|point| ["x", "y"].map(|axis| value(format!("{point}_{axis}"), 50_000)));
+    let luminance = ["max", "min"].map(|bound| value(format!("{bound}_luminance"), 10_000));
+    points.chain(luminance).collect::<Option<Vec<u64>>>()?.try_into().ok()
+}
