@@ -27,10 +27,7 @@ lat,lon,value
 24.56,-81.78,600000000
 27.95,-82.46,3100000000
 T
-id=$(forge submit cat_model tracks=@andrew.csv tracks_format=csv exposure=@towns.csv members=99 dt_h=1 wind=H08 wind_threshold=17.5 \
-    perturb.max_shift_ini=0.75 perturb.max_dspeed_rel=0.3 perturb.max_ddirection=0.00873 \
-    perturb.autocorr_dspeed=0.85 perturb.autocorr_ddirection=0.5 \
-    vulnerability.kind=analytic vulnerability.v_threshold=25.7 vulnerability.v_half=74.7 \
+id=$(forge submit cat_model tracks=@andrew.csv exposure=@towns.csv members=99 \
     years=30 years_simulated=50000 return_periods=50,100,200,500,1000,2000 seed=1992 -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"

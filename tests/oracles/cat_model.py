@@ -78,6 +78,28 @@ def resample(track, step):
     return found
 
 
+def between(a, b, fraction, dt):
+    if fraction == 1:
+        return b | {"dt": dt}
+    mix = lambda name: None if None in (a[name], b[name]) else a[name] + fraction * (b[name] - a[name])
+    node = {name: mix(name) for name in ("lat", "vmax", "pcen", "penv", "rmax")}
+    return node | {"dt": dt, "lon": a["lon"] + fraction * wrap(b["lon"] - a["lon"])}
+
+
+def divide(track, count):
+    """Divide each segment from `a` to `b` into `count(a, b)` equal steps."""
+    found = track[:1]
+    for a, b in zip(track, track[1:]):
+        n = count(a, b)
+        found += [between(a, b, i / n, b["dt"] / n) for i in range(1, n + 1)]
+    return found
+
+
+def quarter_radii(a, b):
+    km = KM * math.hypot(wrap(b["lon"] - a["lon"]) * math.cos(math.radians(a["lat"])), b["lat"] - a["lat"])
+    return min(32, max(1, math.ceil(4 * km / (NM * min(a["rmax"], b["rmax"])))))
+
+
 def fill(track):
     xs, ys = (872, 940, 980, 1021), (14.907318, 15.726927, 25.742142, 56.856522)
     return [n | {"rmax": n["rmax"] or interpolate(n["pcen"], xs, ys)} for n in track]
@@ -185,10 +207,14 @@ def damage(curve, v):
 def table(tracks, points, case):
     rows = []
     for j, given in enumerate(tracks):
-        track = fill(resample(given, case["dt_h"]) if case["dt_h"] else given)
+        if case["dt_h"] is None:
+            track = fill(divide(given, lambda a, b: math.ceil(b["dt"])))
+        else:
+            track = fill(resample(given, case["dt_h"]) if case["dt_h"] else given)
         for member in range(0 if case["include_original"] else 1, case["members"] + 1):
             moved = perturb(track, j, member, case["seed"], case["stream"]) if member else track
-            best = winds(moved, points, case["wind"])
+            best = winds(divide(moved, quarter_radii) if case["dt_h"] is None else moved, points, case["wind"])
+            best = [v if v >= case["wind_threshold"] else 0.0 for v in best]
             loss = math.fsum(value * damage(case["vulnerability"], v) for (_, _, value), v in zip(points, best))
             rows.append([j, member, loss, max(best), sum(v > 0 for v in best)])
     return rows
@@ -206,6 +232,7 @@ def rare_loss(events, rare):
 
 
 def simulate(events, case):
+    events = [event for event in events if event[0] > 0]
     summed, all_rates = [], 0.0
     for _, rate in events:
         all_rates += rate
@@ -273,7 +300,7 @@ def curves(case, rows):
 
 def main():
     tracks, points = load()
-    base = dict(members=4, include_original=True, perturb=PERTURB, dt_h=None, wind="H08", wind_threshold=0.0)
+    base = dict(members=4, include_original=True, perturb=PERTURB, dt_h=0, wind="H08", wind_threshold=0.0)
     base |= dict(vulnerability=ANALYTIC, years=10, rates=None, years_simulated=2000, return_periods=[5, 10, 20, 50, 100])
     base |= dict(seed=42, stream=0)
     cases = [
@@ -283,6 +310,11 @@ def main():
         base | dict(wind="H08", vulnerability=TABLE, dt_h=2.5, members=1, seed=1),
         base | dict(wind="ER11", members=2, dt_h=2.0),
     ]
+    # Automatic time steps on a dense grid around Miami, where the kernel skips most wind fields.
+    grid = [(25 + i // 16 / 16, -81 + i % 16 / 16, 1.0 + i) for i in range(250)]
+    gridded = [base | dict(wind=wind, members=1, dt_h=None, wind_threshold=17.5) for wind in ("H08", "H80", "H10", "ER11")]
+    rows = [rounded({"spec": case, "rows": table(tracks[:1], grid, case)}) for case in gridded]
+    publish("cat_model_grid.json", "[\n" + ",\n".join(json.dumps(case, separators=(",", ":")) for case in rows) + "\n]\n")
     found = []
     for case in cases:
         rows = table(tracks, points, case)

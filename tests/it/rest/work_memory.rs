@@ -45,16 +45,18 @@ async fn arrays_that_need_converting_can_be_planned() {
 async fn inputs_that_can_never_fit_are_rejected_at_submission() {
     let cluster = small_node().await;
     let client = cluster.client();
-    let lines = b"\n".repeat(1 << 20);
-    let file = Digest::of(&lines).to_string();
-    put_blob(&client, &file, lines).await;
-    let spec = json!({"tracks": file, "tracks_format": "csv", "exposure": file, "members": 0, "years": 1,
-        "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "return_periods": [10], "seed": 1});
+    // The result of this many events and years needs more memory than the node has.
+    let rows: String = (0..4).map(|track| format!("{track},0,0,25,-80,950,1\n")).collect();
+    let table =
+        format!("track,node,dt_h,lat,lon,pcen_mb,value,deductible\n{}", rows.replace('\n', ",1\n")).into_bytes();
+    let file = Digest::of(&table).to_string();
+    put_blob(&client, &file, table).await;
+    let spec = json!({"tracks": file, "exposure": file, "members": 1_000_000, "years_simulated": 10_000_000});
     let problem = client.post("/v1/jobs", json!({"kind": "cat_model", "spec": spec})).await.json();
     let error = &problem["errors"][0];
     assert_eq!(
         (&error["pointer"], &error["code"]),
-        (&json!("#/spec/tracks"), &json!("hub-memory-exceeded")),
+        (&json!("#/spec/years_simulated"), &json!("hub-memory-exceeded")),
         "{problem}"
     );
     assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("--work-memory")), "{problem}");

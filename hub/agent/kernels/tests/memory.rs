@@ -189,10 +189,9 @@ fn catastrophe_model_stays_within_its_reservations() {
     let blobs = &MemoryBlobs::default();
     // As many tracks as there are lines, with long names.
     let mut tracks = String::from("track,node,dt_h,lat,lon,pcen_mb\n");
-    (0..40_000).for_each(|track| tracks += &format!("{track:0>200},0,0,25,-80,950\n"));
-    let spec = json!({"tracks": blobs.keep(tracks.as_bytes()).to_string(), "tracks_format": "csv", "members": 0,
-        "exposure": blobs.keep(b"lat,lon,value\n25,-80,1\n").to_string(), "years": 1e6, "years_simulated": 1 << 20,
-        "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "return_periods": [10], "seed": 1});
+    (0..20_000).for_each(|track| tracks += &format!("{track:0>50},0,0,25,-80,950\n"));
+    let spec = json!({"tracks": blobs.keep(tracks.as_bytes()).to_string(), "members": 19, "years": 1e6,
+        "exposure": blobs.keep(b"lat,lon,value,deductible\n25,-80,9,1\n").to_string(), "years_simulated": 1 << 18});
     assert!(run("cat_model", spec, Some(1 << 18), blobs, &forge_kernels::cat_model::run) > 16 * MIB);
 }
 

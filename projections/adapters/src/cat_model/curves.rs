@@ -21,9 +21,10 @@ pub struct Exceedance {
 
 impl Exceedance {
     /// Builds the curve from `(loss, rate)` pairs, ignoring events with no loss.
-    pub fn new(events: impl Iterator<Item = (f64, f64)>) -> Exceedance {
-        let mut events: Vec<(f64, f64)> = events.filter(|(loss, _)| *loss > 0.0).collect();
-        events.sort_by(|a, b| descending(a.0, b.0));
+    pub fn new(pairs: impl Iterator<Item = (f64, f64)>) -> Exceedance {
+        let mut events = Vec::with_capacity(pairs.size_hint().0);
+        events.extend(pairs.filter(|(loss, _)| *loss > 0.0));
+        events.sort_unstable_by(|a, b| descending(a.0, b.0).then(descending(a.1, b.1)));
         let mut prefix_sums = Vec::new();
         let mut sum = Sum::default();
         for (i, (_, rate)) in events.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Decodes text files, handling byte order prefix_sums, UTF-16 and all line endings.
+//! Decodes text files, handling byte order marks, UTF-16 and all line endings.
 
 use super::table::fault;
 use alloc::borrow::Cow;
@@ -64,6 +64,9 @@ impl Decoder {
                 Cow::Owned(String::from_utf16_lossy(&units).into_bytes())
             }
         };
+        if !self.after_cr && !bytes.contains(&b'\r') {
+            return Ok(bytes.into_owned());
+        }
         let mut text = Vec::with_capacity(bytes.len());
         for byte in bytes.iter() {
             match byte {

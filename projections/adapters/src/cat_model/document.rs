@@ -1,43 +1,86 @@
 //! Computes the result document and writes the event loss table as CSV.
 
 use super::curves::{Annual, Exceedance};
-use super::elt;
-use super::formats::{Events, ShardResult, YEAR_BYTES, decode};
-use super::plan::elt_part;
-use super::result::{AggregateLoss, CatModelResult, Loss, TailLoss};
+use super::elt::{self, ROW_BYTES, Row, floats};
+use super::formats::{Events, Parsed, YEAR_BYTES};
+use super::memory;
+use super::plan::records;
+use super::result::{AggregateLoss, CatModelResult, Loss, Losses, TailLoss};
 use super::spec::Spec;
-use super::tracks::Notes;
-use super::{memory, tracks, wind};
 use crate::exact_sum::{total, total_of_products};
-use crate::results::format::counted;
+use crate::results::format::{counted, percent};
 use crate::results::{Document, Float};
 use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault, FinishedStage};
 
-/// Returns the serialized result document.
+/// With a record at least this many years long, `years` is expected to agree with it.
+const SPAN_YEARS_MIN: f64 = 10.0;
+
+/// The losses of one financial perspective, in cell order.
+struct Perspective {
+    events: Vec<f64>,
+    years: Vec<f64>,
+}
+
+/// Returns the serialized result document. Reads each result once.
 ///
 /// # Errors
 /// A blob cannot be read or written.
 pub fn document(
-    spec: &Spec,
+    given: &Spec,
     stage: &Events,
     events: &FinishedStage<'_>,
     years: Option<&FinishedStage<'_>>,
     blobs: &dyn Blobs,
 ) -> Result<Vec<u8>, Fault> {
-    let year_count = spec.years_simulated.unwrap_or(0);
-    memory::reserve_document(stage.shards, year_count, blobs)?;
-    let table = Table::read(spec, stage.shards.cells, &ShardResults::of(events), blobs)?;
-    let annual = years.map(|years| read_years(year_count, &ShardResults::of(years), blobs)).transpose()?;
+    let (parsed, cells) = (&stage.parsed, stage.shards.cells);
+    memory::reserve_document(given, cells, parsed, blobs)?;
+    let spec = &given.with_span(parsed.span());
+    let empty = |_| Perspective {
+        events: Vec::with_capacity(cells as usize),
+        years: Vec::with_capacity(spec.years_simulated.unwrap_or(0) as usize),
+    };
+    // Gross, and ground-up if that can differ.
+    let mut perspectives: Vec<Perspective> = (0..=u8::from(parsed.exposure.steps > 0)).map(empty).collect();
+    let (results, mut wind_max) = (ShardResults::of(events), 0.0f64);
+    let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
+        let mut text = String::new();
+        for row in piece?.iter().map(Row::decode) {
+            perspectives.iter_mut().zip([row.loss, row.ground_up]).for_each(|(of, loss)| of.events.push(loss));
+            wind_max = wind_max.max(row.max_wind);
+            row.csv(spec.cell_rate(row.track as usize), &mut text);
+        }
+        Ok(text.into_bytes())
+    });
+    let elt = blobs.put(&mut core::iter::once(Ok(elt::HEADER.into())).chain(lines))?.into();
+    for piece in records::<YEAR_BYTES>(&years.map(ShardResults::of).unwrap_or_default(), blobs) {
+        for year in piece? {
+            perspectives.iter_mut().zip(floats::<2>(&year)).for_each(|(of, loss)| of.years.push(loss));
+        }
+    }
+    let mut statistics = perspectives.into_iter().map(|perspective| losses(spec, perspective));
+    let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses");
+    let ground_up = statistics.next();
+    let mut warnings = parsed.warnings.clone();
+    warnings.extend(record_warning(given, parsed));
+    if rate_of_largest.is_none() {
+        warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
+    }
+    warnings.extend(range_warnings(spec, rate_of_largest));
+    let (total_value, ground_up) = (Float(parsed.exposure.total_value), ground_up.map(|(losses, _)| losses));
+    Ok(CatModelResult { cells, total_value, years: spec.years, elt, gross, ground_up, warnings }.encode())
+}
+
+/// Returns the statistics of a perspective, and the rate of its largest event if any has a loss.
+fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, Option<f64>) {
     let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
-    let pairs = table.losses.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
-    let curve = Exceedance::new(pairs.clone());
+    let pairs = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
+    let (curve, annual) = (Exceedance::new(pairs.clone()), spec.years_simulated.map(|_| Annual::new(years)));
     let periods = || spec.return_periods.iter().copied();
-    let losses = |loss: fn(&Exceedance, f64) -> f64| {
+    let points = |loss: fn(&Exceedance, f64) -> f64| {
         periods().map(|return_period| Loss { return_period, loss: Float(loss(&curve, return_period)) }).collect()
     };
     let simulated = || annual.iter().flat_map(|annual| periods().map(move |period| (annual, period)));
@@ -49,54 +92,15 @@ pub fn document(
         let (loss, stderr) = annual.tail(return_period);
         TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) }
     });
-    let result = CatModelResult {
-        cells: table.losses.len() as u64,
-        total_value: Float(stage.total_value),
+    let losses = Losses {
         aal: Float(total_of_products(pairs)),
-        aal_stderr: Float(standard_error(spec, &table.losses)),
-        elt: table.csv.into(),
-        oep: losses(Exceedance::occurrence),
-        frequency: losses(Exceedance::frequency),
+        aal_stderr: Float(standard_error(spec, &events)),
+        oep: points(Exceedance::occurrence),
+        frequency: points(Exceedance::frequency),
         aep: aep.collect(),
         tvar: tvar.collect(),
-        warnings: [stage.warnings.clone(), warnings(spec, stage.notes, &curve)].concat(),
     };
-    Ok(result.encode())
-}
-
-struct Table {
-    /// The loss of each cell.
-    losses: Vec<f64>,
-    csv: (Digest, u64),
-}
-
-impl Table {
-    fn read(spec: &Spec, cells: u64, parts: &ShardResults, blobs: &dyn Blobs) -> Result<Table, Fault> {
-        let mut losses = Vec::with_capacity(cells as usize);
-        let mut texts = parts.parts().map(|part| {
-            let mut text = String::new();
-            for row in elt_part(part, blobs)? {
-                losses.push(row.loss);
-                row.csv(&mut text);
-            }
-            Ok(text.into_bytes())
-        });
-        let header = core::iter::once(Ok(elt::HEADER.into()));
-        let csv = blobs.put(&mut header.chain(&mut texts))?;
-        drop(texts);
-        assert!((losses.len() as u64).is_multiple_of(spec.cells_per_track()), "the table has one row per cell");
-        Ok(Table { losses, csv })
-    }
-}
-
-fn read_years(count: u64, parts: &ShardResults, blobs: &dyn Blobs) -> Result<Annual, Fault> {
-    let mut years = Vec::with_capacity(count as usize);
-    for part in parts.parts() {
-        let part: ShardResult = decode(part).expect("folded results were validated");
-        let bytes = blobs.whole(&part.blob, part.cells * YEAR_BYTES as u64)?;
-        years.extend(bytes.as_chunks::<YEAR_BYTES>().0.iter().map(|year| f64::from_le_bytes(*year)));
-    }
-    Ok(Annual::new(years))
+    (losses, curve.rate_of_largest())
 }
 
 /// Standard error of the AAL, `√Σ λ² s² / n`, treating the cells of a track as random draws. NaN with one cell per track.
@@ -114,21 +118,51 @@ fn standard_error(spec: &Spec, losses: &[f64]) -> f64 {
     libm::sqrt(total(squares))
 }
 
-fn warnings(spec: &Spec, notes: Notes, curve: &Exceedance) -> Vec<String> {
-    let counts = [
-        (notes.capped, "track point", "with central pressure above ambient: pressure deficit set to 0".into()),
-        (notes.single, "track", "with a single point: no wind computed".into()),
-        (notes.gaps, "track segment", format!("longer than {} hours", tracks::GAP_H)),
-    ];
-    let counts = counts.into_iter().filter(|(count, ..)| *count > 0);
-    let mut warnings: Vec<String> =
-        counts.map(|(count, noun, problem)| format!("{} {problem}", counted(count.into(), noun))).collect();
-    match curve.rate_of_largest() {
-        None => warnings.push(format!("all losses are zero; is the exposure within {} km of a track?", wind::REACH_KM)),
-        Some(rate) => warnings.extend(spec.return_periods.iter().find(|period| rate > 1.0 / **period).map(|period| {
-            format!("at return periods of {period} years or more, `oep` and `frequency` equal the largest event loss")
-        })),
+/// Says where the length of the record came from if the spec does not give it, or that the file disagrees.
+fn record_warning(spec: &Spec, parsed: &Parsed) -> Option<String> {
+    let spanned = |span: f64| format!("the tracks span {}", counted(span as u64, "year"));
+    match (spec.years, parsed.span()) {
+        _ if spec.rates.is_some() => None,
+        (None, None) => Some("the tracks have no dates, so each is assumed to occur once a year; set `years`".into()),
+        (None, Some(span)) => {
+            Some(format!("{}, which is taken as the length of the record; else set `years`", spanned(span)))
+        }
+        // Seasons may straddle calendar years, and the first and last few may have no storm.
+        (Some(years), Some(span)) if years < span - 1.0 || (span >= SPAN_YEARS_MIN && years > 1.1 * span) => {
+            Some(format!("`years` is {years}, but {}; all rates are proportional to 1/`years`", spanned(span)))
+        }
+        _ => None,
     }
+}
+
+fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
+    if has_damage {
+        "all gross losses are zero because of the policy terms; see `ground_up`".into()
+    } else if wind_max > 0.0 {
+        format!("all losses are zero: the strongest wind at any location is {wind_max:.1} m/s, which does no damage")
+    } else {
+        format!("all losses are zero: no storm brings winds of {} m/s to any location", spec.wind_threshold)
+    }
+}
+
+/// Warns of parts of the vulnerability curve and of return periods that the job does not cover.
+fn range_warnings(spec: &Spec, rate_of_largest: Option<f64>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let ignored = spec.vulnerability.ratio_max(spec.wind_threshold);
+    if spec.wind_threshold > 0.0 && ignored > 0.0 {
+        warnings.push(format!(
+            "winds below {} m/s are ignored although they damage up to {}; set `wind_threshold=0` to include them",
+            spec.wind_threshold,
+            percent(ignored)
+        ));
+    }
+    let beyond = |period: &&f64| rate_of_largest.is_some_and(|rate| rate > 1.0 / **period);
+    warnings.extend(spec.return_periods.iter().find(beyond).map(|period| {
+        format!(
+            "the event set is too short for return periods of {period} years or more, where the curves are limited by \
+             its largest event; use a longer catalogue or more `members`"
+        )
+    }));
     if let Some(years) = spec.years_simulated
         && let Some(period) = spec.return_periods.iter().find(|period| **period > years as f64 / 10.0)
     {

@@ -1,13 +1,15 @@
 //! The event loss table (ELT) and its binary and CSV encodings.
 
-use crate::json::{float, write};
+use crate::json::write;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault};
 
 /// Size of an encoded row.
-pub const ROW_BYTES: usize = 28;
+pub const ROW_BYTES: usize = 36;
 /// The CSV header line.
-pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit\n";
+pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit,rate,ground_up_loss\n";
 
 /// One event of the ELT.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -16,8 +18,10 @@ pub struct Row {
     pub track: u32,
     /// 0 for the historical track; 1 and up for its perturbed ensemble members.
     pub member: u32,
-    /// In the currency of the exposure.
+    /// Gross loss, after deductibles and limits, in the currency of the exposure.
     pub loss: f64,
+    /// The loss before them.
+    pub ground_up: f64,
     /// Maximum wind speed over all exposure points, in m/s.
     pub max_wind: f64,
     /// Number of exposure points where the wind reaches the threshold.
@@ -31,32 +35,43 @@ impl Row {
         bytes[..4].copy_from_slice(&self.track.to_le_bytes());
         bytes[4..8].copy_from_slice(&self.member.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.loss.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.max_wind.to_le_bytes());
-        bytes[24..].copy_from_slice(&self.points_hit.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.ground_up.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.max_wind.to_le_bytes());
+        bytes[32..].copy_from_slice(&self.points_hit.to_le_bytes());
         bytes
     }
 
     pub fn decode(bytes: &[u8; ROW_BYTES]) -> Row {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let mut middle = [0; 16];
-        middle.copy_from_slice(&bytes[8..24]);
-        let [loss, max_wind] = floats(&middle);
-        Row { track: word(0), member: word(4), loss, max_wind, points_hit: word(24) }
+        let [loss, ground_up, max_wind] = floats(&bytes[8..32]);
+        Row { track: word(0), member: word(4), loss, ground_up, max_wind, points_hit: word(32) }
     }
 
-    /// Appends the row as a CSV line.
-    pub fn csv(&self, out: &mut String) {
-        write(out, format_args!("{},{},", self.track, self.member));
-        float(out, self.loss);
-        write(out, format_args!(",0x{:016x},", self.loss.to_bits()));
-        float(out, self.max_wind);
-        write(out, format_args!(",0x{:016x},{}\n", self.max_wind.to_bits(), self.points_hit));
+    /// Appends the row as a CSV line, given the event's annual rate.
+    pub fn csv(&self, rate: f64, out: &mut String) {
+        let Row { track, member, loss, ground_up, max_wind, points_hit } = self;
+        write(out, format_args!("{track},{member},{loss:?},0x{:016x},", loss.to_bits()));
+        write(out, format_args!("{max_wind:?},0x{:016x},{points_hit},{rate:?},{ground_up:?}\n", max_wind.to_bits()));
     }
 }
 
 /// Decodes the rows of a blob.
 pub fn rows(bytes: &[u8]) -> Vec<Row> {
     bytes.as_chunks::<ROW_BYTES>().0.iter().map(Row::decode).collect()
+}
+
+/// Reads the first `count` records of a blob in pieces, so that memory does not grow with the blob.
+pub fn pieces<const BYTES: usize>(
+    blobs: &dyn Blobs,
+    digest: Digest,
+    count: u64,
+) -> impl Iterator<Item = Result<Vec<[u8; BYTES]>, Fault>> {
+    const PIECE_RECORDS: u64 = 8192;
+    (0..count).step_by(PIECE_RECORDS as usize).map(move |first| {
+        let mut records = alloc::vec![[0; BYTES]; (count - first).min(PIECE_RECORDS) as usize];
+        blobs.read(&digest, first * BYTES as u64, records.as_flattened_mut())?;
+        Ok(records)
+    })
 }
 
 /// Decodes `N` little-endian floats.
@@ -74,10 +89,10 @@ mod tests {
 
     #[test]
     fn row_round_trips_and_csv_includes_exact_bits() {
-        let row = Row { track: 3, member: 9, loss: 528.5, max_wind: 70.25, points_hit: 50 };
+        let row = Row { track: 3, member: 9, loss: 528.5, ground_up: 600.0, max_wind: 70.25, points_hit: 50 };
         assert_eq!(rows(&row.encode()), [row]);
         let mut line = String::new();
-        row.csv(&mut line);
-        assert_eq!(line, "3,9,528.5,0x4080840000000000,70.25,0x4051900000000000,50\n");
+        row.csv(0.25, &mut line);
+        assert_eq!(line, "3,9,528.5,0x4080840000000000,70.25,0x4051900000000000,50,0.25,600.0\n");
     }
 }

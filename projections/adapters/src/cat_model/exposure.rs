@@ -1,18 +1,48 @@
-//! The exposure: insured values by location. Parses the uploaded CSV and encodes it for agents.
+//! The exposure: insured values and policy terms by location. Parses the uploaded CSV and encodes it for agents.
+//!
+//! The blob holds the points in the order of a k-d tree (see [`split`]), followed by their [`Step`]s.
 
-use super::table::{Header, Row, each_row, fault};
+use super::elt::floats;
+use super::formats::POINT_BYTES;
+use super::geo::wrapped;
+use super::header::Header;
+use super::table::{Row, each_row, fault, is_missing};
+use super::terms::{self, STEPS_MAX, Step, VALUE_MAX};
 use crate::exact_sum::total;
 use crate::warnings::Warnings;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 
 pub const POINTS_MAX: usize = 1 << 21;
-/// Maximum total insured value, chosen so that its square does not overflow.
-pub const TOTAL_MAX: f64 = 1e120;
-/// Size of an encoded point: latitude, longitude and value.
-pub const POINT_BYTES: usize = 24;
+/// Number of points in a leaf of the k-d tree.
+pub const LEAF_POINTS: usize = 32;
+
+/// OED's peril codes that include tropical cyclone wind.
+const WIND_PERILS: [&str; 4] = ["WTC", "WW1", "WW2", "AA1"];
+/// Endings of the names of columns that only identify a location, and so can be ignored without a warning.
+const LABELS: [&str; 16] = [
+    "id",
+    "name",
+    "number",
+    "address",
+    "street",
+    "city",
+    "county",
+    "state",
+    "country",
+    "countrycode",
+    "areacode",
+    "postalcode",
+    "zip",
+    "geometry",
+    "oedversion",
+    "index",
+];
+/// Parts of the names of columns that hold policy terms.
+const TERMS: [&str; 9] = ["ded", "lim", "cover", "attach", "excess", "layer", "share", "partici", "isaggregate"];
 
 /// An exposure point.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -23,89 +53,231 @@ pub struct Point {
     pub lon: f64,
     /// Non-negative insured value.
     pub value: f64,
+    /// Number of [`Step`]s; 0 without policy terms.
+    pub steps: u8,
 }
 
-/// Parses the `lat`, `lon` and `value` columns and returns the points sorted by latitude.
-///
-/// Other columns are ignored. Rows with a missing value are skipped with a warning.
-///
-/// # Errors
-/// Fails on the first malformed row, or if the file has no points or too many.
-pub fn read(blobs: &dyn Blobs, digest: &Digest, warnings: &mut Warnings) -> Result<Vec<Point>, Fault> {
-    let mut reader = Reader::default();
-    each_row(blobs, digest, &mut |row| reader.row(row))?;
-    if reader.points.is_empty() {
-        let none = Fault::new("no-points", "the exposure file has no data rows");
-        return Err(reader.warnings.faults().next().unwrap_or(none));
+impl Point {
+    pub fn decode(bytes: &[u8; POINT_BYTES]) -> Point {
+        let [lat, lon, value] = floats(bytes);
+        Point { lat, lon, value, steps: bytes[24] }
     }
-    warnings.append(reader.warnings);
-    if total(reader.points.iter().map(|p| p.value)) > TOTAL_MAX {
-        return Err(Fault::new("out-of-range", format!("the total exposure value exceeds {TOTAL_MAX:e}")));
+
+    fn encode(&self) -> impl Iterator<Item = u8> + use<> {
+        [self.lat, self.lon, self.value].into_iter().flat_map(f64::to_le_bytes).chain([self.steps])
     }
-    // Sorting lets the kernel find the points near a storm by binary search. Exact sums do not depend on the order.
-    reader.points.sort_by(|a, b| a.lat.total_cmp(&b.lat));
-    Ok(reader.points)
+}
+
+/// Returns how many of a subtree's leaves, at least two, are in its first half.
+pub fn split(leaves: usize) -> usize {
+    leaves / 2
+}
+
+/// A parsed row.
+#[derive(Clone, Copy, Debug)]
+pub struct Location {
+    pub point: Point,
+    pub line: u32,
+    first_step: u32,
+    /// A hash of OED's portfolio, account and location number, or the line number.
+    key: u64,
+}
+
+/// Returns the maximum number of locations and of steps in a file of this size.
+pub fn counts_max(file_bytes: u64) -> (u64, u64) {
+    ((file_bytes / 6 + 1).min(POINTS_MAX as u64), (file_bytes / 2 + 1).min(STEPS_MAX as u64))
+}
+
+/// A parsed exposure file.
+#[derive(Debug)]
+pub struct Exposure {
+    pub locations: Vec<Location>,
+    steps: Vec<Step>,
+    pub total_value: f64,
+    pub warnings: Warnings,
+}
+
+impl Exposure {
+    /// Parses the first `bytes_max` bytes of a file. Rows without a position or value are skipped with a warning.
+    ///
+    /// # Errors
+    /// Fails on the first malformed row, or if the file has no locations or too many.
+    pub fn read(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64) -> Result<Exposure, Fault> {
+        let (locations_max, steps_max) = counts_max(blobs.bytes(digest)?.min(bytes_max));
+        let mut exposure = Exposure {
+            locations: Vec::with_capacity(locations_max as usize),
+            steps: Vec::with_capacity(steps_max as usize),
+            total_value: 0.0,
+            warnings: Warnings::default(),
+        };
+        let mut reader: Option<Reader> = None;
+        let is_whole = each_row(blobs, digest, bytes_max, &mut |row| match &mut reader {
+            Some(reader) => reader.row(row, &mut exposure),
+            None => Reader::new(Header::new(row)).map(|new| reader = Some(new)),
+        })?;
+        if is_whole && exposure.locations.is_empty() {
+            let none = Fault::new("no-points", "the exposure file has no data rows");
+            return Err(exposure.warnings.faults().next().unwrap_or(none));
+        }
+        if let Some(reader) = reader {
+            reader.report_ignored(&mut exposure.warnings);
+        }
+        exposure.drop_repeats();
+        exposure.total_value = total(exposure.locations.iter().map(|location| location.point.value));
+        if exposure.total_value > VALUE_MAX {
+            return Err(Fault::new("out-of-range", format!("the total exposure value exceeds {VALUE_MAX:e}")));
+        }
+        arrange(&mut exposure.locations);
+        Ok(exposure)
+    }
+
+    /// OED repeats a location for each peril or condition that has its own terms. Keeps the first row with wind terms.
+    fn drop_repeats(&mut self) {
+        let identity = |l: &Location| (l.key, [l.point.lat, l.point.lon, l.point.value].map(f64::to_bits));
+        self.locations.sort_unstable_by_key(|l| (identity(l), l.point.steps == 0, l.line));
+        let mut lines = Vec::new();
+        self.locations.dedup_by(|later, kept| {
+            let is_repeat = identity(later) == identity(kept);
+            lines.extend(is_repeat.then_some(later.line));
+            is_repeat
+        });
+        lines.sort_unstable();
+        for line in lines {
+            let what = ("exposure row", "skipped for repeating a location");
+            self.warnings.count("duplicate-location", what, format_args!("on line {line}"));
+        }
+    }
+
+    pub fn step_count(&self) -> u32 {
+        self.locations.iter().map(|location| u32::from(location.point.steps)).sum()
+    }
+
+    pub fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
+        let steps = |l: &Location| &self.steps[l.first_step as usize..][..l.point.steps.into()];
+        let chunks = self.locations.chunks(4096);
+        let points = chunks.clone().map(|chunk| chunk.iter().flat_map(|l| l.point.encode()).collect());
+        points.chain(chunks.map(move |chunk| chunk.iter().flat_map(steps).flat_map(Step::encode).collect()))
+    }
+}
+
+/// Sorts locations into a k-d tree, so that each subtree covers a small area.
+fn arrange(locations: &mut [Location]) {
+    if locations.len() <= LEAF_POINTS {
+        return locations.sort_unstable_by_key(|location| location.line);
+    }
+    let extent = |axis: fn(&Location) -> f64| {
+        let values = locations.iter().map(axis);
+        values.clone().fold(f64::MIN, f64::max) - values.fold(f64::MAX, f64::min)
+    };
+    let axes: [fn(&Location) -> f64; 2] = [|l| l.point.lat, |l| l.point.lon];
+    let axis = axes[usize::from(extent(axes[1]) > extent(axes[0]))];
+    let middle = split(locations.len().div_ceil(LEAF_POINTS)) * LEAF_POINTS;
+    locations.select_nth_unstable_by(middle, |a, b| axis(a).total_cmp(&axis(b)).then(a.line.cmp(&b.line)));
+    let (first, second) = locations.split_at_mut(middle);
+    arrange(first);
+    arrange(second);
 }
 
 /// Parses an exposure row by row.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Reader {
-    columns: Option<([usize; 3], Header)>,
-    points: Vec<Point>,
-    warnings: Warnings,
+    header: Header,
+    lat: usize,
+    lon: usize,
+    terms: terms::Columns,
+    /// The columns that together identify an OED location.
+    key: Vec<usize>,
+    perils_covered: Option<usize>,
+    /// The perils to which the row's terms apply.
+    peril: Option<usize>,
+    currency: Option<usize>,
+    first_currency: String,
+    /// The other columns, and whether each has had a value other than 0.
+    ignored: Vec<(usize, bool)>,
+    steps: Vec<Step>,
 }
 
 impl Reader {
-    fn row(&mut self, row: &Row<'_>) -> Result<(), Fault> {
-        let Some((columns, header)) = &self.columns else {
-            let header = Header::new(row);
-            let lat = header.require(&["lat", "latitude"])?;
-            let lon = header.require(&["lon", "longitude", "long", "lng"])?;
-            self.columns = Some(([lat, lon, header.require(&["value"])?], header));
-            return Ok(());
+    fn new(header: Header) -> Result<Reader, Fault> {
+        let (lat, lon) = (header.require(&["lat", "latitude"])?, header.require(&["lon", "longitude", "long", "lng"])?);
+        let terms = terms::Columns::new(&header)?;
+        let key = match header.find(&["locnumber"])? {
+            Some(at) => [Some(at), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
+            None => [None; 3],
         };
-        if header.is_repeated(row) {
+        let (perils_covered, peril) = (header.find(&["locperilscovered"])?, header.find(&["locperil"])?);
+        let currency = header.find(&["loccurrency", "currency"])?;
+        let used: Vec<usize> =
+            terms.used().chain([lat, lon]).chain(perils_covered).chain(peril).chain(currency).collect();
+        let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
+        let ignored = header.names().iter().enumerate().filter(|(at, name)| !used.contains(at) && !is_label(name));
+        let (ignored, key) = (ignored.map(|(at, _)| (at, false)).collect(), key.into_iter().flatten().collect());
+        let (first_currency, steps) = (String::new(), Vec::new());
+        Ok(Reader { header, lat, lon, terms, key, perils_covered, peril, currency, first_currency, ignored, steps })
+    }
+
+    fn row(&mut self, row: &Row<'_>, exposure: &mut Exposure) -> Result<(), Fault> {
+        if self.header.is_repeated(row) {
             return Ok(());
         }
-        row.fits(header)?;
-        let [lat, lon, value] = *columns;
-        let lat = row.optional("lat", lat, -90.0, 90.0)?;
-        let lon = row.optional("lon", lon, -180.0, 360.0)?;
-        let value = row.optional("value", value, 0.0, f64::MAX)?;
+        self.header.fits(row)?;
+        let (lat, lon) = (row.optional("lat", self.lat, -90.0, 90.0)?, row.optional("lon", self.lon, -180.0, 360.0)?);
+        let value = self.terms.read(&self.header, row, &mut self.steps, &mut exposure.warnings)?;
+        let mut warn = |code, what| exposure.warnings.count(code, what, format_args!("on line {}", row.line));
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
-            let what = ("exposure point", "skipped because `lat`, `lon` or `value` is missing");
-            self.warnings.count("missing-value", what, format_args!("on line {}", row.line));
+            warn("missing-value", ("exposure point", "skipped because `lat`, `lon` or `value` is missing"));
             return Ok(());
         };
-        // `+ 0.0` turns -0 into 0.
-        let point = Point { lat, lon: super::geo::wrapped(lon), value: value + 0.0 };
-        if self.points.len() == POINTS_MAX {
-            return Err(fault(
-                row.line,
-                "too-many-points",
-                &format!("the exposure exceeds the limit of {POINTS_MAX} points"),
-            ));
+        let is_wind = |code: &str| WIND_PERILS.iter().any(|wind| code.trim().eq_ignore_ascii_case(wind));
+        let excludes_wind = |at: usize| !is_missing(row.field(at)) && !row.field(at).split(';').any(is_wind);
+        if self.perils_covered.is_some_and(excludes_wind) {
+            warn("other-peril", ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind"));
+            return Ok(());
         }
-        self.points.push(point);
+        if self.peril.is_some_and(excludes_wind) {
+            self.steps.clear();
+        }
+        match self.currency.map_or("", |at| row.field(at)) {
+            currency if self.first_currency.is_empty() => self.first_currency.push_str(currency),
+            currency if currency.is_empty() || currency.eq_ignore_ascii_case(&self.first_currency) => {}
+            _ => warn("mixed-currencies", ("location", "in another currency than the first, added without conversion")),
+        }
+        for (at, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
+            let text = row.field(*at);
+            *has_value = !is_missing(text) && !text.bytes().all(|byte| b"0.,".contains(&byte));
+        }
+        let Exposure { locations, steps, .. } = exposure;
+        if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
+            let detail =
+                format!("the exposure exceeds the limit of {POINTS_MAX} locations or {STEPS_MAX} policy terms");
+            return Err(fault(row.line, "too-many-points", &detail));
+        }
+        // `+ 0.0` turns -0 into 0.
+        let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8 };
+        locations.push(Location { point, line: row.line as u32, first_step: steps.len() as u32, key: self.key(row) });
+        steps.extend_from_slice(&self.steps);
         Ok(())
     }
-}
 
-/// Encodes each point as three little-endian floats.
-pub fn encode(points: &[Point]) -> impl Iterator<Item = Vec<u8>> {
-    points.chunks(4096).map(|chunk| {
-        let floats = chunk.iter().flat_map(|p| [p.lat, p.lon, p.value]);
-        floats.flat_map(f64::to_le_bytes).collect()
-    })
-}
+    fn key(&self, row: &Row<'_>) -> u64 {
+        if self.key.first().is_none_or(|at| row.field(*at).is_empty()) {
+            return row.line;
+        }
+        let parts: Vec<&str> = self.key.iter().map(|at| row.field(*at)).collect();
+        u64::from_le_bytes(Digest::of(parts.join("\n").as_bytes()).0.as_chunks().0[0])
+    }
 
-/// Decodes points, or returns `None` if they are truncated or not sorted by latitude.
-pub fn decode(bytes: &[u8]) -> Option<Vec<Point>> {
-    let (points, rest) = bytes.as_chunks::<POINT_BYTES>();
-    let point = |p: &[u8; POINT_BYTES]| {
-        let [lat, lon, value] = super::elt::floats(p);
-        Point { lat, lon, value }
-    };
-    let points: Vec<Point> = points.iter().map(point).collect();
-    (rest.is_empty() && points.is_sorted_by(|a, b| a.lat <= b.lat)).then_some(points)
+    fn report_ignored(&self, warnings: &mut Warnings) {
+        let ignored = self.ignored.iter().filter(|(_, has_value)| *has_value).map(|(at, _)| *at);
+        let (terms, others): (Vec<usize>, Vec<usize>) =
+            ignored.partition(|at| TERMS.iter().any(|part| self.header.names()[*at].contains(part)));
+        if !terms.is_empty() {
+            let names = self.header.listed(&terms);
+            warnings
+                .add("ignored-terms", format!("unsupported policy terms, which the losses do not reflect: {names}"));
+        }
+        if !others.is_empty() {
+            warnings.add("ignored-column", format!("ignored exposure columns: {}", self.header.listed(&others)));
+        }
+    }
 }

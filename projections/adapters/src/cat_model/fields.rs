@@ -31,17 +31,20 @@ pub fn describe() -> Kind {
     ];
     let analytic = vec![
         required("kind", Type::Enum(&["analytic"]), "Sigmoidal damage function of Emanuel (2011)."),
-        required("v_threshold", between(0.0, 200.0), "Wind speed below which there is no damage.").unit("m/s"),
-        required(
+        with_default("v_threshold", between(0.0, 200.0), 25.7, "Wind speed below which there is no damage.")
+            .unit("m/s"),
+        with_default(
             "v_half",
             Type::Number { min: 0.0, max: 500.0, above: true },
+            74.7,
             "Wind speed at which the damage ratio is 50%.",
         )
         .unit("m/s"),
     ];
     let table = vec![
         required("kind", Type::Enum(&["table"]), "Piecewise linear curve, constant beyond its end points."),
-        required("v", list(between(0.0, 1000.0), 1..=TABLE_MAX), "Wind speeds, in ascending order.").unit("m/s"),
+        required("v", list(between(0.0, 1000.0), 1..=TABLE_MAX), "1-minute sustained wind speeds, in ascending order.")
+            .unit("m/s"),
         required("mdr", list(between(0.0, 1.0), 1..=TABLE_MAX), "Mean damage ratio at each wind speed."),
     ];
     Kind {
@@ -49,19 +52,20 @@ pub fn describe() -> Kind {
         summary: "Tropical cyclone catastrophe model. Computes an event loss table (ELT), the average annual loss (AAL), and OEP and AEP curves.",
         fields: vec![
             required("tracks", Type::Blob, "Storm track file."),
-            required(
+            with_default(
                 "tracks_format",
-                Type::Enum(&["csv", "hurdat2", "ibtracs"]),
-                "Track file format: IBTrACS, HURDAT2, or CSV with the columns `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.",
+                Type::Enum(&["auto", "csv", "hurdat2", "ibtracs", "storm"]),
+                "auto",
+                "Track file format: IBTrACS, HURDAT2, STORM, or CSV with the columns `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`. `auto` detects it from the first row.",
             ),
-            required("exposure", Type::Blob, "Exposure file: CSV with the columns `lat,lon,value`."),
-            with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from each input track."),
+            required("exposure", Type::Blob, "Exposure file: an OED location file, or CSV with the columns `lat,lon,value` and optionally `deductible,limit`."),
+            with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from each input track. They keep its intensity, even over land."),
             with_default("include_original", Type::Boolean, true, "Include the unperturbed tracks in the event set."),
             with_default("perturb", Type::Object(perturb), json!({}), "Random walk parameters for the synthetic tracks."),
             optional(
                 "dt_h",
-                between(0.01, 100.0),
-                "Time step to resample the tracks to. Use 1 for 3- or 6-hourly tracks; otherwise winds between track points are underestimated.",
+                between(0.0, 100.0),
+                "Time step to resample the tracks to, or 0 to use their points as given. If omitted, steps last at most an hour and are short enough for the eye to move at most a quarter of the radius of maximum wind.",
             )
             .unit("hours"),
             with_default(
@@ -71,15 +75,16 @@ pub fn describe() -> Kind {
                 "Wind field model: Holland (2008), Holland (1980), Holland et al. (2010), or Emanuel and Rotunno (2011).",
             ),
             with_default("wind_threshold", between(0.0, 100.0), 17.5, "Wind speeds below this threshold are ignored.").unit("m/s"),
-            required(
+            with_default(
                 "vulnerability",
                 Type::AnyOf(vec![Type::Object(analytic), Type::Object(table)]),
-                "Vulnerability curve: mean damage ratio as a function of wind speed.",
+                json!({"kind": "analytic"}),
+                "Vulnerability curve: mean damage ratio as a function of the 1-minute sustained wind. The default is Emanuel's curve for the United States.",
             ),
             optional(
                 "years",
                 between(0.001, 1e9),
-                "Length of the historical record. Each track gets an annual rate of 1/`years`. Set either this or `rates`.",
+                "Length of the record or catalogue. Each track gets an annual rate of 1/`years`. If this and `rates` are omitted, it is the number of years that the tracks span, or 1 if they have no dates.",
             )
             .unit("years"),
             optional(
@@ -94,8 +99,8 @@ pub fn describe() -> Kind {
                 "Number of years to simulate for `aep` and `tvar`. If omitted, they are not computed.",
             )
             .unit("years"),
-            required("return_periods", list(between(1.0, PERIOD_MAX), 0..=PERIODS_MAX), "Return periods to report, in ascending order.").unit("years"),
-            required("seed", Type::Seed, "Random seed. The same seed reproduces the same result."),
+            with_default("return_periods", list(between(1.0, PERIOD_MAX), 0..=PERIODS_MAX), json!([10, 25, 50, 100, 250]), "Return periods to report, in ascending order.").unit("years"),
+            with_default("seed", Type::Seed, 0, "Random seed. The same seed reproduces the same result."),
             with_default(
                 "stream",
                 Type::Seed,
@@ -105,8 +110,6 @@ pub fn describe() -> Kind {
             with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
         ],
         variants: vec![],
-        example: json!({"tracks": blob, "tracks_format": "ibtracs", "exposure": blob, "members": 9, "dt_h": 1,
-            "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "years": 50, "years_simulated": 10_000,
-            "return_periods": [10, 50, 100], "seed": 42}),
+        example: json!({"tracks": blob, "exposure": blob, "members": 9, "years": 50, "years_simulated": 10_000}),
     }
 }

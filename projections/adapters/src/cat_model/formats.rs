@@ -1,7 +1,8 @@
 //! Plans, payloads and results, encoded with postcard.
 
-use super::spec::{Spec, Wind};
-use super::tracks::Notes;
+use super::spec::{Format, Spec, Wind};
+use super::terms::STEP_BYTES;
+use super::tracks::NODE_BYTES;
 use super::vulnerability::Vulnerability;
 use crate::encoding;
 use crate::shard_size::EqualShards;
@@ -15,15 +16,109 @@ use serde::{Deserialize, Serialize};
 /// Format version. Covers both the encodings and the model's arithmetic.
 pub const FORMAT: u8 = 1;
 
-/// Maximum number of cells per shard. The hub loads a shard's whole blob to check it.
+/// Maximum number of cells per shard.
 pub const SHARD_CELLS_MAX: u64 = 1 << 18;
 
 /// Maximum total annual event rate. Much higher, and the Poisson probability of zero events underflows.
 pub const RATE_MAX: f64 = 600.0;
-/// Size of an event in the second stage's input: its loss and its cumulative rate.
-pub const EVENT_BYTES: usize = 16;
-/// Size of a simulated annual loss.
-pub const YEAR_BYTES: usize = 8;
+/// Size of an event in the input of the year simulation: its gross and ground-up loss, and its cumulative rate.
+pub const EVENT_BYTES: usize = 24;
+/// Size of a simulated year: its gross and ground-up loss.
+pub const YEAR_BYTES: usize = 16;
+/// Size of an encoded exposure point: three little-endian floats and a byte.
+pub const POINT_BYTES: usize = 25;
+
+/// The input files, and the fields of the [`Spec`] that affect how they are read.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Files {
+    pub tracks: Digest,
+    pub tracks_format: Format,
+    pub exposure: Digest,
+    pub wind: Wind,
+    pub dt_h: Option<f64>,
+    pub strict: bool,
+}
+
+impl Files {
+    pub fn of(spec: &Spec) -> Files {
+        let Spec { tracks, tracks_format, exposure, wind, dt_h, strict, .. } = *spec;
+        Files { tracks, tracks_format, exposure, wind, dt_h, strict }
+    }
+}
+
+/// The encoded tracks; see [`tracks`](super::tracks).
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct TrackBlob {
+    pub blob: Digest,
+    pub count: u32,
+    pub nodes: u32,
+    /// Upper bound on any wind speed, in m/s.
+    pub wind_max: f64,
+}
+
+impl TrackBlob {
+    /// Returns the offset of the index.
+    pub fn index_start(&self) -> u64 {
+        u64::from(self.nodes) * NODE_BYTES as u64
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.index_start() + 4 * u64::from(self.count)
+    }
+}
+
+/// The encoded exposure; see [`exposure`](super::exposure).
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct ExposureBlob {
+    pub blob: Digest,
+    pub points: u32,
+    /// Number of steps of policy terms. Without any, gross and ground-up losses are equal.
+    pub steps: u32,
+    /// Correctly rounded total value.
+    pub total_value: f64,
+}
+
+impl ExposureBlob {
+    /// Returns the offset of the steps.
+    pub fn steps_start(&self) -> u64 {
+        u64::from(self.points) * POINT_BYTES as u64
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.steps_start() + u64::from(self.steps) * STEP_BYTES as u64
+    }
+}
+
+/// What the cost of the events depends on, summed over the tracks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Work {
+    /// Nodes after resampling.
+    pub nodes: u64,
+    /// Time steps that have exposure within reach.
+    pub near_steps: u64,
+    /// Pairs of a time step and a point within its reach.
+    pub pairs: u64,
+}
+
+/// The outcome of parsing both files, and the result of the shard that does it.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Parsed {
+    pub tracks: TrackBlob,
+    pub exposure: ExposureBlob,
+    /// The first and last year in which a storm starts, if the file says.
+    pub years: Option<(i32, i32)>,
+    pub work: Work,
+    /// The largest number of nodes in a resampled track.
+    pub track_nodes_max: u64,
+    pub warnings: Vec<String>,
+}
+
+impl Parsed {
+    /// Returns the number of years that the tracks span, if the file says.
+    pub fn span(&self) -> Option<f64> {
+        self.years.map(|(first, last)| f64::from(last) - f64::from(first) + 1.0)
+    }
+}
 
 /// Random walk parameters for synthetic tracks.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -46,7 +141,7 @@ pub struct Hazard {
     /// In m/s.
     pub threshold: f64,
     pub vulnerability: Vulnerability,
-    /// In hours.
+    /// See [`Spec::dt_h`].
     pub dt_h: Option<f64>,
     /// `None` if there are no perturbed members.
     pub perturb: Option<Perturb>,
@@ -81,6 +176,8 @@ impl Grid {
 /// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
+    /// Parses files that are too large for the hub, in a single shard. The sizes are those of the tracks and exposure.
+    Parse { files: Files, file_bytes: [u64; 2] },
     /// Computes the ELT.
     Events(Events),
     /// Simulates years from the ELT.
@@ -93,41 +190,32 @@ pub enum Stage {
 pub struct Events {
     pub shards: EqualShards,
     pub grid: Grid,
-    /// The encoded input blobs.
-    pub tracks: Digest,
-    pub points: Digest,
-    pub point_count: u32,
-    /// Correctly rounded total exposure value.
-    pub total_value: f64,
-    /// Mean number of nodes per track, for cost estimates.
-    pub nodes: u64,
-    /// Upper bound on any wind speed, in m/s.
-    pub wind_max: f64,
-    pub notes: Notes,
-    /// Warnings from parsing the input files.
-    pub warnings: Vec<String>,
+    pub parsed: Parsed,
+    /// Estimated run time of one event.
+    pub event_ns: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Years {
     pub shards: EqualShards,
-    /// Loss and cumulative rate of each event.
+    /// The events that cause a loss; see [`EVENT_BYTES`].
     pub events: Digest,
     pub event_count: u64,
-    /// Total annual rate.
+    /// Their total annual rate.
     pub rate: f64,
-    /// Smallest positive event loss, or 0 if there is none.
+    /// Their smallest ground-up loss, or 0 if there is none.
     pub loss_min: f64,
 }
 
 /// The payload of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Payload {
-    Events { hazard: Hazard, grid: Grid, tracks: Digest, points: Digest, point_count: u32, first: u64, count: u64 },
+    Parse(Files),
+    Events { hazard: Hazard, grid: Grid, tracks: TrackBlob, exposure: ExposureBlob, first: u64, count: u64 },
     Years { events: Digest, event_count: u64, seed: u64, stream: u64, first: u64, count: u64 },
 }
 
-/// The result of a shard: a cell count and the blob that holds the rows.
+/// The result of a shard of events or years: a cell count and the blob that holds the rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
     pub cells: u64,

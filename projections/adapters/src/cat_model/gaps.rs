@@ -21,7 +21,8 @@ fn pressure_from_wind(vmax_kn: f64, penv: f64) -> f64 {
     (penv - core_math::pow(vmax_kn / FACTOR, 1.0 / EXPONENT)).max(PRESSURE.0)
 }
 
-fn wind_from_pressure(pcen: f64, penv: f64) -> f64 {
+/// Returns the maximum wind in knots that is typical of a storm with these pressures.
+pub fn wind_from_pressure(pcen: f64, penv: f64) -> f64 {
     FACTOR * core_math::pow((penv - pcen).max(0.0), EXPONENT)
 }
 
@@ -127,7 +128,6 @@ fn remove_nodes(parsed: &mut Vec<ParsedNode>, is_out: fn(&Node) -> bool) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use super::super::tracks::Time;
     use super::*;
 
     const NAN: f64 = f64::NAN;
@@ -138,7 +138,6 @@ mod tests {
             let dt_h = if i == 0 { 0.0 } else { 3.0 };
             ParsedNode {
                 line: i as u64 + 2,
-                time: Time::Step(dt_h),
                 node: Node { dt_h, lat: 20.0, lon: *lon, vmax_kn: *vmax_kn, pcen: *pcen, penv: NAN, rmax_nm: NAN },
             }
         };

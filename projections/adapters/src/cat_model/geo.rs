@@ -1,5 +1,8 @@
 //! Longitude arithmetic.
 
+/// Length of one degree of a great circle.
+pub const DEGREE_KM: f64 = 111.12;
+
 /// Wraps a longitude or longitude difference into `-180..180`. Values already in range are returned unchanged.
 #[inline]
 pub fn wrapped(degrees: f64) -> f64 {

@@ -4,9 +4,10 @@
 //! (`19920816, 1800,  , TD, 10.8N,  35.5W,  25, 1010, …`). The 21st field is the radius of maximum wind. The format has
 //! no environmental pressure, so we use 1010 hPa, which is typical for the basins it covers.
 
+use super::builder::{Builder, FormatReader, Time};
 use super::table::{Row, fault};
-use super::time::compact;
-use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, Time, VMAX_KN_MAX};
+use super::time::{compact, year};
+use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
 use alloc::format;
 use forge_projections::adapter::Fault;
 
@@ -55,7 +56,10 @@ impl FormatReader for Reader {
             Some(PENV),
             row.optional("radius of maximum wind", RMAX_FIELD, 0.0, RMAX_NM_MAX)?,
         ];
-        builder.node(ParsedNode::new(row.line, Time::At(at), found))
+        if self.found == 1 {
+            builder.starts_in(year(at));
+        }
+        builder.node(row.line, Time::At(at), found)
     }
 
     fn end(&mut self, builder: &mut Builder) {

@@ -2,29 +2,51 @@
 //!
 //! Columns may come in any order. pandas drops the basin `NA`, xarray writes strings as `b'…'` and pads storms with
 //! empty rows, and CLIMADA and tropycal use their own column names. If several columns hold the same quantity, the
-//! first non-missing one wins, in the order generic, `usa_`, WMO, other agencies. Agencies that report 10-minute
-//! sustained winds are not used for wind speed.
+//! first non-missing one wins, in the order generic, `usa_`, WMO, other agencies. Units come from the row of units or
+//! from the column's name, and each agency's winds are converted to 1-minute sustained winds.
 
-use super::table::{Header, Row, fault, is_missing};
-use super::time::iso;
-use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, Time, VMAX_KN_MAX};
+use super::builder::{Builder, FormatReader, Time};
+use super::geo::wrapped;
+use super::header::Header;
+use super::table::{Row, fault, is_missing};
+use super::time::{iso, year};
+use super::units::{AIR_PRESSURE, Column, RADIUS, TEN_MINUTES, WIND};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_projections::adapter::Fault;
 
-const VMAX: [&str; 9] = [
+const VMAX: [&str; 21] = [
     "vmax",
     "max_sustained_wind",
+    "max_wind",
+    "wind",
+    "wind_speed",
     "usa_wind",
     "wmo_wind",
+    "tokyo_wind",
     "newdelhi_wind",
+    "reunion_wind",
+    "bom_wind",
+    "nadi_wind",
+    "wellington_wind",
+    "cma_wind",
+    "hko_wind",
+    "kma_wind",
     "ds824_wind",
     "td9636_wind",
     "td9635_wind",
+    "neumann_wind",
     "mlc_wind",
 ];
-const PCEN: [&str; 18] = [
+/// Names that imply no unit. The others belong to IBTrACS and CLIMADA, which use knots and nautical miles.
+const UNITLESS: [&str; 6] = ["vmax", "max_wind", "wind", "wind_speed", "rmax", "rmw"];
+const ID: [&str; 9] = ["sid", "ibtracsid", "storm_id", "track_id", "event_id", "id", "track", "storm", "usa_atcf_id"];
+const PCEN: [&str; 23] = [
     "pcen",
+    "pmin",
+    "min_pressure",
+    "pressure",
+    "pres",
     "central_pressure",
     "mslp",
     "usa_pres",
@@ -37,6 +59,7 @@ const PCEN: [&str; 18] = [
     "wellington_pres",
     "cma_pres",
     "hko_pres",
+    "kma_pres",
     "ds824_pres",
     "td9636_pres",
     "td9635_pres",
@@ -53,10 +76,11 @@ struct Columns {
     lat: usize,
     lon: usize,
     basin: Option<usize>,
-    vmax: Vec<usize>,
-    pcen: Vec<usize>,
-    penv: Vec<usize>,
-    rmax: Vec<usize>,
+    season: Option<usize>,
+    agency: Option<usize>,
+    track_type: Option<usize>,
+    /// Maximum wind, central pressure, environmental pressure and radius of maximum wind.
+    quantities: [Vec<Column>; 4],
 }
 
 /// Parses the format row by row.
@@ -66,46 +90,78 @@ pub struct Reader {
 }
 
 impl Columns {
-    fn new(header: Header) -> Result<Columns, Fault> {
-        let all = |names: &[&str]| {
-            names.iter().filter_map(|name| header.find(&[name]).transpose()).collect::<Result<Vec<_>, _>>()
-        };
+    fn new(header: Header, builder: &mut Builder) -> Result<Columns, Fault> {
         let columns = Columns {
-            id: header.find(&["sid", "ibtracsid", "storm_id", "id"])?,
-            time: header.find(&["iso_time", "isotime", "time", "date"])?,
+            id: header.find(&ID)?,
+            time: header.find(&["iso_time", "isotime", "time", "datetime", "date"])?,
             step: header.find(&["tint", "time_step"])?,
-            lat: header.require(&["cgps_lat", "lat", "usa_lat", "latitude"])?,
-            lon: header.require(&["cgps_lon", "lon", "usa_lon", "longitude"])?,
+            lat: header.require(&["lat", "latitude", "cgps_lat", "usa_lat"])?,
+            lon: header.require(&["lon", "longitude", "cgps_lon", "usa_lon"])?,
             basin: header.find(&["basin", "gen_basin"])?,
-            vmax: all(&VMAX)?,
-            pcen: all(&PCEN)?,
-            penv: all(&["penv", "environmental_pressure", "usa_poci"])?,
-            rmax: all(&["rmax", "radius_max_wind", "usa_rmw"])?,
+            season: header.find(&["season", "year"])?,
+            agency: header.find(&["wmo_agency"])?,
+            track_type: header.find(&["track_type"])?,
+            quantities: [
+                WIND.columns(&header, &VMAX)?,
+                AIR_PRESSURE.columns(&header, &PCEN)?,
+                AIR_PRESSURE.columns(&header, &["penv", "environmental_pressure", "usa_poci"])?,
+                RADIUS.columns(&header, &["rmax", "rmw", "radius_max_wind", "usa_rmw", "reunion_rmw", "bom_rmw"])?,
+            ],
             header,
         };
         if columns.time.is_none() && columns.step.is_none() {
-            columns.header.require(&["iso_time", "isotime", "tint"])?;
+            return Err(columns.header.missing(&["iso_time", "time", "dt_h"]));
         }
-        if columns.pcen.is_empty() && columns.vmax.is_empty() {
-            columns.header.require(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"])?;
+        if columns.quantities[..2].iter().all(Vec::is_empty) {
+            return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
+        }
+        if let Some(at) = columns.header.find(&["rate", "annual_rate", "frequency", "weight"])? {
+            let name = columns.header.listed(&[at]);
+            builder.warnings.add("ignored-column", format!("ignored track column {name}; use `rates=@rates.npy`"));
         }
         Ok(columns)
     }
-}
 
-/// Returns the first non-missing value among `columns`.
-fn first(row: &Row<'_>, name: &str, columns: &[usize], min: f64, max: f64) -> Result<Option<f64>, Fault> {
-    for column in columns {
+    /// Returns the first non-missing value of a quantity, and its column.
+    fn first(&self, quantity: usize, row: &Row<'_>) -> Result<Option<(f64, &Column)>, Fault> {
         // IBTrACS uses 0 for missing values.
-        if matches!(row.field(*column), "0" | "0.0") && (min > 0.0 || row.field(*column) == "0") {
-            continue;
+        for column in self.quantities[quantity].iter().filter(|column| !matches!(row.field(column.at), "0" | "0.0")) {
+            if let Some(value) = column.read(&self.header, row)? {
+                return Ok(Some((value, column)));
+            }
         }
-        let found = row.optional(name, *column, min, max)?;
-        if found.is_some() {
-            return Ok(found);
+        Ok(None)
+    }
+
+    /// Converts an agency's wind to a 1-minute sustained wind, with the factors that CLIMADA uses.
+    ///
+    /// Source: K. R. Knapp and M. C. Kruk, "Quantifying interagency differences in tropical cyclone best-track wind speed
+    /// estimates", MWR 138 (2010) 1459, table 1.
+    fn one_minute(&self, row: &Row<'_>, (knots, column): (f64, &Column), position: Option<(f64, f64)>) -> f64 {
+        let named = self.agency.map(|at| plain(row.field(at))).filter(|agency| !is_missing(agency));
+        let agency = match (column.base.strip_suffix("_wind"), named, position) {
+            _ if column.averaging.is_some() => "",
+            (Some("wmo"), Some(agency), _) => agency,
+            // The agency that is responsible for the region. The South Atlantic has none.
+            (Some("wmo"), None, Some((..0.0, lon))) if !(-70.0..10.0).contains(&wrapped(lon)) => "bom",
+            (Some("wmo"), None, Some((0.0.., lon))) if wrapped(lon) >= 100.0 => "tokyo",
+            (agency, ..) => agency.unwrap_or(""),
+        };
+        match agency {
+            "tokyo" => ((knots - 23.3) / 0.6).max(knots),
+            "reunion" | "bom" | "nadi" | "wellington" | "neumann" | "kma" => knots / TEN_MINUTES,
+            "cma" => knots / 0.871,
+            "hko" => knots / 0.9,
+            _ => knots,
         }
     }
-    Ok(None)
+
+    /// Warns if a value is in a unit that neither the file nor the column's name states.
+    fn check_unit(&self, found: Option<(f64, &Column)>, unit: &str, line: u64, builder: &mut Builder) {
+        if found.is_some_and(|(_, column)| column.unit.is_none() && UNITLESS.contains(&column.base)) {
+            builder.warnings.count("unknown-unit", ("track point", unit), format_args!("on line {line}"));
+        }
+    }
 }
 
 /// Strips the `b'…'` of a Python bytes literal.
@@ -125,13 +181,21 @@ fn basin_pressure(basin: &str) -> Option<f64> {
 
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        let Some(columns) = &self.columns else {
-            self.columns = Some(Columns::new(Header::new(row))?);
+        let Some(columns) = &mut self.columns else {
+            self.columns = Some(Columns::new(Header::new(row), builder)?);
             return Ok(());
         };
-        row.fits(&columns.header)?;
-        // Skip the units row, which has `degrees_north` or `deg_north` here.
-        if row.field(columns.lat).starts_with("deg") || columns.header.is_repeated(row) {
+        columns.header.fits(row)?;
+        // The row of units has `degrees_north` or `deg_north` here.
+        if row.field(columns.lat).starts_with("deg") {
+            return columns.quantities.iter_mut().flatten().try_for_each(|column| column.read_unit(row));
+        }
+        if columns.header.is_repeated(row) {
+            return Ok(());
+        }
+        if columns.track_type.is_some_and(|at| row.field(at).contains("spur")) {
+            let what = ("row", "of spur tracks skipped, because they would count a storm twice");
+            builder.warnings.count("duplicate-track", what, format_args!("on line {}", row.line));
             return Ok(());
         }
         // Longitudes may be unwrapped across the antimeridian in either direction.
@@ -155,19 +219,23 @@ impl FormatReader for Reader {
             (None, None) => return Err(fault(row.line, "missing-column", "missing time column")),
         };
         let id = columns.id.map_or("1", |at| plain(row.field(at)));
-        if !builder.is_current(id) {
-            // Storms are interleaved in files that are sorted by time.
-            builder.resume(row.line, id)?;
+        // Storms are interleaved in files that are sorted by time.
+        if !builder.is_current(id) && builder.resume(row.line, id)? {
+            let season = columns.season.and_then(|at| row.field(at).trim_end_matches(".0").parse::<u32>().ok());
+            let dated = if let Time::At(seconds) = time { year(seconds) } else { None };
+            builder.starts_in(season.and_then(|season| season.try_into().ok()).or(dated));
         }
-        let basin = columns.basin.and_then(|at| basin_pressure(plain(row.field(at))));
-        let found = [
-            lat,
-            lon,
-            first(row, "vmax", &columns.vmax, 0.0, VMAX_KN_MAX)?,
-            first(row, "pcen", &columns.pcen, PRESSURE.0, PRESSURE.1)?,
-            first(row, "penv", &columns.penv, PRESSURE.0, PRESSURE.1)?.or(basin),
-            first(row, "rmax", &columns.rmax, 0.0, RMAX_NM_MAX)?,
-        ];
-        builder.node(ParsedNode::new(row.line, time, found))
+        let [vmax, pcen, penv, rmax] = [0, 1, 2, 3].map(|quantity| columns.first(quantity, row));
+        let (vmax, pcen, penv, rmax) = (vmax?, pcen?, penv?, rmax?);
+        if builder.wind.needs_vmax() || pcen.is_none() {
+            let unit = "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";
+            columns.check_unit(vmax, unit, row.line, builder);
+        }
+        let unit = "assumed to have a radius in nautical miles; name the column `rmax_nm` or `rmax_km`";
+        columns.check_unit(rmax, unit, row.line, builder);
+        let vmax = vmax.map(|found| columns.one_minute(row, found, lat.zip(lon)));
+        let [pcen, penv, rmax] = [pcen, penv, rmax].map(|found| found.map(|(value, _)| value));
+        let penv = penv.or_else(|| columns.basin.and_then(|at| basin_pressure(plain(row.field(at)))));
+        builder.node(row.line, time, [lat, lon, vmax, pcen, penv, rmax])
     }
 }

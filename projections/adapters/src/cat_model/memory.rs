@@ -1,62 +1,78 @@
-//! Upper bounds on the memory for parsing the inputs, computing and checking a shard, and reducing a job.
+//! Upper bounds on the memory for parsing the inputs, computing a shard, and reducing a job.
 
-use super::exposure::POINTS_MAX;
-use super::formats::Stage;
+use super::builder::{RECORD_BYTES, STORM_BYTES, rows_max};
+use super::elt::ROW_BYTES;
+use super::exposure::{Location, counts_max};
+use super::formats::{EVENT_BYTES, ExposureBlob, Parsed, Stage, TrackBlob, YEAR_BYTES};
+use super::inputs::HUB_BYTES_MAX;
 use super::spec::Spec;
-use super::table::line_count;
-use super::tracks::{NODES_MAX, TRACKS_MAX};
-use crate::shard_size::EqualShards;
+use super::terms::Step;
+use super::tracks::TRACKS_MAX;
 use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 
-const TRACKS: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split the tracks across several jobs" };
-const EXPOSURE: MemoryCause = MemoryCause { pointer: "/spec/exposure", fix: "merge nearby exposure points" };
+const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split the tracks across several jobs" };
 const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fewer members or tracks" };
 const YEARS: MemoryCause = MemoryCause { pointer: "/spec/years_simulated", fix: "simulate fewer years" };
-const SHARD: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "set `shard_cells` to a smaller number" };
 
-/// A parsed node, in a list that grows by doubling and is then sorted and copied.
-const NODE_BYTES: u64 = 3 * 80;
-/// A track's entry in the index, and the smallest list of nodes.
-const TRACK_BYTES: u64 = 512;
-/// An exposure point, in a list that grows by doubling and is then sorted.
-const POINT_BYTES: u64 = 3 * 24;
-/// A row of the ELT, encoded and decoded, and its part of the second stage's input.
-const ROW_BYTES: u64 = 28 + 32 + 3 * 16;
-/// A row of the ELT, encoded and decoded, and its line of CSV in a buffer that grows by doubling.
-const CSV_ROW_BYTES: u64 = 28 + 32 + 3 * 120;
-/// An event's loss, and its entry in the exceedance curve, which grows by doubling and is then sorted.
-const EVENT_BYTES: u64 = 8 + 3 * 16;
-/// A year's loss, once in its batch and once among all years.
-const YEAR_BYTES: u64 = 2 * 8;
+/// The survey's grids and its map of the exposure.
+const TABLES_BYTES: u64 = 4 << 20;
+/// In the kernel: a point's position, value, peak wind and index of terms, and its share of the k-d tree.
+const POINT_BYTES: u64 = 48;
 
-/// Reserves the memory for parsing both input files, of which each line may start a track or add a point.
-pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
-    // The parser reports a file that cannot be read, at its own field.
-    let lines = |digest, max: usize| line_count(blobs, digest, max as u64).unwrap_or(0);
-    let nodes = lines(&spec.tracks, NODES_MAX);
-    let tracks = NODE_BYTES * nodes + TRACK_BYTES * nodes.min(TRACKS_MAX as u64);
-    let points = POINT_BYTES * lines(&spec.exposure, POINTS_MAX);
-    blobs.reserve(tracks + points, if tracks >= points { TRACKS } else { EXPOSURE })
+/// Returns the largest blobs that files of these sizes can be parsed into.
+pub fn parsed_max([tracks, exposure]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
+    let (count, (points, steps)) = ((tracks / 2 + 1).min(TRACKS_MAX as u64), counts_max(exposure));
+    (
+        TrackBlob { count: count as u32, nodes: (rows_max(tracks) + count) as u32, ..TrackBlob::default() },
+        ExposureBlob { points: points as u32, steps: steps as u32, ..ExposureBlob::default() },
+    )
 }
 
-/// Reserves the memory for reading the result of a shard with this many cells.
-pub fn reserve_shard(cells: u64, blobs: &dyn Blobs) -> Result<(), Fault> {
-    blobs.reserve(ROW_BYTES * cells, SHARD)
+/// Returns the memory for parsing files of these sizes, one after the other.
+fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
+    let (tracks, exposure) = parsed_max(file_bytes);
+    // Each location may be a repeat, whose line goes into a list that grows by doubling.
+    let locations = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
+    let steps = size_of::<Step>() as u64 * u64::from(exposure.steps);
+    let tracks = RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
+    TABLES_BYTES + tracks.max(locations + steps)
+}
+
+/// Reserves the memory for as much of both files as the hub parses.
+pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
+    // The parser reports a file that cannot be read, at its own field.
+    let file_bytes = [spec.tracks, spec.exposure].map(|digest| blobs.bytes(&digest).unwrap_or(0).min(HUB_BYTES_MAX));
+    blobs.reserve(parse_bytes(file_bytes) + rates_bytes(spec), FILES)
+}
+
+/// The rates as a file, decoded, and in a copy of the spec.
+fn rates_bytes(spec: &Spec) -> u64 {
+    spec.rates.as_ref().map_or(0, |rates| 3 * 8 * rates.count())
 }
 
 /// Reserves the memory for the result document.
-pub fn reserve_document(events: EqualShards, years: u64, blobs: &dyn Blobs) -> Result<(), Fault> {
-    let table = EVENT_BYTES * events.cells + CSV_ROW_BYTES * events.cells_per_shard;
-    let years = YEAR_BYTES * years;
-    blobs.reserve(table + years, if table >= years { EVENTS } else { YEARS })
+///
+/// The losses of all events and years are kept for each financial perspective. For one at a time, the events are sorted
+/// with their rates and the years are copied into batches.
+pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
+    let losses = 8 * (1 + u64::from(parsed.exposure.steps > 0));
+    let (events, years) = ((losses + 16) * events, (losses + 8) * spec.years_simulated.unwrap_or(0));
+    blobs.reserve(events + years + rates_bytes(spec), if events >= years { EVENTS } else { YEARS })
 }
 
-/// Returns the memory with which an agent computes a shard. It reads its table whole and decodes it, and its output
-/// grows by doubling and is copied for each upload.
+/// Returns the memory with which an agent computes a shard. Its output is copied for each upload.
 pub fn kernel_bytes(stage: &Stage) -> u64 {
     match stage {
-        Stage::Events(stage) => 2 * 24 * u64::from(stage.point_count) + 4 * 28 * stage.shards.cells_per_shard,
-        Stage::Years(stage) => 2 * 16 * stage.event_count + 4 * 8 * stage.shards.cells_per_shard,
+        Stage::Parse { file_bytes, .. } => parse_bytes(*file_bytes),
+        Stage::Events(stage) => {
+            let exposure = &stage.parsed.exposure;
+            let tables =
+                POINT_BYTES * u64::from(exposure.points) + size_of::<Step>() as u64 * u64::from(exposure.steps);
+            tables + 2 * ROW_BYTES as u64 * stage.shards.cells_per_shard
+        }
+        Stage::Years(stage) => {
+            EVENT_BYTES as u64 * stage.event_count + 2 * YEAR_BYTES as u64 * stage.shards.cells_per_shard
+        }
         Stage::Part { of, .. } => kernel_bytes(of),
     }
 }

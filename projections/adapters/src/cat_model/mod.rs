@@ -1,8 +1,10 @@
 //! The `cat_model` kind: a tropical cyclone catastrophe model.
 //!
-//! The first stage computes the event loss table (ELT). Each cell is one event: a historical track or one of its
-//! perturbed ensemble members. The optional second stage simulates years from the ELT, one year per cell.
+//! The main stage computes the event loss table (ELT). Each cell is one event: a track of the input file or one of its
+//! perturbed ensemble members. Before it, a single shard parses the input files unless both are small. After it, an
+//! optional stage simulates years from the ELT, one year per cell.
 
+mod builder;
 mod curves;
 mod decode;
 mod document;
@@ -12,17 +14,23 @@ pub(crate) mod fields;
 pub mod formats;
 mod gaps;
 pub mod geo;
+mod header;
 mod hurdat2;
 mod ibtracs;
+pub mod inputs;
 mod memory;
 mod plan;
 mod rates;
 pub mod result;
 pub mod spec;
+mod storm;
+mod survey;
 mod table;
+pub mod terms;
 pub(crate) mod time;
 mod track_csv;
 pub mod tracks;
+mod units;
 pub mod verify;
 pub mod vulnerability;
 pub mod wind;
@@ -39,7 +47,7 @@ use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, ShardCosts, SpecFault,
     UploadLimit,
 };
-use formats::{RESULT_BYTES_MAX, ShardResult, Stage};
+use formats::{Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
 use serde_json::Value;
 use spec::Spec;
@@ -81,14 +89,20 @@ impl Adapter for CatModel {
             let fix = Some("save a 1-D array with one rate per track using `numpy.save`".into());
             alloc::vec![SpecFault { pointer: "/spec/rates".into(), code: fault.code, detail: fault.detail, fix }]
         })?;
-        plan::read(&spec, blobs).map(drop)
+        plan::check_inputs(&spec, blobs)
     }
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec = loaded(past.spec, blobs)?;
-        match (past.stages, spec.years_simulated) {
-            ([], _) => plan::events(&spec, hints, blobs),
-            ([events], Some(years)) => plan::years(&spec, years, events, hints, blobs),
+        let Some(done) = past.stages.last() else { return plan::first(&spec, hints, blobs) };
+        match (plan::stage(done.plan), spec.years_simulated) {
+            (Stage::Parse { .. }, _) => {
+                let parsed = ShardResults::of(done).parts().next().and_then(formats::decode);
+                plan::events(&spec, parsed.expect("folded results have been checked"), hints)
+            }
+            (Stage::Events(events), Some(years)) => {
+                plan::years(&spec.with_span(events.parsed.span()), years, done, hints, blobs)
+            }
             _ => Err(Fault::new("no-stage", "the job has no further stage")),
         }
     }
@@ -111,15 +125,16 @@ impl Adapter for CatModel {
             json::object([("wind", spec.wind.name().into()), ("events_per_track", spec.cells_per_track().into())]);
         for stage in plans.iter().map(|plan| plan::stage(plan)) {
             known.extend(match stage {
+                Stage::Parse { .. } => Metadata::new(),
                 Stage::Events(stage) => json::object([
                     ("tracks", stage.grid.tracks.into()),
-                    ("points", stage.point_count.into()),
-                    ("total_value", stage.total_value.into()),
+                    ("points", stage.parsed.exposure.points.into()),
+                    ("total_value", stage.parsed.exposure.total_value.into()),
                     ("cells", stage.shards.cells.into()),
                     ("shard_cells", stage.shards.cells_per_shard.into()),
                 ]),
                 Stage::Years(stage) => json::object([
-                    ("events", stage.event_count.into()),
+                    ("events_with_loss", stage.event_count.into()),
                     ("years_simulated", stage.shards.cells.into()),
                     ("shard_years", stage.shards.cells_per_shard.into()),
                 ]),
@@ -129,8 +144,17 @@ impl Adapter for CatModel {
         known
     }
 
-    fn stage_count(&self, spec: &[u8], _first: &[u8]) -> u32 {
-        if parse_checked::<Spec>(spec).years_simulated.is_some() { 2 } else { 1 }
+    fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
+        let parses = matches!(plan::stage(first), Stage::Parse { .. });
+        u32::from(parses) + 1 + u32::from(parse_checked::<Spec>(spec).years_simulated.is_some())
+    }
+
+    fn is_permanent(&self, code: &str) -> bool {
+        code == inputs::INVALID_INPUT
+    }
+
+    fn advice(&self, _code: &str) -> &'static str {
+        "fix the file and submit the job again; only the start of a large file is validated at submission"
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
@@ -138,7 +162,8 @@ impl Adapter for CatModel {
     }
 
     fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
-        plan::stage(plan).range(shard).map(|(_, count)| count)
+        let stage = plan::stage(plan);
+        stage.range(shard).filter(|_| !matches!(stage, Stage::Parse { .. })).map(|(_, count)| count)
     }
 
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {
@@ -151,19 +176,27 @@ impl Adapter for CatModel {
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
         let stage = plan::stage(plan);
-        let cell_bytes = if matches!(stage.whole(), Stage::Years(_)) { formats::YEAR_BYTES } else { elt::ROW_BYTES };
+        if let Stage::Parse { file_bytes, .. } = stage {
+            let (tracks, exposure) = memory::parsed_max(file_bytes);
+            return UploadLimit { bytes: tracks.bytes() + exposure.bytes(), blobs: 2 };
+        }
         let cells = stage.range(shard).map_or(0, |(_, count)| count);
         // Each checkpoint repeats all cells so far.
         let blobs = forge_event::limits::CHECKPOINT_STEPS_MAX + 1;
-        UploadLimit { bytes: blobs * cells * cell_bytes as u64, blobs }
+        UploadLimit { bytes: blobs * cells * stage.cell_bytes(), blobs }
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
         verify::check(plan, shard, result)
     }
 
-    fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
-        formats::decode::<ShardResult>(result).map(|part| part.blob).into_iter().collect()
+    fn result_blobs(&self, _spec: &[u8], plan: &[u8], result: &[u8]) -> Vec<Digest> {
+        match plan::stage(plan) {
+            Stage::Parse { .. } => {
+                formats::decode(result).iter().flat_map(|p: &Parsed| [p.tracks.blob, p.exposure.blob]).collect()
+            }
+            _ => formats::decode::<ShardResult>(result).map(|part| part.blob).into_iter().collect(),
+        }
     }
 
     fn check_blobs(
@@ -178,18 +211,18 @@ impl Adapter for CatModel {
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
-        let (events, years) = match past.stages {
-            [events] => (events, None),
-            [events, years] => (events, Some(years)),
-            _ => return Err(Fault::new("no-document", "a job has one stage or two")),
-        };
-        match plan::stage(events.plan) {
-            Stage::Events(stage) => document::document(&loaded(past.spec, blobs)?, &stage, events, years, blobs),
-            _ => Err(Fault::new("no-document", "the first stage is the event loss table")),
+        for (at, done) in past.stages.iter().enumerate() {
+            if let Stage::Events(stage) = plan::stage(done.plan) {
+                return document::document(&loaded(past.spec, blobs)?, &stage, done, past.stages.get(at + 1), blobs);
+            }
         }
+        Err(Fault::new("no-document", "the job has no event loss table"))
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
+        if matches!(plan::stage(&plan.body), Stage::Parse { .. }) {
+            return (64 + ENTRY_BYTES + verify::PARSED_BYTES_MAX) as u64;
+        }
         // Allow two partial results per shard. More than that is rare.
         64 + plan.shard_count * 2 * (ENTRY_BYTES as u64 + RESULT_BYTES_MAX)
     }

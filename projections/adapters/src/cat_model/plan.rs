@@ -1,23 +1,22 @@
-//! Validates the input files and plans both stages.
+//! Validates the input files and plans the stages.
 
-use super::elt::ROW_BYTES;
-use super::exposure::{self, Point};
+use super::elt::{self, ROW_BYTES, Row};
 use super::formats::{
-    EVENT_BYTES, Events, Grid, Hazard, Payload, RATE_MAX, SHARD_CELLS_MAX, Stage, Years, decode, encode,
+    EVENT_BYTES, Events, Files, Grid, Hazard, Parsed, Payload, RATE_MAX, SHARD_CELLS_MAX, ShardResult, Stage, Work,
+    YEAR_BYTES, Years, decode, encode,
 };
+use super::inputs::{self, HUB_BYTES_MAX};
+use super::memory;
 use super::rates::Rates;
 use super::spec::Spec;
-use super::tracks::{self, TRACK_NODES_MAX, Tracks};
-use super::{elt, memory, wind};
+use super::tracks::TRACK_NODES_MAX;
 use crate::exact_sum::total;
 use crate::faults::{Faults, FileFault};
-use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use crate::shard_size::{EqualShards, cells_per_shard};
-use crate::warnings::Warnings;
 use alloc::boxed::Box;
-use alloc::format;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
@@ -26,124 +25,101 @@ use forge_projections::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, S
 pub const CELLS_MAX: u64 = 1 << 22;
 /// Maximum number of shards per stage.
 pub const SHARDS_MAX: u64 = 1 << 16;
-/// Cost per node, per exposure point near a node, and per sampled event. Measured on one 2.8 GHz core.
-const NODE_NS: u64 = 1000;
-const POINT_NS: u64 = 10;
+
+// The cost model, measured on one core with AVX-512.
+/// Parsing a byte of either file.
+const BYTE_NS: u64 = 30;
+/// Reading a track and summing an event's losses.
+const EVENT_NS: u64 = 2000;
+/// Interpolating a node and finding that no exposure is near, and perturbing it.
+const NODE_NS: u64 = 90;
+const PERTURB_NS: u64 = 1400;
+/// Setting up the wind field of a time step near the exposure.
+const NEAR_STEP_NS: u64 = 4000;
+/// A point within reach of a time step, averaged over those that are skipped and those that are not.
+const PAIR_NS: u64 = 6;
+/// Sampling a year or one of its events.
 const DRAW_NS: u64 = 300;
 
-/// The parsed inputs.
-pub struct Inputs {
-    pub tracks: Tracks,
-    pub points: Vec<Point>,
-    pub warnings: Warnings,
-}
-
-/// Parses the track and exposure files.
+/// Validates the files as far as the hub reads them, and the limits that follow.
 ///
 /// # Errors
-/// Returns every error, each pointing at its spec field. With `strict`, warnings are errors too.
-pub fn read(spec: &Spec, blobs: &dyn Blobs) -> Result<Inputs, Vec<SpecFault>> {
-    memory::reserve_inputs(spec, blobs).map_err(|fault| alloc::vec![FileFault::from(fault).at("/spec")])?;
-    let mut faults = Faults::default();
-    let (mut track_warnings, mut exposure_warnings) = (Warnings::default(), Warnings::default());
-    let tracks = tracks::read(blobs, &spec.tracks, spec.tracks_format, spec.wind, &mut track_warnings);
-    let points = exposure::read(blobs, &spec.exposure, &mut exposure_warnings);
-    for (pointer, fault) in [("/spec/tracks", tracks.as_ref().err()), ("/spec/exposure", points.as_ref().err())] {
-        if let Some(fault) = fault {
-            faults.add(pointer, fault.code, &*fault.detail, "fix the file and upload it again");
-        }
+/// Returns every error, each pointing at its spec field.
+pub fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
+    let stopped = |fault| vec![FileFault::from(fault).at("/spec")];
+    memory::reserve_inputs(spec, blobs).map_err(stopped)?;
+    let parsed = inputs::check(&Files::of(spec), blobs)?;
+    if blobs.bytes(&spec.tracks).map_err(stopped)? <= HUB_BYTES_MAX {
+        check_limits(spec, &parsed)?;
     }
-    for (pointer, warnings) in [("/spec/tracks", &track_warnings), ("/spec/exposure", &exposure_warnings)] {
-        for fault in warnings.faults().filter(|_| spec.strict) {
-            faults.add(pointer, fault.code, fault.detail, "fix the file, or turn off `strict`");
-        }
-    }
-    if let Ok(tracks) = &tracks {
-        check_tracks(spec, tracks, &mut faults);
-    }
-    let read = tracks.ok().zip(points.ok());
-    track_warnings.append(exposure_warnings);
-    faults.finish(read.map(|(tracks, points)| Inputs { tracks, points, warnings: track_warnings }))
+    // A job whose result this hub could never compute is rejected before it costs anything.
+    let events = (u64::from(parsed.tracks.count) * spec.cells_per_track()).min(CELLS_MAX);
+    memory::reserve_document(spec, events, &parsed, blobs).map_err(stopped)
 }
 
-fn check_tracks(spec: &Spec, tracks: &Tracks, faults: &mut Faults) {
-    let count = tracks.len();
-    if spec.strict && tracks.notes.capped > 0 {
-        let detail = format!(
-            "central pressure exceeds environmental pressure at {}",
-            counted(tracks.notes.capped.into(), "track point")
-        );
-        faults.add("/spec/tracks", "out-of-range", detail, "fix the file, or turn off `strict`");
-    }
-    if (count as u64).saturating_mul(spec.cells_per_track()) > CELLS_MAX {
+/// Checks the limits that depend on all tracks.
+fn check_limits(spec: &Spec, parsed: &Parsed) -> Result<(), Vec<SpecFault>> {
+    let (mut faults, count, spec) = (Faults::default(), parsed.tracks.count as usize, spec.with_span(parsed.span()));
+    if count as u64 * spec.cells_per_track() > CELLS_MAX {
         let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
         let detail = format!("{count} tracks with their members exceed the limit of {CELLS_MAX} events");
-        faults.add("/spec/members", "out-of-range", detail, &format!("use at most {most} members"));
+        faults.add("/spec/members", "out-of-range", detail, &format!("use `members={most}` or fewer"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
         && rates.len() != count
     {
         let detail = format!("got {} rates for {count} tracks", rates.len());
         faults.add("/spec/rates", "length-mismatch", detail, "provide one rate per track, in file order");
-        return;
-    }
-    let n = spec.cells_per_track() as f64;
-    let rate = total((0..count).map(|track| spec.cell_rate(track) * n));
-    if spec.years_simulated.is_some() && rate > RATE_MAX {
-        let pointer = if spec.years.is_some() { "/spec/years" } else { "/spec/rates" };
-        let detail = format!("the total rate of {rate:?} events per year exceeds the simulation limit of {RATE_MAX}");
-        faults.add(pointer, "out-of-range", detail, "lower the rates, increase `years`, or omit `years_simulated`");
-    }
-    if let Some(dt_h) = spec.dt_h {
-        let hours = tracks.each().map(|nodes| nodes.iter().map(|n| n.dt_h).sum::<f64>()).fold(0.0, f64::max);
-        if tracks::resampled_count(hours, dt_h) > TRACK_NODES_MAX as f64 {
+    } else if spec.years_simulated.is_some() {
+        let rate = total((0..count).map(|track| spec.cell_rate(track) * spec.cells_per_track() as f64));
+        if rate > RATE_MAX {
+            let pointer = if spec.years.is_some() { "/spec/years" } else { "/spec/rates" };
             let detail =
-                format!("resampling a {hours:?}-hour track would exceed the limit of {TRACK_NODES_MAX} track points");
-            faults.add(
-                "/spec/dt_h",
-                "out-of-range",
-                detail,
-                &format!("use at least {:?}", hours / (TRACK_NODES_MAX as f64 - 1.0)),
-            );
+                format!("the total rate of {rate:?} events per year exceeds the simulation limit of {RATE_MAX}");
+            faults.add(pointer, "out-of-range", detail, "lower the rates, increase `years`, or omit `years_simulated`");
         }
     }
+    if parsed.track_nodes_max > TRACK_NODES_MAX as u64 {
+        let nodes = parsed.track_nodes_max;
+        let detail =
+            format!("a resampled track would have {nodes} points, which exceeds the limit of {TRACK_NODES_MAX}");
+        let step = spec.dt_h.unwrap_or(1.0) * nodes as f64 / (TRACK_NODES_MAX - 1) as f64;
+        let fix = format!("use `dt_h={}` or more", libm::ceil(100.0 * step) / 100.0);
+        faults.add("/spec/dt_h", "out-of-range", detail, &fix);
+    }
+    faults.finish(Some(()))
+}
+
+/// Plans the first stage: the ELT if the hub may parse both files itself, and otherwise a shard that parses them.
+///
+/// # Errors
+/// Fails if an input is invalid. [`check_inputs`] normally catches this at submission.
+pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+    let (files, file_bytes) = (Files::of(spec), [blobs.bytes(&spec.tracks)?, blobs.bytes(&spec.exposure)?]);
+    if file_bytes.iter().any(|bytes| *bytes > HUB_BYTES_MAX) {
+        return Ok(Plan { shard_count: 1, body: encode(&Stage::Parse { files, file_bytes }), last: false });
+    }
+    memory::reserve_inputs(spec, blobs)?;
+    events(spec, inputs::parse(&files, blobs)?, hints)
 }
 
 /// Plans the ELT stage.
 ///
 /// # Errors
-/// Fails if an input is invalid. [`read`] normally catches this at submission.
-pub fn events(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let inputs = read(spec, blobs).map_err(|faults| {
-        let first = faults.into_iter().next().expect("a rejection has at least one fault");
-        Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
+/// Fails if the tracks exceed a limit.
+pub fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
+    check_limits(spec, &parsed).map_err(|faults| {
+        let SpecFault { pointer, code, detail, fix } = &faults[0];
+        Fault::new(code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;
-    let Inputs { tracks, points, warnings } = inputs;
-    let (tracks_digest, _) = blobs.put(&mut tracks.encode().map(Ok))?;
-    let (points_digest, _) = blobs.put(&mut exposure::encode(&points).map(Ok))?;
-    let grid = Grid::new(spec, tracks.len() as u32);
-    let steps = match spec.dt_h {
-        None => tracks.nodes().len() as u64,
-        Some(dt_h) => (tracks.nodes().iter().map(|n| n.dt_h).sum::<f64>() / dt_h) as u64,
-    };
-    let nodes = steps / tracks.len() as u64 + 1;
-    let stage = Events {
-        shards: equal_shards(grid.cells(), event_ns(nodes, points.len() as u64), hints),
-        grid,
-        tracks: tracks_digest,
-        points: points_digest,
-        point_count: points.len() as u32,
-        total_value: total(points.iter().map(|p| p.value)),
-        nodes,
-        wind_max: wind::bound(spec.wind, tracks.nodes()),
-        notes: tracks.notes,
-        warnings: warnings.texts(),
-    };
-    let (shards, body) = (stage.shards, encode(&Stage::Events(stage)));
+    let (grid, event_ns) = (Grid::new(spec, parsed.tracks.count), event_ns(spec, &parsed));
+    let shards = equal_shards(grid.cells(), event_ns, hints);
+    let body = encode(&Stage::Events(Events { shards, grid, parsed, event_ns }));
     Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
 }
 
-/// Plans the year simulation from the finished ELT.
+/// Plans the year simulation from the finished ELT. Events without a loss are left out, which does not change the
+/// distribution of a Poisson sum.
 ///
 /// # Errors
 /// Fails if a blob cannot be read or written.
@@ -154,46 +130,43 @@ pub fn years(
     hints: PlanHints,
     blobs: &dyn Blobs,
 ) -> Result<Plan, Fault> {
-    memory::reserve_shard(stage(done.plan).shards().cells_per_shard, blobs)?;
-    let (mut rate, mut loss_min, mut count) = (0.0, f64::INFINITY, 0);
-    let parts = ShardResults::of(done);
-    let mut parts = parts.parts().map(|part| {
+    let (mut rate, mut loss_min) = (0.0, f64::INFINITY);
+    let results = ShardResults::of(done);
+    let (events, bytes) = blobs.put(&mut records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let mut bytes = Vec::new();
-        for row in elt_part(part, blobs)? {
+        for row in piece?.iter().map(Row::decode).filter(|row| row.ground_up > 0.0) {
             rate += spec.cell_rate(row.track as usize);
-            count += 1;
-            if row.loss > 0.0 {
-                loss_min = row.loss.min(loss_min);
-            }
-            bytes.extend_from_slice(&row.loss.to_le_bytes());
-            bytes.extend_from_slice(&f64::to_le_bytes(rate));
+            loss_min = row.ground_up.min(loss_min);
+            bytes.extend([row.loss, row.ground_up, rate].into_iter().flat_map(f64::to_le_bytes));
         }
         Ok(bytes)
-    });
-    let (events, bytes) = blobs.put(&mut parts)?;
-    drop(parts);
-    assert_eq!(bytes, count * EVENT_BYTES as u64, "an event has a loss and a rate");
+    }))?;
     let stage = Years {
         shards: equal_shards(years, year_ns(rate), hints),
         events,
-        event_count: count,
+        event_count: bytes / EVENT_BYTES as u64,
         rate,
         loss_min: if loss_min.is_finite() { loss_min } else { 0.0 },
     };
     Ok(Plan { shard_count: stage.shards.count(), body: encode(&Stage::Years(stage)), last: true })
 }
 
-/// Reads the ELT rows of a first-stage result.
-///
-/// # Errors
-/// Fails if the blob cannot be read.
-pub fn elt_part(result: &[u8], blobs: &dyn Blobs) -> Result<Vec<elt::Row>, Fault> {
-    let part: super::formats::ShardResult = decode(result).expect("folded results have been checked");
-    Ok(elt::rows(&blobs.whole(&part.blob, part.cells * ROW_BYTES as u64)?))
+/// Reads the rows or years of a finished stage, in order and in pieces.
+pub fn records<const BYTES: usize>(
+    results: &ShardResults,
+    blobs: &dyn Blobs,
+) -> impl Iterator<Item = Result<Vec<[u8; BYTES]>, Fault>> {
+    results.parts().flat_map(move |result| {
+        let part: ShardResult = decode(result).expect("folded results have been checked");
+        elt::pieces(blobs, part.blob, part.cells)
+    })
 }
 
-fn event_ns(nodes: u64, points: u64) -> u64 {
-    nodes.saturating_mul(points * POINT_NS + NODE_NS)
+fn event_ns(spec: &Spec, parsed: &Parsed) -> u64 {
+    let Work { nodes, near_steps, pairs } = parsed.work;
+    let node_ns = NODE_NS + PERTURB_NS * u64::from(spec.members) / spec.cells_per_track();
+    let parts = [nodes.saturating_mul(node_ns), near_steps.saturating_mul(NEAR_STEP_NS), pairs.saturating_mul(PAIR_NS)];
+    (parts.into_iter().fold(0, u64::saturating_add) / u64::from(parsed.tracks.count)).saturating_add(EVENT_NS)
 }
 
 fn year_ns(rate: f64) -> u64 {
@@ -216,6 +189,7 @@ pub fn stage(body: &[u8]) -> Stage {
 impl Stage {
     fn shards(&self) -> EqualShards {
         match self {
+            Stage::Parse { .. } => EqualShards { cells: 1, cells_per_shard: 1 },
             Stage::Events(stage) => stage.shards,
             Stage::Years(stage) => stage.shards,
             Stage::Part { count, .. } => EqualShards { cells: *count, cells_per_shard: *count },
@@ -248,6 +222,7 @@ impl Stage {
     pub fn payload(&self, spec: &Spec, shard: ShardIndex) -> Payload {
         let (first, count) = self.range(shard).expect("shard index in range");
         match self.whole() {
+            Stage::Parse { files, .. } => Payload::Parse(*files),
             Stage::Events(stage) => Payload::Events {
                 hazard: Hazard {
                     wind: spec.wind,
@@ -259,9 +234,8 @@ impl Stage {
                     stream: spec.stream,
                 },
                 grid: stage.grid,
-                tracks: stage.tracks,
-                points: stage.points,
-                point_count: stage.point_count,
+                tracks: stage.parsed.tracks,
+                exposure: stage.parsed.exposure,
                 first,
                 count,
             },
@@ -280,8 +254,9 @@ impl Stage {
     /// Returns the blobs that shards read, sorted.
     pub fn blobs(&self) -> Vec<Digest> {
         let mut blobs = match self {
-            Stage::Events(stage) => alloc::vec![stage.tracks, stage.points],
-            Stage::Years(stage) => alloc::vec![stage.events],
+            Stage::Parse { files, .. } => vec![files.tracks, files.exposure],
+            Stage::Events(stage) => vec![stage.parsed.tracks.blob, stage.parsed.exposure.blob],
+            Stage::Years(stage) => vec![stage.events],
             Stage::Part { of, .. } => of.blobs(),
         };
         blobs.sort();
@@ -289,10 +264,16 @@ impl Stage {
         blobs
     }
 
+    /// Size of an event or a year in the blob of a result.
+    pub fn cell_bytes(&self) -> u64 {
+        (if matches!(self.whole(), Stage::Years(_)) { YEAR_BYTES } else { ROW_BYTES }) as u64
+    }
+
     /// Estimated run time of one cell.
     fn cell_ns(&self) -> u64 {
         match self {
-            Stage::Events(stage) => event_ns(stage.nodes, u64::from(stage.point_count)),
+            Stage::Parse { file_bytes: [tracks, exposure], .. } => (tracks + exposure) * BYTE_NS,
+            Stage::Events(stage) => stage.event_ns,
             Stage::Years(stage) => year_ns(stage.rate),
             Stage::Part { of, .. } => of.cell_ns(),
         }

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause};
 use serde::{Deserialize, Serialize};
 
 /// Maximum annual rate of a single track.
@@ -22,6 +22,11 @@ pub enum Rates {
 }
 
 impl Rates {
+    /// Returns the number of rates in memory.
+    pub fn count(&self) -> u64 {
+        if let Rates::Each(rates) = self { rates.len() as u64 } else { 0 }
+    }
+
     /// Loads the rates if they are in a blob.
     ///
     /// # Errors
@@ -33,6 +38,9 @@ impl Rates {
             let detail = format!("expected a 1-D array of at most {TRACKS_MAX} rates, got shape {:?}", header.shape);
             return Err(Fault::new("npy-shape", detail));
         }
+        // The file, the decoded rates, and a copy of them while a stage is planned.
+        let cause = MemoryCause { pointer: "/spec/rates", fix: "split the tracks across several jobs" };
+        blobs.reserve(3 * 8 * header.count(), cause)?;
         let bytes = blobs.whole(&digest, TRACKS_MAX as u64 * 8 + HEADER_BYTES_MAX)?;
         let mut rates = vec![0.0; header.count() as usize];
         header.number.decode(&bytes[header.data_start as usize..], &mut rates);

@@ -1,6 +1,6 @@
 //! The result document of a `cat_model` job.
 
-use crate::fields::{Field, Type, number, required};
+use crate::fields::{Field, Type, number, optional, required};
 use crate::results::format::{counted, grouped, large, rounded};
 use crate::results::report::{Chart, Content, Report, Series, Summary, Table};
 use crate::results::{Document, File, Float, list_of, unsigned, warnings_field};
@@ -15,14 +15,25 @@ use serde_json::Value;
 pub struct CatModelResult {
     pub cells: u64,
     pub total_value: Float,
+    pub years: Option<f64>,
+    pub elt: File,
+    /// After deductibles and limits.
+    #[serde(flatten)]
+    pub gross: Losses,
+    /// Before them; `None` if the exposure has none.
+    pub ground_up: Option<Losses>,
+    pub warnings: Vec<String>,
+}
+
+/// The statistics of one financial perspective.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Losses {
     pub aal: Float,
     pub aal_stderr: Float,
-    pub elt: File,
     pub oep: Vec<Loss>,
     pub frequency: Vec<Loss>,
     pub aep: Vec<AggregateLoss>,
     pub tvar: Vec<TailLoss>,
-    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -68,16 +79,13 @@ impl Document for CatModelResult {
             float("low", "Lower bound of the 95% confidence interval."),
             float("high", "Upper bound; infinite if too few years were simulated."),
         ];
-        vec![
-            required("cells", unsigned(), "Number of events: all tracks and their perturbed copies."),
-            float("total_value", "Total value of the exposure."),
+        let losses = vec![
             float("aal", "Average annual loss (AAL)."),
             float(
                 "aal_stderr",
                 "Standard error of the AAL. It reflects the perturbations only, not the length of the historical record, \
                  and is NaN without perturbed copies.",
             ),
-            required("elt", File::describe(), "Event loss table (ELT) as CSV."),
             curve("oep", "Occurrence exceedance probability (OEP) curve: the largest event loss in a year.", &[]),
             curve("frequency", "Exceedance frequency curve: the event loss exceeded once per return period.", &[]),
             curve(
@@ -90,37 +98,58 @@ impl Document for CatModelResult {
                 "Tail value at risk (TVaR): the mean annual loss beyond the AEP loss. Empty without `years_simulated`.",
                 &[float("stderr", "Standard error; NaN if too few years were simulated.")],
             ),
-            warnings_field(),
-        ]
+        ];
+        let mut fields = vec![
+            required("cells", unsigned(), "Number of events: all tracks and their perturbed copies."),
+            float("total_value", "Total value of the exposure."),
+            optional("years", number(), "Length of the record that the rates are based on; `null` with `rates`.")
+                .unit("years"),
+            required(
+                "elt",
+                File::describe(),
+                "Event loss table (ELT) as CSV, with each event's annual `rate`, gross `loss` and `ground_up_loss`.",
+            ),
+        ];
+        fields.extend(losses.clone());
+        let ground_up = "Losses before deductibles and limits, if the exposure has any. The other losses are gross.";
+        fields.extend([optional("ground_up", Type::Object(losses), ground_up), warnings_field()]);
+        fields
     }
 
     fn summary(&self) -> Summary {
-        let aal = self.aal();
+        let aal = self.gross.aal();
         Summary { unit: aal.unit + " per year", ..aal }
     }
 
     fn report(&self, _spec: &Value, _metadata: &Metadata) -> Report {
-        let error = if self.aal_stderr.finite().is_some() { " ± one standard error" } else { "" };
-        let caption = format!("Average annual loss (AAL){error}");
+        let error = if self.gross.aal_stderr.finite().is_some() { " ± one standard error" } else { "" };
+        let caption = format!("Average annual {}loss (AAL){error}", self.ground_up.as_ref().map_or("", |_| "gross "));
         let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
-        report.statistic("AAL", self.aal().to_string());
+        report.statistic("AAL", self.gross.aal().to_string());
+        if let Some(ground_up) = &self.ground_up {
+            report.statistic("Ground-up AAL", ground_up.aal().to_string());
+        }
         report.statistic("Total exposure", large(self.total_value.0));
         report.statistic("Events", grouped(self.cells));
         report.file("elt", "Event loss table", "csv", self.elt);
         report.plot_hint = Some("submit the job with `return_periods=[10,50,100]` to get EP curves");
-        if !self.oep.is_empty() {
-            report.section("EP curves", Content::Chart(self.chart(), self.table()));
+        let sections = match &self.ground_up {
+            None => vec![("EP curves", &self.gross)],
+            Some(ground_up) => vec![("Gross EP curves", &self.gross), ("Ground-up EP curves", ground_up)],
+        };
+        for (title, losses) in sections.into_iter().filter(|(_, losses)| !losses.oep.is_empty()) {
+            report.section(title, Content::Chart(losses.chart(self.cells), losses.table()));
         }
         report
     }
 }
 
-impl CatModelResult {
+impl Losses {
     fn aal(&self) -> Summary {
         Summary::estimate(self.aal.0, self.aal_stderr.finite())
     }
 
-    fn chart(&self) -> Chart {
+    fn chart(&self, events: u64) -> Chart {
         let aep = Series {
             name: "AEP (annual total), with 95% CI".into(),
             points: self.aep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
@@ -133,7 +162,7 @@ impl CatModelResult {
         };
         let unbounded = self.aep.iter().find(|row| row.high.finite().is_none()).map(|row| rounded(row.return_period));
         let unbounded = unbounded.map(|years| format!("Too few simulated years for a CI at {years} years and beyond"));
-        let totals = [counted(self.cells, "event"), format!("AAL {}", self.aal())];
+        let totals = [counted(events, "event"), format!("AAL {}", self.aal())];
         Chart {
             x_label: "Return period (years)".into(),
             y_label: "Loss".into(),

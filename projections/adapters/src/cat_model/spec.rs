@@ -30,9 +30,12 @@ pub(super) const WIND_NAMES: [&str; 4] = ["H08", "H80", "H10", "ER11"];
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
+    /// Detected from the first row.
+    Auto,
     Csv,
     Hurdat2,
     Ibtracs,
+    Storm,
 }
 
 /// Wind field model.
@@ -66,14 +69,15 @@ pub struct Spec {
     pub include_original: bool,
     /// `None` if `members` is 0.
     pub perturb: Option<Perturb>,
-    /// Resampling step in hours, or `None` to use the nodes as given.
+    /// Resampling step in hours, or 0 to use the nodes as given. With `None`, each segment is divided into equal steps
+    /// of at most an hour, and those again as [`steps_in_hour`](super::wind::steps_in_hour) says.
     pub dt_h: Option<f64>,
     pub wind: Wind,
     /// In m/s.
     pub wind_threshold: f64,
     #[serde(with = "VulnerabilityJson")]
     pub vulnerability: Vulnerability,
-    /// Record length, which sets every track's annual rate to `1/years`. Exactly one of this and `rates` is set.
+    /// Record length, which sets every track's annual rate to `1/years`. At most one of this and `rates` is set.
     pub years: Option<f64>,
     pub rates: Option<Rates>,
     pub years_simulated: Option<u64>,
@@ -99,12 +103,17 @@ impl Spec {
         u64::from(self.members) + u64::from(self.include_original)
     }
 
+    /// Sets `years` to the span of the tracks, or to 1 if they have no dates, unless the rates are given.
+    pub fn with_span(&self, span: Option<f64>) -> Spec {
+        Spec { years: self.years.or(self.rates.is_none().then(|| span.unwrap_or(1.0))), ..self.clone() }
+    }
+
     /// Returns the annual rate of each of a track's events.
     pub fn cell_rate(&self, track: usize) -> f64 {
         let lambda = match (&self.rates, self.years) {
             (Some(Rates::Each(rates)), _) => rates.get(track).copied().unwrap_or(0.0),
             (None, Some(years)) => 1.0 / years,
-            _ => panic!("rates must be loaded first"),
+            _ => panic!("the rates or the span of the tracks must be loaded first"),
         };
         lambda / self.cells_per_track() as f64
     }
@@ -115,27 +124,18 @@ impl Spec {
         let mut spec: Spec = describe().read(&without_minus_zero(value), faults)?;
         if spec.cells_per_track() == 0 {
             let detail = "the event set is empty because `members` is 0 and `include_original` is false";
-            let fix = "set `members` to at least 1, or set `include_original` to true";
+            let fix = "set `members=1` or more, or `include_original=true`";
             faults.add("/spec/members", "out-of-range", detail, fix);
         }
         spec.perturb = spec.perturb.filter(|_| spec.members > 0);
         check_vulnerability(&spec.vulnerability, faults);
-        match (&spec.years, &spec.rates) {
-            (None, None) => {
-                let detail = "either `years` or `rates` is required to set the event frequencies";
-                let fix = "set `years` to the length of the record that the tracks cover";
-                faults.add("/spec/years", "missing-field", detail, fix);
-            }
-            (Some(_), Some(_)) => {
-                let detail = "`years` and `rates` are mutually exclusive";
-                faults.add("/spec/rates", "conflict", detail, "remove one of them");
-            }
-            _ => {}
+        if spec.years.is_some() && spec.rates.is_some() {
+            faults.add("/spec/rates", "conflict", "`years` and `rates` are mutually exclusive", "remove one of them");
         }
         faults.check_ascending("/spec/return_periods", &spec.return_periods);
         if canonical(&spec).len() > INLINE_BYTES_MAX {
             let detail = format!("the spec exceeds {INLINE_BYTES_MAX} bytes");
-            let fix = "upload the rates as a `.npy` file, or use `years` instead";
+            let fix = "upload the rates as a file with `rates=@rates.npy`, or use `years` instead";
             faults.add("/spec/rates", "too-large-inline", detail, fix);
         }
         Some(spec)
@@ -150,7 +150,7 @@ fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
                 "/spec/vulnerability/v_half",
                 "out-of-range",
                 detail,
-                "Emanuel (2011) uses `v_threshold` 25.7 and `v_half` 74.7",
+                "Emanuel (2011) uses `vulnerability.v_threshold=25.7` and `vulnerability.v_half=74.7`",
             );
         }
         Vulnerability::Table { v, mdr } if v.len() != mdr.len() || v.is_empty() => {

@@ -19,7 +19,7 @@ pub const ROW_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of fields per row.
 const FIELDS_MAX: usize = 1024;
 /// Maximum file size.
-pub const TEXT_BYTES_MAX: u64 = 512 * 1024 * 1024;
+pub const TEXT_BYTES_MAX: u64 = 2 << 30;
 /// Must be even, so that a chunk never splits a UTF-16 code unit.
 const CHUNK_BYTES: u64 = 256 * 1024;
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -35,45 +35,27 @@ pub fn fault(line: u64, code: &'static str, detail: &str) -> Fault {
 /// A callback that receives each row.
 pub type RowHandler<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<(), Fault>;
 
-/// Returns an upper bound on the number of rows that [`each_row`] finds in a blob, or `max` if that is less.
-///
-/// # Errors
-/// Fails if the blob cannot be read.
-pub fn line_count(blobs: &dyn Blobs, digest: &Digest, max: u64) -> Result<u64, Fault> {
-    let bytes = blobs.bytes(digest)?.min(TEXT_BYTES_MAX);
-    let (mut buffer, mut first, mut count, mut previous) = (Vec::new(), 0, 1, 0);
-    while first < bytes && count < max {
-        buffer.resize((bytes - first).min(CHUNK_BYTES) as usize, 0);
-        blobs.read(digest, first, &mut buffer)?;
-        for byte in &buffer {
-            count += u64::from(*byte == b'\r' || (*byte == b'\n' && previous != b'\r'));
-            previous = *byte;
-        }
-        first += buffer.len() as u64;
-    }
-    Ok(count.min(max))
-}
-
-/// Calls `on_row` for every row of a blob, including the header.
+/// Calls `on_row` for every row within the first `bytes_max` bytes of a blob, including the header. Returns whether
+/// that was the whole blob.
 ///
 /// # Errors
 /// Fails if the blob is missing, too large or not valid CSV, or if `on_row` fails.
-pub fn each_row(blobs: &dyn Blobs, digest: &Digest, on_row: RowHandler<'_>) -> Result<(), Fault> {
+pub fn each_row(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64, on_row: RowHandler<'_>) -> Result<bool, Fault> {
     let bytes = blobs.bytes(digest)?;
     if bytes > TEXT_BYTES_MAX {
-        let detail = format!("{digest} is {bytes} bytes, which exceeds the limit of {TEXT_BYTES_MAX}");
+        let detail = format!("the file is {bytes} bytes long, which exceeds the limit of {TEXT_BYTES_MAX}");
         return Err(Fault::new("blob-too-large", detail));
     }
-    let mut rows = Rows::default();
-    let mut buffer = Vec::new();
-    let mut first = 0;
-    while first < bytes {
-        buffer.resize((bytes - first).min(CHUNK_BYTES) as usize, 0);
+    let (mut rows, mut buffer, end) = (Rows::default(), Vec::new(), bytes.min(bytes_max));
+    for first in (0..end).step_by(CHUNK_BYTES as usize) {
+        buffer.resize((end - first).min(CHUNK_BYTES) as usize, 0);
         blobs.read(digest, first, &mut buffer)?;
         rows.feed(&buffer, on_row)?;
-        first += buffer.len() as u64;
     }
-    rows.finish(on_row)
+    if end == bytes {
+        rows.finish(on_row)?;
+    }
+    Ok(end == bytes)
 }
 
 /// Splits chunks of text into rows.
@@ -171,7 +153,7 @@ impl Rows {
 
     fn emit(&mut self, line: u64, on_row: RowHandler<'_>) -> Result<(), Fault> {
         let bytes = &self.row[..self.row_bytes];
-        if bytes.iter().any(|b| b.is_ascii_control() && !b.is_ascii_whitespace()) {
+        if bytes.iter().fold(false, |found, b| found | (b.is_ascii_control() & !b.is_ascii_whitespace())) {
             return Err(fault(line, "not-text", "found binary data in a text file"));
         }
         // An unclosed quote would swallow the following rows.
@@ -179,18 +161,16 @@ impl Rows {
             return Err(fault(line, "unclosed-quote", "unclosed quote on or before this line"));
         }
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
-        let fields = starts.zip(&self.ends[..self.fields]).map(|(start, end)| &bytes[start..*end]);
-        let utf8: Result<Vec<&str>, _> = fields.clone().map(core::str::from_utf8).collect();
+        let ranges = starts.zip(&self.ends[..self.fields]).map(|(start, end)| start..*end);
         let latin1: Vec<String>;
-        let fields = match utf8 {
-            Ok(fields) => fields,
-            Err(_) => {
-                latin1 = fields.map(|field| field.iter().map(|byte| char::from(*byte)).collect()).collect();
-                latin1.iter().map(String::as_str).collect()
-            }
-        };
-        // RFC 4180 does not allow a space before the opening quote, but it is common.
-        let fields: Vec<&str> = fields.into_iter().map(|field| field.trim().trim_matches('"').trim()).collect();
+        let mut fields: Vec<&str> = Vec::with_capacity(self.fields);
+        if let Ok(text) = core::str::from_utf8(bytes) {
+            fields.extend(ranges.clone().map_while(|range| text.get(range)).map(trimmed));
+        }
+        if fields.len() != self.fields {
+            latin1 = ranges.map(|range| bytes[range].iter().map(|byte| char::from(*byte)).collect()).collect();
+            fields = latin1.iter().map(|field| trimmed(field)).collect();
+        }
         if fields.iter().all(|field| field.is_empty()) {
             return Ok(());
         }
@@ -209,6 +189,14 @@ impl Rows {
             }
         }
         on_row(&row(fields))
+    }
+}
+
+/// Trims whitespace and quotes. RFC 4180 does not allow a space before the opening quote, but it is common.
+fn trimmed(field: &str) -> &str {
+    match field.as_bytes() {
+        [b'#'..=b'~', .., b'#'..=b'~'] | [b'#'..=b'~'] => field,
+        _ => field.trim().trim_matches('"').trim(),
     }
 }
 
@@ -250,23 +238,13 @@ impl Row<'_> {
         self.fields.len()
     }
 
+    pub fn fields(&self) -> &[&str] {
+        &self.fields
+    }
+
     /// Returns a field, or an empty string past the end, because some tools omit trailing empty fields.
     pub fn field(&self, at: usize) -> &str {
         self.fields.get(at).copied().unwrap_or("")
-    }
-
-    /// Checks that the row has no more fields than the header.
-    ///
-    /// # Errors
-    /// Fails with `bad-line` if it does.
-    pub fn fits(&self, header: &Header) -> Result<(), Fault> {
-        match self.fields.iter().rposition(|field| !field.is_empty()) {
-            Some(last) if last >= header.count() => {
-                let detail = format!("found {} fields, but the header has {}", last + 1, header.count());
-                Err(fault(self.line, "bad-line", &detail))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Parses `text`, which comes from this row, as a finite number.
@@ -274,11 +252,12 @@ impl Row<'_> {
     /// # Errors
     /// Fails with `bad-number` or `not-finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
-        let shown = crate::faults::excerpt(text);
-        let bad = |why: &str| Err(fault(self.line, "bad-number", &format!("`{name}` is `{shown}`, {why}")));
-        let mark = text.chars().find(|c| matches!(c, '.' | ','));
+        let shown = || crate::faults::excerpt(text);
+        let bad = |why: &str| Err(fault(self.line, "bad-number", &format!("`{name}` is `{}`, {why}", shown())));
+        let mut marks = text.bytes().filter(|byte| matches!(byte, b'.' | b','));
+        let mark = marks.next().map(char::from);
         let is_comma = mark == Some(',');
-        if text.matches(['.', ',']).count() > 1 || (is_comma && self.separator == b',') {
+        if marks.next().is_some() || (is_comma && self.separator == b',') {
             return bad("which is not a number; remove any thousands separators");
         }
         let plain = if is_comma { Cow::Owned(text.replace(',', ".")) } else { Cow::Borrowed(text) };
@@ -291,7 +270,7 @@ impl Row<'_> {
         if value.is_finite() {
             return Ok(value);
         }
-        Err(fault(self.line, "not-finite", &format!("`{name}` is `{shown}`, but must be finite")))
+        Err(fault(self.line, "not-finite", &format!("`{name}` is `{}`, but must be finite", shown())))
     }
 
     /// Parses a column as a number in `min..=max`.
@@ -323,59 +302,6 @@ impl Row<'_> {
         let detail = format!("`{name}` is {value:?}; it must be between {min:?} and {max:?}");
         Err(fault(self.line, "out-of-range", &detail))
     }
-}
-
-/// Column names, lowercased and with spaces and hyphens replaced by `_`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Header(Vec<String>);
-
-impl Header {
-    pub fn new(row: &Row<'_>) -> Header {
-        Header(row.fields.iter().map(|field| name(field)).collect())
-    }
-
-    /// Whether a row repeats the header, as in concatenated files.
-    pub fn is_repeated(&self, row: &Row<'_>) -> bool {
-        // This runs for every row, so compare lengths before allocating.
-        self.0
-            .iter()
-            .enumerate()
-            .all(|(at, column)| row.field(at).len() == column.len() && name(row.field(at)) == *column)
-    }
-
-    /// Number of columns.
-    pub fn count(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns the index of the first of `names` that is a column.
-    ///
-    /// # Errors
-    /// Fails with `duplicate-column` if that name appears twice. Duplicates among unused columns are fine.
-    pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
-        let found = names.iter().find_map(|name| self.0.iter().position(|column| column == name));
-        match found.filter(|at| self.0[at + 1..].contains(&self.0[*at])) {
-            Some(at) => Err(Fault::new("duplicate-column", format!("duplicate column `{}`", self.0[at]))),
-            None => Ok(found),
-        }
-    }
-
-    /// Like [`Header::find`], for a required column.
-    ///
-    /// # Errors
-    /// Fails with `missing-column` or `duplicate-column`.
-    pub fn require(&self, names: &[&str]) -> Result<usize, Fault> {
-        self.find(names)?.ok_or_else(|| {
-            let present: Vec<_> = self.0.iter().take(12).map(|name| crate::faults::excerpt(name)).collect();
-            let detail =
-                format!("missing column `{}`; the header has `{}`", names.join("` or `"), present.join("`, `"));
-            Fault::new("missing-column", detail)
-        })
-    }
-}
-
-fn name(field: &str) -> String {
-    field.to_ascii_lowercase().replace([' ', '-'], "_")
 }
 
 #[cfg(test)]

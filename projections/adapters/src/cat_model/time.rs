@@ -24,6 +24,12 @@ pub fn compact(date: &str, time: &str) -> Option<i64> {
 
 /// Parses an ISO 8601 time such as `1992-08-16 18:00`, or `1992081618`, into Unix time rounded to the second.
 pub fn iso(text: &str) -> Option<i64> {
+    // The usual form needs none of the repairs below, which matters for millions of rows.
+    if text.len() == 19
+        && let Ok(time) = DateTime::strptime("%Y-%m-%d %H:%M:%S", text)
+    {
+        return seconds(time);
+    }
     let text = UTC.iter().find_map(|zone| text.strip_suffix(zone)).unwrap_or(text);
     let text = text.trim_end().replace('T', " ");
     // pandas writes integers as `1992081618.0` if their column has missing values.
@@ -35,6 +41,11 @@ pub fn iso(text: &str) -> Option<i64> {
         return Some(iso(date)? + DAY_S);
     }
     seconds(FORMATS.iter().find_map(|format| DateTime::strptime(format, text).ok())?)
+}
+
+/// Returns the calendar year of a Unix time.
+pub fn year(seconds: i64) -> Option<i32> {
+    jiff::Timestamp::from_second(seconds).ok().map(|time| Offset::UTC.to_datetime(time).year().into())
 }
 
 fn seconds(time: DateTime) -> Option<i64> {

@@ -1,11 +1,16 @@
 //! Parser for Forge Hub's native track format: `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.
 //!
 //! `dt_h` is the time since the previous node and is ignored for the first. `node` increments by one within a track.
-//! The last four columns are optional, but each track needs either wind speeds or central pressures.
+//! The last four columns are optional and may have other units, but each track needs either wind speeds or central
+//! pressures. An optional `year` column gives the length of the catalogue.
 
-use super::table::{Header, Row, fault};
-use super::tracks::{Builder, FormatReader, PRESSURE, ParsedNode, RMAX_NM_MAX, STEP_H_MAX, Time, VMAX_KN_MAX};
+use super::builder::{Builder, FormatReader, Time};
+use super::header::Header;
+use super::table::{Row, fault};
+use super::tracks::STEP_H_MAX;
+use super::units::{AIR_PRESSURE, Column, RADIUS, WIND};
 use alloc::format;
+use alloc::vec::Vec;
 use forge_projections::adapter::Fault;
 
 #[derive(Debug)]
@@ -13,8 +18,9 @@ struct Columns {
     header: Header,
     /// `track`, `node`, `dt_h`, `lat`, `lon`.
     needed: [usize; 5],
-    /// `vmax_kn`, `pcen_mb`, `penv_mb`, `rmax_nm`.
-    others: [Option<usize>; 4],
+    /// `vmax`, `pcen`, `penv`, `rmax`.
+    others: [Option<Column>; 4],
+    year: Option<usize>,
 }
 
 /// Parses the format row by row.
@@ -25,28 +31,40 @@ pub struct Reader {
 }
 
 impl Columns {
-    fn new(header: Header) -> Result<Columns, Fault> {
+    fn new(header: Header, builder: &mut Builder) -> Result<Columns, Fault> {
         let mut needed = [0; 5];
         for (column, name) in needed.iter_mut().zip(["track", "node", "dt_h", "lat", "lon"]) {
             *column = header.require(&[name])?;
         }
-        header.require(&["pcen_mb", "vmax_kn"])?;
-        let find = |name| header.find(&[name]);
-        let others = [find("vmax_kn")?, find("pcen_mb")?, find("penv_mb")?, find("rmax_nm")?];
-        Ok(Columns { header, needed, others })
+        let mut others = [None; 4];
+        let quantities = [(&WIND, "vmax"), (&AIR_PRESSURE, "pcen"), (&AIR_PRESSURE, "penv"), (&RADIUS, "rmax")];
+        for (column, (quantity, base)) in others.iter_mut().zip(quantities) {
+            *column = quantity.columns(&header, &[base])?.into_iter().find(|column| column.unit.is_some());
+        }
+        if others[..2].iter().all(Option::is_none) {
+            return Err(header.missing(&["pcen_mb", "vmax_kn"]));
+        }
+        let year = header.find(&["year", "season"])?;
+        let used: Vec<usize> = needed.into_iter().chain(others.iter().flatten().map(|c| c.at)).chain(year).collect();
+        let is_ignored = |at: &usize| !used.contains(at) && !matches!(&*header.names()[*at], "" | "name" | "basin");
+        let ignored: Vec<usize> = (0..header.names().len()).filter(is_ignored).collect();
+        if !ignored.is_empty() {
+            builder.warnings.add("ignored-column", format!("ignored track columns: {}", header.listed(&ignored)));
+        }
+        Ok(Columns { header, needed, others, year })
     }
 }
 
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        let Some(Columns { header, needed, others }) = &self.columns else {
-            self.columns = Some(Columns::new(Header::new(row))?);
+        let Some(Columns { header, needed, others, year }) = &self.columns else {
+            self.columns = Some(Columns::new(Header::new(row), builder)?);
             return Ok(());
         };
         if header.is_repeated(row) {
             return Ok(());
         }
-        row.fits(header)?;
+        header.fits(row)?;
         let [track, node, dt_h, lat, lon] = *needed;
         let track = row.field(track);
         // pandas writes integers as `3.0` if their column has missing values.
@@ -56,6 +74,8 @@ impl FormatReader for Reader {
         let first = !builder.is_current(track);
         if first {
             builder.start(row.line, track)?;
+            let year = year.map_or(Ok(None), |at| row.optional("year", at, 0.0, 1e9))?;
+            builder.starts_in(year.map(|year| year as i32));
         } else if self.node.checked_add(1) != Some(number) {
             let detail = format!(
                 "node {number} follows node {}; nodes must be numbered consecutively within a track",
@@ -66,17 +86,8 @@ impl FormatReader for Reader {
         self.node = number;
         let step = if first { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
         let Some(step) = step else { return Err(fault(row.line, "bad-number", "`dt_h` is missing")) };
-        let other = |column: usize, name: &str, min: f64, max: f64| {
-            others[column].map_or(Ok(None), |at| row.optional(name, at, min, max))
-        };
-        let found = [
-            row.optional("lat", lat, -90.0, 90.0)?,
-            row.optional("lon", lon, -180.0, 360.0)?,
-            other(0, "vmax_kn", 0.0, VMAX_KN_MAX)?,
-            other(1, "pcen_mb", PRESSURE.0, PRESSURE.1)?,
-            other(2, "penv_mb", PRESSURE.0, PRESSURE.1)?,
-            other(3, "rmax_nm", 0.0, RMAX_NM_MAX)?,
-        ];
-        builder.node(ParsedNode::new(row.line, Time::Step(step), found))
+        let other = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
+        let (lat, lon) = (row.optional("lat", lat, -90.0, 90.0)?, row.optional("lon", lon, -180.0, 360.0)?);
+        builder.node(row.line, Time::Step(step), [lat, lon, other(0)?, other(1)?, other(2)?, other(3)?])
     }
 }

@@ -3,10 +3,12 @@
 //! The bounds never reject an honest result. The hub does not recompute events, so a wrong loss within the bounds can
 //! only be caught by a spot check.
 
-use super::elt::{ROW_BYTES, Row, rows};
-use super::formats::{Events, ShardResult, Stage, YEAR_BYTES, Years, decode};
+use super::elt::{ROW_BYTES, Row, floats, pieces};
+use super::formats::{Events, Parsed, ShardResult, Stage, YEAR_BYTES, Years, decode};
+use super::memory::parsed_max;
 use super::plan::stage;
 use super::spec::Spec;
+use super::terms::VALUE_MAX;
 use forge_event::ShardIndex;
 use forge_projections::adapter::{Blobs, Fault};
 
@@ -21,13 +23,35 @@ pub const HITS: u32 = 1 << 6;
 pub const DAMAGE: u32 = 1 << 7;
 pub const YEAR: u32 = 1 << 8;
 
-/// Runs the checks that do not need the result's blob.
+/// Maximum size of the result of parsing, which must fit into the next plan. Its warnings take a few KiB at most.
+pub const PARSED_BYTES_MAX: usize = 32 * 1024;
+
+/// Runs the checks that do not need the result's blobs.
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
+    let stage = stage(plan);
+    if let Stage::Parse { file_bytes, .. } = stage {
+        let parsed = decode::<Parsed>(result).filter(|_| result.len() <= PARSED_BYTES_MAX);
+        return parsed.map_or(FORM, |parsed| if is_plausible(&parsed, file_bytes) { 0 } else { COUNT });
+    }
     let Some(part) = decode::<ShardResult>(result) else { return FORM };
-    match stage(plan).range(shard) {
+    match stage.range(shard) {
         Some((_, count)) if count == part.cells => 0,
         _ => COUNT,
     }
+}
+
+/// Whether files of these sizes can have this outcome. The shards that read the blobs check them against it.
+fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
+    let (Parsed { tracks, exposure, work, .. }, (tracks_max, exposure_max)) = (parsed, parsed_max(file_bytes));
+    (1..=tracks_max.count).contains(&tracks.count)
+        && (tracks.count..=tracks_max.nodes).contains(&tracks.nodes)
+        && (1..=exposure_max.points).contains(&exposure.points)
+        && exposure.steps <= exposure_max.steps
+        && is_non_negative(tracks.wind_max)
+        && is_non_negative(exposure.total_value)
+        && exposure.total_value <= VALUE_MAX
+        && parsed.years.is_none_or(|(first, last)| first <= last)
+        && work.nodes <= parsed.track_nodes_max.saturating_mul(tracks.count.into())
 }
 
 /// Checks the blob of a result.
@@ -35,53 +59,61 @@ pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
 /// # Errors
 /// Fails if the blob cannot be read.
 pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let Some(part) = decode::<ShardResult>(result) else { return Ok(FORM) };
     let stage = stage(plan);
-    let Some((first, count)) = stage.range(shard) else { return Ok(COUNT) };
-    let whole = stage.whole();
-    let bytes = match whole {
-        Stage::Years(_) => count * YEAR_BYTES as u64,
-        _ => count * ROW_BYTES as u64,
-    };
-    if blobs.bytes(&part.blob)? != bytes {
+    if let Stage::Parse { .. } = stage {
+        let Some(Parsed { tracks, exposure, .. }) = decode(result) else { return Ok(FORM) };
+        let sizes = [blobs.bytes(&tracks.blob)?, blobs.bytes(&exposure.blob)?];
+        return Ok(if sizes == [tracks.bytes(), exposure.bytes()] { 0 } else { LENGTH });
+    }
+    let Some(part) = decode::<ShardResult>(result) else { return Ok(FORM) };
+    let Some((mut cell, count)) = stage.range(shard) else { return Ok(COUNT) };
+    if blobs.bytes(&part.blob)? != count * stage.cell_bytes() {
         return Ok(LENGTH);
     }
-    super::memory::reserve_shard(count, blobs)?;
-    let bytes = blobs.whole(&part.blob, bytes)?;
-    Ok(match whole {
+    let mut bits = 0;
+    match stage.whole() {
         Stage::Events(stage) => {
-            let rows = rows(&bytes).into_iter().zip(first..);
-            rows.fold(0, |bits, (row, cell)| bits | row_bits(spec, stage, cell, &row))
+            for piece in pieces::<ROW_BYTES>(blobs, part.blob, count) {
+                for row in piece? {
+                    bits |= row_bits(spec, stage, cell, &Row::decode(&row));
+                    cell += 1;
+                }
+            }
         }
         Stage::Years(stage) => {
-            let years = bytes.as_chunks::<YEAR_BYTES>().0.iter().map(|year| f64::from_le_bytes(*year));
-            years.fold(0, |bits, year| bits | year_bits(stage, year))
+            for piece in pieces::<YEAR_BYTES>(blobs, part.blob, count) {
+                bits = piece?.iter().fold(bits, |bits, year| bits | year_bits(stage, floats(year)));
+            }
         }
-        Stage::Part { .. } => panic!("partial plans do not nest"),
-    })
+        Stage::Parse { .. } | Stage::Part { .. } => panic!("only events and years have partial plans"),
+    }
+    Ok(bits)
 }
 
 fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
+    let Parsed { tracks, exposure, .. } = &stage.parsed;
     let mut bits = 0;
     let mut hold = |bit: u32, holds: bool| bits |= if holds { 0 } else { bit };
     hold(CELLS, stage.grid.cell(cell) == (row.track, row.member));
-    hold(LOSS, is_non_negative(row.loss) && row.loss <= stage.total_value);
-    hold(WIND, is_non_negative(row.max_wind) && row.max_wind <= stage.wind_max);
+    hold(LOSS, is_non_negative(row.ground_up) && row.ground_up <= exposure.total_value);
+    hold(LOSS, is_non_negative(row.loss) && row.loss <= row.ground_up);
+    hold(LOSS, exposure.steps > 0 || row.loss == row.ground_up);
+    hold(WIND, is_non_negative(row.max_wind) && row.max_wind <= tracks.wind_max);
     let hit = row.points_hit > 0;
-    hold(HITS, row.points_hit <= stage.point_count);
+    hold(HITS, row.points_hit <= exposure.points);
     hold(HITS, hit == (row.max_wind > 0.0) && (!hit || row.max_wind >= spec.wind_threshold));
-    hold(HITS, hit || row.loss == 0.0);
+    hold(HITS, hit || row.ground_up == 0.0);
     if is_non_negative(row.max_wind) {
         // No point's damage ratio can exceed that of the peak wind. The margin covers rounding and underflow.
-        let most = spec.vulnerability.ratio_max(row.max_wind) * stage.total_value;
-        hold(DAMAGE, row.loss <= most * (1.0 + 1e-12) + f64::MIN_POSITIVE);
+        let most = spec.vulnerability.ratio_max(row.max_wind) * exposure.total_value;
+        hold(DAMAGE, row.ground_up <= most * (1.0 + 1e-12) + f64::MIN_POSITIVE);
     }
     bits
 }
 
-fn year_bits(stage: &Years, year: f64) -> u32 {
-    let some = stage.loss_min > 0.0 && year >= stage.loss_min;
-    if is_non_negative(year) && (year == 0.0 || some) { 0 } else { YEAR }
+fn year_bits(stage: &Years, [gross, ground_up]: [f64; 2]) -> u32 {
+    let is_possible = ground_up == 0.0 || (stage.loss_min > 0.0 && ground_up >= stage.loss_min);
+    if is_non_negative(gross) && is_non_negative(ground_up) && gross <= ground_up && is_possible { 0 } else { YEAR }
 }
 
 /// Whether `value` is finite and has a positive sign, which excludes -0.

@@ -1,5 +1,6 @@
-//! Wind model constants and the wind speed bound used in checks. The model itself is in `forge-kernels`.
+//! Wind model constants, time steps, and the wind speed bound used in checks. The model itself is in `forge-kernels`.
 
+use super::geo::{DEGREE_KM, wrapped};
 use super::spec::Wind;
 use super::tracks::Node;
 
@@ -20,8 +21,38 @@ pub const RHO: f64 = 1.15;
 /// Earth's angular velocity, in rad/s.
 pub const OMEGA: f64 = 7.29e-5;
 /// Default radius of maximum wind as `(central pressure in hPa, radius in nautical miles)`.
-pub const DEFAULT_RMAX_NM: [(f64, f64); 4] =
+const DEFAULT_RMAX_NM: [(f64, f64); 4] =
     [(872.0, 14.907318), (940.0, 15.726927), (980.0, 25.742142), (1021.0, 56.856522)];
+
+/// With automatic time steps, the eye moves at most this fraction of the radius of maximum wind per step.
+const STEP_RADII: f64 = 0.25;
+/// Maximum number of automatic time steps per hour.
+pub const STEPS_PER_HOUR_MAX: f64 = 32.0;
+
+/// Returns a node's radius of maximum wind in nautical miles, estimated from its central pressure if it is missing.
+pub fn rmax_nm(node: &Node) -> f64 {
+    if node.rmax_nm > 0.0 {
+        return node.rmax_nm;
+    }
+    let above = DEFAULT_RMAX_NM.partition_point(|(p, _)| *p <= node.pcen);
+    match (above.checked_sub(1).map(|below| DEFAULT_RMAX_NM[below]), DEFAULT_RMAX_NM.get(above)) {
+        (None, _) => DEFAULT_RMAX_NM[0].1,
+        (Some((_, r)), None) => r,
+        (Some((p0, r0)), Some((p1, r1))) => r0 + (r1 - r0) / (p1 - p0) * (node.pcen - p0),
+    }
+}
+
+/// Returns the distance between two nodes in km, and as a multiple of the smaller radius of maximum wind.
+pub fn travelled(from: &Node, to: &Node) -> (f64, f64) {
+    let (east, north) = (wrapped(to.lon - from.lon) * core_math::cospi(from.lat / 180.0), to.lat - from.lat);
+    let km = DEGREE_KM * libm::sqrt(east * east + north * north);
+    (km, km / (rmax_nm(from).min(rmax_nm(to)) * NAUTICAL_KM))
+}
+
+/// Returns the number of automatic time steps for an hour or less in which the eye travels `radii`.
+pub fn steps_in_hour(radii: f64) -> f64 {
+    libm::ceil(radii / STEP_RADII).clamp(1.0, STEPS_PER_HOUR_MAX)
+}
 
 /// Returns an upper bound in m/s on the winds of these nodes, valid after resampling and perturbation too.
 pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {

@@ -43,10 +43,9 @@ fn specs(of: &mut Variations<'_>) {
             ("/perturb/max_shift", json!(1), "", "unknown-field"),
             ("/perturb/autocorr_dspeed", json!(1.5), "", "out-of-range"),
             ("/perturb/max_ddirection", json!(-0.1), "", "out-of-range"),
-            ("/dt_h", json!(0), "", "out-of-range"),
+            ("/dt_h", json!(-1), "", "out-of-range"),
             ("/wind", json!("H09"), "", "unknown-value"),
             ("/wind_threshold", json!(-1), "", "out-of-range"),
-            ("/seed", json!(null), "", "missing-field"),
             ("/sed", json!(1), "", "unknown-field"),
         ],
     );
@@ -65,7 +64,6 @@ fn specs(of: &mut Variations<'_>) {
     of.fields(
         "invalid years and return periods",
         [
-            ("/years", json!(null), "", "missing-field"),
             ("/years", json!(0), "", "out-of-range"),
             ("/rates", json!([1]), "", "conflict"),
             ("/years_simulated", json!(0), "", "out-of-range"),
@@ -131,7 +129,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         cases.of(KIND, good).fields(what, [("/tracks", tracks, "", code)]);
     }
     let columns = cases.keep(b"track,node\n");
-    let still = storms(cases, "a,0,0,20,-70,,980,1010,\n");
+    let still = storms(cases, "a,0,0,20,-70,,980,1010,\na,1,6,20,-71,,980,1010,\n");
     let mut of = cases.of(KIND, good);
     of.fields("wrong columns", [("/tracks", columns, "", "missing-column")]);
     of.accepted("vmax missing but pressure present", "/tracks", still.clone());
@@ -175,6 +173,10 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
         ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992,1,2,980,1010\n"), "bad-time"),
         ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,,1010\n"), "missing-pressure"),
         ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,980,1010,7\n"), "bad-line"),
+        ("auto", String::from("sid,iso_time,lat,lon,usa_wind\n,,degrees_north,,beaufort\n"), "unknown-unit"),
+        ("auto", String::from("0,8,0,0,9,25,280,950,50,30,3,0,100\n"), "out-of-range"),
+        ("auto", String::from("year,month,tc_number,time_step,basin,lon,lat,pressure,wind,rmw\n"), "missing-column"),
+        ("storm", String::from("0,8,0,0,1,25,280\n"), "bad-line"),
     ] {
         let tracks = cases.keep(text.as_bytes());
         let spec = with(&with(good, "/tracks", tracks), "/tracks_format", json!(format));
@@ -198,6 +200,10 @@ fn exposures(cases: &mut Cases, good: &Value) {
         ("numbers out of range", "lat,lon,value\n90.5,2,5\n", "out-of-range"),
         ("numbers out of range", "lat,lon,value\n1,400,5\n", "out-of-range"),
         ("numbers out of range", "lat,lon,value\n1,2,1e300\n", "out-of-range"),
+        ("invalid terms", "lat,lon,value,deductible\n1,2,5,-1\n", "out-of-range"),
+        ("invalid terms", "lat,lon,value,deductible\n1,2,5,2%\n", "bad-number"),
+        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,2,2\n", "out-of-range"),
+        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,0.1,3\n", "out-of-range"),
     ] {
         let exposure = cases.keep(text.as_bytes());
         cases.of(KIND, good).fields(what, [("/exposure", exposure, "", code)]);

@@ -3,10 +3,8 @@
 //! Positions are `(latitude, longitude)` in degrees. Bearings and arcs are in radians.
 
 use core::f64::consts::PI;
-use forge_adapters::cat_model::geo::wrapped;
+use forge_adapters::cat_model::geo::{DEGREE_KM, wrapped};
 
-/// Length of one degree of a great circle.
-pub const DEGREE_KM: f64 = 111.12;
 const RADIANS: f64 = PI / 180.0;
 
 #[inline]

@@ -1,48 +1,59 @@
-//! The `cat_model` kernel: computes rows of the event loss table, or simulates years.
+//! The `cat_model` kernel: parses the input files, computes rows of the event loss table, or simulates years.
 
+mod footprint;
 mod geo;
 mod perturb;
+mod portfolio;
 mod resample;
 mod wind;
 mod years;
 
 use crate::host::{Host, Stop};
+use crate::math::Simd;
 use crate::monte_carlo::philox::Key;
-use alloc::format;
-use alloc::vec;
 use alloc::vec::Vec;
-use forge_adapters::cat_model::elt::Row;
-use forge_adapters::cat_model::exposure::{self, POINT_BYTES, POINTS_MAX, Point};
-use forge_adapters::cat_model::formats::{Grid, Hazard, Payload, SHARD_CELLS_MAX, ShardResult, decode, encode};
+use alloc::{format, vec};
+use core::cell::{Cell, RefCell};
+use footprint::Footprint;
+use forge_adapters::cat_model::elt::{ROW_BYTES, Row};
+use forge_adapters::cat_model::formats::{
+    Files, Grid, Hazard, Payload, SHARD_CELLS_MAX, ShardResult, TrackBlob, decode, encode,
+};
+use forge_adapters::cat_model::inputs;
 use forge_adapters::cat_model::spec::MEMBERS_MAX;
-use forge_adapters::cat_model::tracks::{NODE_BYTES, NODES_MAX, Node, TRACK_NODES_MAX, TRACKS_MAX, decode_node};
-use forge_adapters::exact_sum::Sum;
+use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
 use forge_event::Digest;
-
-/// Number of wind evaluations between progress reports, which takes a few milliseconds.
-const PROGRESS_INTERVAL: usize = 50_000;
+use forge_projections::adapter::{Blobs, Fault};
+use perturb::Walk;
+use portfolio::Portfolio;
 
 /// Runs a shard.
 ///
 /// # Errors
-/// [`Stop::BadPayload`] if the payload is malformed, or [`Stop::Failed`] if a blob is missing or does not match it.
+/// [`Stop::BadPayload`] if the payload is malformed, or [`Stop::Failed`] if an input file is invalid, or a blob is
+/// missing or does not match the payload.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let work: Payload = decode(payload).ok_or(Stop::BadPayload)?;
-    match work {
-        Payload::Events { hazard, grid, tracks, points, point_count, first, count } => {
+    run_with(Simd::detect(), payload, host)
+}
+
+/// Like [`run`], with a given instruction set.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    match decode(payload).ok_or(Stop::BadPayload)? {
+        Payload::Parse(files) => parse(&files, host),
+        Payload::Events { hazard, grid, tracks, exposure, first, count } => {
             let last = first.checked_add(count).ok_or(Stop::BadPayload)?;
             let is_valid = hazard.vulnerability.is_valid()
                 && (1..=MEMBERS_MAX + 1).contains(&grid.cells_per_track)
-                && grid.first_member <= 1;
-            let small = grid.tracks as usize <= TRACKS_MAX && point_count as usize <= POINTS_MAX;
-            if !is_valid || !small || !(1..=SHARD_CELLS_MAX).contains(&count) || last > grid.cells() {
+                && grid.first_member <= 1
+                && grid.tracks == tracks.count;
+            if !is_valid || !(1..=SHARD_CELLS_MAX).contains(&count) || last > grid.cells() {
                 return Err(Stop::BadPayload);
             }
-            let bytes = host.blobs().whole(&points, POINTS_MAX as u64 * POINT_BYTES as u64)?;
-            let points = exposure::decode(&bytes).filter(|p| p.len() == point_count as usize);
-            let points = points.ok_or_else(|| unreadable("the points"))?;
-            drop(bytes);
-            events(&Shard { hazard, grid, points, tracks }, first, count, host)
+            let portfolio = Portfolio::read(&exposure, host)?;
+            events(&Shard { simd, hazard, grid, tracks, portfolio }, first, count, host)
         }
         Payload::Years { events, event_count, seed, stream, first, count } => {
             if !(1..=SHARD_CELLS_MAX).contains(&count) || first.checked_add(count).is_none() {
@@ -58,56 +69,68 @@ pub fn unreadable(what: &str) -> Stop {
     Stop::failed("blob-unreadable", format!("{what} do not match the plan"))
 }
 
-struct Shard {
-    hazard: Hazard,
-    grid: Grid,
-    points: Vec<Point>,
-    tracks: Digest,
+fn parse(files: &Files, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let total = host.blobs().bytes(&files.tracks)?.saturating_add(host.blobs().bytes(&files.exposure)?);
+    let blobs = Reporting { host: RefCell::new(host), done: Cell::new(0), total };
+    Ok(encode(&inputs::parse(files, &blobs)?))
 }
 
-/// Reports progress every [`PROGRESS_INTERVAL`] wind evaluations.
-struct Progress<'a> {
-    host: &'a mut dyn Host,
-    cells_done: u64,
-    cells: u64,
-    distances: usize,
+/// A host's blobs, which report the bytes read as progress.
+struct Reporting<'a> {
+    host: RefCell<&'a mut dyn Host>,
+    done: Cell<u64>,
+    total: u64,
 }
 
-impl Progress<'_> {
-    fn add(&mut self, distances: usize) -> Result<(), Stop> {
-        self.distances += distances;
-        if self.distances >= PROGRESS_INTERVAL {
-            self.distances = 0;
-            self.host.progress(self.cells_done, self.cells)?;
-        }
-        Ok(())
+impl Blobs for Reporting<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.host.borrow().blobs().bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        let done = self.done.replace(self.done.get() + buffer.len() as u64);
+        self.host.borrow_mut().progress(done, self.total).map_err(|_| Fault::new(Stop::CANCELLED, "cancelled"))?;
+        self.host.borrow().blobs().read(digest, first, buffer)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        self.host.borrow().blobs().put(parts)
     }
 }
 
+struct Shard {
+    simd: Simd,
+    hazard: Hazard,
+    grid: Grid,
+    tracks: TrackBlob,
+    portfolio: Portfolio,
+}
+
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let hazard = &shard.hazard;
+    let Shard { simd, hazard, grid, tracks, portfolio } = shard;
     let key = Key::new(hazard.seed, hazard.stream);
-    let mut rows = Vec::new();
-    let mut winds = vec![0.0; shard.points.len()];
-    let mut progress = Progress { host, cells_done: 0, cells: count, distances: 0 };
-    let mut current: Option<(u32, Vec<Node>)> = None;
-    for cell in first..first + count {
-        let (track, member) = shard.grid.cell(cell);
-        let nodes = match current.take() {
-            Some((number, nodes)) if number == track => nodes,
-            _ => read_track(shard, track, progress.host)?,
-        };
-        let moved = match (&hazard.perturb, member) {
-            (Some(perturb), 1..) => Some(perturb::member(&nodes, perturb, &key, track, member)),
-            (None, 1..) => return Err(Stop::BadPayload),
+    let mut rows = Vec::with_capacity(count as usize * ROW_BYTES);
+    let mut footprint = Footprint::new(*simd, portfolio, hazard);
+    let (mut nodes, mut walk) = (Vec::new(), None);
+    for done in 0..count {
+        let (track, member) = grid.cell(first + done);
+        if done == 0 || member == grid.first_member {
+            nodes = resample::resampled(&read_track(tracks, track, host)?, hazard.dt_h);
+            walk = hazard.perturb.map(|perturb| Walk::new(&nodes, perturb));
+        }
+        let moved = match (&walk, member) {
             (_, 0) => None,
+            (Some(walk), _) => Some(walk.member(&key, track, member)),
+            (None, _) => return Err(Stop::BadPayload),
         };
-        footprint(shard, moved.as_deref().unwrap_or(&nodes), &mut winds, &mut progress)?;
-        rows.extend_from_slice(&row(shard, &winds, track, member).encode());
-        progress.cells_done += 1;
-        progress.add(winds.len())?;
-        checkpoint(progress.host, progress.cells_done, count, &rows)?;
-        current = Some((track, nodes));
+        footprint.add_track(moved.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;
+        let row = Row { track, member, ..footprint.take_losses() };
+        // The hub would blame this agent for a wind above the bound, which comes from whoever parsed the tracks.
+        if row.max_wind > tracks.wind_max {
+            return Err(unreadable("the tracks"));
+        }
+        rows.extend_from_slice(&row.encode());
+        checkpoint(host, done + 1, count, &rows)?;
     }
     host.progress(count, count)?;
     let blob = host.put(&rows)?;
@@ -123,57 +146,14 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
     Ok(())
 }
 
-/// Reads a track, resamples it if requested, and fills in missing radii.
-fn read_track(shard: &Shard, track: u32, host: &mut dyn Host) -> Result<Vec<Node>, Stop> {
-    let end = |host: &mut dyn Host, track: Option<u32>| -> Result<u64, Stop> {
-        let Some(track) = track else { return Ok(0) };
-        let mut bytes = [0; 4];
-        host.read(&shard.tracks, u64::from(track) * 4, &mut bytes)?;
-        Ok(u64::from(u32::from_le_bytes(bytes)))
-    };
-    let (from, to) = (end(host, track.checked_sub(1))?, end(host, Some(track))?);
-    let count =
-        to.checked_sub(from).filter(|count| (1..=TRACK_NODES_MAX as u64).contains(count) && to <= NODES_MAX as u64);
-    let count = count.ok_or_else(|| unreadable("the tracks"))?;
-    let mut bytes = vec![0; count as usize * NODE_BYTES];
-    host.read(&shard.tracks, u64::from(shard.grid.tracks) * 4 + from * NODE_BYTES as u64, &mut bytes)?;
-    let mut nodes: Vec<Node> = bytes.as_chunks::<NODE_BYTES>().0.iter().map(decode_node).collect();
-    if let Some(dt_h) = shard.hazard.dt_h {
-        nodes = resample::resampled(&nodes, dt_h);
-    }
-    resample::fill_rmax(&mut nodes);
-    Ok(nodes)
-}
-
-/// Computes the event's footprint: the peak wind at each exposure point.
-fn footprint(shard: &Shard, nodes: &[Node], winds: &mut [f64], progress: &mut Progress<'_>) -> Result<(), Stop> {
-    winds.fill(0.0);
-    for storm in wind::storms(nodes, shard.hazard.wind) {
-        let (from, to) = storm.lat_range();
-        let from = shard.points.partition_point(|point| point.lat < from);
-        let to = shard.points.partition_point(|point| point.lat <= to).max(from);
-        let (points, winds) = (&shard.points[from..to], &mut winds[from..to]);
-        for (points, winds) in points.chunks(PROGRESS_INTERVAL).zip(winds.chunks_mut(PROGRESS_INTERVAL)) {
-            for (point, wind) in points.iter().zip(winds.iter_mut()) {
-                *wind = wind.max(storm.at(point.lat, point.lon));
-            }
-            progress.add(points.len())?;
-        }
-    }
-    Ok(())
-}
-
-fn row(shard: &Shard, winds: &[f64], track: u32, member: u32) -> Row {
-    let hazard = &shard.hazard;
-    let mut row = Row { track, member, loss: 0.0, max_wind: 0.0, points_hit: 0 };
-    let mut loss = Sum::default();
-    for (point, wind) in shard.points.iter().zip(winds) {
-        if *wind > 0.0 && *wind >= hazard.threshold {
-            row.points_hit += 1;
-            row.max_wind = row.max_wind.max(*wind);
-            loss.add(point.value * hazard.vulnerability.ratio(*wind));
-        }
-    }
-    row.loss = loss.rounded();
-    row
+fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Node>, Stop> {
+    // The end of the previous track, if there is one, and of this one.
+    let mut ends = [[0; 4]; 2];
+    let (wanted, offset) = (&mut ends[usize::from(track == 0)..], 4 * u64::from(track.saturating_sub(1)));
+    host.read(&tracks.blob, tracks.index_start() + offset, wanted.as_flattened_mut())?;
+    let [from, to] = ends.map(u32::from_le_bytes);
+    let count = to.checked_sub(from).filter(|count| (1..=TRACK_NODES_MAX as u32).contains(count) && to <= tracks.nodes);
+    let mut nodes = vec![[0; NODE_BYTES]; count.ok_or_else(|| unreadable("the tracks"))? as usize];
+    host.read(&tracks.blob, u64::from(from) * NODE_BYTES as u64, nodes.as_flattened_mut())?;
+    Ok(nodes.iter().map(Node::decode).collect())
 }

@@ -1,17 +1,38 @@
-//! Resamples tracks to a fixed time step and fills in missing radii.
+//! Resamples tracks and fills in missing radii.
 
 use alloc::vec::Vec;
 use forge_adapters::cat_model::geo::wrapped;
 use forge_adapters::cat_model::tracks::{Node, TRACK_NODES_MAX, resampled_count};
-use forge_adapters::cat_model::wind::DEFAULT_RMAX_NM;
+use forge_adapters::cat_model::wind::rmax_nm;
 
-/// Interpolates a track linearly at times 0, `dt_h`, 2·`dt_h`, … up to its last node.
-///
-/// Returns at most [`TRACK_NODES_MAX`] nodes.
-pub fn resampled(nodes: &[Node], dt_h: f64) -> Vec<Node> {
+/// Interpolates a track linearly as [`Spec::dt_h`](forge_adapters::cat_model::spec::Spec::dt_h) says, and estimates each
+/// missing radius of maximum wind. Returns at most [`TRACK_NODES_MAX`] nodes.
+pub fn resampled(nodes: &[Node], dt_h: Option<f64>) -> Vec<Node> {
+    let mut found = match dt_h {
+        None => hourly(nodes),
+        Some(0.0) => nodes.to_vec(),
+        Some(dt_h) => evenly(nodes, dt_h),
+    };
+    found.iter_mut().for_each(|node| node.rmax_nm = rmax_nm(node));
+    found
+}
+
+/// Divides each segment into equal steps of at most an hour. The nodes are kept, as some mark a landfall or a peak.
+fn hourly(nodes: &[Node]) -> Vec<Node> {
+    let mut found = Vec::with_capacity(resampled_count(nodes, None).min(TRACK_NODES_MAX as f64) as usize);
+    found.extend(nodes.first());
+    for pair in nodes.windows(2) {
+        let (steps, room) = (libm::ceil(pair[1].dt_h), TRACK_NODES_MAX - found.len());
+        let node = |step| between(&pair[0], &pair[1], f64::from(step) / steps, pair[1].dt_h / steps);
+        found.extend((1..=steps as u32).take(room).map(node));
+    }
+    found
+}
+
+/// Interpolates a track at times 0, `dt_h`, 2·`dt_h`, … up to its last node.
+fn evenly(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     let Some(first) = nodes.first() else { return Vec::new() };
-    let hours: f64 = nodes.iter().map(|n| n.dt_h).sum();
-    let count = resampled_count(hours, dt_h).min(TRACK_NODES_MAX as f64) as usize;
+    let count = resampled_count(nodes, Some(dt_h)).min(TRACK_NODES_MAX as f64) as usize;
     let mut found = Vec::with_capacity(count);
     found.push(*first);
     let (mut next, mut before) = (1, 0.0);
@@ -28,7 +49,9 @@ pub fn resampled(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     found
 }
 
-fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
+/// Returns the node at a fraction of the way from one node to the next, `dt_h` hours after its own predecessor.
+#[inline]
+pub fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
     // A missing value makes the result NaN, unless the time falls exactly on the other node.
     let mix = |a: f64, b: f64| {
         if fraction <= 0.0 {
@@ -42,27 +65,11 @@ fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
     Node {
         dt_h,
         lat: mix(from.lat, to.lat),
-        lon: wrapped(from.lon + fraction * wrapped(to.lon - from.lon)),
+        lon: if fraction >= 1.0 { to.lon } else { wrapped(from.lon + fraction * wrapped(to.lon - from.lon)) },
         vmax_kn: mix(from.vmax_kn, to.vmax_kn),
         pcen: mix(from.pcen, to.pcen),
         penv: mix(from.penv, to.penv),
         rmax_nm: mix(from.rmax_nm, to.rmax_nm),
-    }
-}
-
-/// Estimates each missing radius of maximum wind from the central pressure.
-pub fn fill_rmax(nodes: &mut [Node]) {
-    for node in nodes.iter_mut().filter(|n| n.rmax_nm.is_nan()) {
-        node.rmax_nm = default_rmax(node.pcen);
-    }
-}
-
-fn default_rmax(pcen: f64) -> f64 {
-    let above = DEFAULT_RMAX_NM.partition_point(|(p, _)| *p <= pcen);
-    match (above.checked_sub(1).map(|below| DEFAULT_RMAX_NM[below]), DEFAULT_RMAX_NM.get(above)) {
-        (None, _) => DEFAULT_RMAX_NM[0].1,
-        (Some((_, r)), None) => r,
-        (Some((p0, r0)), Some((p1, r1))) => r0 + (r1 - r0) / (p1 - p0) * (pcen - p0),
     }
 }
 
@@ -77,21 +84,20 @@ mod tests {
     #[test]
     fn steps_are_equal_and_cross_the_antimeridian() {
         let track = [node(0.0, 179.0, 990.0), node(6.0, -178.0, 984.0), node(3.0, -177.0, 990.0)];
-        let found = resampled(&track, 2.0);
+        let found = resampled(&track, Some(2.0));
         let positions: Vec<(f64, f64)> = found.iter().map(|n| (n.lon, n.pcen)).collect();
         assert_eq!(
             positions,
             [(179.0, 990.0), (-180.0, 988.0), (-179.0, 986.0), (-178.0, 984.0), (-178.0 + 2.0 / 3.0, 988.0)]
         );
         assert!(found[1..].iter().all(|n| n.dt_h == 2.0) && found[0].dt_h == 0.0);
-        assert_eq!(resampled(&track[..1], 1.0).len(), 1);
+        assert_eq!(resampled(&track[..1], Some(1.0)).len(), 1);
     }
 
     #[test]
     fn default_radius_is_interpolated_from_pressure() {
-        assert_eq!([800.0, 872.0, 980.0, 1100.0].map(default_rmax), [14.907318, 14.907318, 25.742142, 56.856522]);
-        let mut nodes = [node(0.0, 0.0, 960.0)];
-        fill_rmax(&mut nodes);
-        assert!((nodes[0].rmax_nm - 20.7345345).abs() < 1e-9);
+        let radius = |pcen| resampled(&[node(0.0, 0.0, pcen)], None)[0].rmax_nm;
+        assert_eq!([800.0, 872.0, 980.0, 1100.0].map(radius), [14.907318, 14.907318, 25.742142, 56.856522]);
+        assert!((radius(960.0) - 20.7345345).abs() < 1e-9);
     }
 }

@@ -4,8 +4,9 @@
 //! K. Emanuel and R. Rotunno, JAS 68 (2011) 2236, eq. 36 without its last term.
 
 use super::geo;
-use alloc::vec::Vec;
-use forge_adapters::cat_model::geo::wrapped;
+use super::portfolio::{Area, Lanes, Leaf};
+use crate::math::{Simd, exp, ln, ln_positive, sin_cos_turns, sqrt};
+use forge_adapters::cat_model::geo::DEGREE_KM;
 use forge_adapters::cat_model::spec::Wind;
 use forge_adapters::cat_model::tracks::Node;
 use forge_adapters::cat_model::wind::{B_1980, B_2008, KNOT_MS, NAUTICAL_KM, OMEGA, REACH_KM, RHO, TRANSLATION_MS_MAX};
@@ -18,13 +19,27 @@ const SURFACE: f64 = 0.9;
 const PERIPHERY_MS: f64 = 17.0;
 const EXPONENT_CORE: f64 = 0.5;
 const EXPONENT_MIN: f64 = 0.4;
+/// The pressure deficit of a storm that has none, in hPa. It keeps quotients finite and products normal.
+const DROP_MIN: f64 = 1e-60;
+/// Number of rings of equal width in which the wind is bounded.
+const RINGS: usize = 64;
+const RING_KM: f64 = REACH_KM / RINGS as f64;
+/// The inner radius of each ring.
+const RING_STARTS: [f64; RINGS] = {
+    let (mut starts, mut ring) = ([EYE_KM; RINGS], 1);
+    while ring < RINGS {
+        starts[ring] = ring as f64 * RING_KM;
+        ring += 1;
+    }
+    starts
+};
 
 /// The wind field of a storm at one node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Storm {
     wind: Wind,
-    pub lat: f64,
-    pub lon: f64,
+    lat: f64,
+    lon: f64,
     cos_lat: f64,
     /// 1 for counterclockwise rotation, -1 for clockwise.
     turn: f64,
@@ -41,30 +56,51 @@ pub struct Storm {
     vmax: f64,
     /// Exponent of the 2010 profile at [`REACH_KM`].
     exponent: f64,
+    /// For each ring, an upper bound on the wind in it and beyond.
+    bounds: [f64; RINGS],
 }
 
-/// Returns the wind field at every node except the first, which has no translation velocity.
-pub fn storms(nodes: &[Node], wind: Wind) -> Vec<Storm> {
-    nodes.windows(2).map(|pair| Storm::new(wind, &pair[0], &pair[1])).collect()
+/// Calls `$body` with `$wind` as a constant, so that each model gets its own loop without branches.
+macro_rules! specialized {
+    ($storm:expr, $simd:expr, $wind:ident => $body:expr) => {
+        specialized!($storm, $simd, $wind => $body; H08, H80, H10, ER11)
+    };
+    ($storm:expr, $simd:expr, $wind:ident => $body:expr; $($model:ident),*) => {
+        match $storm.wind {
+            $(Wind::$model => $simd.run(#[inline(always)] || { let $wind = Wind::$model; $body }),)*
+        }
+    };
+}
+
+/// Like `f64::min` and `f64::max` in a single instruction. They return `b` if `a` is NaN.
+#[inline(always)]
+fn lesser(a: f64, b: f64) -> f64 {
+    if a < b { a } else { b }
+}
+
+#[inline(always)]
+fn greater(a: f64, b: f64) -> f64 {
+    if a > b { a } else { b }
 }
 
 impl Storm {
-    fn new(wind: Wind, before: &Node, node: &Node) -> Storm {
+    /// Returns the wind field at `node`, which moves as it did since `before`.
+    pub fn new(simd: Simd, wind: Wind, before: &Node, node: &Node) -> Storm {
         let (east, north) = geo::offset_km((before.lat, before.lon), (node.lat, node.lon));
         let to_ms = 1000.0 / 3600.0 / node.dt_h;
         let (mut east, mut north) = (east * to_ms, north * to_ms);
-        let mut speed = libm::sqrt(east * east + north * north);
+        let mut speed = sqrt(east * east + north * north);
         if speed > TRANSLATION_MS_MAX {
             let fraction = TRANSLATION_MS_MAX / speed;
             (east, north, speed) = (east * fraction, north * fraction, TRANSLATION_MS_MAX);
         }
-        let drop_hpa = (node.penv - node.pcen).max(f64::MIN_POSITIVE);
-        let sin_lat = core_math::sin(geo::radians(node.lat.abs()));
+        let drop_hpa = (node.penv - node.pcen).max(DROP_MIN);
+        let (sin_lat, cos_lat) = sin_cos_turns(node.lat.abs() / 360.0);
         let mut storm = Storm {
             wind,
             lat: node.lat,
             lon: node.lon,
-            cos_lat: core_math::cos(geo::radians(node.lat)),
+            cos_lat,
             turn: if node.lat < 0.0 { -1.0 } else { 1.0 },
             translation: (east, north),
             speed,
@@ -74,6 +110,7 @@ impl Storm {
             coriolis: 2.0 * OMEGA * sin_lat,
             vmax: 0.0,
             exponent: 0.0,
+            bounds: [0.0; RINGS],
         };
         storm.b = match wind {
             Wind::H80 => storm.b_1980(node.vmax_kn * KNOT_MS),
@@ -84,13 +121,18 @@ impl Storm {
             storm.vmax = node.vmax_kn * KNOT_MS;
         }
         if wind == Wind::H10 {
-            storm.vmax = libm::sqrt(storm.b / (RHO * core::f64::consts::E) * storm.drop_pa);
-            let at_reach = storm.profile_2010(REACH_KM);
-            let exponent = core_math::log(PERIPHERY_MS / storm.vmax) / core_math::log(at_reach);
+            storm.vmax = sqrt(storm.b / (RHO * core::f64::consts::E) * storm.drop_pa);
+            let exponent = ln(PERIPHERY_MS / storm.vmax) / storm.ln_profile_2010(storm.radius_km / REACH_KM);
             // Not finite if the radius equals `REACH_KM` or there is no wind.
             storm.exponent = if exponent.is_finite() { exponent } else { EXPONENT_CORE };
         }
-        storm
+        let mut bounds = [0.0; RINGS];
+        specialized!(storm, simd, wind => {
+            for (bound, r_km) in bounds.iter_mut().zip(&RING_STARTS) {
+                *bound = storm.bound_beyond(wind, *r_km);
+            }
+        });
+        Storm { bounds, ..storm }
     }
 
     fn b_1980(&self, vmax: f64) -> f64 {
@@ -98,68 +140,102 @@ impl Storm {
         (above * above * core::f64::consts::E * RHO / self.drop_pa).clamp(B_1980.0, B_1980.1)
     }
 
-    /// The base of the 2010 profile, which peaks at 1 at the radius of maximum wind.
-    fn profile_2010(&self, r_km: f64) -> f64 {
-        let q = core_math::pow(self.radius_km / r_km, self.b);
-        q * core_math::exp(1.0 - q)
+    /// Returns an upper bound on the wind in an area, in m/s.
+    #[inline]
+    pub fn bound(&self, area: &Area) -> f64 {
+        let r_km = area.distance_km(self.lat, self.lon, self.cos_lat);
+        if r_km <= REACH_KM { self.bounds[((r_km * (1.0 / RING_KM)) as usize).min(RINGS - 1)] } else { 0.0 }
     }
 
-    /// Returns the latitude band that the wind field covers.
-    pub fn lat_range(&self) -> (f64, f64) {
-        // Allow for rounding.
-        let reach = REACH_KM / geo::DEGREE_KM + 0.01;
-        (self.lat - reach, self.lat + reach)
+    /// Raises each peak to the wind at its point, and returns the lowest peak.
+    pub fn raise(&self, simd: Simd, leaf: &Leaf, peaks: &mut Lanes) -> f64 {
+        specialized!(self, simd, wind => {
+            let mut winds = *peaks;
+            for ((peak, lat), lon) in winds.iter_mut().zip(&leaf.lat).zip(&leaf.lon) {
+                *peak = greater(self.at(wind, *lat, *lon), *peak);
+            }
+            *peaks = winds;
+            // Non-negative floats are ordered like their bits, and a minimum of integers vectorizes.
+            f64::from_bits(winds.iter().fold(u64::MAX, |lowest, peak| lowest.min(peak.to_bits())))
+        })
     }
 
     /// Returns the wind speed at a position, in m/s.
-    #[inline]
-    pub fn at(&self, lat: f64, lon: f64) -> f64 {
-        let dy = geo::DEGREE_KM * (lat - self.lat);
-        if dy.abs() > REACH_KM {
-            return 0.0;
-        }
-        let dx = geo::DEGREE_KM * wrapped(lon - self.lon) * self.cos_lat;
-        if dx.abs() > REACH_KM {
-            return 0.0;
-        }
-        let r_km = libm::sqrt(dx * dx + dy * dy);
-        if !(EYE_KM..=REACH_KM).contains(&r_km) {
-            return 0.0;
-        }
-        let near = (self.radius_km / r_km).min(1.0);
-        let rotation = match self.wind {
-            Wind::H08 => self.holland(r_km) - self.speed * near,
-            Wind::H80 => SURFACE * self.holland(r_km),
-            Wind::H10 => self.holland_2010(r_km) - self.speed * near,
+    #[inline(always)]
+    fn at(&self, wind: Wind, lat: f64, lon: f64) -> f64 {
+        let east = lon - self.lon;
+        let east = east + if east >= 180.0 { -360.0 } else { 0.0 } + if east < -180.0 { 360.0 } else { 0.0 };
+        let (dx, dy) = (DEGREE_KM * east * self.cos_lat, DEGREE_KM * (lat - self.lat));
+        let distance = sqrt(dx * dx + dy * dy);
+        let r_km = lesser(greater(distance, EYE_KM), REACH_KM);
+        let inverse = 1.0 / r_km;
+        let ratio = self.radius_km * inverse;
+        let near = lesser(ratio, 1.0);
+        let rotation = match wind {
+            Wind::H08 => self.holland(ratio, r_km) - self.speed * near,
+            Wind::H80 => SURFACE * self.holland(ratio, r_km),
+            Wind::H10 => self.holland_2010(ratio, self.exponent_2010(r_km)) - self.speed * near,
             Wind::ER11 => self.emanuel(r_km),
         };
         // The rotational wind is tangential.
-        let (east, north) = (-dy / r_km * self.turn, dx / r_km * self.turn);
-        let (u, v) = (rotation * east + self.translation.0 * near, rotation * north + self.translation.1 * near);
-        libm::sqrt(u * u + v * v)
+        let scale = rotation * inverse * self.turn;
+        let (u, v) = (self.translation.0 * near - scale * dy, self.translation.1 * near + scale * dx);
+        let speed = sqrt(u * u + v * v);
+        if distance == r_km { speed } else { 0.0 }
     }
 
-    /// Gradient wind of the 1980 profile.
-    fn holland(&self, r_km: f64) -> f64 {
-        let q = core_math::pow(self.radius_km / r_km, self.b);
-        let coriolis_term = 0.5 * (r_km * 1000.0) * self.coriolis;
-        let square = self.b / RHO * q * self.drop_pa * core_math::exp(-q) + coriolis_term * coriolis_term;
-        libm::sqrt(square.max(0.0)) - coriolis_term
+    /// Returns an upper bound on the wind at `r_km` and beyond.
+    ///
+    /// Every profile peaks at the radius of maximum wind, the Coriolis term lowers the wind more the farther out it is,
+    /// and the translation adds at most its own speed.
+    #[inline(always)]
+    fn bound_beyond(&self, wind: Wind, r_km: f64) -> f64 {
+        let near = lesser(self.radius_km / r_km, 1.0);
+        let moved = self.speed * near;
+        let bound = match wind {
+            Wind::H08 => greater(self.holland(near, r_km), 2.0 * moved),
+            Wind::H80 => SURFACE * self.holland(near, r_km) + moved,
+            Wind::H10 => {
+                let exponent = lesser(self.exponent_2010(r_km), self.exponent_2010(REACH_KM));
+                greater(self.holland_2010(near, exponent), 2.0 * moved)
+            }
+            Wind::ER11 => self.emanuel(greater(r_km, self.radius_km)) + moved,
+        };
+        // Allow for rounding.
+        bound * (1.0 + 1e-9) + 1e-9
     }
 
+    /// Gradient wind of the 1980 profile. Here and below, `ratio` is the radius of maximum wind over the distance.
+    #[inline(always)]
+    fn holland(&self, ratio: f64, r_km: f64) -> f64 {
+        let q = exp(self.b * ln_positive(ratio));
+        let coriolis_term = r_km * (500.0 * self.coriolis);
+        sqrt(self.b / RHO * self.drop_pa * q * exp(-q) + coriolis_term * coriolis_term) - coriolis_term
+    }
+
+    #[inline(always)]
     fn emanuel(&self, r_km: f64) -> f64 {
         let (r, radius) = (r_km * 1000.0, self.radius_km * 1000.0);
         let momentum = self.vmax * radius + 0.5 * self.coriolis * (radius * radius);
         2.0 * r * momentum / (radius * radius + r * r)
     }
 
-    fn holland_2010(&self, r_km: f64) -> f64 {
-        let mut exponent = EXPONENT_CORE;
-        if r_km > self.radius_km {
-            let fraction = (r_km - self.radius_km) / (REACH_KM - self.radius_km);
-            exponent += fraction * (self.exponent - EXPONENT_CORE);
-        }
-        self.vmax * core_math::pow(self.profile_2010(r_km), exponent.max(EXPONENT_MIN))
+    /// The logarithm of the base of the 2010 profile, which peaks at 0 at the radius of maximum wind.
+    #[inline(always)]
+    fn ln_profile_2010(&self, ratio: f64) -> f64 {
+        let ln_q = self.b * ln_positive(ratio);
+        ln_q + (1.0 - exp(ln_q))
+    }
+
+    #[inline(always)]
+    fn exponent_2010(&self, r_km: f64) -> f64 {
+        let change = (r_km - self.radius_km) * ((self.exponent - EXPONENT_CORE) / (REACH_KM - self.radius_km));
+        greater(EXPONENT_CORE + if r_km > self.radius_km { change } else { 0.0 }, EXPONENT_MIN)
+    }
+
+    #[inline(always)]
+    fn holland_2010(&self, ratio: f64, exponent: f64) -> f64 {
+        self.vmax * exp(exponent * lesser(self.ln_profile_2010(ratio), 0.0))
     }
 }
 
@@ -168,4 +244,30 @@ fn b_2008(drop: f64, change: f64, lat: f64, speed: f64) -> f64 {
     let x = 0.6 * (1.0 - drop / 215.0);
     let moved = 0.15 * core_math::pow(speed, x);
     (-4.4e-5 * drop * drop + 0.01 * drop + 0.03 * change - 0.014 * lat + moved + 1.0).clamp(B_2008.0, B_2008.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_wind_exceeds_the_bound_of_its_ring() {
+        let mut state = 1u64;
+        let mut uniform = |low: f64, high: f64| {
+            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            low + (high - low) * (state >> 11) as f64 / (1u64 << 53) as f64
+        };
+        for wind in [Wind::H08, Wind::H80, Wind::H10, Wind::ER11].repeat(300) {
+            let (lat, pcen, rmax_nm) = (uniform(-70.0, 70.0), uniform(880.0, 1010.0), exp(uniform(0.0, 5.5)));
+            let node = Node { dt_h: 1.0, lat, lon: 0.0, vmax_kn: uniform(0.0, 180.0), pcen, penv: 1010.0, rmax_nm };
+            let before = Node { lat: lat + uniform(-0.5, 0.5), lon: uniform(-0.5, 0.5), ..node };
+            let storm = Storm::new(Simd::detect(), wind, &before, &node);
+            for _ in 0..200 {
+                let (r_km, (sin, cos)) = (uniform(2.0 * EYE_KM, REACH_KM), sin_cos_turns(uniform(0.0, 1.0)));
+                let found = storm.at(wind, lat + r_km * sin / DEGREE_KM, r_km * cos / DEGREE_KM / storm.cos_lat);
+                let bounds = &storm.bounds[..=(r_km / RING_KM) as usize];
+                assert!(found > 0.0 && bounds.iter().all(|bound| found <= *bound), "{found} at {r_km} km of {storm:?}");
+            }
+        }
+    }
 }

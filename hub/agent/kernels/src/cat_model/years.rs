@@ -8,8 +8,8 @@ use super::{checkpoint, unreadable};
 use crate::host::{Host, Stop};
 use crate::monte_carlo::philox::{Key, Words};
 use alloc::vec::Vec;
-use forge_adapters::cat_model::elt::floats;
-use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, encode};
+use forge_adapters::cat_model::elt::{floats, pieces};
+use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, YEAR_BYTES, encode};
 use forge_event::Digest;
 
 /// Value of the counter's purpose word.
@@ -29,14 +29,18 @@ pub fn run(
     years: u64,
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
-    let bytes = count.checked_mul(EVENT_BYTES as u64).ok_or_else(|| unreadable("the events"))?;
-    let bytes = host.blobs().whole(events, bytes)?;
-    let (events, rest) = bytes.as_chunks::<EVENT_BYTES>();
-    if events.len() as u64 != count || !rest.is_empty() || events.is_empty() {
+    if count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
         return Err(unreadable("the events"));
     }
-    let table = Table::new(events.iter().map(|event| floats(event))).ok_or_else(|| unreadable("the events"))?;
-    let mut losses = Vec::new();
+    let (mut losses, mut rates) = (Vec::with_capacity(count as usize), Vec::with_capacity(count as usize));
+    for piece in pieces::<EVENT_BYTES>(host.blobs(), *events, count) {
+        for [gross, ground_up, rate] in piece?.iter().map(|event| floats(event)) {
+            losses.push([gross, ground_up]);
+            rates.push(rate);
+        }
+    }
+    let table = Table::new(losses, rates).ok_or_else(|| unreadable("the events"))?;
+    let mut losses = Vec::with_capacity(years as usize * YEAR_BYTES);
     for year in first..first + years {
         if (year - first).is_multiple_of(BATCH) {
             host.progress(year - first, years)?;
@@ -44,7 +48,7 @@ pub fn run(
                 checkpoint(host, year - first, years, &losses)?;
             }
         }
-        losses.extend_from_slice(&table.year(&key, year).to_le_bytes());
+        losses.extend_from_slice(table.year(&key, year).map(f64::to_le_bytes).as_flattened());
     }
     host.progress(years, years)?;
     let blob = host.put(&losses)?;
@@ -54,7 +58,8 @@ pub fn run(
 /// The event loss table, prepared for sampling.
 #[derive(Debug)]
 pub struct Table {
-    losses: Vec<f64>,
+    /// Gross and ground-up loss of each event.
+    losses: Vec<[f64; 2]>,
     /// Cumulative rate of each event.
     rates: Vec<f64>,
     /// Poisson CDF of the annual event count.
@@ -62,21 +67,20 @@ pub struct Table {
 }
 
 impl Table {
-    /// Takes each event's loss and cumulative rate. Returns `None` if the rates are unsorted or exceed [`RATE_MAX`].
-    pub fn new(events: impl Iterator<Item = [f64; 2]>) -> Option<Table> {
-        let (losses, rates): (Vec<f64>, Vec<f64>) = events.map(|[loss, rate]| (loss, rate)).unzip();
+    /// Takes each event's losses and cumulative rate. Returns `None` if the rates are unsorted or exceed [`RATE_MAX`].
+    pub fn new(losses: Vec<[f64; 2]>, rates: Vec<f64>) -> Option<Table> {
         let is_valid = rates.iter().all(|rate| (0.0..=RATE_MAX + 1.0).contains(rate)) && rates.is_sorted();
-        let counts = counts(rates.last().copied().filter(|_| is_valid)?);
+        let counts = is_valid.then(|| counts(rates.last().copied().unwrap_or(0.0)))?;
         Some(Table { losses, rates, counts })
     }
 
-    /// Returns one year's aggregate loss, summed in sampling order.
-    pub fn year(&self, key: &Key, year: u64) -> f64 {
+    /// Returns one year's aggregate gross and ground-up loss, summed in sampling order.
+    pub fn year(&self, key: &Key, year: u64) -> [f64; 2] {
         let mut words = Words::new(key, [year, 0, PURPOSE_YEARS]);
         let u = words.uniform();
         let count = self.counts.partition_point(|p| *p < u).min(self.counts.len() - 1);
         let all = self.rates.last().copied().unwrap_or(0.0);
-        let mut sum = 0.0;
+        let mut sum = [0.0; 2];
         for _ in 0..count {
             let mark = words.uniform() * all;
             // If the draw rounds up to the total, pick the last event with a nonzero rate.
@@ -85,7 +89,7 @@ impl Table {
             } else {
                 self.rates.partition_point(|rate| *rate < all)
             };
-            sum += self.losses[event];
+            sum = [sum[0] + self.losses[event][0], sum[1] + self.losses[event][1]];
         }
         sum
     }
@@ -124,16 +128,16 @@ mod tests {
 
     #[test]
     fn zero_total_rate_produces_no_loss() {
-        let table = Table::new([[5.0, 0.0]].into_iter()).expect("rates");
+        let table = Table::new(Vec::new(), Vec::new()).expect("rates");
         let key = Key::new(1, 2);
-        assert!((0..100).all(|year| table.year(&key, year) == 0.0));
+        assert!((0..100).all(|year| table.year(&key, year) == [0.0; 2]));
     }
 
     #[test]
     fn event_with_zero_rate_is_never_sampled() {
-        let table = Table::new([[5.0, 0.0], [1.0, 3.0], [7.0, 3.0]].into_iter()).expect("rates");
+        let table = Table::new([[5.0; 2], [1.0; 2], [7.0; 2]].into(), [0.0, 3.0, 3.0].into()).expect("rates");
         let key = Key::new(1, 2);
-        let years: Vec<f64> = (0..2000).map(|year| table.year(&key, year)).collect();
+        let years: Vec<f64> = (0..2000).map(|year| table.year(&key, year)[0]).collect();
         let mean = years.iter().sum::<f64>() / 2000.0;
         assert!((mean - 3.0).abs() < 0.2, "{mean}");
         assert!(years.iter().all(|y| *y <= 20.0));

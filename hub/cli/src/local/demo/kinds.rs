@@ -175,7 +175,7 @@ fn cat(tracks: &str, exposure: &str) -> Case {
         kind: "cat_model",
         bodies: bodies("cat_model", spec, 300),
         check: Box::new(move |document| {
-            let aal = parse::<CatModelResult>(document)?.aal.0;
+            let aal = parse::<CatModelResult>(document)?.gross.aal.0;
             let expected = total / 10.0;
             expect((aal - expected).abs() <= 1e-9 * expected, "cat_model", aal.to_string(), expected.to_string())?;
             Ok(format!("aal={aal}"))

@@ -40,14 +40,15 @@ fn a_wrong_row_is_flagged_by_its_bit() {
         check(&rows)
     };
     assert_ne!(with(&|row| row.member += 1) & verify::CELLS, 0);
-    assert_ne!(with(&|row| row.loss = stage.total_value * 1.001) & verify::LOSS, 0);
+    assert_ne!(with(&|row| row.loss = stage.parsed.exposure.total_value * 1.001) & verify::LOSS, 0);
     assert_ne!(with(&|row| row.loss = -0.0) & verify::LOSS, 0);
     assert_ne!(with(&|row| row.loss = f64::NAN) & verify::LOSS, 0);
     assert_ne!(with(&|row| row.max_wind = 250.0) & verify::WIND, 0);
     assert_ne!(with(&|row| row.max_wind = 17.0) & verify::HITS, 0);
     assert_ne!(with(&|row| row.points_hit = 0) & verify::HITS, 0);
     assert_ne!(with(&|row| row.points_hit = 10_000) & verify::HITS, 0);
-    assert_ne!(with(&|row| row.loss = stage.total_value) & verify::DAMAGE, 0);
+    assert_ne!(with(&|row| row.ground_up = stage.parsed.exposure.total_value) & verify::DAMAGE, 0);
+    assert_eq!(with(&|row| row.loss /= 2.0), verify::LOSS, "without terms, gross equals ground-up");
     let mut swapped = honest.clone();
     swapped.swap(0, 1);
     assert_eq!(check(&swapped), verify::CELLS);
@@ -67,9 +68,7 @@ fn corrupt_payload_never_panics() {
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(1), slots: 1 }, &job.blobs);
     let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);
-    let events = job
-        .blobs
-        .keep(&[[1.5f64, 0.25], [2.5, 0.5]].concat().into_iter().flat_map(f64::to_le_bytes).collect::<Vec<u8>>());
+    let events = job.blobs.keep([1.5f64, 2.0, 0.25, 2.5, 2.5, 0.5].map(f64::to_le_bytes).as_flattened());
     let years = encode(&Payload::Years { events, event_count: 2, seed: 1, stream: 2, first: 3, count: 4 });
     let mut rejected = 0;
     for payload in [payload, years] {
@@ -101,7 +100,7 @@ fn impossible_annual_loss_is_flagged() {
     let job = Job::new(TRACKS, EXPOSURE, base_spec());
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let check = |years: [f64; 3]| {
-        let bytes: Vec<u8> = years.into_iter().flat_map(f64::to_le_bytes).collect();
+        let bytes: Vec<u8> = years.into_iter().flat_map(|year| [year; 2]).flat_map(f64::to_le_bytes).collect();
         let result = encode(&ShardResult { cells: 3, blob: blobs.keep(&bytes) });
         assert_eq!(adapter.check_result(&spec, &plan, 0, &result), 0);
         adapter.check_blobs(&spec, &plan, 0, &result, &blobs).expect("the blob exists")

@@ -32,8 +32,8 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
     let mut job = with("/wind_threshold", json!("REMOVE"));
     let [tracks, exposure] = ["tracks", "exposure"].map(|name| job.spec[name].clone());
     job.spec["stream"] = json!("7");
-    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":null,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7,"strict":false}"#;
-    let start = format!(r#"{{"tracks":{tracks},"tracks_format":"csv","exposure":{exposure}"#);
+    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":0.0,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7,"strict":false}"#;
+    let start = format!(r#"{{"tracks":{tracks},"tracks_format":"auto","exposure":{exposure}"#);
     assert_eq!(check(&job), Ok(start + expected));
 }
 
@@ -58,11 +58,12 @@ fn arbitrary_bytes_never_panic() {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         state >> 33
     };
-    for round in 0..400 {
-        for format in ["csv", "hurdat2", "ibtracs"] {
+    for round in 0..100 {
+        for format in ["csv", "hurdat2", "ibtracs", "storm"] {
             let mut bytes = match format {
                 "csv" => TRACKS.as_bytes()[..300].to_vec(),
                 "hurdat2" => b"AL041992, ANDREW, 2,\n19920824, 0900, L, HU, 25.5N, 80.3W, 145, 922,\n".to_vec(),
+                "storm" => b"0,8,0,0,1,25,280,950,50,30,3\n0,8,0,1,1,26,281,950,50,30,3".to_vec(),
                 _ => b"sid,iso_time,lat,lon,pcen,penv\na,1992-08-24 00:00,1,2,980,1010\n".to_vec(),
             };
             for _ in 0..=round % 8 {

@@ -10,12 +10,12 @@ use serde_json::json;
 
 const TRACKS: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n\
     a,0,0,24.5,-78,130,930,1010,\na,1,6,25.4,-80.5,145,922,1010,9\nb,0,0,26,-79,60,985,1010,\nb,1,3,26.5,-80,65,980,1010,\n";
-const EXPOSURE: &str = "lat,lon,value\n25.7,-80.2,1000000\n26.1,-80.1,250000.5\n27,-80.5,1\n";
+const EXPOSURE: &str = "lat,lon,value,deductible\n25.7,-80.2,1000000,5000\n26.1,-80.1,250000.5\n27,-80.5,1\n";
 
 /// Renders each stage's plan and its first shard's payload, result and accumulator, then the result document.
 fn encodings() -> String {
     let mut spec = base_spec();
-    (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(1.5), json!("H10"));
+    (spec["years_simulated"], spec["dt_h"], spec["wind"]) = (json!(25), json!(null), json!("H10"));
     let job = Job::new(TRACKS, EXPOSURE, spec);
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, Some(5)).expect("valid spec").spec;
@@ -55,5 +55,9 @@ fn shown(done: &[(Vec<u8>, u64, Box<dyn Accumulator>)]) -> Vec<FinishedStage<'_>
 #[test]
 fn encodings_match_the_golden_file() {
     let found = encodings();
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/cat_model.txt");
+        return std::fs::write(path, found).expect("the golden file is writable");
+    }
     assert_eq!(found, include_str!("../../golden/cat_model.txt"), "golden file mismatch; got:\n{found}");
 }

@@ -1,6 +1,6 @@
 //! Unusual but valid inputs.
 
-use super::{EXPOSURE, Job, TRACKS, base_spec};
+use super::{EXPOSURE, Job, TRACKS, base_spec, warning};
 use serde_json::{Value, json};
 
 const HEADER: &str = "track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm\n";
@@ -58,7 +58,7 @@ fn southern_hemisphere_mirrors_the_northern() {
 fn unequal_steps_are_accepted_and_gaps_cause_warnings() {
     let uneven = tracks(same, same).replace("a,2,6,", "a,2,2.5,").replace("a,3,6,", "a,3,18,");
     let (_, document) = run(&uneven, &points(same, same), |_| ());
-    assert_eq!(document["warnings"][0], "1 track segment longer than 12 hours");
+    assert_eq!(document["warnings"][0], "1 track segment longer than 12 hours (the first on line 5)");
     assert!(document["aal"]["value"].as_f64() > Some(0.0));
 }
 
@@ -67,7 +67,7 @@ fn single_node_track_has_no_wind() {
     let one = format!("{HEADER}a,0,0,15.2,179,90,950,1010,\n");
     let (job, document) = run(&one, &points(same, same), |spec| spec["wind_threshold"] = json!(0));
     assert!(job.rows(&document).iter().all(|row| (row.loss, row.max_wind, row.points_hit) == (0.0, 0.0, 0)));
-    assert_eq!(document["warnings"][0], "1 track with a single point: no wind computed");
+    assert_eq!(document["warnings"][0], "1 track with a single point: no wind computed (the first on line 2)");
 }
 
 #[test]
@@ -82,7 +82,9 @@ fn points_out_of_reach_have_no_loss() {
             }
         }
         assert_eq!(document["aal"]["bits"], "0x0000000000000000");
-        assert!(document["warnings"][0].as_str().expect("a string").starts_with("all losses are zero"));
+        for text in ["no track in the file comes within 300 km", "all losses are zero: no storm"] {
+            assert!(warning(&document, text).is_some(), "{document}");
+        }
     }
 }
 
@@ -139,10 +141,11 @@ fn all_track_formats_produce_the_same_result() {
         demo += &format!("{lat},{lon},NA,1992230N11325,{date}{hour}.0,{pressure}.0,1010,0,6.0,{wind}.0\n");
         basin += &format!("1992230N11325,NA,{iso},{lat},{lon},,,{wind},{pressure}, \n");
     }
-    let expected = run(&csv, EXPOSURE, |_| ()).1;
+    let automatic = |spec: &mut Value| spec["dt_h"] = Value::Null;
+    let expected = run(&csv, EXPOSURE, automatic).1;
     assert!(expected["aal"]["value"].as_f64() > Some(0.0));
     for (format, text) in [("hurdat2", &hurdat2), ("ibtracs", &demo), ("ibtracs", &basin)] {
-        let found = run(text, EXPOSURE, |spec| spec["tracks_format"] = json!(format)).1;
+        let found = run(text, EXPOSURE, automatic).1;
         assert_eq!(found, expected, "{format}");
     }
 }

@@ -4,7 +4,10 @@ mod checks;
 mod faults;
 mod golden;
 mod inputs;
+mod large;
+mod storms;
 mod tables;
+mod terms;
 
 use forge_adapters::Registry;
 use forge_adapters::cat_model::elt;
@@ -20,7 +23,7 @@ const ORACLE: &str = include_str!("../../../../../../tests/oracles/data/cat_mode
 
 /// The base spec: analytic vulnerability, and each original track plus three perturbed members.
 fn base_spec() -> Value {
-    json!({"members": 3, "dt_h": null, "wind": "H08", "wind_threshold": 17.5, "years": 10, "return_periods": [10, 50],
+    json!({"members": 3, "dt_h": 0, "wind": "H08", "wind_threshold": 17.5, "years": 10, "return_periods": [10, 50],
         "vulnerability": {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}, "seed": 42,
         "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3, "max_ddirection": 0.00873, "autocorr_dspeed": 0.85,
             "autocorr_ddirection": 0.5}})
@@ -37,9 +40,6 @@ impl Job {
         let blobs = MemoryBlobs::default();
         spec["tracks"] = json!(blobs.keep(tracks.as_bytes()).to_string());
         spec["exposure"] = json!(blobs.keep(exposure.as_bytes()).to_string());
-        if spec["tracks_format"].is_null() {
-            spec["tracks_format"] = json!("csv");
-        }
         Job { blobs, spec }
     }
 
@@ -72,8 +72,19 @@ fn row(line: &str) -> elt::Row {
         assert_eq!(format!("0x{:016x}", float.to_bits()), fields[at + 1], "the bits column matches the decimal column");
         float
     };
+    let ground_up = fields[8].parse().expect("a float");
     let count = |at: usize| fields[at].parse().expect("a count");
-    elt::Row { track: count(0), member: count(1), loss: float(2), max_wind: float(4), points_hit: count(6) }
+    elt::Row { track: count(0), member: count(1), loss: float(2), ground_up, max_wind: float(4), points_hit: count(6) }
+}
+
+/// Returns the warning that contains `text`, if there is one.
+fn warning<'a>(document: &'a Value, text: &str) -> Option<&'a str> {
+    let warnings = document["warnings"].as_array().expect("a list of warnings");
+    warnings.iter().filter_map(Value::as_str).find(|warning| warning.contains(text))
+}
+
+fn aal(document: &Value) -> f64 {
+    float(&document["aal"]["value"])
 }
 
 fn oracle() -> Vec<Value> {

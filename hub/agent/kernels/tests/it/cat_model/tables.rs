@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
     let mut job = Job::new("", "", base_spec());
+    job.spec["dt_h"] = Value::Null;
     job.spec["tracks_format"] = json!(format);
     job.spec["tracks"] = json!(job.blobs.keep(tracks).to_string());
     job.spec["exposure"] = json!(job.blobs.keep(exposure).to_string());
@@ -34,7 +35,7 @@ fn rewritten(table: &str, row: impl Fn(Vec<&str>) -> String) -> String {
 
 #[test]
 fn separators_and_line_endings_do_not_change_a_result() {
-    let expected = job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes()).run();
+    let expected = document_and_warnings(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0;
     let quoted = |fields: Vec<&str>| format!("\"{}\",\"a \"\"b\"\", c\nd\"\r\n", fields.join("\",\""));
     let german = |fields: Vec<&str>| format!(" {} ;;\n", fields.join(" ; ").replace('.', ","));
     let reversed = |mut fields: Vec<&str>| {
@@ -53,7 +54,7 @@ fn separators_and_line_endings_do_not_change_a_result() {
         ("UTF-16", &|table| format!("\u{feff}{table}").encode_utf16().flat_map(u16::to_le_bytes).collect()),
     ];
     for (what, form) in forms {
-        assert_eq!(job("csv", &form(TRACKS), &form(EXPOSURE)).run(), expected, "{what}");
+        assert_eq!(document_and_warnings(&job("auto", &form(TRACKS), &form(EXPOSURE))).0, expected, "{what}");
     }
 }
 
@@ -138,8 +139,7 @@ fn interleaved_storms_are_separated() {
     };
     let (a, b) = (rows(-89.6, "a"), rows(-60.0, "b"));
     let mixed: String = a.lines().zip(b.lines()).skip(1).map(|(a, b)| format!("{a}\n{b}\n")).collect();
-    let of =
-        |rows: &str| job("ibtracs", format!("sid,iso_time,lat,lon,usa_wind,usa_pres{rows}").as_bytes(), GULF).run();
+    let of = |rows: &str| job("auto", format!("sid,iso_time,lat,lon,usa_wind,usa_pres{rows}").as_bytes(), GULF).run();
     assert_eq!(of(&format!("\n{mixed}")), of(&format!("{a}{}", b.trim_start())));
 }
 

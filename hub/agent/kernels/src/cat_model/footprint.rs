@@ -1,0 +1,177 @@
+//! An event's footprint, the peak wind at each exposure point, and its losses.
+//!
+//! A wind field is evaluated on a leaf of points only if its upper bound there could raise a peak. Skipping the others
+//! changes no result: peaks are maxima, and losses are summed exactly.
+
+use super::geo::radians;
+use super::portfolio::{Lanes, Portfolio, Subtree};
+use super::resample::between;
+use super::wind::Storm;
+use crate::host::Stop;
+use crate::math::Simd;
+use alloc::vec;
+use alloc::vec::Vec;
+use forge_adapters::cat_model::elt::Row;
+use forge_adapters::cat_model::exposure::LEAF_POINTS;
+use forge_adapters::cat_model::formats::Hazard;
+use forge_adapters::cat_model::geo::{DEGREE_KM, wrapped};
+use forge_adapters::cat_model::terms::gross;
+use forge_adapters::cat_model::tracks::Node;
+use forge_adapters::cat_model::wind::{REACH_KM, steps_in_hour, travelled};
+use forge_adapters::exact_sum::Sum;
+
+/// Number of wind fields that are applied together, which bounds their memory.
+const BATCH_STORMS: usize = 1024;
+/// Amount of work between progress reports, in nodes and in wind fields tested on a leaf. It takes a few milliseconds.
+const PROGRESS_INTERVAL: usize = 16_384;
+
+type Progress<'a> = &'a mut dyn FnMut() -> Result<(), Stop>;
+
+#[derive(Debug)]
+pub struct Footprint<'a> {
+    simd: Simd,
+    portfolio: &'a Portfolio,
+    hazard: &'a Hazard,
+    /// The weakest wind that counts, in m/s.
+    least: f64,
+    /// For each leaf. Peaks below `least` may be too low.
+    peaks: Vec<Lanes>,
+    is_touched: Vec<bool>,
+    touched: Vec<usize>,
+    /// For each level of the descent in turn, the wind fields that reach its area: their bound there and their index.
+    candidates: Vec<(f64, usize)>,
+    work: usize,
+}
+
+impl<'a> Footprint<'a> {
+    pub fn new(simd: Simd, portfolio: &'a Portfolio, hazard: &'a Hazard) -> Footprint<'a> {
+        let (least, leaves) = (hazard.threshold.max(f64::from_bits(1)), portfolio.leaves.len());
+        let (peaks, is_touched) = (vec![[0.0; LEAF_POINTS]; leaves], vec![false; leaves]);
+        Footprint { simd, portfolio, hazard, least, peaks, is_touched, touched: vec![], candidates: vec![], work: 0 }
+    }
+
+    /// Adds the wind field at every node except the first, which has no translation velocity, and at the automatic time
+    /// steps between them.
+    ///
+    /// # Errors
+    /// Those of `progress`.
+    pub fn add_track(&mut self, nodes: &[Node], progress: Progress<'_>) -> Result<(), Stop> {
+        let mut storms = Vec::new();
+        for pair in nodes.windows(2) {
+            let (from, to) = (&pair[0], &pair[1]);
+            if !self.passes_near(from, to) {
+                continue;
+            }
+            let steps = if self.hazard.dt_h.is_none() { steps_in_hour(travelled(from, to).1) } else { 1.0 };
+            let mut before = *from;
+            for step in 1..=steps as u32 {
+                let node = between(from, to, f64::from(step) / steps, to.dt_h / steps);
+                storms.push(Storm::new(self.simd, self.hazard.wind, &before, &node));
+                before = node;
+            }
+            if storms.len() >= BATCH_STORMS {
+                self.add_storms(&storms, progress)?;
+                storms.clear();
+            }
+        }
+        self.add_storms(&storms, progress)?;
+        self.count_work(nodes.len(), progress)
+    }
+
+    /// Whether any point may be within reach of a segment.
+    fn passes_near(&self, from: &Node, to: &Node) -> bool {
+        let length_km = DEGREE_KM * ((to.lat - from.lat).abs() + wrapped(to.lon - from.lon).abs());
+        // A lower bound on the cosine anywhere on the segment.
+        let lat = radians(from.lat.abs().max(to.lat.abs()));
+        let cos_lat = (1.0 - 0.5 * lat * lat).max(0.0);
+        self.portfolio
+            .any(&self.portfolio.root(), &|area| area.distance_km(to.lat, to.lon, cos_lat) <= REACH_KM + length_km)
+    }
+
+    fn count_work(&mut self, work: usize, progress: Progress<'_>) -> Result<(), Stop> {
+        self.work += work;
+        if self.work >= PROGRESS_INTERVAL {
+            self.work = 0;
+            progress()?;
+        }
+        Ok(())
+    }
+
+    fn add_storms(&mut self, storms: &[Storm], progress: Progress<'_>) -> Result<(), Stop> {
+        self.candidates.clear();
+        self.candidates.extend((0..storms.len()).map(|index| (0.0, index)));
+        self.descend(&self.portfolio.root(), storms, 0, progress)
+    }
+
+    /// Applies the candidates from `first` on to a subtree.
+    fn descend(&mut self, tree: &Subtree, storms: &[Storm], first: usize, progress: Progress<'_>) -> Result<(), Stop> {
+        let (area, own) = (self.portfolio.area(tree), self.candidates.len());
+        for at in first..own {
+            let index = self.candidates[at].1;
+            let bound = storms[index].bound(area);
+            if bound >= self.least {
+                self.candidates.push((bound, index));
+            }
+        }
+        match tree.halves() {
+            _ if self.candidates.len() == own => {}
+            Some(halves) => halves.iter().try_for_each(|half| self.descend(half, storms, own, progress))?,
+            None => {
+                self.apply(tree.leaves.start, storms, own);
+                self.count_work(self.candidates.len() - own, progress)?;
+            }
+        }
+        self.candidates.truncate(own);
+        Ok(())
+    }
+
+    /// Applies the candidates from `first` on to a leaf, working outwards in time from the most promising one.
+    fn apply(&mut self, leaf: usize, storms: &[Storm], first: usize) {
+        if !core::mem::replace(&mut self.is_touched[leaf], true) {
+            self.touched.push(leaf);
+        }
+        let (candidates, peaks) = (&self.candidates[first..], &mut self.peaks[leaf]);
+        let best =
+            (0..candidates.len()).fold(0, |best, at| if candidates[at].0 > candidates[best].0 { at } else { best });
+        let (mut later, mut earlier) = (candidates[best..].iter(), candidates[..best].iter().rev());
+        let mut lowest = 0.0;
+        for _ in 0..later.len().max(earlier.len()) {
+            for (bound, index) in [later.next(), earlier.next()].into_iter().flatten() {
+                if *bound > lowest {
+                    lowest = storms[*index].raise(self.simd, &self.portfolio.leaves[leaf], peaks);
+                }
+            }
+        }
+    }
+
+    /// Returns the losses as a row of track 0, and clears the footprint.
+    pub fn take_losses(&mut self) -> Row {
+        let mut row = Row { track: 0, member: 0, loss: 0.0, ground_up: 0.0, max_wind: 0.0, points_hit: 0 };
+        if self.touched.is_empty() {
+            return row;
+        }
+        let (mut ground_up, mut insured, steps) = (Sum::default(), Sum::default(), &self.portfolio.steps);
+        for at in self.touched.drain(..) {
+            let (leaf, peaks) = (&self.portfolio.leaves[at], core::mem::take(&mut self.peaks[at]));
+            self.is_touched[at] = false;
+            for (lane, wind) in peaks.into_iter().enumerate().take(leaf.count).filter(|(_, wind)| *wind >= self.least) {
+                row.points_hit += 1;
+                row.max_wind = row.max_wind.max(wind);
+                let ratio = self.hazard.vulnerability.ratio(wind);
+                let damage = leaf.value[lane] * ratio;
+                if damage > 0.0 {
+                    ground_up.add(damage);
+                    match &steps[leaf.steps[lane] as usize..leaf.steps[lane + 1] as usize] {
+                        _ if steps.is_empty() => {}
+                        [] => insured.add(damage),
+                        // The sum over coverages may round above the damage.
+                        terms => insured.add(gross(terms, ratio).max(0.0).min(damage)),
+                    }
+                }
+            }
+        }
+        row.ground_up = ground_up.rounded();
+        row.loss = if steps.is_empty() { row.ground_up } else { insured.rounded() };
+        row
+    }
+}

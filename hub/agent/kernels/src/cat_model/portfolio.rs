@@ -1,0 +1,157 @@
+//! The exposure as a k-d tree whose leaves hold their points in arrays, ready for SIMD.
+
+use super::unreadable;
+use crate::host::{Host, Stop};
+use crate::math::sqrt;
+use alloc::vec::Vec;
+use core::ops::Range;
+use forge_adapters::cat_model::elt::pieces;
+use forge_adapters::cat_model::exposure::{LEAF_POINTS, POINTS_MAX, Point, split};
+use forge_adapters::cat_model::formats::{ExposureBlob, POINT_BYTES};
+use forge_adapters::cat_model::geo::DEGREE_KM;
+use forge_adapters::cat_model::terms::{STEP_BYTES, STEPS_MAX, Step};
+use forge_adapters::exact_sum::Sum;
+
+/// One number for each point of a leaf.
+pub type Lanes = [f64; LEAF_POINTS];
+
+/// Nearby points. Lanes beyond `count` repeat the position of the first point.
+#[derive(Clone, Debug)]
+pub struct Leaf {
+    pub lat: Lanes,
+    pub lon: Lanes,
+    pub value: Lanes,
+    /// Each point's range in [`Portfolio::steps`] starts here, and ends where the next one starts.
+    pub steps: [u32; LEAF_POINTS + 1],
+    pub count: usize,
+}
+
+/// The bounding box of a subtree, as its centre and half its size, in degrees.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Area {
+    lat: f64,
+    lon: f64,
+    half_lat: f64,
+    half_lon: f64,
+}
+
+impl Area {
+    fn new([south, north, west, east]: [f64; 4]) -> Area {
+        // The margin covers rounding, so that a distance is never overestimated.
+        let half = |low: f64, high: f64| (high - low) / 2.0 + 1e-9;
+        Area {
+            lat: (south + north) / 2.0,
+            lon: (west + east) / 2.0,
+            half_lat: half(south, north),
+            half_lon: half(west, east),
+        }
+    }
+
+    /// Returns a lower bound on the distance to any of the points, in a plane with this cosine of the latitude.
+    #[inline]
+    pub fn distance_km(&self, lat: f64, lon: f64, cos_lat: f64) -> f64 {
+        let apart = (lon - self.lon).abs();
+        let east = (apart.min(360.0 - apart) - self.half_lon).max(0.0) * cos_lat;
+        let north = ((lat - self.lat).abs() - self.half_lat).max(0.0);
+        DEGREE_KM * sqrt(east * east + north * north)
+    }
+}
+
+/// A node of the tree and the leaves below it.
+#[derive(Clone, Debug)]
+pub struct Subtree {
+    /// Position in pre-order.
+    index: usize,
+    pub leaves: Range<usize>,
+}
+
+impl Subtree {
+    /// Returns the two halves, or `None` for a leaf.
+    pub fn halves(&self) -> Option<[Subtree; 2]> {
+        let (first, Range { start, end }) = (split(self.leaves.len()), self.leaves.clone());
+        (self.leaves.len() > 1).then(|| {
+            let second = Subtree { index: self.index + 2 * first, leaves: start + first..end };
+            [Subtree { index: self.index + 1, leaves: start..start + first }, second]
+        })
+    }
+}
+
+#[derive(Debug)]
+pub struct Portfolio {
+    pub leaves: Vec<Leaf>,
+    pub steps: Vec<Step>,
+    areas: Vec<Area>,
+}
+
+impl Portfolio {
+    /// # Errors
+    /// Fails if the host does, or with `blob-unreadable` if the blob does not match its description.
+    pub fn read(exposure: &ExposureBlob, host: &mut dyn Host) -> Result<Portfolio, Stop> {
+        let (points, step_count) = (exposure.points as usize, exposure.steps as usize);
+        let is_small = (1..=POINTS_MAX).contains(&points) && step_count <= STEPS_MAX;
+        if !is_small || host.blobs().bytes(&exposure.blob)? != exposure.bytes() {
+            return Err(unreadable("the points"));
+        }
+        let (mut leaves, mut total, mut end) = (Vec::with_capacity(points.div_ceil(LEAF_POINTS)), Sum::default(), 0);
+        for piece in pieces::<POINT_BYTES>(host.blobs(), exposure.blob, points as u64) {
+            for point in piece?.iter().map(Point::decode) {
+                let Point { lat, lon, value, steps } = point;
+                if !(lat.abs() <= 90.0 && lon.abs() <= 180.0 && value.is_finite() && value >= 0.0) {
+                    return Err(unreadable("the points"));
+                }
+                if leaves.last().is_none_or(|leaf: &Leaf| leaf.count == LEAF_POINTS) {
+                    let [lat, lon, value] = [lat, lon, 0.0].map(|number| [number; LEAF_POINTS]);
+                    leaves.push(Leaf { lat, lon, value, steps: [end; LEAF_POINTS + 1], count: 0 });
+                }
+                let leaf = leaves.last_mut().expect("a leaf was added");
+                (leaf.lat[leaf.count], leaf.lon[leaf.count], leaf.value[leaf.count]) = (lat, lon, value);
+                (leaf.count, end) = (leaf.count + 1, end + u32::from(steps));
+                leaf.steps[leaf.count] = end;
+                total.add(value);
+            }
+        }
+        // The hub checks losses against this total, which comes from whoever parsed the exposure.
+        if end != exposure.steps || total.rounded() != exposure.total_value {
+            return Err(unreadable("the points"));
+        }
+        let (mut steps, mut piece) = (Vec::with_capacity(step_count), Vec::new());
+        while steps.len() < step_count {
+            host.progress(0, 1)?;
+            piece.resize((step_count - steps.len()).min(8192), [0; STEP_BYTES]);
+            let offset = exposure.steps_start() + (steps.len() * STEP_BYTES) as u64;
+            host.read(&exposure.blob, offset, piece.as_flattened_mut())?;
+            steps.extend(piece.iter().map(Step::decode));
+        }
+        let mut portfolio = Portfolio { areas: alloc::vec![Area::default(); 2 * leaves.len() - 1], leaves, steps };
+        portfolio.measure(&portfolio.root());
+        Ok(portfolio)
+    }
+
+    /// Computes the areas of a subtree, and returns its south, north, west and east edge.
+    fn measure(&mut self, tree: &Subtree) -> [f64; 4] {
+        let join = |a: [f64; 4], b: [f64; 4]| [a[0].min(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].max(b[3])];
+        let edges = match tree.halves() {
+            Some([first, second]) => join(self.measure(&first), self.measure(&second)),
+            None => {
+                let Leaf { lat, lon, .. } = &self.leaves[tree.leaves.start];
+                let points = lat.iter().zip(lon).map(|(lat, lon)| [*lat, *lat, *lon, *lon]);
+                points.reduce(join).expect("a leaf has lanes")
+            }
+        };
+        self.areas[tree.index] = Area::new(edges);
+        edges
+    }
+
+    pub fn root(&self) -> Subtree {
+        Subtree { index: 0, leaves: 0..self.leaves.len() }
+    }
+
+    pub fn area(&self, tree: &Subtree) -> &Area {
+        &self.areas[tree.index]
+    }
+
+    /// Whether `is_near` holds for the area of some leaf of `tree` and for all areas above it.
+    pub fn any(&self, tree: &Subtree, is_near: &impl Fn(&Area) -> bool) -> bool {
+        is_near(self.area(tree)) && tree.halves().is_none_or(|halves| halves.iter().any(|half| self.any(half, is_near)))
+    }
+}

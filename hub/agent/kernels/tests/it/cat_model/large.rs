@@ -1,0 +1,70 @@
+//! Files that are too large for the hub are parsed by a shard.
+
+use super::{EXPOSURE, Job, TRACKS, base_spec};
+use forge_adapters::Registry;
+use forge_adapters::cat_model::formats::{Parsed, Payload, decode, encode};
+use forge_adapters::cat_model::inputs::HUB_BYTES_MAX;
+use forge_adapters::cat_model::verify;
+use forge_conformance::MemoryHost;
+use forge_kernels::cat_model as kernel;
+use forge_kernels::host::Stop;
+use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
+use serde_json::{Value, json};
+
+/// Appends comments to a table until it is longer than the hub parses.
+fn padded(table: &str) -> String {
+    let comment = format!("#{}\n", "x".repeat(8190));
+    table.to_string() + &comment.repeat(HUB_BYTES_MAX as usize / comment.len())
+}
+
+#[test]
+fn result_does_not_depend_on_who_parses() {
+    let mut spec = base_spec();
+    (spec["years_simulated"], spec["dt_h"]) = (json!(20), Value::Null);
+    let exposure = "lat,lon,value,deductible\n25.7,-80.2,1000000,5000\n";
+    let tracks = &TRACKS[..TRACKS.find("south").expect("the second track")];
+    let large = Job::new(&padded(tracks), exposure, spec.clone());
+    let document = large.bench(&[Some(3)]).job(Some(3), true).expect("the job succeeds");
+    assert_eq!(serde_json::from_slice::<Value>(&document).ok(), Some(Job::new(tracks, exposure, spec).run()));
+}
+
+#[test]
+fn hub_validates_the_start_of_a_large_file_and_a_shard_the_rest() {
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let early = Job::new(TRACKS, &padded("lat,lon,value\n1,2,x\n"), base_spec());
+    let spec = adapter.check_spec(&early.spec, None).expect("valid spec").spec;
+    let faults = adapter.check_inputs(&spec, &early.blobs).expect_err("a bad line");
+    assert!(faults[0].detail.starts_with("line 2"), "{faults:?}");
+    let late = Job::new(TRACKS, &(padded("lat,lon,value\n1,2,3\n") + "1,2,x\n"), base_spec());
+    let (code, detail) = late.bench(&[None]).job(None, false).expect_err("a bad line");
+    assert!(adapter.is_permanent(code) && detail.starts_with("/spec/exposure: line 67: `value`"), "{code}: {detail}");
+}
+
+#[test]
+fn wrong_outcome_of_parsing_is_flagged_or_refused() {
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let first_stage = |job: &Job| {
+        let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
+        let plan = adapter.plan(&JobProgress::new(&spec), PlanHints::default(), &job.blobs).expect("a plan").body;
+        (adapter.payload(&spec, &plan, 0), spec, plan)
+    };
+    let large = Job::new(TRACKS, &padded(EXPOSURE), base_spec());
+    let (payload, spec, plan) = first_stage(&large);
+    let result = kernel::run(&payload, &mut MemoryHost::new(&large.blobs)).expect("an honest agent");
+    let mut parsed: Parsed = decode(&result).expect("a result");
+    parsed.tracks.nodes += 1;
+    assert_eq!(adapter.check_blobs(&spec, &plan, 0, &encode(&parsed), &large.blobs), Ok(verify::LENGTH));
+    parsed.tracks.count = 0;
+    assert_eq!(adapter.check_result(&spec, &plan, 0, &encode(&parsed)), verify::COUNT);
+    // An agent does not return rows that would fail the hub's checks because the bounds are wrong.
+    let small = Job::new(TRACKS, EXPOSURE, base_spec());
+    for factors in [(0.1, 1.0), (1.0, 0.1)] {
+        let mut payload = decode(&first_stage(&small).0).expect("a payload");
+        let Payload::Events { tracks, exposure, .. } = &mut payload else {
+            panic!("small files need no parsing stage")
+        };
+        (tracks.wind_max, exposure.total_value) = (tracks.wind_max * factors.0, exposure.total_value * factors.1);
+        let outcome = kernel::run(&encode(&payload), &mut MemoryHost::new(&small.blobs));
+        assert!(matches!(outcome, Err(Stop::Failed { code: "blob-unreadable", .. })), "{outcome:?}");
+    }
+}

@@ -1,0 +1,92 @@
+//! Policy terms and exposure columns, compared with losses worked out by hand.
+
+use super::{Job, aal, float, near, warning};
+use serde_json::{Value, json};
+
+const ANDREW: &str = "AL041992, ANDREW, 2,\n\
+    19920824, 0600,  , HU, 25.4N,  79.3W, 125,  937,\n19920824, 1200,  , HU, 25.6N,  81.2W, 115,  951,\n";
+
+/// Runs a storm that occurs once a year and destroys a quarter of every location, all of which are in Miami.
+fn run(columns: &str, rows: &[&str]) -> Value {
+    let rows: String = rows.iter().map(|row| format!("25.77,-80.19,{row}\n")).collect();
+    let spec = json!({"years": 1, "return_periods": [], "wind_threshold": 0,
+        "vulnerability": {"kind": "table", "v": [0], "mdr": [0.25]}});
+    Job::new(ANDREW, &format!("Latitude,Longitude,{columns}\n{rows}"), spec).run()
+}
+
+#[test]
+fn each_location_pays_its_loss_above_the_deductible_up_to_the_cover() {
+    // Losses of 100, 250, 5, and 100 without terms.
+    let document = run("value,deductible,cover", &["400,30,500", "1000,30,200", "20,30,500", "400,,"]);
+    assert_eq!((aal(&document), aal(&document["ground_up"])), (70.0 + 200.0 + 0.0 + 100.0, 455.0));
+    assert_eq!(document["warnings"], json!([]));
+    assert_eq!(run("value", &["400"])["ground_up"], Value::Null);
+    assert_eq!((aal(&run("value,limit", &["400,0"])), aal(&run("value,cover", &["400,0"]))), (100.0, 0.0));
+    let absorbed = run("value,deductible", &["400,100"]);
+    assert!(warning(&absorbed, "because of the policy terms").is_some(), "{absorbed}");
+}
+
+#[test]
+fn oed_terms_apply_by_coverage_then_to_property_damage_then_to_the_site() {
+    // The coverages lose 1000, 100, 400 and 200.
+    for (columns, terms, gross) in [
+        ("LocDed1Building,LocDed3Contents", "300,500", 700.0 + 100.0 + 0.0 + 200.0),
+        ("LocDed1Building,LocDedType1Building", "0.05,2", 1700.0 - 200.0),
+        ("LocDed3Contents,LocDedType3Contents", "0.25,1", 1700.0 - 100.0),
+        ("LocLimit4BI,LocLimit1Building", "150,0", 1650.0),
+        ("LocLimit5PD,LocDed4BI", "1200,50", 1200.0 + 150.0),
+        ("LocDed5PD,LocDedType5PD", "0.125,2", 1700.0 - 750.0),
+        ("LocLimit6All,LocLimitType6All", "0.125,2", 850.0),
+        ("LocLimit2Other,LocDed5PD,LocDed6All,LocLimit6All", "60,460,300,5000", 1460.0 - 460.0 + 200.0 - 300.0),
+        ("LocDed6All,LocLimit6All,LocParticipation", "100,1000,0.5", 500.0),
+        ("LocDed6All,LocPeril", "100,QEQ", 1700.0),
+    ] {
+        let columns = format!("BuildingTIV,OtherTIV,ContentsTIV,BITIV,{columns}");
+        let document = run(&columns, &[&format!("4000,400,1600,800,{terms}")]);
+        assert_eq!((aal(&document), float(&document["total_value"]["value"])), (gross, 6800.0), "{columns}");
+        assert_eq!(document["warnings"], json!([]), "{columns}");
+    }
+}
+
+#[test]
+fn oed_location_counts_once_and_only_if_it_is_covered_for_wind() {
+    let rows = ["A,1,400,AA1,QEQ,90", "A,1,400,AA1,WW1,10", "B,1,400,WTC;WSS,,", "B,2,400,QQ1,,"];
+    let document = run("AccNumber,LocNumber,BuildingTIV,LocPerilsCovered,LocPeril,LocDed6All", &rows);
+    assert_eq!((aal(&document), aal(&document["ground_up"])), (190.0, 200.0));
+    for text in ["1 location skipped because `LocPerilsCovered`", "1 exposure row skipped for repeating"] {
+        assert!(warning(&document, text).is_some(), "{document}");
+    }
+}
+
+#[test]
+fn columns_that_could_change_the_losses_are_never_ignored_silently() {
+    for (columns, rows, text) in [
+        ("LocMinDed6All,LocMaxDed6All", ["0,0", "5,0"], "losses do not reflect: `LocMinDed6All`"),
+        ("attachment", ["5", "5"], "losses do not reflect: `attachment`"),
+        ("impf_TC,LocName", ["1,a", "2,b"], "ignored exposure columns: `impf_TC`"),
+        ("LocCurrency", ["USD", "EUR"], "1 location in another currency"),
+        ("deductible", ["0.02", "0.05"], "2 locations with a deductible below 1"),
+        ("LocLimit6All,LocLimitType6All", ["0.5,1", "0,0"], "1 location with a limit in percent of the loss"),
+    ] {
+        let rows = rows.map(|row| format!("4000,{row}"));
+        let document = run(&format!("TIV,{columns}"), &[&rows[0], &rows[1]]);
+        assert!(warning(&document, text).is_some() && document["warnings"][1].is_null(), "{document}");
+    }
+}
+
+#[test]
+fn both_perspectives_share_their_events_and_years() {
+    let spec = json!({"years": 4, "members": 1, "years_simulated": 200, "return_periods": [5, 20]});
+    let job = Job::new(ANDREW, "lat,lon,value,share\n25.77,-80.19,1000,0.5\n", spec);
+    let document: Value = serde_json::from_slice(&job.bench(&[None, Some(70)]).check()).expect("a document is JSON");
+    for curve in ["oep", "aep", "tvar"] {
+        let [gross, ground_up] = [&document, &document["ground_up"]].map(|of| float(&of[curve][1]["loss"]["value"]));
+        assert!(gross > 0.0 && ground_up == 2.0 * gross, "{curve}: {gross} and {ground_up}");
+    }
+    let digest = document["elt"]["digest"].as_str().and_then(|text| text.parse().ok()).expect("a digest");
+    let csv = String::from_utf8(job.blobs.get(&digest).expect("the table is stored")).expect("CSV is UTF-8");
+    let rows = csv.lines().skip(1).map(|line| line.split(',').map(|field| field.parse().unwrap_or(0.0)).collect());
+    let rows: Vec<Vec<f64>> = rows.collect();
+    near(rows.iter().map(|row| row[7] * row[2]).sum(), aal(&document), "the sum of rate × loss");
+    near(rows.iter().map(|row| row[7] * row[8]).sum(), aal(&document["ground_up"]), "that of rate × ground_up_loss");
+}

@@ -1,0 +1,257 @@
+//! Collects the rows of a track file, whatever its format, and turns them into complete tracks.
+
+use super::gaps;
+use super::geo::wrapped;
+use super::spec::Wind;
+use super::table::{Row, fault};
+use super::tracks::{NODES_MAX, Node, ParsedNode, STEP_H_MAX, TRACK_NODES_MAX, TRACKS_MAX, millionths};
+use crate::warnings::Warnings;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::Digest;
+use forge_projections::adapter::Fault;
+
+/// Steps longer than this many hours produce a warning.
+const GAP_H: f64 = 12.0;
+/// Stands in for an unusable storm, because rates and the ELT refer to tracks by index.
+const CALM: Node = Node { dt_h: 0.0, lat: 0.0, lon: 0.0, vmax_kn: 0.0, pcen: 1010.0, penv: 1010.0, rmax_nm: f64::NAN };
+
+/// A parser for one track file format.
+pub trait FormatReader {
+    /// # Errors
+    /// Fails if the row is invalid.
+    fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault>;
+
+    /// Called after the last row.
+    fn end(&mut self, _builder: &mut Builder) {}
+}
+
+/// The time of a node.
+#[derive(Clone, Copy, Debug)]
+pub enum Time {
+    /// Hours since the previous node.
+    Step(f64),
+    /// Seconds since any fixed time.
+    At(i64),
+}
+
+/// A row in compact form. All rows are kept, because the storms of a file may be interleaved.
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    storm: u32,
+    line: u32,
+    seconds: i64,
+    fields: [i32; 6],
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Storm {
+    /// Line number of the storm's first row.
+    line: u64,
+    /// The time of its latest row.
+    seconds: Option<i64>,
+}
+
+/// Memory per row, and per storm with its entry in the index.
+pub const RECORD_BYTES: u64 = size_of::<Record>() as u64;
+pub const STORM_BYTES: u64 = 160;
+
+/// Returns the maximum number of rows in a track file of this size. Real rows are longer than 16 bytes.
+pub fn rows_max(file_bytes: u64) -> u64 {
+    (file_bytes / 2 + 1).min((file_bytes / 16).clamp(1 << 16, NODES_MAX as u64))
+}
+
+#[derive(Debug)]
+pub struct Builder {
+    pub wind: Wind,
+    records: Vec<Record>,
+    records_max: usize,
+    storms: Vec<Storm>,
+    /// Index of each storm by the digest of its ID, which may be as long as a row.
+    ids: BTreeMap<Digest, usize>,
+    /// Index and ID of the storm being parsed.
+    current: (usize, String),
+    /// The first and last year in which a storm starts.
+    pub years: Option<(i32, i32)>,
+    pub warnings: Warnings,
+}
+
+impl Builder {
+    pub fn new(wind: Wind, file_bytes: u64) -> Builder {
+        let records_max = rows_max(file_bytes) as usize;
+        Builder {
+            wind,
+            records: Vec::with_capacity(records_max),
+            records_max,
+            storms: Vec::new(),
+            ids: BTreeMap::new(),
+            current: (0, String::new()),
+            years: None,
+            warnings: Warnings::default(),
+        }
+    }
+
+    pub fn has_rows(&self) -> bool {
+        !self.records.is_empty()
+    }
+
+    /// Whether `id` is the track being parsed.
+    pub fn is_current(&self, id: &str) -> bool {
+        !id.is_empty() && self.current.1 == id
+    }
+
+    /// Starts a track.
+    ///
+    /// # Errors
+    /// Fails with `duplicate-track`, or like [`Builder::resume`].
+    pub fn start(&mut self, line: u64, id: &str) -> Result<(), Fault> {
+        if self.resume(line, id)? {
+            return Ok(());
+        }
+        let shown = crate::faults::excerpt(id);
+        let detail = format!("duplicate track `{shown}`; track IDs must be unique and each track's rows contiguous");
+        Err(fault(line, "duplicate-track", &detail))
+    }
+
+    /// Starts a track, or continues the one with this ID. Returns whether it is new.
+    ///
+    /// # Errors
+    /// Fails with `bad-line` if the ID is empty, or with `too-many-tracks`.
+    pub fn resume(&mut self, line: u64, id: &str) -> Result<bool, Fault> {
+        if id.is_empty() {
+            return Err(fault(line, "bad-line", "missing track ID"));
+        }
+        let index = *self.ids.entry(Digest::of(id.as_bytes())).or_insert(self.storms.len());
+        let is_new = index == self.storms.len();
+        if is_new {
+            self.start_unnamed(line)?;
+        }
+        self.current = (index, id.into());
+        Ok(is_new)
+    }
+
+    /// Starts a track that has no ID.
+    ///
+    /// # Errors
+    /// Fails with `too-many-tracks`.
+    pub fn start_unnamed(&mut self, line: u64) -> Result<(), Fault> {
+        if self.storms.len() == TRACKS_MAX {
+            return Err(fault(line, "too-many-tracks", &format!("the file exceeds the limit of {TRACKS_MAX} tracks")));
+        }
+        self.current = (self.storms.len(), String::new());
+        self.storms.push(Storm { line, seconds: None });
+        Ok(())
+    }
+
+    /// Records the year in which a storm starts.
+    pub fn starts_in(&mut self, year: Option<i32>) {
+        if let Some(year) = year {
+            self.years = Some(self.years.map_or((year, year), |(first, last)| (first.min(year), last.max(year))));
+        }
+    }
+
+    /// Adds a node to the current track. The fields are those of [`Node`] after `dt_h`.
+    ///
+    /// # Errors
+    /// Fails with `not-ascending` or `too-many-nodes`.
+    ///
+    /// # Panics
+    /// Panics if no track has been started.
+    pub fn node(&mut self, line: u64, time: Time, fields: [Option<f64>; 6]) -> Result<(), Fault> {
+        let storm = self.storms.get_mut(self.current.0).expect("a track was started");
+        let seconds = match (time, storm.seconds) {
+            (Time::At(seconds), _) => seconds,
+            (Time::Step(_), None) => 0,
+            (Time::Step(hours), Some(before)) if hours * 3600.0 >= 0.5 => before + (hours * 3600.0 + 0.5) as i64,
+            (Time::Step(_), Some(_)) => {
+                let detail = "each track point must be at least one second after the previous one";
+                return Err(fault(line, "not-ascending", detail));
+            }
+        };
+        if self.records.len() == self.records_max {
+            let detail = format!("the file exceeds the limit of {} track points", self.records_max);
+            return Err(fault(line, "too-many-nodes", &detail));
+        }
+        storm.seconds = Some(seconds);
+        let [lat, lon, vmax_kn, pcen, penv, rmax_nm] = fields.map(|value| value.unwrap_or(f64::NAN));
+        // Some files use 0 for a missing radius.
+        let rmax_nm = if rmax_nm >= 1e-6 { rmax_nm } else { f64::NAN };
+        let fields = millionths([lat, wrapped(lon), vmax_kn, pcen, penv, rmax_nm]);
+        self.records.push(Record { storm: self.current.0 as u32, line: line as u32, seconds, fields });
+        Ok(())
+    }
+
+    /// Returns the tracks in file order, each with the line on which it starts. An unusable storm is a single calm node.
+    ///
+    /// An item fails with `too-many-nodes`, or with `out-of-range` if a step is too long.
+    pub fn tracks(&mut self) -> impl Iterator<Item = Result<Track, Fault>> + '_ {
+        self.records.sort_unstable_by_key(|record| (record.storm, record.seconds, record.line));
+        let (mut rest, wind, warnings) = (&self.records[..], self.wind, &mut self.warnings);
+        self.storms.iter().zip(0..).map(move |(storm, index)| {
+            let records;
+            (records, rest) = rest.split_at(rest.iter().take_while(|record| record.storm == index).count());
+            track(storm.line, records, wind, warnings)
+        })
+    }
+}
+
+/// A track without gaps, with the values that its encoding has.
+#[derive(Debug)]
+pub struct Track {
+    pub line: u64,
+    pub nodes: Vec<Node>,
+    pub is_usable: bool,
+}
+
+fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> Result<Track, Fault> {
+    if records.len() > TRACK_NODES_MAX {
+        let detail = format!("track has {} track points, which exceeds the limit of {TRACK_NODES_MAX}", records.len());
+        return Err(fault(line, "too-many-nodes", &detail));
+    }
+    let mut parsed = with_time_steps(records, warnings)?;
+    gaps::fill(&mut parsed, wind, warnings);
+    let mut warn = |code, what, line: u64| warnings.count(code, what, format_args!("on line {line}"));
+    if parsed.is_empty() {
+        warn("missing-pressure", ("storm", "assigned zero loss because position or intensity data is missing"), line);
+        return Ok(Track { line, nodes: alloc::vec![CALM], is_usable: false });
+    }
+    if parsed.len() == 1 {
+        warn("too-few-nodes", ("track", "with a single point: no wind computed"), line);
+    }
+    for ParsedNode { line, node } in &mut parsed {
+        if node.pcen > node.penv {
+            node.pcen = node.penv;
+            warn("out-of-range", ("track point", "with central pressure above ambient: deficit set to 0"), *line);
+        }
+        if node.dt_h > GAP_H {
+            warn("long-step", ("track segment", "longer than 12 hours"), *line);
+        }
+    }
+    Ok(Track {
+        line,
+        nodes: parsed.iter().map(|parsed| Node::decode(&parsed.node.encode())).collect(),
+        is_usable: true,
+    })
+}
+
+/// Computes the time steps of rows that are sorted by time, and drops duplicates.
+fn with_time_steps(records: &[Record], warnings: &mut Warnings) -> Result<Vec<ParsedNode>, Fault> {
+    let (mut parsed, mut last) = (Vec::with_capacity(records.len()), None);
+    for record in records {
+        let (line, before) = (u64::from(record.line), last.replace(record.seconds));
+        if before == last {
+            let what = ("track point", "skipped because of a duplicate time");
+            warnings.count("not-ascending", what, format_args!("on line {line}"));
+            continue;
+        }
+        let node = Node::new(before.map_or(0, |before| record.seconds - before), record.fields);
+        if node.dt_h > STEP_H_MAX {
+            let detail = format!("time step of {:?} hours exceeds the limit of {STEP_H_MAX}", node.dt_h);
+            return Err(fault(line, "out-of-range", &detail));
+        }
+        parsed.push(ParsedNode { line, node });
+    }
+    Ok(parsed)
+}

@@ -1,0 +1,97 @@
+//! The header of a table: finds columns by name.
+
+use super::table::{Row, fault};
+use crate::faults::excerpt;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_projections::adapter::Fault;
+
+/// Maximum number of column names in a message.
+const LISTED_MAX: usize = 12;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Header {
+    /// As written in the file.
+    given: Vec<String>,
+    /// Shortened for messages.
+    shown: Vec<String>,
+    /// See [`normalized`].
+    names: Vec<String>,
+}
+
+/// Lowercases a name and joins its words with `_`, so that `Wind (m/s)` becomes `wind_m_s`.
+pub fn normalized(text: &str) -> String {
+    let words: Vec<&str> = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    words.join("_").to_lowercase()
+}
+
+impl Header {
+    pub fn new(row: &Row<'_>) -> Header {
+        let given: Vec<String> = row.fields().iter().map(|field| String::from(*field)).collect();
+        let shown = given.iter().map(|name| excerpt(name)).collect();
+        Header { names: given.iter().map(|name| normalized(name)).collect(), shown, given }
+    }
+
+    /// The normalized column names.
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    /// Returns a column's name as written in the file, for a message.
+    pub fn given(&self, at: usize) -> &str {
+        &self.shown[at]
+    }
+
+    /// Quotes the names of columns for a message.
+    pub fn listed(&self, columns: &[usize]) -> String {
+        let names: Vec<&str> = columns.iter().take(LISTED_MAX).map(|at| self.given(*at)).collect();
+        let more = columns.len() - names.len();
+        format!("`{}`{}", names.join("`, `"), if more > 0 { format!(" and {more} more") } else { String::new() })
+    }
+
+    /// Whether a row repeats the header, as in concatenated files.
+    pub fn is_repeated(&self, row: &Row<'_>) -> bool {
+        self.given.iter().enumerate().all(|(at, name)| row.field(at).eq_ignore_ascii_case(name))
+    }
+
+    /// Checks that a row has no more fields than the header.
+    ///
+    /// # Errors
+    /// Fails with `bad-line` if it does.
+    pub fn fits(&self, row: &Row<'_>) -> Result<(), Fault> {
+        match row.fields().iter().rposition(|field| !field.is_empty()) {
+            Some(last) if last >= self.names.len() => {
+                let detail = format!("found {} fields, but the header has {}", last + 1, self.names.len());
+                Err(fault(row.line, "bad-line", &detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the index of the first of `names` that is a column.
+    ///
+    /// # Errors
+    /// Fails with `duplicate-column` if that name appears twice. Duplicates among unused columns are fine.
+    pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
+        let found = names.iter().find_map(|name| self.names.iter().position(|column| column == name));
+        match found.filter(|at| self.names[at + 1..].contains(&self.names[*at])) {
+            Some(at) => Err(Fault::new("duplicate-column", format!("duplicate column {}", self.listed(&[at])))),
+            None => Ok(found),
+        }
+    }
+
+    /// Like [`Header::find`], for a required column.
+    ///
+    /// # Errors
+    /// Fails with `missing-column` or `duplicate-column`.
+    pub fn require(&self, names: &[&str]) -> Result<usize, Fault> {
+        self.find(names)?.ok_or_else(|| self.missing(names))
+    }
+
+    /// Returns the error for a header that has none of `names`.
+    pub fn missing(&self, names: &[&str]) -> Fault {
+        let present = self.listed(&(0..self.names.len()).collect::<Vec<_>>());
+        Fault::new("missing-column", format!("missing column `{}`; the header has {present}", names.join("` or `")))
+    }
+}

@@ -1,0 +1,213 @@
+//! Parses the track and exposure files into the blobs that shards read.
+//!
+//! The hub never parses more than [`HUB_BYTES_MAX`] of a file. If either is larger, a shard calls [`parse`] instead.
+
+use super::builder::{Builder, FormatReader};
+use super::exposure::Exposure;
+use super::formats::{Files, Parsed};
+use super::header::Header;
+use super::spec::Format;
+use super::survey::Survey;
+use super::table::{Row, each_row};
+use super::tracks::Node;
+use super::{hurdat2, ibtracs, storm, track_csv};
+use crate::faults::Faults;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::Digest;
+use forge_projections::adapter::{Blobs, Fault, SpecFault};
+
+/// How much of each file the hub parses.
+pub const HUB_BYTES_MAX: u64 = 512 * 1024;
+/// Size of the pieces in which tracks are stored.
+const PIECE_BYTES: usize = 1 << 18;
+
+/// Errors confined to one row. Official best tracks contain a few, so like tropycal we skip those rows with a warning.
+const ROW_FAULTS: [&str; 5] = ["bad-line", "bad-number", "bad-time", "not-finite", "out-of-range"];
+/// The code with which a shard fails if a file is invalid.
+pub const INVALID_INPUT: &str = "invalid-input";
+
+type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
+
+/// Parses both files and stores the outcome.
+///
+/// # Errors
+/// Fails with [`INVALID_INPUT`] and the first problem in a file, or with an error of `blobs`.
+pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
+    // Failures of the store say nothing about the files, so they keep their own code.
+    let failure = core::cell::RefCell::new(None);
+    let watched = Watched { blobs, failure: &failure };
+    read(files, &watched, u64::MAX, &|pieces| Ok(watched.put(pieces)?.0)).map_err(|faults| {
+        let SpecFault { pointer, detail, .. } = &faults[0];
+        failure.take().unwrap_or_else(|| Fault::new(INVALID_INPUT, format!("{pointer}: {detail}")))
+    })
+}
+
+/// Validates the first [`HUB_BYTES_MAX`] bytes of both files, and describes them without storing anything.
+///
+/// # Errors
+/// Returns the first error in each file, at its spec field. With `strict`, warnings are errors too.
+pub fn check(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Vec<SpecFault>> {
+    let discard = |pieces: Pieces<'_>| {
+        for piece in pieces {
+            piece?;
+        }
+        Ok(Digest::default())
+    };
+    read(files, blobs, HUB_BYTES_MAX, &discard)
+}
+
+/// Records the last failure of a blob store.
+struct Watched<'a> {
+    blobs: &'a dyn Blobs,
+    failure: &'a core::cell::RefCell<Option<Fault>>,
+}
+
+impl Watched<'_> {
+    fn record(&self, fault: &Fault) {
+        self.failure.replace(Some(fault.clone()));
+    }
+}
+
+impl Blobs for Watched<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.blobs.bytes(digest).inspect_err(|fault| self.record(fault))
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        self.blobs.read(digest, first, buffer).inspect_err(|fault| self.record(fault))
+    }
+
+    fn put(&self, parts: Pieces<'_>) -> Result<(Digest, u64), Fault> {
+        let mut is_invalid = false;
+        let stored = self.blobs.put(&mut parts.inspect(|part| is_invalid |= part.is_err()));
+        stored.inspect_err(|fault| {
+            if !is_invalid {
+                self.record(fault);
+            }
+        })
+    }
+}
+
+fn read(
+    files: &Files,
+    blobs: &dyn Blobs,
+    bytes_max: u64,
+    store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
+) -> Result<Parsed, Vec<SpecFault>> {
+    let mut parsed = Parsed::default();
+    // The locations are dropped before the tracks are read, so that the two never take memory together.
+    let exposure = Exposure::read(blobs, &files.exposure, bytes_max).and_then(|exposure| {
+        parsed.exposure.blob = store(&mut exposure.encode().map(Ok))?;
+        parsed.exposure.points = exposure.locations.len() as u32;
+        (parsed.exposure.steps, parsed.exposure.total_value) = (exposure.step_count(), exposure.total_value);
+        Ok((Survey::new(files, &exposure.locations), exposure.warnings))
+    });
+    let (mut survey, exposure) = match exposure {
+        Ok((survey, warnings)) => (survey, Ok(warnings)),
+        Err(fault) => (Survey::new(files, &[]), Err(fault)),
+    };
+    let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
+        let is_any_usable = store_tracks(&mut builder, &mut survey, &mut parsed, store)?;
+        if !builder.has_rows() || (is_whole && !is_any_usable) {
+            let none = is_whole.then(|| Fault::new("no-tracks", "the file contains no tracks"));
+            builder.warnings.faults().next().or(none).map_or(Ok(()), Err)?;
+        }
+        parsed.years = builder.years;
+        Ok((builder.warnings, is_whole))
+    });
+    (parsed.work, parsed.track_nodes_max, parsed.tracks.wind_max) =
+        (survey.work, survey.track_nodes_max, survey.wind_max);
+    // The warnings about a part of the tracks may not hold for all of them.
+    let is_complete = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole) && exposure.is_ok();
+    let outcomes = [("/spec/tracks", tracks.map(|(warnings, _)| warnings)), ("/spec/exposure", exposure)];
+    let mut faults = Faults::default();
+    for ((pointer, file), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value)) {
+        match file {
+            Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
+            Ok(warnings) => {
+                // What the survey finds is a caveat about the model rather than damage to a file.
+                for fault in warnings.faults().filter(|_| files.strict && is_complete) {
+                    faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
+                }
+                parsed.warnings.extend([warnings.texts(), surveyed.texts()].concat());
+            }
+        }
+    }
+    faults.finish(Some(parsed))
+}
+
+/// Completes, surveys and stores the tracks one by one. Returns whether any is usable.
+fn store_tracks(
+    builder: &mut Builder,
+    survey: &mut Survey<'_>,
+    parsed: &mut Parsed,
+    store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
+) -> Result<bool, Fault> {
+    let (mut tracks, mut ends, mut is_any_usable) = (builder.tracks(), Some(vec![]), false);
+    let mut next_piece = || {
+        let mut piece = Vec::new();
+        while let Some(index) = ends.as_mut().filter(|_| piece.len() < PIECE_BYTES) {
+            let Some(track) = tracks.next().transpose()? else {
+                piece.extend(ends.take().unwrap_or_default());
+                break;
+            };
+            survey.add(&track);
+            is_any_usable |= track.is_usable;
+            track.nodes.iter().for_each(|node| piece.extend_from_slice(&Node::encode(node)));
+            parsed.tracks.count += 1;
+            parsed.tracks.nodes += track.nodes.len() as u32;
+            index.extend(parsed.tracks.nodes.to_le_bytes());
+        }
+        Ok((!piece.is_empty()).then_some(piece))
+    };
+    parsed.tracks.blob = store(&mut core::iter::from_fn(|| next_piece().transpose()))?;
+    Ok(is_any_usable)
+}
+
+/// Reads the rows of the track file, and returns whether that was all of it.
+fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bool), Fault> {
+    let mut builder = Builder::new(files.wind, blobs.bytes(&files.tracks)?.min(bytes_max));
+    let mut reader = None;
+    let is_whole = each_row(blobs, &files.tracks, bytes_max, &mut |row| {
+        let (reader, is_best_track) = reader.get_or_insert_with(|| reader_for(files.tracks_format, row));
+        match reader.row(row, &mut builder) {
+            Err(fault) if *is_best_track && ROW_FAULTS.contains(&fault.code) => {
+                builder.warnings.count(fault.code, ("malformed row", "skipped"), format_args!("on {}", fault.detail));
+                Ok(())
+            }
+            read => read,
+        }
+    })?;
+    if let Some((mut reader, _)) = reader {
+        reader.end(&mut builder);
+    }
+    Ok((builder, is_whole))
+}
+
+/// Returns the parser for a file with this first row, and whether it skips malformed rows.
+fn reader_for(format: Format, first: &Row<'_>) -> (Box<dyn FormatReader>, bool) {
+    match format {
+        Format::Auto => reader_for(detected(first), first),
+        Format::Csv => (Box::new(track_csv::Reader::default()), false),
+        Format::Hurdat2 => (Box::new(hurdat2::Reader::default()), true),
+        Format::Ibtracs => (Box::new(ibtracs::Reader::default()), true),
+        Format::Storm => (Box::new(storm::Reader::default()), false),
+    }
+}
+
+fn detected(first: &Row<'_>) -> Format {
+    let header = Header::new(first);
+    let has = |name: &str| header.names().iter().any(|column| column == name);
+    let is_number = |at: usize| first.field(at).parse::<f64>().is_ok();
+    if (0..storm::FIELDS_MIN).all(is_number) || storm::NUMBER.into_iter().any(has) {
+        Format::Storm
+    } else if !is_number(0) && !is_number(1) && is_number(2) {
+        Format::Hurdat2
+    } else if has("dt_h") {
+        Format::Csv
+    } else {
+        Format::Ibtracs
+    }
+}

@@ -1,0 +1,166 @@
+//! A coarse pass over all tracks that estimates the work, and finds tracks and exposure that do not fit the model or
+//! each other. It uses a grid of 1° cells.
+
+use super::builder::Track;
+use super::exposure::Location;
+use super::formats::{Files, Work};
+use super::gaps::wind_from_pressure;
+use super::geo::{DEGREE_KM, wrapped};
+use super::tracks::{Node, resampled_count};
+use super::wind::{self, REACH_KM};
+use crate::results::format::{counted, percent};
+use crate::warnings::Warnings;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+
+const CELLS: usize = 180 * 360;
+/// The eye of a real storm is slower than this.
+const SPEED_KMH_MAX: f64 = 200.0;
+/// A time step is too long if the eye moves farther than this many radii of maximum wind.
+const STEP_RADII_MAX: f64 = 2.0;
+/// Winds and pressures are compared where the pressure deficit is at least this many hPa.
+const DEFICIT_MIN: f64 = 20.0;
+/// The range of ratios between reported and typical winds that knots can explain. For m/s it is 0.51, for km/h 1.85.
+const WIND_RATIOS: core::ops::Range<f64> = 0.65..1.55;
+
+/// The exposure in one cell.
+#[derive(Clone, Copy, Debug)]
+struct Cell {
+    points: u32,
+    value: f64,
+    first_line: u32,
+}
+
+#[derive(Debug)]
+pub struct Survey<'a> {
+    files: &'a Files,
+    exposure: BTreeMap<usize, Cell>,
+    /// For each cell, about how many points a storm in it reaches.
+    reached: Vec<u32>,
+    is_visited: Vec<bool>,
+    /// Sums of reported winds, and of those that the pressures suggest.
+    winds: (f64, f64),
+    pub work: Work,
+    /// The largest number of nodes in a resampled track.
+    pub track_nodes_max: u64,
+    pub wind_max: f64,
+    warnings: Warnings,
+}
+
+fn cell(lat: f64, lon: f64) -> usize {
+    ((lat + 90.0) as usize).min(179) * 360 + ((wrapped(lon) + 180.0) as usize).min(359)
+}
+
+/// Returns the cells that are up to `degrees` of a great circle from a cell, rounded to whole cells.
+fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
+    let (row, column, rows) = (cell / 360, cell % 360, (degrees + 0.5) as usize);
+    (row.saturating_sub(rows)..(row + rows + 1).min(180)).flat_map(move |row| {
+        let columns = ((degrees / core_math::sinpi((row as f64 + 0.5) / 180.0) + 0.5) as usize).min(179);
+        (column + 360 - columns..=column + 360 + columns).map(move |column| row * 360 + column % 360)
+    })
+}
+
+impl<'a> Survey<'a> {
+    pub fn new(files: &'a Files, locations: &[Location]) -> Survey<'a> {
+        let mut exposure = BTreeMap::new();
+        for Location { point, line, .. } in locations {
+            let empty = Cell { points: 0, value: 0.0, first_line: *line };
+            let cell = exposure.entry(cell(point.lat, point.lon)).or_insert(empty);
+            *cell = Cell {
+                points: cell.points + 1,
+                value: cell.value + point.value,
+                first_line: cell.first_line.min(*line),
+            };
+        }
+        let mut reached = vec![0; CELLS];
+        for (at, cell) in &exposure {
+            // Five cells square are about as large as a wind field.
+            around(*at, 2.2).for_each(|near| reached[near] += cell.points);
+        }
+        Survey {
+            files,
+            exposure,
+            reached,
+            is_visited: vec![false; CELLS],
+            winds: (0.0, 0.0),
+            work: Work::default(),
+            track_nodes_max: 0,
+            wind_max: 0.0,
+            warnings: Warnings::default(),
+        }
+    }
+
+    pub fn add(&mut self, track: &Track) {
+        let nodes = resampled_count(&track.nodes, self.files.dt_h) as u64;
+        self.work.nodes = self.work.nodes.saturating_add(nodes);
+        self.track_nodes_max = self.track_nodes_max.max(nodes);
+        self.wind_max = self.wind_max.max(wind::bound(self.files.wind, &track.nodes));
+        track.nodes.windows(2).for_each(|pair| self.add_segment(track.line, &pair[0], &pair[1]));
+        let is_comparable = |node: &&Node| node.penv - node.pcen >= DEFICIT_MIN && node.vmax_kn > 0.0;
+        for node in track.nodes.iter().filter(|_| self.files.wind.needs_vmax()).filter(is_comparable) {
+            self.winds = (self.winds.0 + node.vmax_kn, self.winds.1 + wind_from_pressure(node.pcen, node.penv));
+        }
+    }
+
+    fn add_segment(&mut self, line: u64, from: &Node, to: &Node) {
+        let (km, radii) = wind::travelled(from, to);
+        let steps = match self.files.dt_h {
+            None => libm::ceil(to.dt_h) * wind::steps_in_hour(radii / libm::ceil(to.dt_h)),
+            Some(0.0) => 1.0,
+            Some(dt_h) => to.dt_h / dt_h,
+        };
+        let (north, east) = (to.lat - from.lat, wrapped(to.lon - from.lon));
+        let (samples, mut reached, mut near) = (north.abs().max(east.abs()) as u32 + 1, 0.0, 0.0);
+        for sample in 0..samples {
+            let fraction = (f64::from(sample) + 0.5) / f64::from(samples);
+            let at = cell(from.lat + fraction * north, from.lon + fraction * east);
+            self.is_visited[at] = true;
+            reached += f64::from(self.reached[at]);
+            near += f64::from(self.reached[at] > 0);
+        }
+        let share = |sum: f64| (sum * steps / f64::from(samples) + 0.5) as u64;
+        self.work.near_steps = self.work.near_steps.saturating_add(share(near));
+        self.work.pairs = self.work.pairs.saturating_add(share(reached));
+        let mut warn = |code, what| {
+            self.warnings.count(code, ("track segment", what), format_args!("in the track on line {line}"));
+        };
+        if km > SPEED_KMH_MAX * to.dt_h {
+            warn("too-fast", "faster than 200 km/h; check the positions, times and storm IDs");
+        } else if self.files.dt_h.is_some() && near > 0.0 && radii > STEP_RADII_MAX * steps {
+            let what = "with time steps longer than the eyewall is wide, which underestimates winds; omit `dt_h`";
+            warn("long-step", what);
+        }
+    }
+
+    /// Returns the warnings about the tracks, and those about the exposure.
+    pub fn warnings(mut self, total_value: f64) -> [Warnings; 2] {
+        let ratio = self.winds.0 / self.winds.1;
+        if self.winds.1 > 0.0 && !WIND_RATIOS.contains(&ratio) {
+            let text = format!(
+                "the maximum winds are {ratio:.2} times those typical of the central pressures; if they are not in \
+                 knots, name their column `vmax_ms` or `vmax_kmh`"
+            );
+            self.warnings.add("unknown-unit", text);
+        }
+        // A track is within half a cell of a sample, and rounding to whole cells can add one more.
+        let reach = REACH_KM / DEGREE_KM + 1.2;
+        let missed = self.exposure.iter().filter(|(at, _)| !around(**at, reach).any(|near| self.is_visited[near]));
+        let missed = missed.map(|(_, cell)| *cell).reduce(|a, b| Cell {
+            points: a.points + b.points,
+            value: a.value + b.value,
+            first_line: a.first_line.min(b.first_line),
+        });
+        let mut exposure = Warnings::default();
+        if let Some(Cell { points, value, first_line }) = missed.filter(|missed| missed.value > 0.0) {
+            let text = format!(
+                "no track in the file comes within {REACH_KM} km of {} with {} of the value (the first on line \
+                 {first_line}); check the basin, and the order and signs of `lat` and `lon`",
+                counted(points.into(), "location"),
+                percent(value / total_value)
+            );
+            exposure.add("out-of-reach", text);
+        }
+        [self.warnings, exposure]
+    }
+}

@@ -1,0 +1,120 @@
+//! Columns of wind speeds, pressures and radii, whose names may state a unit and an averaging period.
+//!
+//! Tracks are converted to 1-minute sustained winds in knots, pressures in hPa and radii in nautical miles.
+
+use super::header::{Header, normalized};
+use super::table::{Row, fault};
+use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
+use super::wind::{KNOT_MS, NAUTICAL_KM};
+use crate::faults::excerpt;
+use alloc::format;
+use alloc::vec::Vec;
+use forge_projections::adapter::Fault;
+
+/// Ratio of the 10-minute to the 1-minute sustained wind.
+pub const TEN_MINUTES: f64 = 0.88;
+/// One statute mile in km.
+const MILE_KM: f64 = 1.609344;
+
+/// A physical quantity.
+#[derive(Debug)]
+pub struct Quantity {
+    /// Spellings of each unit, and how many of it make one of ours.
+    units: &'static [(&'static [&'static str], f64)],
+    /// The valid range in our unit.
+    range: (f64, f64),
+}
+
+pub const WIND: Quantity = Quantity {
+    units: &[
+        (&["kn", "kt", "kts", "knot", "knots"], 1.0),
+        (&["ms", "m_s", "mps", "m_s_1"], KNOT_MS),
+        (&["kmh", "km_h", "kph"], NAUTICAL_KM),
+        (&["mph"], NAUTICAL_KM / MILE_KM),
+    ],
+    range: (0.0, VMAX_KN_MAX),
+};
+pub const AIR_PRESSURE: Quantity =
+    Quantity { units: &[(&["mb", "mbar", "hpa"], 1.0), (&["pa"], 100.0), (&["kpa"], 0.1)], range: PRESSURE };
+pub const RADIUS: Quantity = Quantity {
+    units: &[
+        (&["nm", "nmi", "nmile"], 1.0),
+        (&["km"], NAUTICAL_KM),
+        (&["m"], 1000.0 * NAUTICAL_KM),
+        (&["mi", "miles"], NAUTICAL_KM / MILE_KM),
+    ],
+    range: (0.0, RMAX_NM_MAX),
+};
+
+/// A column that holds a [`Quantity`].
+#[derive(Clone, Copy, Debug)]
+pub struct Column {
+    pub at: usize,
+    /// The name without its unit and averaging period.
+    pub base: &'static str,
+    quantity: &'static Quantity,
+    /// How many of the column's unit make one of ours, or `None` if the file does not say.
+    pub unit: Option<f64>,
+    /// Ratio to the 1-minute sustained wind, or `None` if the file does not say.
+    pub averaging: Option<f64>,
+}
+
+impl Quantity {
+    fn unit(&self, name: &str) -> Option<f64> {
+        self.units.iter().find(|(names, _)| names.contains(&name)).map(|(_, size)| *size)
+    }
+
+    /// Returns the columns that are named after one of `bases`, in that order, such as `vmax` or `vmax_10min_ms`.
+    ///
+    /// # Errors
+    /// Fails with `duplicate-column`.
+    pub fn columns(&'static self, header: &Header, bases: &[&'static str]) -> Result<Vec<Column>, Fault> {
+        let mut found = Vec::new();
+        for base in bases {
+            for (at, name) in header.names().iter().enumerate() {
+                if let Some(column) = self.column(at, name, base) {
+                    header.find(&[name])?;
+                    found.push(column);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    fn column(&'static self, at: usize, name: &str, base: &'static str) -> Option<Column> {
+        let suffix = name.strip_prefix(base)?.replace("_min", "min");
+        let period = [("_10min", TEN_MINUTES), ("_1min", 1.0)].into_iter().find(|(period, _)| suffix.contains(period));
+        let unit = match period.map_or(suffix.clone(), |(period, _)| suffix.replacen(period, "", 1)).as_str() {
+            "" => None,
+            unit => Some(self.unit(unit.strip_prefix('_')?)?),
+        };
+        Some(Column { at, base, quantity: self, unit, averaging: period.map(|(_, ratio)| ratio) })
+    }
+}
+
+impl Column {
+    /// Takes the unit from a row of units, as in IBTrACS.
+    ///
+    /// # Errors
+    /// Fails with `unknown-unit`.
+    pub fn read_unit(&mut self, row: &Row<'_>) -> Result<(), Fault> {
+        let text = row.field(self.at);
+        if !text.is_empty() {
+            let known: Vec<&str> = self.quantity.units.iter().map(|(names, _)| names[0]).collect();
+            let detail = format!("unknown unit `{}`; expected one of {}", excerpt(text), known.join(", "));
+            let unit = self.quantity.unit(&normalized(text));
+            self.unit = Some(unit.ok_or_else(|| fault(row.line, "unknown-unit", &detail))?);
+        }
+        Ok(())
+    }
+
+    /// Returns the column's value in our unit, or `None` if it is missing.
+    ///
+    /// # Errors
+    /// As [`Row::optional`].
+    pub fn read(&self, header: &Header, row: &Row<'_>) -> Result<Option<f64>, Fault> {
+        let (unit, (min, max)) = (self.unit.unwrap_or(1.0), self.quantity.range);
+        let value = row.optional(header.given(self.at), self.at, min * unit, max * unit)?;
+        Ok(value.map(|value| value / unit / self.averaging.unwrap_or(1.0)))
+    }
+}
