@@ -1,8 +1,10 @@
 //! The `cat_model` kernel: parses the input files, computes rows of the event loss table, or simulates years.
 
+pub mod as241;
 mod footprint;
 mod geo;
 mod perturb;
+pub mod philox;
 mod portfolio;
 mod resample;
 mod wind;
@@ -10,7 +12,6 @@ mod years;
 
 use crate::host::{Host, Stop};
 use crate::math::Simd;
-use crate::monte_carlo::philox::Key;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::cell::{Cell, RefCell};
@@ -25,6 +26,7 @@ use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use perturb::Walk;
+use philox::Key;
 use portfolio::Portfolio;
 
 /// Runs a shard.

@@ -7,9 +7,9 @@
 //! [`PURPOSE_START`], words 0 and 1 are the east and north shifts. For [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`],
 //! word `i - 1` perturbs the step to node `i`.
 
+use super::as241::normal;
 use super::geo;
-use crate::monte_carlo::as241::normal;
-use crate::monte_carlo::philox::{Key, Words};
+use super::philox::{Key, Words};
 use alloc::vec::Vec;
 use forge_adapters::cat_model::formats::Perturb;
 use forge_adapters::cat_model::geo::wrapped;

@@ -4,9 +4,9 @@
 //! the event count by inverting the Poisson CDF. Word `k` selects event `k`: the first whose cumulative rate exceeds
 //! `u · total rate`.
 
+use super::philox::{Key, Words};
 use super::{checkpoint, unreadable};
 use crate::host::{Host, Stop};
-use crate::monte_carlo::philox::{Key, Words};
 use alloc::vec::Vec;
 use forge_adapters::cat_model::elt::{floats, pieces};
 use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, YEAR_BYTES, encode};

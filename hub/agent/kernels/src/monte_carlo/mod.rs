@@ -1,6 +1,5 @@
 //! The `monte_carlo` kernel.
 
-pub mod as241;
 pub mod bootstrap;
 pub mod draws;
 pub mod evaluator;
@@ -11,7 +10,6 @@ mod formula;
 pub mod functions;
 mod heston;
 mod paths;
-pub mod philox;
 pub mod philox32;
 mod portfolio;
 mod sketch;

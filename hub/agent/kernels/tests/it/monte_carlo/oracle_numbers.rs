@@ -3,9 +3,9 @@
 use super::{bits, double, rows};
 use forge_adapters::monte_carlo::document::{mean, standard_error, variance};
 use forge_adapters::monte_carlo::summary::{FORMAT, Summary};
+use forge_kernels::cat_model::{as241, philox};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::exact_sums::ExactSums;
-use forge_kernels::monte_carlo::{as241, philox};
 use serde_json::Value;
 
 fn text<'a>(row: &'a Value, field: &str) -> &'a str {
