@@ -4,7 +4,7 @@
 //! reduce noise from other load. Run with `cargo bench --workspace --bench gemm`.
 
 use forge_adapters::blas::gemm::{Gemm, ReferenceGemm};
-use forge_agent::executors::blas::SimdGemm;
+use forge_kernels::blas::SimdGemm;
 use ndarray::Array2;
 use std::hint::black_box;
 use std::time::{Duration, Instant};

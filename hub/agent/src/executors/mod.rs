@@ -1,7 +1,6 @@
 //! The built-in job kinds. Most run a kernel from `forge-kernels` directly. Those with a module here need something that
-//! a `no_std` crate cannot provide, such as SIMD dispatch, files or external binaries.
+//! a `no_std` crate cannot provide, such as files or external binaries.
 
-pub mod blas;
 pub mod climate_pca;
 pub mod ffmpeg;
 pub mod null;
@@ -17,7 +16,7 @@ pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
     ("monte_carlo", forge_kernels::monte_carlo::run),
-    ("blas", blas::run),
+    ("blas", forge_kernels::blas::run),
     ("ffmpeg", ffmpeg::run),
     ("climate_pca", climate_pca::run),
     ("cat_model", forge_kernels::cat_model::run),

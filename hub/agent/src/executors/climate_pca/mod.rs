@@ -2,7 +2,6 @@
 
 mod netcdf4;
 
-use super::blas::SimdGemm;
 use crate::disk;
 use crate::runner::{self, LOG, Limits, STDOUT, Scratch, Task};
 use forge_adapters::climate_pca::FILE_FAULTS;
@@ -11,6 +10,7 @@ use forge_adapters::climate_pca::spec::Selection;
 use forge_adapters::climate_pca::stage::Input;
 use forge_adapters::encoding::decode;
 use forge_event::{Digest, ShardReportedFailed};
+use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
 use netcdf4::unreadable;
 use std::io::Write;
