@@ -15,7 +15,7 @@ use forge_adapters::cat_model::formats::Perturb;
 use forge_adapters::cat_model::geo::wrapped;
 use forge_adapters::cat_model::tracks::Node;
 
-/// Values of the counter's purpose word. `monte_carlo` uses 0 and 1.
+/// Values of the counter's purpose word.
 pub const PURPOSE_START: u64 = 2;
 pub const PURPOSE_DIRECTION: u64 = 3;
 pub const PURPOSE_SPEED: u64 = 4;
