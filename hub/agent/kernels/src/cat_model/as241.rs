@@ -6,37 +6,10 @@
 
 #![allow(clippy::excessive_precision)] // The coefficients are quoted as published.
 
-/// Transforms uniforms in (0, 1) to standard normals in place.
-///
-/// The central approximation is applied to a whole chunk, which vectorizes. The tail values, about one in six, are then
-/// recomputed one at a time from a list that is built without branching.
-#[inline]
-pub fn normals(values: &mut [f64]) {
-    const CHUNK: usize = 64;
-    for chunk in values.chunks_mut(CHUNK) {
-        let mut uniforms = [0.0; CHUNK];
-        uniforms[..chunk.len()].copy_from_slice(chunk);
-        for value in chunk.iter_mut() {
-            *value = in_centre(*value - 0.5);
-        }
-        let mut tails = [0u8; CHUNK];
-        let mut count = 0;
-        for (i, uniform) in uniforms[..chunk.len()].iter().enumerate() {
-            tails[count % CHUNK] = i as u8;
-            count += usize::from((uniform - 0.5).abs() > CENTRE);
-        }
-        for i in &tails[..count] {
-            let i = usize::from(*i);
-            chunk[i] = in_tail(uniforms[i], uniforms[i] - 0.5);
-        }
-    }
-}
-
 /// Returns the standard normal quantile of `p` in (0, 1).
 pub fn normal(p: f64) -> f64 {
-    let mut one = [p];
-    normals(&mut one);
-    one[0]
+    let q = p - 0.5;
+    if q.abs() > CENTRE { in_tail(p, q) } else { in_centre(q) }
 }
 
 const CENTRE: f64 = 0.425;

@@ -30,12 +30,9 @@ fn uniforms_and_normals_match_cpython() {
     let rows = include_str!("../../../../../../tests/oracles/data/normals.csv").lines().skip(1);
     let rows: Vec<Vec<u64>> = rows.map(|row| row.split(',').map(bits).collect()).collect();
     assert!(rows.len() > 1000);
-    let uniforms: Vec<f64> = rows.iter().map(|row| philox::uniform(row[0])).collect();
-    let mut normals = uniforms.clone();
-    as241::normals(&mut normals);
-    for ((row, uniform), normal) in rows.iter().zip(uniforms).zip(normals) {
-        assert_eq!([uniform.to_bits(), normal.to_bits()], [row[1], row[2]], "word {:x}", row[0]);
-        assert_eq!(as241::normal(uniform).to_bits(), row[2], "scalar and batch results agree");
+    for row in &rows {
+        let uniform = philox::uniform(row[0]);
+        assert_eq!([uniform.to_bits(), as241::normal(uniform).to_bits()], [row[1], row[2]], "word {:x}", row[0]);
     }
 }
 
