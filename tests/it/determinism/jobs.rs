@@ -93,12 +93,12 @@ pub async fn cases(client: &Client) -> Vec<Case> {
             let video = json!({"codec": "libx264", "args": {"crf": 30, "preset": "ultrafast"}, "filters": [], "cell_frames": 15});
             let spec = json!({"input": input, "video": video, "audio": [], "container": "mp4", "subtitle": "drop"});
             let body = json!({"kind": "ffmpeg", "spec": spec});
-            cases.push(cells("ffmpeg", body, [json!(null), json!(1), json!(2), json!(3)]));
+            cases.push(cells("ffmpeg", body, [json!(null), json!(5), json!(2), json!(3)]));
             // A broadcast recording with audio, metadata, timestamp discontinuities and lost packets.
             let recording = upload(recording()).await;
             let video = json!({"codec": "libx264", "args": {"preset": "ultrafast"}, "cell_frames": 20});
             let body = json!({"kind": "ffmpeg", "spec": {"input": recording, "video": video, "container": "mp4"}});
-            cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(1), json!(2)]));
+            cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(4), json!(2)]));
         }
         None => eprintln!("SKIPPED the ffmpeg cases: ffmpeg is not on PATH"),
     }

@@ -204,7 +204,7 @@ fn ffmpeg(video: &str) -> Case {
         "container": "mov", "subtitle": "drop"});
     Case {
         kind: "ffmpeg",
-        bodies: bodies("ffmpeg", spec, 1),
+        bodies: bodies("ffmpeg", spec, 3),
         check: Box::new(|document| {
             let FfmpegResult { frames, .. } = parse(document)?;
             expect(frames == FRAMES, "ffmpeg", frames.to_string(), FRAMES.to_string())?;
