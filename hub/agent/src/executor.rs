@@ -191,7 +191,8 @@ impl Executor for BuiltIn {
     }
 
     fn version(&self) -> u16 {
-        1
+        use forge_projections::adapter::Adapters;
+        forge_adapters::Registry.newest(self.0).expect("a built-in kernel has an adapter").version()
     }
 
     fn is_instant(&self, payload: &[u8]) -> bool {

@@ -18,7 +18,7 @@ impl Executor for WrongSeedExecutor {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {

@@ -12,7 +12,7 @@ use std::path::Path;
 /// Computes one shard: payload in, result out.
 pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
 
-/// The built-in kernels by kind, all at version 1.
+/// The built-in kernels by kind. Each has the version of its adapter in this build.
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
     ("monte_carlo", forge_kernels::monte_carlo::run),

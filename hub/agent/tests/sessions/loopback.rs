@@ -175,8 +175,8 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
     Assign {
         lease: lease(shard),
         kind: kind.into(),
-        adapter_version: 1,
-
+        adapter_version: forge_projections::Adapters::newest(&forge_adapters::Registry, kind)
+            .map_or(1, |a| a.version()),
         resources: forge_event::Resources::one_core(0),
         payload,
         blobs: None,

@@ -109,7 +109,7 @@ impl Adapter for Blas {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

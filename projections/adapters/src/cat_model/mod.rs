@@ -67,7 +67,7 @@ impl Adapter for CatModel {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

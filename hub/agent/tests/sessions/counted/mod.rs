@@ -48,7 +48,7 @@ impl Executor for Counted {
     }
 
     fn version(&self) -> u16 {
-        1
+        2
     }
 
     fn run(&self, payload: &[u8], agent: &mut dyn Host) -> Result<Vec<u8>, Stop> {
