@@ -2,7 +2,7 @@
 
 use super::elt::{self, ROW_BYTES, Row};
 use super::formats::{
-    EVENT_BYTES, Events, Files, Grid, Hazard, Parsed, Payload, RATE_MAX, SHARD_CELLS_MAX, ShardResult, Stage, Work,
+    EVENT_BYTES, Events, Files, Grid, Hazard, Parsed, Payload, RATE_MAX, SHARD_CELLS_MAX, ShardResult, Stage,
     YEAR_BYTES, Years, decode, encode,
 };
 use super::inputs::{self, HUB_BYTES_MAX};
@@ -163,7 +163,10 @@ pub fn records<const BYTES: usize>(
 }
 
 fn event_ns(spec: &Spec, parsed: &Parsed) -> u64 {
-    let Work { nodes, near_steps, pairs } = parsed.work;
+    // An agent may have reported these counts, so they are limited to what the tracks and the exposure allow.
+    let nodes = parsed.work.nodes;
+    let near_steps = parsed.work.near_steps.min(nodes.saturating_mul(super::wind::steps_in_hour(f64::INFINITY) as u64));
+    let pairs = parsed.work.pairs.min(near_steps.saturating_mul(parsed.exposure.points.into()));
     let node_ns = NODE_NS + PERTURB_NS * u64::from(spec.members) / spec.cells_per_track();
     let parts = [nodes.saturating_mul(node_ns), near_steps.saturating_mul(NEAR_STEP_NS), pairs.saturating_mul(PAIR_NS)];
     (parts.into_iter().fold(0, u64::saturating_add) / u64::from(parsed.tracks.count)).saturating_add(EVENT_NS)
