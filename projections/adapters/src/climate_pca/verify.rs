@@ -29,6 +29,8 @@ pub const CHECK_MODES: u32 = 1 << 11;
 
 /// Relative tolerance for the norms of a solution, far above the rounding error of the longest sums.
 const NORM_TOLERANCE: f64 = 1e-8;
+/// Below this sum of squares, the solver may find no mode because its products underflow.
+const VARIANCE_MIN: f64 = 1e-100;
 
 /// Runs the checks that need no blobs.
 pub fn check_result(stage: &Stage, result: &[u8]) -> u32 {
@@ -141,6 +143,10 @@ impl Check<'_> {
         let total = solution.total()?;
         let (mut previous, mut sum, mut earlier) = (f64::INFINITY, 0.0, vec![0.0; row.len()]);
         let mut bits = fails(total.is_finite(), CHECK_FINITE);
+        // An empty solution would blame the input for having no variance.
+        let row_variance: f64 = row.iter().map(|entry| entry * entry).sum();
+        let is_complete = row_variance <= total * (1.0 + NORM_TOLERANCE) && (solution.modes > 0 || total == 0.0);
+        bits |= fails(is_complete || row_variance < VARIANCE_MIN, CHECK_MODES);
         for mode in 0..solution.modes {
             let ((value, residual), pc, eof) = (solution.eigenvalue(mode)?, solution.pc(mode)?, solution.eof(mode)?);
             bits |= fails(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);

@@ -36,7 +36,14 @@ pub fn run(
         };
         krylov::leading(size, &multiply, WITHOUT_GRAM, host, gemm)?
     };
-    let mut eofs = if size.is_dual() && !vectors.is_empty() { products.patterns(&vectors, host)? } else { vectors };
+    // EOFs are always formed from the rows of Y. Their error at a point is then proportional to its weight, so that they
+    // can be divided by it even at the poles.
+    let mut series = vectors;
+    if !size.is_dual() && !series.is_empty() {
+        series = products.series(&series, host)?.0;
+        orthonormalize(gemm, &mut series, samples, &[]);
+    }
+    let mut eofs = if series.is_empty() { series } else { products.patterns(&series, host)? };
     orthonormalize(gemm, &mut eofs, points, &[]);
     if eofs.is_empty() {
         return host.put(&bytes_of(&[0.0]));

@@ -173,3 +173,16 @@ fn the_netcdf_output_has_the_arrays_and_the_coordinates() {
     assert_eq!(read("lat"), ((vec![6], latitudes(6)), Some("degrees_north")));
     assert_eq!((read("time").0.1[0], read("time").1), (3.0 * 86_400.0, Some("seconds since 2000-01-01 00:00:00")));
 }
+
+#[test]
+fn poles_are_reconstructed_although_their_weight_vanishes() {
+    // All three latitudes have the same values, so four modes describe them exactly.
+    let values: Vec<f64> = field(60, 1, 4, 3).chunks(4).flat_map(|sample| sample.repeat(3)).collect();
+    let blobs = MemoryBlobs::default();
+    let lat = blobs.keep(&npy(&[3], &[90.0, 0.0, -90.0])).to_string();
+    let more = json!({"lat": lat, "weights": "cos_lat", "modes": 4, "outputs": ["reconstruction"]});
+    let document = outcome(&blobs, spec_of(&blobs, &[npy(&[60, 3, 4], &values)], more)).expect("the job succeeds");
+    let (_, restored) = super::array(&blobs, &document["reconstruction"][0]);
+    let error = restored.iter().zip(&values).map(|(found, value)| (found - value).abs()).fold(0.0, f64::max);
+    assert!(error < 1e-9 && restored.iter().all(|value| value.is_finite()), "{error}");
+}
