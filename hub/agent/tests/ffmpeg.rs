@@ -13,7 +13,7 @@ use forge_event::Digest;
 use forge_kernels::host::Stop;
 use forge_projections::adapter::Adapter;
 use media_dir::{MediaDir, failure, is_full, transcode, warned};
-use serde_json::{Value, json};
+use serde_json::json;
 
 const OPEN_GOP: &str = "-f lavfi -i testsrc2=s=96x64:r=30000/1001:d=3 -f lavfi -i sine=440:r=48000:d=3 \
     -c:v libx264 -preset veryfast -x264-params open-gop=1:keyint=24:bframes=3:b-adapt=0 -c:a aac";
