@@ -13,7 +13,9 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
     let variant = spec_arguments::variant(kind, &spec);
     let mut keys = Vec::new();
     add_keys(&kind.fields, "", "", &mut keys);
-    variant.into_iter().for_each(|variant| add_keys(&variant.fields, variant.object, "", &mut keys));
+    for candidate in kind.variants.iter().filter(|one| variant.is_none_or(|selected| selected.value == one.value)) {
+        add_keys(&candidate.fields, candidate.object, "", &mut keys);
+    }
     let example = variant.map_or(&kind.example, |variant| &variant.example);
 
     let mut given: Vec<(&str, &str)> = pairs.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?;
@@ -25,7 +27,9 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
         match error.code.as_str() {
             "unknown-field" => {
                 let (pair, names) = (pair?, keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>());
-                pair.0 = nearest(pair.0, &names).filter(|near| *near != pair.0)?;
+                let is_namesake = |key: &&str| key.rsplit('.').next().is_some_and(|end| end.eq_ignore_ascii_case(name));
+                let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(pair.0, &names));
+                pair.0 = meant.filter(|meant| *meant != pair.0)?;
             }
             "unknown-value" => {
                 let Type::Enum(values) = keys.iter().find(|key| key.pointer == pointer)?.field.value else {
@@ -103,6 +107,11 @@ mod tests {
         }
         let corrected = correct("model=european samples=9 strik=7").expect("a correction");
         assert_eq!(corrected.iter().filter(|pair| pair.starts_with("strike=")).collect::<Vec<_>>(), ["strike=7"]);
+    }
+
+    #[test]
+    fn wrong_case_and_missing_prefix_are_corrected() {
+        assert_eq!(correct("SEED=7 edges=0,1").expect("a correction"), ["seed=7", "hist.edges=0,1"]);
     }
 
     #[test]
