@@ -19,9 +19,10 @@ pub fn value(text: &str) -> Value {
 }
 
 fn number(text: &str) -> Option<Value> {
-    let exponent = text.contains(['e', 'E']);
+    // JSON would reject `.2`, and read `1e8` as a float.
+    let is_ours = text.contains(['e', 'E']) || text.trim_start_matches('-').starts_with('.');
     let number: f64 =
-        text.parse().ok().filter(|_| exponent && text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)))?;
+        text.parse().ok().filter(|_| is_ours && text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)))?;
     // Integers below 2^53 are exactly representable as floats.
     if number.fract() == 0.0 && (0.0..9_007_199_254_740_992.0).contains(&number) {
         return Some(Value::from(number as u64));
@@ -39,6 +40,7 @@ mod tests {
         assert_eq!(value("1e8"), json!(100_000_000u64));
         assert_eq!(value("2.5e3"), json!(2500));
         assert_eq!(value("1e-2"), json!(0.01));
+        assert_eq!(value(".5,-.25"), json!([0.5, -0.25]));
         assert_eq!(value("100"), json!(100));
         assert_eq!(value("0.05"), json!(0.05));
         assert_eq!(value("18446744073709551615"), json!(u64::MAX));
