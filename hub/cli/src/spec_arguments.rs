@@ -35,7 +35,7 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
     for pair in pairs {
         let (key, text) = pair.split_once('=').filter(|(k, _)| !k.is_empty()).ok_or_else(|| {
             Failure::usage(format!("invalid argument `{pair}`; expected KEY=VALUE"))
-                .with_fix("for example, `samples=1e8`")
+                .with_fix(format!("for the fields and an example, run `forge submit {kind} --help`"))
         })?;
         let object = fields.iter().find(|(_, field)| field.name == key).map_or("", |(object, _)| object);
         let path: Vec<&str> = object.split('/').filter(|name| !name.is_empty()).chain(key.split('.')).collect();
