@@ -196,7 +196,7 @@ impl<'a> Node<'a> {
         // Numeric values, such as an encoder's presets, need no quotes.
         let text = match self.value.is_number() && values.iter().all(|value| value.parse::<u32>().is_ok()) {
             true => &self.value.to_string(),
-            false => self.cast("a string", Value::as_str, faults)?,
+            false => self.cast(&format!("one of {}", values.join(", ")), Value::as_str, faults)?,
         };
         values.iter().position(|value| *value == text).or_else(|| {
             let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
