@@ -158,7 +158,8 @@ impl Check<'_> {
             earlier.iter_mut().zip(&eof).for_each(|(sum, entry)| *sum += entry);
             (previous, sum) = (value, sum + value);
         }
-        Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE), CHECK_MODES))
+        // Squares that underflow have an absolute error.
+        Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
     }
 
     fn reconstruction(&mut self, solution: Digest, member: usize) -> Result<u32, Fault> {
