@@ -7,7 +7,8 @@ use super::anomalies::{Anomalies, PARTLY_MISSING, bits_of, dot, doubles, restore
 use super::convert::{Listing, RUN_PIECES_MAX};
 use super::memory;
 use super::solution::{self, Solution};
-use super::stage::{ShardResult, Stage, Step};
+use super::source::{Format, Member};
+use super::stage::{Input, ShardResult, Stage, Step};
 use crate::check_rng::CheckRng;
 use crate::npy::{Dtype, Header};
 use alloc::vec;
@@ -49,7 +50,7 @@ fn fails(holds: bool, bit: u32) -> u32 {
 pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let ShardResult(result) = ShardResult::decode(result).expect("check_result accepted it");
     let (matrix, step) = match stage {
-        Stage::Convert(conversion) => return check_listing(conversion.runs[shard as usize].1.len(), &result, blobs),
+        Stage::Convert(conversion) => return check_listing(&conversion.runs[shard as usize].1, &result, blobs),
         Stage::Compute(matrix, step) => (matrix, step),
     };
     let whole = matches!(step, Step::Mean | Step::Gram { .. }).then(|| 2 * memory::result_bytes(stage, 0));
@@ -65,9 +66,15 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
 }
 
 /// Checks the form and the sizes. Only a spot check can verify the values without parsing the files again.
-fn check_listing(files: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
+fn check_listing(files: &[Input], result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let is_complete = |listing: &Listing| {
-        listing.members.len() == files && listing.pieces.iter().map(|piece| &piece.blob).eq(&result[1..])
+        // Later stages are priced by the number of values, each of which takes a byte unless the file is compressed.
+        let fits = |(member, file): (&Member, &Input)| {
+            file.format == Format::Hdf5 || member.samples * listing.grid.points() <= file.bytes
+        };
+        listing.members.len() == files.len()
+            && listing.members.iter().zip(files).all(fits)
+            && listing.pieces.iter().map(|piece| &piece.blob).eq(&result[1..])
     };
     let Some(listing) = Listing::read(blobs, &result[0], 0)?.filter(is_complete) else { return Ok(CHECK_FORM) };
     for piece in &listing.pieces {
