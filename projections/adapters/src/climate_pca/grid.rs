@@ -80,7 +80,8 @@ impl Grid {
     pub fn is_consistent(&self) -> bool {
         let fits = |coordinate: &Coordinate| {
             let mut lengths = coordinate.axes.iter().map(|axis| Some(self.axes.get(*axis)?.1));
-            lengths.try_fold(1, |count: u64, length| count.checked_mul(length?)) == Some(coordinate.values.len() as u64)
+            let count = lengths.try_fold(1, |count: u64, length| count.checked_mul(length?));
+            count == Some(coordinate.values.len() as u64) && count <= Some(self.points())
         };
         let texts = self.coordinates().flat_map(|coordinate| [&coordinate.name, &coordinate.units]);
         (1..=POINTS_MAX).contains(&self.points())
