@@ -37,7 +37,7 @@ const PERTURB_NS: u64 = 1400;
 /// Setting up the wind field of a time step near the exposure.
 const NEAR_STEP_NS: u64 = 4000;
 /// A point within reach of a time step, averaged over those that are skipped and those that are not.
-const PAIR_NS: u64 = 6;
+const PAIR_NS: u64 = 3;
 /// Sampling a year or one of its events.
 const DRAW_NS: u64 = 300;
 

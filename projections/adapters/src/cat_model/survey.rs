@@ -75,8 +75,8 @@ impl<'a> Survey<'a> {
         }
         let mut reached = vec![0; CELLS];
         for (at, cell) in &exposure {
-            // Five cells square are about as large as a wind field.
-            around(*at, 2.2).for_each(|near| reached[near] += cell.points);
+            // A wind field reaches 2.7° from anywhere in its cell. Counting less would leave some work unpriced.
+            around(*at, 3.2).for_each(|near| reached[near] += cell.points);
         }
         Survey {
             files,
