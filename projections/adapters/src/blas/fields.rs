@@ -10,12 +10,11 @@ pub fn describe() -> Kind {
     Kind {
         name: "blas",
         summary: "Dense linear algebra on matrices stored as `.npy` blobs:\n\n\
-            | `op` | result |\n|---|---|\n\
-            | `gemm` | alpha·A·B + beta·C |\n\
-            | `syrk` | alpha·A·Aᵀ + beta·C |\n\
-            | `gemv` | alpha·A·b + beta·c, where `B` and `C` are vectors |\n\
-            | `gemm_batched` | `gemm` on 3-D arrays, batched along the first axis |\n\
-            | `cholesky` | the lower triangular L with A = L·Lᵀ |",
+            - `gemm`: alpha·A·B + beta·C\n\
+            - `syrk`: alpha·A·Aᵀ + beta·C\n\
+            - `gemv`: alpha·A·b + beta·c, where `B` and `C` are vectors\n\
+            - `gemm_batched`: `gemm` on 3-D arrays, batched along the first axis\n\
+            - `cholesky`: the lower triangular L with A = L·Lᵀ",
         fields: vec![
             with_default("op", Type::Enum(&OPS), "gemm", "The operation to perform."),
             optional("dtype", Type::Enum(&DTYPES), "Element type of the output; the arithmetic is always f64. Defaults to `f32` if NumPy's product of the operands would be float32, and to `f64` otherwise."),

@@ -110,6 +110,6 @@ pub fn describe() -> Kind {
             with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
         ],
         variants: vec![],
-        example: json!({"tracks": blob, "exposure": blob, "members": 9, "years": 50, "years_simulated": 10_000}),
+        example: json!({"tracks": blob, "exposure": blob, "members": 9, "years_simulated": 10_000}),
     }
 }

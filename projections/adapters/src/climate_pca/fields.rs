@@ -81,6 +81,6 @@ pub fn describe() -> Kind {
         ],
         variants: vec![],
         example: json!({"members": ["blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"],
-            "var": "sst", "deseasonalize": "monthly", "modes": 5}),
+            "deseasonalize": "monthly", "modes": 5}),
     }
 }

@@ -131,7 +131,7 @@ impl Document for MonteCarloResult {
                 let level = rounded(100.0 - q.0 * 100.0);
                 report.statistic(format!("{level}% VaR"), rounded_to(-value.0, digits));
                 report.statistic(format!("{level}% ES"), rounded_to(-expected_shortfall.0, digits));
-            } else if matches!(params, Some(Params::Expr { .. })) && (q.0 <= 0.1 || q.0 >= 0.9) {
+            } else if q.0 <= 0.1 || q.0 >= 0.9 {
                 report.statistic(format!("ES at p{}", rounded(q.0 * 100.0)), rounded_to(expected_shortfall.0, digits));
             }
         }
