@@ -119,6 +119,13 @@ impl Columns {
             let name = columns.header.listed(&[at]);
             builder.warnings.add("ignored-column", format!("ignored track column {name}; use `rates=@rates.npy`"));
         }
+        let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
+        let radius = columns.header.names().iter().position(|name| is_radius(name));
+        if let Some(at) = radius.filter(|_| columns.quantities[3].is_empty()) {
+            let name = columns.header.listed(&[at]);
+            let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";
+            builder.warnings.add("ignored-column", format!("ignored track column {name}; {fix}"));
+        }
         Ok(columns)
     }
 
