@@ -20,8 +20,9 @@ pub struct Header {
     names: Vec<String>,
 }
 
-/// Lowercases a name and joins its words with `_`, so that `Wind (m/s)` becomes `wind_m_s`.
+/// Lowercases a name and joins its words with `_`, so that `Wind (m/s)` becomes `wind_m_s`. `%` is a word.
 pub fn normalized(text: &str) -> String {
+    let text = text.replace('%', " percent ");
     let words: Vec<&str> = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
     words.join("_").to_lowercase()
 }
