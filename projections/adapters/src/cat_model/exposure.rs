@@ -229,7 +229,8 @@ impl Reader {
             return Ok(());
         };
         let is_wind = |code: &str| WIND_PERILS.iter().any(|wind| code.trim().eq_ignore_ascii_case(wind));
-        let excludes_wind = |at: usize| !is_missing(row.field(at)) && !row.field(at).split(';').any(is_wind);
+        let excludes_wind =
+            |at: usize| !is_missing(row.field(at)) && !row.field(at).split([';', ',', ' ']).any(is_wind);
         if self.perils_covered.is_some_and(excludes_wind) {
             warn("other-peril", ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind"));
             return Ok(());
