@@ -369,8 +369,10 @@ impl<'a> Field<'a> {
     fn times(&self, sample: Option<usize>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
         let long = |dimension: &usize| self.length(*dimension) > 1;
         let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
-        let dated = || self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
-        let Some(found) = dated().find(|other| TIME.matches(other)).or_else(|| dated().next()) else { return Ok(None) };
+        let dated = self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
+        // In files converted from GRIB, `time` is the start of the forecast, and `valid_time` is declared as the time.
+        let found = dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)));
+        let Some(found) = found else { return Ok(None) };
         let (units, calendar) = (text(found, "units"), text(found, "calendar"));
         let times = Times::decode(units, calendar, &self.values(found, None)?);
         if times.is_none() {
