@@ -3,7 +3,7 @@
 //! Matrices produced by other software carry rounding errors. Entries (i, j) and (j, i) may differ by [`TOLERANCE`]
 //! times the product of the standard deviations, and are replaced by their mean. If a matrix is positive semidefinite
 //! only after its diagonal is scaled by `1 + TOLERANCE`, it is scaled. `numpy.random.multivariate_normal` uses the same
-//! tolerance. Matrices that need no correction are left untouched.
+//! tolerance; that of a single-precision matrix is larger. Matrices that need no correction are left untouched.
 
 use crate::faults::{Faults, FileFault, lengths_agree};
 use crate::npy::{HEADER_BYTES_MAX, Header};
@@ -51,13 +51,16 @@ impl Invalid {
 /// # Errors
 /// If the matrix is asymmetric or indefinite by more than the tolerance.
 fn lower_triangle(count: usize, entry: impl Fn(usize, usize) -> f64) -> Result<Vec<f64>, Invalid> {
+    // Rounding the entries to single precision moves the correlation matrix's eigenvalues by up to `count`·2⁻²⁴.
+    let is_single = (0..count).all(|i| (0..count).map(|j| entry(i, j)).all(|value| f64::from(value as f32) == value));
+    let tolerance = if is_single { count as f64 * f64::from(f32::EPSILON) } else { TOLERANCE };
     let mut triangle = Vec::with_capacity(triangle_index(count, 0));
     for i in 0..count {
         for j in 0..=i {
             let (below, above) = (entry(i, j), entry(j, i));
             let size = libm::sqrt(entry(i, i)) * libm::sqrt(entry(j, j));
             // A negative variance makes `size` NaN, so the comparison fails.
-            let is_rounding = (below - above).abs() <= TOLERANCE * size;
+            let is_rounding = (below - above).abs() <= tolerance * size;
             if below != above && !is_rounding {
                 return Err(Invalid::NotSymmetric(i, j, below, above));
             }
@@ -67,7 +70,7 @@ fn lower_triangle(count: usize, entry: impl Fn(usize, usize) -> f64) -> Result<V
     }
     let Err(asset) = factor(&triangle, count) else { return Ok(triangle) };
     for i in 0..count {
-        triangle[triangle_index(i, i)] *= 1.0 + TOLERANCE;
+        triangle[triangle_index(i, i)] *= 1.0 + tolerance;
     }
     factor(&triangle, count).map(|_| triangle).map_err(|_| Invalid::NotPositive(asset))
 }
@@ -196,5 +199,7 @@ mod tests {
         let corrected = triangle(&[[1.0, 1.0 + 5e-9], [1.0 + 5e-9, 1.0]]).expect("rounding");
         assert_eq!(corrected, [1.0 + TOLERANCE, 1.0 + 5e-9, 1.0 + TOLERANCE]);
         assert_eq!(triangle(&[[1.0, 1.0001], [1.0001, 1.0]]), Err(Invalid::NotPositive(1)));
+        let single = 1.0 + f64::from(f32::EPSILON);
+        assert!(triangle(&[[1.0, single], [single, 1.0]]).is_ok());
     }
 }
