@@ -116,25 +116,26 @@ async fn lost_shard_continues_from_its_checkpoint() {
     let mut hub = TestHub::start().await;
     let counted = Counted::of(CELLS, 1_150_000);
     let folders = [(); 2].map(|()| tempfile::tempdir().expect("create a temporary directory"));
-    let mut agents = Vec::new();
-    for folder in &folders {
+    let start = async |hub: &mut TestHub, folder: &tempfile::TempDir| {
         hub.enrol(folder.path()).await;
         let registry = Registry::default().with(counted.clone());
         let config = AgentConfig { slots: 1, registry, checkpoint_interval: Counted::INTERVAL, ..config(folder) };
         let agent = hub.fleet.start(config).await.expect("start");
         agent.ready().await.expect("establish a session");
-        agents.push(agent);
-    }
+        agent
+    };
+    let first = start(&mut hub, &folders[0]).await;
     let job = hub
         .submit_with_shard_cells("monte_carlo", json!({"model": "pi", "samples": CELLS, "seed": 1}), Some(CELLS))
         .await;
     let kept = |w: &forge_projections::World| w.aggregation.partial_shards().get(job, 0)?.checkpoint.clone();
     hub.until("the last checkpoint", |w| kept(w).is_some_and(|kept| counted.last() == Some(kept.cells))).await;
     let checkpoint = hub.handle.read(kept).expect("it exists");
-    let at =
-        agents.iter().position(|agent| agent.agent_id() == checkpoint.agent).expect("the checkpoint's agent is known");
     let done = counted.run();
-    agents.swap_remove(at).abort();
+    first.abort();
+    // Started any earlier, this agent could finish the shard in a speculative attempt.
+    hub.until("the lost lease", |w| w.scheduler.leases().of(checkpoint.agent).iter().next().is_none()).await;
+    let _second = start(&mut hub, &folders[1]).await;
     hub.succeeded(job).await;
     assert_eq!(hub.count(|e| matches!(e, Event::ShardResumed(_))), 1);
     let again = counted.run() - CELLS;
@@ -199,8 +200,9 @@ async fn stalled_result_does_not_delay_others() {
         release.send(()).expect("the agent is waiting");
     }
     hub.succeeded(job).await;
-    let harm = |e: &Event| {
-        matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_) | Event::LeaseRevoked(_) | Event::AgentLost(_))
+    let harm = |e: &Event| match e {
+        Event::LeaseRevoked(revoked) => revoked.reason != forge_event::RevokeReason::Raced,
+        _ => matches!(e, Event::ResultRejected(_) | Event::LeaseExpired(_) | Event::AgentLost(_)),
     };
     assert_eq!(hub.count(harm), 0);
     hub.stop().await;

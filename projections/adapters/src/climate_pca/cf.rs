@@ -61,7 +61,24 @@ const ENSEMBLE: Role = Role {
     units: &[],
     axis: "E",
 };
-const HORIZONTAL_NAMES: [&str; 10] = ["x", "y", "i", "j", "rlat", "rlon", "lat", "lon", "latitude", "longitude"];
+const HORIZONTAL_NAMES: [&str; 16] = [
+    "x",
+    "y",
+    "i",
+    "j",
+    "ni",
+    "nj",
+    "nlat",
+    "nlon",
+    "xgrid",
+    "ygrid",
+    "rlat",
+    "rlon",
+    "lat",
+    "lon",
+    "latitude",
+    "longitude",
+];
 
 fn is_among(name: &str, known: &[&str]) -> bool {
     known.iter().any(|known| known.eq_ignore_ascii_case(name))
