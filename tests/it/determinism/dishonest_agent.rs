@@ -26,7 +26,7 @@ impl Executor for WrongSeedExecutor {
         if let Payload::Events { hazard, .. } = &mut payload {
             hazard.seed = !hazard.seed;
         }
-        Registry::standard().find("cat_model", 1).expect("a built-in kind").run(&encode(&payload), host)
+        Registry::standard().find("cat_model", self.version()).expect("a built-in kind").run(&encode(&payload), host)
     }
 }
 
