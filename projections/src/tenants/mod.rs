@@ -250,10 +250,10 @@ mod tests {
         let mut tenants = Tenants::default();
         let ((_, other), (full, key)) = (create_project(&mut tenants, 1), create_project(&mut tenants, 3));
         // The other project's keys expire first, and keep the sweep busy.
-        (0..20).for_each(|n| submit(&mut tenants, other, n, 0).unwrap());
+        (0..20).for_each(|n| submit(&mut tenants, other, n, 0).expect("the key is accepted"));
         tenants.project_mut(full).idempotency_key_count = IDEMPOTENCY_COUNT_MAX - 3;
         for (n, at_ms) in [(0, 10), (1, 10), (2, 20)] {
-            submit(&mut tenants, key, n, at_ms).unwrap();
+            submit(&mut tenants, key, n, at_ms).expect("the key is accepted");
         }
         let expiry = 10 + IDEMPOTENCY_MS.0;
         assert_eq!(submit(&mut tenants, key, 3, expiry - 1), Err(Rejection::IdempotencyFull));
