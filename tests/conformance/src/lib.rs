@@ -478,3 +478,13 @@ fn random_byte(state: &mut u64) -> u8 {
     *state ^= *state << 17;
     (*state >> 32) as u8
 }
+
+/// Borrows plans and their complete accumulators as the stages of a [`JobProgress`].
+pub fn finished_stages(done: &[(Plan, Box<dyn Accumulator>)]) -> Vec<FinishedStage<'_>> {
+    let stages = done.iter().map(|(plan, accumulator)| FinishedStage {
+        plan: &plan.body,
+        shard_count: plan.shard_count,
+        accumulator: accumulator.as_ref(),
+    });
+    stages.collect()
+}

@@ -86,12 +86,7 @@ fn run(kind: &str, spec: Value, shard_cells: Option<u64>, blobs: &MemoryBlobs, k
     on_hub("validation", &mut |blobs| adapter.check_inputs(spec, blobs).expect("the inputs are valid"));
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     loop {
-        let stages = done.iter().map(|(plan, accumulator)| FinishedStage {
-            plan: &plan.body,
-            shard_count: plan.shard_count,
-            accumulator: accumulator.as_ref(),
-        });
-        let past = JobProgress { spec, stages: &stages.collect::<Vec<_>>() };
+        let past = JobProgress { spec, stages: &forge_conformance::finished_stages(&done) };
         if done.last().is_some_and(|(plan, _)| plan.last) {
             on_hub("reduction", &mut |blobs| drop(adapter.reduce(&past, blobs).expect("the job has a result")));
             return largest.get();

@@ -8,7 +8,7 @@ use forge_adapters::blas::payload::TileResult;
 use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_kernels::blas as kernel;
-use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapter, JobProgress, Plan, PlanHints};
 use serde_json::{Value, json};
 
 /// What happens to a job in which one tile was altered.
@@ -25,12 +25,7 @@ fn run(spec: &Value, place: (usize, u32), blobs: &MemoryBlobs, alter: &dyn Fn(Ve
     let spec = &Blas.check_spec(spec, None).expect("valid spec").spec;
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     loop {
-        let stages = done.iter().map(|(plan, accumulator)| FinishedStage {
-            plan: &plan.body,
-            shard_count: plan.shard_count,
-            accumulator: accumulator.as_ref(),
-        });
-        let past = JobProgress { spec, stages: &stages.collect::<Vec<_>>() };
+        let past = JobProgress { spec, stages: &forge_conformance::finished_stages(&done) };
         if done.last().is_some_and(|(plan, _)| plan.last) {
             return Blas.reduce(&past, blobs).map_or_else(|fault| Outcome::Failed(fault.code), |_| Outcome::Succeeded);
         }
