@@ -80,13 +80,13 @@ impl Fixture {
         job
     }
 
-    /// Has a second agent and the anchor prove `liar` wrong. Returns the job in which that happened, and that agent.
-    fn prove_wrong(&mut self, liar: AgentId) -> (JobId, AgentId) {
+    /// Has a second agent and the anchor prove `dishonest_agent` wrong. Returns the job in which that happened, and that agent.
+    fn prove_wrong(&mut self, dishonest_agent: AgentId) -> (JobId, AgentId) {
         let honest = self.agent();
-        let job = self.start_checked_job(liar, WRONG, &[honest]);
+        let job = self.start_checked_job(dishonest_agent, WRONG, &[honest]);
         self.join(self.anchor);
         self.finish(job, &[honest, self.anchor]);
-        assert!(self.hub.leader.verification.trust().is_removed(liar));
+        assert!(self.hub.leader.verification.trust().is_removed(dishonest_agent));
         (job, honest)
     }
 
@@ -176,30 +176,30 @@ fn rerun_splits_the_payment_for_the_recalled_result() {
 #[test]
 fn forfeited_earnings_pay_the_agents_that_redo_the_work() {
     let mut f = Fixture::new();
-    let liar = f.agent();
-    f.join(liar);
+    let dishonest_agent = f.agent();
+    f.join(dishonest_agent);
     let earlier = f.submit(10);
-    f.finish(earlier, &[liar]);
-    let (_, honest) = f.prove_wrong(liar);
+    f.finish(earlier, &[dishonest_agent]);
+    let (_, honest) = f.prove_wrong(dishonest_agent);
     // Two answers and the rerun are paid in full. The hub's share of 11 results would not have been enough.
-    assert_eq!(f.held(liar), 0);
+    assert_eq!(f.held(dishonest_agent), 0);
     assert!(f.held(honest) + f.held(f.anchor) >= 2_400_000, "{} {}", f.held(honest), f.held(f.anchor));
 }
 
 #[test]
 fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
     let mut f = Fixture::new();
-    let (liar, witness) = (f.agent(), f.agent());
-    let checked = f.start_checked_job(liar, RIGHT, &[witness]);
+    let (dishonest_agent, witness) = (f.agent(), f.agent());
+    let checked = f.start_checked_job(dishonest_agent, RIGHT, &[witness]);
     f.finish(checked, &[witness]);
     f.leave(witness);
     let unchecked = f.submit(3);
-    f.finish(unchecked, &[liar]);
+    f.finish(unchecked, &[dishonest_agent]);
     f.hub.advance(3 * 86_400_000, |_| {});
-    assert_eq!((f.held(liar), f.is_recalled(unchecked)), (0, false));
+    assert_eq!((f.held(dishonest_agent), f.is_recalled(unchecked)), (0, false));
 
     let last_event = f.hub.leader.jobs[unchecked].updated;
-    let (caught, _) = f.prove_wrong(liar);
+    let (caught, _) = f.prove_wrong(dishonest_agent);
     assert_eq!([checked, unchecked, caught].map(|job| f.is_recalled(job)), [false, true, false]);
     assert_eq!(f.hub.leader.jobs[unchecked].updated, last_event, "the verdict must not touch finished jobs");
     assert!(f.headline(unchecked).contains("later proven wrong"), "{}", f.headline(unchecked));
@@ -210,11 +210,11 @@ fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
 #[test]
 fn confirmation_by_the_same_provider_does_not_prevent_a_recall() {
     let mut f = Fixture::new();
-    let liar = f.agent();
-    let accomplice = f.hub.untrusted_agent(f.hub.leader.agents[liar].provider);
-    let job = f.start_checked_job(liar, RIGHT, &[accomplice]);
+    let dishonest_agent = f.agent();
+    let accomplice = f.hub.untrusted_agent(f.hub.leader.agents[dishonest_agent].provider);
+    let job = f.start_checked_job(dishonest_agent, RIGHT, &[accomplice]);
     f.finish(job, &[accomplice]);
     f.leave(accomplice);
-    f.prove_wrong(liar);
+    f.prove_wrong(dishonest_agent);
     assert_eq!((f.hub.leader.verification.of_job(job).confirmed_count, f.is_recalled(job)), (1, true));
 }
