@@ -42,23 +42,39 @@ impl BlockHasher {
         while !bytes.is_empty() {
             let filled = self.offset % BLOCK_BYTES;
             if filled == 0 {
+                self.finish_block();
                 self.block.set_input_offset(self.offset);
             }
             let (part, rest) = bytes.split_at(bytes.len().min((BLOCK_BYTES - filled) as usize));
             self.block.update(part);
             (self.offset, bytes) = (self.offset + part.len() as u64, rest);
-            if self.offset.is_multiple_of(BLOCK_BYTES) {
-                self.hashes.push(core::mem::take(&mut self.block).finalize_non_root());
-            }
         }
+    }
+
+    fn finish_block(&mut self) {
+        if self.block.count() > 0 {
+            self.hashes.push(core::mem::take(&mut self.block).finalize_non_root());
+        }
+    }
+
+    /// Returns the offset of the next byte.
+    pub fn offset(&self) -> u64 {
+        self.offset
     }
 
     /// Returns the hashes of the blocks, including a short last one.
     pub fn finish(mut self) -> Vec<BlockHash> {
-        if !self.offset.is_multiple_of(BLOCK_BYTES) {
-            self.hashes.push(self.block.finalize_non_root());
-        }
+        self.finish_block();
         self.hashes
+    }
+
+    /// Returns the digest of a blob that was hashed from offset 0, and its block hashes if it has more than one block.
+    pub fn finish_blob(self) -> (Digest, Vec<BlockHash>) {
+        if self.hashes.is_empty() {
+            return (Digest(self.block.finalize().into()), Vec::new());
+        }
+        let hashes = self.finish();
+        (digest_of(&hashes).expect("a block is only finished when the next one starts"), hashes)
     }
 }
 
@@ -82,6 +98,18 @@ fn children(hashes: &[BlockHash]) -> Option<(BlockHash, BlockHash)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_pass_yields_the_digest_at_every_block_boundary() {
+        let block = BLOCK_BYTES as usize;
+        let contents = alloc::vec![7; 2 * block];
+        for (bytes, hash_count) in [(0, 0), (1, 0), (block, 0), (block + 1, 2), (2 * block, 2)] {
+            let mut hasher = BlockHasher::starting_at(0);
+            hasher.update(&contents[..bytes]);
+            let (digest, hashes) = hasher.finish_blob();
+            assert_eq!((digest, hashes.len()), (Digest::of(&contents[..bytes]), hash_count), "{bytes} bytes");
+        }
+    }
 
     #[test]
     fn block_hashes_combine_to_the_digest_and_do_not_depend_on_where_hashing_starts() {

@@ -42,8 +42,8 @@ use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove
 
 /// Grace period for in-flight requests during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the request headers and of the HTTP/1 read buffer.
-const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// Maximum size of the request headers. It also limits the HTTP/1 read buffer, and thus the chunks of an upload.
+const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests per HTTP/2 connection. Clients assume 100 until they receive the server's
 /// settings, so a lower limit would reject some initial requests.
 const STREAMS_MAX: u32 = 100;

@@ -1,15 +1,15 @@
-//! Serves the block hashes of a blob. They are computed on first use and kept in a file beside it.
+//! Serves the block hashes of a blob. They are kept in a file beside it, and recomputed if that is missing or damaged.
 
+use super::dir::hash_file;
 use super::{BlobDir, BlobError, BlobStore};
 use forge_event::Digest;
-use forge_protocol::blocks::{BlockHasher, digest_of};
+use forge_protocol::blocks::digest_of;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use tokio::sync::Mutex;
 
 /// A blob takes the lock that its digest selects, so that concurrent requests hash it only once.
 static HASHING: [Mutex<()>; 16] = [const { Mutex::const_new(()) }; 16];
-const READ_BYTES: usize = 1 << 20;
 
 impl BlobStore {
     /// Returns the concatenated hashes of a blob of at least two blocks.
@@ -31,24 +31,16 @@ impl BlobStore {
 }
 
 fn load_or_compute(dir: &BlobDir, digest: Digest) -> io::Result<Vec<u8>> {
-    let path = dir.block_hashes_path(&digest);
-    let saved = fs::read(&path).unwrap_or_default();
+    let saved = fs::read(dir.block_hashes_path(&digest)).unwrap_or_default();
     if matches!(saved.as_chunks(), (hashes, []) if digest_of(hashes) == Some(digest)) {
         return Ok(saved);
     }
-    let mut reader = BufReader::with_capacity(READ_BYTES, File::open(dir.path(&digest))?);
-    let mut hasher = BlockHasher::starting_at(0);
-    while !reader.fill_buf()?.is_empty() {
-        hasher.update(reader.buffer());
-        reader.consume(READ_BYTES);
-    }
-    let hashes = hasher.finish();
-    if digest_of(&hashes) != Some(digest) {
+    let (found, hashes) = hash_file(&File::open(dir.path(&digest))?)?.finish_blob();
+    if found != digest {
         tracing::error!(%digest, "blob is corrupt; quarantining it and refetching from another node");
         dir.quarantine(&digest)?;
         return Err(io::Error::new(io::ErrorKind::InvalidData, "blob is corrupt on disk"));
     }
-    // The file is only a cache, and is validated whenever it is read.
-    let _ = fs::write(path, hashes.as_flattened());
+    dir.save_block_hashes(&digest, &hashes);
     Ok(hashes.into_flattened())
 }

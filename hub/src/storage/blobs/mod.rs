@@ -1,6 +1,6 @@
 //! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
 //!
-//! A blob is hashed on arrival (`dir.rs`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
+//! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
 //! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` repairs corrupt files and deletes
 //! unrecorded ones. Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!

@@ -13,9 +13,10 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// An upload arrives in chunks of a few KiB. They are collected up to this size, because handing each one to the disk
-/// thread would cost more than hashing and writing it.
-const BATCH_BYTES: usize = 256 << 10;
+/// An upload arrives in chunks of a few KiB. They are collected into batches of exactly this size, because handing each
+/// one to the disk thread would cost more than hashing and writing it, and because BLAKE3 and the page cache are fastest
+/// on aligned ranges.
+const BATCH_BYTES: usize = 512 << 10;
 /// How long a partial batch waits for the next chunk.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Limits concurrent uploads per node. An upload that times out waiting for a permit can be resumed later.
@@ -97,9 +98,9 @@ async fn write<T: Send + 'static>(
         }
         Err(UploadError::Cut)
     });
-    let mut parts = pin!(parts);
+    let (mut parts, mut rest) = (pin!(parts), Bytes::new());
     let failure = loop {
-        let (batch, end) = next_batch(&mut parts).await;
+        let (batch, end) = next_batch(&mut parts, &mut rest).await;
         if to_disk.send(Some(batch)).await.is_err() {
             break UploadError::Cut;
         }
@@ -120,25 +121,25 @@ async fn write<T: Send + 'static>(
     }
 }
 
-/// Collects the next chunks. Also returns how the stream ended, if it has.
+/// Collects the next batch, starting with the `rest` of the last chunk. Also returns how the stream ended, if it has.
 async fn next_batch(
     parts: &mut (impl Stream<Item = Result<Bytes, UploadError>> + Unpin),
+    rest: &mut Bytes,
 ) -> (Vec<u8>, Option<Result<(), UploadError>>) {
     let mut batch = Vec::new();
-    let mut next = parts.next().await;
-    loop {
-        match next {
-            None => return (batch, Some(Ok(()))),
-            Some(Err(error)) => return (batch, Some(Err(error))),
-            Some(Ok(chunk)) => {
-                batch.reserve_exact(BATCH_BYTES.saturating_sub(batch.len()).max(chunk.len()));
-                batch.extend_from_slice(&chunk);
+    while batch.len() < BATCH_BYTES {
+        if rest.is_empty() {
+            let next = if batch.is_empty() { Ok(parts.next().await) } else { timeout(BATCH_DELAY, parts.next()).await };
+            match next {
+                Err(_) => break,
+                Ok(None) => return (batch, Some(Ok(()))),
+                Ok(Some(Err(error))) => return (batch, Some(Err(error))),
+                Ok(Some(Ok(chunk))) => *rest = chunk,
             }
         }
-        if batch.len() >= BATCH_BYTES {
-            return (batch, None);
-        }
-        let Ok(more) = timeout(BATCH_DELAY, parts.next()).await else { return (batch, None) };
-        next = more;
+        let room = BATCH_BYTES - batch.len();
+        batch.reserve_exact(room);
+        batch.extend_from_slice(&rest.split_to(room.min(rest.len())));
     }
+    (batch, None)
 }

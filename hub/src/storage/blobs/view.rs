@@ -139,27 +139,23 @@ impl<'h> View<'h> {
         parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
     ) -> Result<(Digest, u64), Fault> {
         let dir = self.store.dir().map_err(|e| unwritable(&e))?;
-        let (mut hasher, mut fault) = (blake3::Hasher::new(), None);
-        let stored = dir.store(&mut (&mut *parts).map(|part| {
-            let reserved = part.and_then(|part| match reservation.grow_to(hasher.update(&part).count()) {
-                Ok(()) => Ok(part),
-                Err(error) => Err(Fault::new(OVER_QUOTA, error.to_string())),
-            });
-            reserved.map_err(|error| {
-                fault = Some(error);
-                io::Error::other("the adapter failed")
-            })
-        }));
-        let Some(fault) = fault else { return stored.map_err(|error| unwritable(&error.into())) };
-        if fault.code != OVER_QUOTA {
-            return Err(fault);
-        }
+        let failed = |error: io::Error| unwritable(&error.into());
+        let mut blob = dir.create().map_err(failed)?;
+        let (part, fault) = loop {
+            let Some(part) = parts.next().transpose()? else { return blob.finish().map_err(failed) };
+            match reservation.grow_to(blob.bytes() + part.len() as u64) {
+                Ok(()) => blob.append(&part).map_err(failed)?,
+                Err(error) => break (part, Fault::new(OVER_QUOTA, error.to_string())),
+            }
+        };
         // A repeated effect writes blobs that the project already has, which need no quota. Hash the rest to find out,
         // until the blob is larger than all of them together.
+        let mut hasher = blob.discard();
+        hasher.update(&part);
         let used_bytes = self.store.hub.read(|w| w.tenants[project].blob_bytes);
-        while hasher.count() <= used_bytes {
+        while hasher.offset() <= used_bytes {
             let Some(part) = parts.next() else {
-                let digest = Digest(*hasher.finalize().as_bytes());
+                let (digest, _) = hasher.finish_blob();
                 let is_known = self.store.hub.read(|w| w.tenants.blobs().get(project, &digest).is_some());
                 return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(fault) };
             };

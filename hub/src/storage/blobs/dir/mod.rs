@@ -6,9 +6,10 @@
 use crate::clock::changed_at;
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
+use forge_protocol::blocks::{BlockHash, BlockHasher};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,6 +20,8 @@ const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 const DISK_FREE_BYTES_MIN: u64 = 80 << 20;
 /// Subdirectory for corrupt files, each named after its expected digest.
 const QUARANTINE: &str = "quarantine";
+/// Size of the reads with which a file is hashed.
+const READ_BYTES: usize = 1 << 20;
 
 /// A node's blob directory.
 #[derive(Debug)]
@@ -74,6 +77,13 @@ impl BlobDir {
 
     pub(super) fn block_hashes_path(&self, digest: &Digest) -> PathBuf {
         self.path(digest).with_extension("blocks")
+    }
+
+    /// Errors are ignored: the file is only a cache, and is validated whenever it is read.
+    pub(super) fn save_block_hashes(&self, digest: &Digest, hashes: &[BlockHash]) {
+        if !hashes.is_empty() {
+            let _ = fs::write(self.block_hashes_path(digest), hashes.as_flattened());
+        }
     }
 
     fn upload_path(&self, owner: &str, digest: &Digest) -> PathBuf {
@@ -156,7 +166,7 @@ impl BlobDir {
         drop(open);
         let lock = UploadLock { dir: self, name };
         self.upload_dir()?;
-        let mut file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
+        let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
         let at = file.metadata()?.len();
         if from == 0 && at > 0 {
             // Uploading from byte 0 restarts the upload.
@@ -164,45 +174,46 @@ impl BlobDir {
         } else if from != at {
             return Err(UploadError::Offset { at });
         }
-        let mut hasher = blake3::Hasher::new();
-        if from > 0 {
-            hasher.update_reader(&mut file)?;
-        }
+        let hasher = hash_file(&file)?;
         let file = GrowingFile::leaving(file, DISK_FREE_BYTES_MIN)?;
-        Ok(Upload { digest, path, file, hasher, bytes: from, lock })
+        Ok(Upload { digest, path, file, hasher, lock })
     }
 
     /// Stores `parts` as a blob and returns its digest and size.
     ///
     /// # Errors
     /// The first error from `parts` or from the disk.
+    #[cfg(test)]
     pub fn store(&self, parts: &mut dyn Iterator<Item = io::Result<Vec<u8>>>) -> io::Result<(Digest, u64)> {
+        let mut blob = self.create()?;
+        for part in parts {
+            blob.append(&part?)?;
+        }
+        blob.finish()
+    }
+
+    /// Starts a blob that this node writes itself.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn create(&self) -> io::Result<NewBlob<'_>> {
         static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let path = self.upload_dir()?.join(format!("own-{}-{number}.tmp", std::process::id()));
         let temp_file = TempFile(path);
-        let mut file = GrowingFile::leaving(File::create(&temp_file.0)?, DISK_FREE_BYTES_MIN)?;
-        let (mut hasher, mut bytes) = (blake3::Hasher::new(), 0);
-        for part in parts {
-            let part = part?;
-            hasher.update(&part);
-            file.write_all(&part)?;
-            bytes += part.len() as u64;
-        }
-        file.sync_all()?;
-        let digest = Digest(*hasher.finalize().as_bytes());
-        self.publish(&temp_file.0, &digest)?;
-        Ok((digest, bytes))
+        let file = GrowingFile::leaving(File::create(&temp_file.0)?, DISK_FREE_BYTES_MIN)?;
+        Ok(NewBlob { dir: self, temp_file, file, hasher: BlockHasher::starting_at(0) })
     }
 
     /// Moves a finished file to its final path.
-    fn publish(&self, from: &Path, digest: &Digest) -> io::Result<()> {
+    fn publish(&self, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
         let to = self.path(digest);
         let parent = to.parent().expect("blob paths have a parent");
         fs::create_dir_all(parent)?;
         fs::rename(from, &to)?;
         sync_folder(parent)?;
         sync_folder(&self.root)?;
+        self.save_block_hashes(digest, hashes);
         self.lost().remove(digest);
         // The intact copy supersedes any quarantined one.
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
@@ -257,9 +268,7 @@ impl BlobDir {
     /// Fails on I/O errors.
     pub fn is_intact(&self, digest: &Digest) -> io::Result<Option<bool>> {
         let Some(file) = if_exists(File::open(self.path(digest)))? else { return Ok(None) };
-        let mut hasher = blake3::Hasher::new();
-        hasher.update_reader(file)?;
-        Ok(Some(hasher.finalize().as_bytes() == &digest.0))
+        Ok(Some(hash_file(&file)?.finish_blob().0 == *digest))
     }
 
     /// Deletes a blob and any quarantined copy.
@@ -311,6 +320,16 @@ impl BlobDir {
     }
 }
 
+/// Hashes a file from its current position, which must be its start, to its end.
+pub(super) fn hash_file(file: &File) -> io::Result<BlockHasher> {
+    let (mut reader, mut hasher) = (BufReader::with_capacity(READ_BYTES, file), BlockHasher::starting_at(0));
+    while !reader.fill_buf()?.is_empty() {
+        hasher.update(reader.buffer());
+        reader.consume(READ_BYTES);
+    }
+    Ok(hasher)
+}
+
 /// Maps `NotFound` to `None`.
 pub(super) fn if_exists<T>(done: io::Result<T>) -> io::Result<Option<T>> {
     match done {
@@ -334,6 +353,44 @@ impl Drop for TempFile {
     }
 }
 
+/// A blob that this node is writing. If dropped, it is deleted.
+pub struct NewBlob<'f> {
+    dir: &'f BlobDir,
+    temp_file: TempFile,
+    file: GrowingFile,
+    hasher: BlockHasher,
+}
+
+impl NewBlob<'_> {
+    /// Returns the number of bytes written so far.
+    pub fn bytes(&self) -> u64 {
+        self.hasher.offset()
+    }
+
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.file.write_all(bytes)
+    }
+
+    /// Deletes the file and returns the hash of its contents.
+    pub fn discard(self) -> BlockHasher {
+        self.hasher
+    }
+
+    /// Publishes the blob and returns its digest and size.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn finish(self) -> io::Result<(Digest, u64)> {
+        let (bytes, (digest, hashes)) = (self.bytes(), self.hasher.finish_blob());
+        self.file.sync_all()?;
+        self.dir.publish(&self.temp_file.0, &digest, &hashes)?;
+        Ok((digest, bytes))
+    }
+}
+
 /// Exclusive write access to an upload, released on drop.
 #[derive(Debug)]
 struct UploadLock<'f> {
@@ -353,8 +410,7 @@ pub struct Upload<'f> {
     digest: Digest,
     path: PathBuf,
     file: GrowingFile,
-    hasher: blake3::Hasher,
-    bytes: u64,
+    hasher: BlockHasher,
     lock: UploadLock<'f>,
 }
 
@@ -363,9 +419,7 @@ impl Upload<'_> {
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hasher.update(bytes);
-        self.file.write_all(bytes)?;
-        self.bytes += bytes.len() as u64;
-        Ok(())
+        self.file.write_all(bytes)
     }
 
     /// Verifies the digest and publishes the blob. On a mismatch, the upload is deleted.
@@ -373,12 +427,8 @@ impl Upload<'_> {
     /// # Errors
     /// [`UploadError::Mismatch`] or an I/O error.
     pub fn finish(self) -> Result<u64, UploadError> {
-        let found = Digest(*self.hasher.finalize().as_bytes());
-        if found != self.digest {
-            fs::remove_file(&self.path)?;
-            return Err(UploadError::Mismatch { found });
-        }
-        self.finish_unnamed().map(|(_, bytes)| bytes)
+        let expected = self.digest;
+        self.publish(Some(expected)).map(|(_, bytes)| bytes)
     }
 
     /// Publishes the blob under its computed digest and returns that digest and its size.
@@ -386,98 +436,20 @@ impl Upload<'_> {
     /// # Errors
     /// Fails on I/O errors.
     pub fn finish_unnamed(self) -> Result<(Digest, u64), UploadError> {
-        let digest = Digest(*self.hasher.finalize().as_bytes());
+        self.publish(None)
+    }
+
+    fn publish(self, expected: Option<Digest>) -> Result<(Digest, u64), UploadError> {
+        let (bytes, (found, hashes)) = (self.hasher.offset(), self.hasher.finish_blob());
+        if expected.is_some_and(|expected| expected != found) {
+            fs::remove_file(&self.path)?;
+            return Err(UploadError::Mismatch { found });
+        }
         self.file.sync_all()?;
-        self.lock.dir.publish(&self.path, &digest)?;
-        Ok((digest, self.bytes))
+        self.lock.dir.publish(&self.path, &found, &hashes)?;
+        Ok((found, bytes))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn dir(name: &str) -> BlobDir {
-        let root = std::env::temp_dir().join(format!("forge-blobs-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&root);
-        BlobDir::open(root).expect("create temp dir")
-    }
-
-    #[test]
-    fn interrupted_upload_can_be_resumed() {
-        let dir = dir("resume");
-        let bytes: Vec<u8> = (0..3_000_000u32).map(|n| (n * 7) as u8).collect();
-        let digest = Digest::of(&bytes);
-        let mut first = dir.upload("p3", digest, 0).expect("start upload");
-        first.append(&bytes[..1_000_001]).expect("append");
-        assert!(matches!(dir.upload("p3", digest, 0), Err(UploadError::Busy)), "one writer at a time");
-        dir.discard_upload("p3", &digest).expect("disk I/O");
-        drop(first);
-        let other = Digest::of(b"given up");
-        dir.upload("p3", other, 0).and_then(|mut part| Ok(part.append(b"given")?)).expect("append");
-        dir.discard_upload("p3", &other).expect("disk I/O");
-        assert_eq!(dir.uploaded("p3", &other), 0);
-        assert_eq!((dir.uploaded("p3", &digest), dir.uploaded("p4", &digest)), (1_000_001, 0));
-        assert!(matches!(dir.upload("p3", digest, 5), Err(UploadError::Offset { at: 1_000_001 })));
-        let mut rest = dir.upload("p3", digest, 1_000_001).expect("resume upload");
-        rest.append(&bytes[1_000_001..]).expect("append");
-        assert_eq!(rest.finish().expect("blob is intact"), 3_000_000);
-        let read = dir.read(&digest, 2_999_990, 10).expect("read blob");
-        assert_eq!((read.as_slice(), dir.is_intact(&digest).expect("disk I/O")), (&bytes[2_999_990..], Some(true)));
-        let _ = fs::remove_dir_all(&dir.root);
-    }
-
-    #[test]
-    fn deleted_directory_is_recreated() {
-        let dir = dir("anew");
-        for uploads in [true, false] {
-            fs::remove_dir_all(&dir.root).expect("disk I/O");
-            let digest = Digest::of(b"bytes");
-            if uploads {
-                let mut upload = dir.upload("p3", digest, 0).expect("start upload");
-                upload.append(b"bytes").expect("append");
-                upload.finish().expect("blob is intact");
-            } else {
-                dir.store(&mut [Ok::<_, io::Error>(b"bytes".to_vec())].into_iter()).expect("store blob");
-            }
-            assert_eq!(dir.bytes(&digest).expect("disk I/O"), Some(5));
-        }
-        fs::remove_dir_all(&dir.root).expect("disk I/O");
-        dir.remove_old_uploads(Timestamp(0)).expect("recreate directory");
-        assert!(dir.list(Timestamp(0)).expect("disk I/O").is_empty());
-        let _ = fs::remove_dir_all(&dir.root);
-    }
-
-    #[test]
-    fn upload_with_checksum_mismatch_is_discarded() {
-        let dir = dir("wrong");
-        let digest = Digest::of(b"right");
-        let mut upload = dir.upload("p3", digest, 0).expect("start upload");
-        upload.append(b"wrong").expect("append");
-        assert!(matches!(upload.finish(), Err(UploadError::Mismatch { .. })));
-        assert_eq!((dir.uploaded("p3", &digest), dir.bytes(&digest).expect("disk I/O")), (0, None));
-        let _ = fs::remove_dir_all(&dir.root);
-    }
-
-    #[test]
-    fn corruption_is_detected_and_repaired() {
-        let dir = dir("flip");
-        let mut parts = [Ok::<_, io::Error>(b"some ".to_vec()), Ok(b"bytes".to_vec())].into_iter();
-        let (digest, bytes) = dir.store(&mut parts).expect("store blob");
-        assert_eq!((digest, bytes), (Digest::of(b"some bytes"), 10));
-        fs::write(dir.path(&digest), b"some bites").expect("disk I/O");
-        assert_eq!(dir.is_intact(&digest).expect("disk I/O"), Some(false));
-        assert_eq!(dir.list(Timestamp(0)).expect("disk I/O"), [(digest, Duration::ZERO)]);
-        dir.quarantine(&digest).expect("disk I/O");
-        assert_eq!(dir.is_intact(&digest).expect("disk I/O"), None);
-        assert_eq!(dir.damaged().expect("disk I/O"), [digest]);
-        assert_eq!(fs::read(dir.quarantine_path(&digest)).expect("read quarantined file"), b"some bites");
-        assert!(dir.mark_lost(digest) && dir.is_lost(&digest));
-        dir.store(&mut [Ok::<_, io::Error>(b"some bytes".to_vec())].into_iter()).expect("store blob");
-        assert_eq!((dir.is_intact(&digest).expect("disk I/O"), dir.is_lost(&digest)), (Some(true), false));
-        assert!(dir.damaged().expect("disk I/O").is_empty(), "the intact copy replaces the quarantined one");
-        dir.remove(&digest).expect("disk I/O");
-        assert_eq!(dir.is_intact(&digest).expect("disk I/O"), None);
-        let _ = fs::remove_dir_all(&dir.root);
-    }
-}
+mod tests;

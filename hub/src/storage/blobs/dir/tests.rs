@@ -1,0 +1,87 @@
+//! Tests of the blob directory.
+
+use super::*;
+
+fn dir(name: &str) -> BlobDir {
+    let root = std::env::temp_dir().join(format!("forge-blobs-{name}-{}", std::process::id()));
+    let _ = fs::remove_dir_all(&root);
+    BlobDir::open(root).expect("create temp dir")
+}
+
+#[test]
+fn interrupted_upload_can_be_resumed() {
+    let dir = dir("resume");
+    let bytes: Vec<u8> = (0..3_000_000u32).map(|n| (n * 7) as u8).collect();
+    let digest = Digest::of(&bytes);
+    let mut first = dir.upload("p3", digest, 0).expect("start upload");
+    first.append(&bytes[..1_000_001]).expect("append");
+    assert!(matches!(dir.upload("p3", digest, 0), Err(UploadError::Busy)), "one writer at a time");
+    dir.discard_upload("p3", &digest).expect("disk I/O");
+    drop(first);
+    let other = Digest::of(b"given up");
+    dir.upload("p3", other, 0).and_then(|mut part| Ok(part.append(b"given")?)).expect("append");
+    dir.discard_upload("p3", &other).expect("disk I/O");
+    assert_eq!(dir.uploaded("p3", &other), 0);
+    assert_eq!((dir.uploaded("p3", &digest), dir.uploaded("p4", &digest)), (1_000_001, 0));
+    assert!(matches!(dir.upload("p3", digest, 5), Err(UploadError::Offset { at: 1_000_001 })));
+    let mut rest = dir.upload("p3", digest, 1_000_001).expect("resume upload");
+    rest.append(&bytes[1_000_001..]).expect("append");
+    assert_eq!(rest.finish().expect("blob is intact"), 3_000_000);
+    let read = dir.read(&digest, 2_999_990, 10).expect("read blob");
+    assert_eq!((read.as_slice(), dir.is_intact(&digest).expect("disk I/O")), (&bytes[2_999_990..], Some(true)));
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn deleted_directory_is_recreated() {
+    let dir = dir("anew");
+    for uploads in [true, false] {
+        fs::remove_dir_all(&dir.root).expect("disk I/O");
+        let digest = Digest::of(b"bytes");
+        if uploads {
+            let mut upload = dir.upload("p3", digest, 0).expect("start upload");
+            upload.append(b"bytes").expect("append");
+            upload.finish().expect("blob is intact");
+        } else {
+            dir.store(&mut [Ok::<_, io::Error>(b"bytes".to_vec())].into_iter()).expect("store blob");
+        }
+        assert_eq!(dir.bytes(&digest).expect("disk I/O"), Some(5));
+    }
+    fs::remove_dir_all(&dir.root).expect("disk I/O");
+    dir.remove_old_uploads(Timestamp(0)).expect("recreate directory");
+    assert!(dir.list(Timestamp(0)).expect("disk I/O").is_empty());
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn upload_with_checksum_mismatch_is_discarded() {
+    let dir = dir("wrong");
+    let digest = Digest::of(b"right");
+    let mut upload = dir.upload("p3", digest, 0).expect("start upload");
+    upload.append(b"wrong").expect("append");
+    assert!(matches!(upload.finish(), Err(UploadError::Mismatch { .. })));
+    assert_eq!((dir.uploaded("p3", &digest), dir.bytes(&digest).expect("disk I/O")), (0, None));
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn corruption_is_detected_and_repaired() {
+    let dir = dir("flip");
+    let mut parts = [Ok::<_, io::Error>(b"some ".to_vec()), Ok(b"bytes".to_vec())].into_iter();
+    let (digest, bytes) = dir.store(&mut parts).expect("store blob");
+    assert_eq!((digest, bytes), (Digest::of(b"some bytes"), 10));
+    fs::write(dir.path(&digest), b"some bites").expect("disk I/O");
+    assert_eq!(dir.is_intact(&digest).expect("disk I/O"), Some(false));
+    assert_eq!(dir.list(Timestamp(0)).expect("disk I/O"), [(digest, Duration::ZERO)]);
+    dir.quarantine(&digest).expect("disk I/O");
+    assert_eq!(dir.is_intact(&digest).expect("disk I/O"), None);
+    assert_eq!(dir.damaged().expect("disk I/O"), [digest]);
+    assert_eq!(fs::read(dir.quarantine_path(&digest)).expect("read quarantined file"), b"some bites");
+    assert!(dir.mark_lost(digest) && dir.is_lost(&digest));
+    dir.store(&mut [Ok::<_, io::Error>(b"some bytes".to_vec())].into_iter()).expect("store blob");
+    assert_eq!((dir.is_intact(&digest).expect("disk I/O"), dir.is_lost(&digest)), (Some(true), false));
+    assert!(dir.damaged().expect("disk I/O").is_empty(), "the intact copy replaces the quarantined one");
+    dir.remove(&digest).expect("disk I/O");
+    assert_eq!(dir.is_intact(&digest).expect("disk I/O"), None);
+    let _ = fs::remove_dir_all(&dir.root);
+}
