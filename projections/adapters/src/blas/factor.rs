@@ -17,8 +17,6 @@ use forge_projections::adapter::{Blobs, Fault};
 pub struct Conditioning {
     /// A lower bound on the condition number of the scaled matrix.
     pub condition_min: f64,
-    /// The largest entry on the factor's diagonal.
-    pub diagonal_max: f64,
 }
 
 impl Conditioning {
@@ -26,15 +24,14 @@ impl Conditioning {
     /// If the factor cannot be read.
     pub fn of(factor: MatrixView, blobs: &dyn Blobs) -> Result<Conditioning, Fault> {
         let (order, mut reader) = (factor.shape()[1], factor.reader());
-        let (mut z, mut diagonal_max) = (Vec::with_capacity(order as usize), 0f64);
+        let mut z = Vec::with_capacity(order as usize);
         for at in 0..order {
             let row = reader.block(0, [&(at..at + 1), &(0..at + 1)], blobs)?;
             let (sum, diagonal) = (dot(&z, &row, |entry| entry), row[at as usize]);
             z.push(-(libm::sqrt(dot(&row, &row, |entry| entry)).copysign(sum) + sum) / diagonal);
-            diagonal_max = diagonal_max.max(diagonal);
         }
         // `min` also replaces the NaN that follows an overflow.
         let condition_min = (dot(&z, &z, |entry| entry) / order as f64).min(f64::MAX);
-        Ok(Conditioning { condition_min, diagonal_max })
+        Ok(Conditioning { condition_min })
     }
 }

@@ -1,24 +1,21 @@
-//! Freivalds' check of a finished job, in one pass over each operand.
+//! Freivalds' check of a tile or of a whole product, in one pass over each operand.
 //!
 //! Compares `C·x` with `A·(B·x)` row by row, for a random vector `x`. A residual above the worst-case rounding error
-//! proves the output wrong, so a correct one always passes. `x` is derived from the digest of the whole output, which
-//! changes with every tile. Its entries have random signs and magnitudes in [1, 2), so one vector is enough: a wrong
+//! proves the output wrong, so a correct one always passes. `x` is derived from the digest of what is checked, so an
+//! agent cannot fix it in advance. Its entries have random signs and magnitudes in [1, 2), so one vector is enough: a wrong
 //! entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability below 1/t.
 //!
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3.
 
 use super::gemm::{length, pieces};
-use super::payload::Product;
-use super::view::{MatrixView, Reader};
+use super::payload::{FactorTile, Product, Tile};
+use super::view::{MatrixView, Reader, Run};
 use crate::check_rng::CheckRng;
-use crate::npy::Dtype;
+use alloc::vec;
 use alloc::vec::Vec;
-use alloc::{format, vec};
 use core::ops::Range;
 use forge_projections::adapter::{Blobs, Fault};
-
-/// The error code of a job whose output fails the check.
-pub const WRONG_OUTPUT: &str = "wrong-output";
+use serde::{Deserialize, Serialize};
 
 /// Maximum length of the vectors, which bounds the memory. Longer dimensions are processed in pieces.
 const SIDE_MAX: u64 = 1 << 15;
@@ -28,9 +25,9 @@ const FLOOR: f64 = 1e-150;
 const CEILING: f64 = 1e290;
 
 /// What the check of a product saw, which tells whether a search for unusual entries is worthwhile.
-#[derive(Clone, Copy, PartialEq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Findings {
-    /// Whether some row could not be checked, because it involves NaN, an infinity or a possible overflow.
+    /// Whether some row or column could not be checked, because it involves NaN, an infinity or a possible overflow.
     pub is_incomplete: bool,
     /// Whether a nonzero row of the output lies in or below the subnormal range.
     pub has_underflow: bool,
@@ -40,13 +37,19 @@ pub struct Findings {
     pub magnitude: f64,
 }
 
-/// Checks that `output` is `product`.
+/// Checks that `output` is the part `tile` of `product`, and calls `wrong` with the matrix and row of each error.
 ///
 /// # Errors
-/// [`WRONG_OUTPUT`], or if a blob cannot be read.
-pub fn product(product: &Product, output: MatrixView, blobs: &dyn Blobs) -> Result<Findings, Fault> {
+/// If a blob cannot be read.
+pub fn product(
+    product: &Product,
+    tile: &Tile,
+    output: MatrixView,
+    blobs: &dyn Blobs,
+    wrong: &mut dyn FnMut(u64, u64),
+) -> Result<Findings, Fault> {
     let (dtype, mut findings) = (product.dtype, Findings::default());
-    each_row(product, output, Probe::new(output), blobs, |row| {
+    let has_skipped = each_row(product, tile, output, blobs, |matrix, index, row| {
         let (cols, magnitude) = (row.cols as f64, row.sum_size.max(row.expected_size));
         let is_tiny = row.found_size < dtype.min_normal();
         findings.has_underflow |= is_tiny && (row.found_size > 0.0 || row.expected.abs() > row.rounding);
@@ -54,29 +57,67 @@ pub fn product(product: &Product, output: MatrixView, blobs: &dyn Blobs) -> Resu
         findings.magnitude = findings.magnitude.max(magnitude);
         let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
         findings.is_incomplete |= !is_checked;
-        !is_checked || row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal()))
+        if is_checked && !row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal())) {
+            wrong(matrix, index);
+        }
     })?;
+    findings.is_incomplete |= has_skipped;
+    findings.is_nonzero |= has_skipped;
     Ok(findings)
 }
 
-/// Checks that `a = factor·factorᵀ`. `diagonal_max` is the largest entry on the factor's diagonal.
+/// The outcome of checking a tile of a Cholesky factor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    Right,
+    Wrong,
+    /// Some row is too large to check or not finite, as it may rightly be if A is not positive definite.
+    Overflow,
+}
+
+/// Checks that `A = L·Lᵀ` holds in the place of `tile`.
 ///
 /// # Errors
-/// [`WRONG_OUTPUT`], or if a blob cannot be read.
-pub fn factor(
-    a: MatrixView,
-    factor: MatrixView,
-    dtype: Dtype,
-    diagonal_max: f64,
-    blobs: &dyn Blobs,
-) -> Result<(), Fault> {
-    let inner = a.shape()[1];
-    let product = Product { dtype, alpha: 1.0, beta: 0.0, inner, a: factor, b: factor.transpose(), c: None };
-    each_row(&product, a, Probe::new(factor), blobs, |row| {
-        // The residual multiplies the underflow error of a quotient by its divisor.
-        let underflow = row.cols as f64 * dtype.min_normal() * diagonal_max;
-        row.found_size >= CEILING || row.agrees(2.0 * dtype.epsilon() * (row.expected_size + underflow))
-    })
+/// If a blob cannot be read.
+pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<Verdict, Fault> {
+    let (x, [_, height, cols], dtype) = (Probe::new(tile), work.shape(), work.dtype);
+    let [mut right, mut sum, mut found]: [Probe; 3] = Default::default();
+    sum.reset(&work.rows, FLOOR);
+    for [left, above] in work.finished().chain([[tile, work.diagonal().unwrap_or(tile)]]) {
+        let terms = 0..left.shape()[2];
+        right.reset(&terms, FLOOR);
+        right.add(&mut above.transpose().reader(), 0, [&terms, &(0..cols)], &x, blobs)?;
+        sum.add(&mut left.reader(), 0, [&(0..height), &terms], &right, blobs)?;
+    }
+    found.reset(&work.rows, 0.0);
+    found.add(&mut work.a.reader(), 0, [&work.rows, &work.cols], &x, blobs)?;
+    // The residual multiplies the underflow error of a quotient by its divisor, which is part of a size in `right`.
+    let underflow = dtype.min_normal() * right.sizes.iter().sum::<f64>();
+    let mut verdict = Verdict::Right;
+    for at in (0..height as usize).filter(|at| found.sizes[*at] < CEILING) {
+        let size = sum.sizes[at];
+        let row = Row {
+            cols,
+            expected: sum.values[at],
+            expected_size: size,
+            sum_size: size,
+            found: found.values[at],
+            found_size: found.sizes[at],
+            rounding: gamma(work.cols.end, cols) * size,
+        };
+        if size.is_nan() || size >= CEILING {
+            verdict = Verdict::Overflow;
+        } else if !row.agrees(2.0 * dtype.epsilon() * (size + underflow)) {
+            return Ok(Verdict::Wrong);
+        }
+    }
+    Ok(verdict)
+}
+
+/// Returns the relative rounding error of a row of `cols` sums of `inner` terms.
+fn gamma(inner: u64, cols: u64) -> f64 {
+    // The unit roundoff is half of `EPSILON`, and every term is rounded once by a shard and once here.
+    1.01 * f64::EPSILON * (inner + cols + 8) as f64
 }
 
 /// One row of both sides of the equation, multiplied by the random vector. A *size* is the same with absolute values.
@@ -102,35 +143,49 @@ impl Row {
     }
 }
 
-/// Multiplies both sides of `target = product` by `x`, and fails unless `accepts` holds for every row.
+/// Multiplies `target` and the part `tile` of `product` by a random vector, and visits each row with its matrix and
+/// index. Returns whether columns were skipped because they are not finite in B, which would spoil every row.
 fn each_row(
     product: &Product,
+    tile: &Tile,
     target: MatrixView,
-    x: Probe,
     blobs: &dyn Blobs,
-    mut accepts: impl FnMut(&Row) -> bool,
-) -> Result<(), Fault> {
-    let (Product { alpha, beta, inner, .. }, [count, height, width]) = (*product, product.shape());
+    mut visit: impl FnMut(u64, u64, &Row),
+) -> Result<bool, Fault> {
+    let (Product { alpha, beta, inner, .. }, mut x, mut has_skipped) = (*product, Probe::new(target), false);
     let [mut a, mut b, mut target] = [product.a, product.b, target].map(MatrixView::reader);
     let mut c = product.c.map(MatrixView::reader);
     let [mut right, mut sum, mut added, mut found]: [Probe; 4] = Default::default();
-    let blocks =
-        || pieces(0..height, SIDE_MAX).flat_map(|rows| pieces(0..width, SIDE_MAX).map(move |c| (rows.clone(), c)));
-    for (matrix, (rows, cols)) in (0..count).flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
-        sum.reset(&rows, FLOOR);
-        for terms in pieces(0..inner, SIDE_MAX) {
-            right.reset(&terms, FLOOR);
-            right.add(&mut b, matrix, [&terms, &cols], &x, blobs)?;
-            sum.add(&mut a, matrix, [&rows, &terms], &right, blobs)?;
+    let cut = |range: &Range<u64>| pieces(range.clone(), SIDE_MAX);
+    let blocks = || cut(&tile.rows).flat_map(|rows| cut(&tile.cols).map(move |cols| (rows.clone(), cols)));
+    let within = |range: &Range<u64>, whole: &Range<u64>| range.start - whole.start..range.end - whole.start;
+    for (matrix, (rows, cols)) in tile.matrices.clone().flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
+        x.skipped.clear();
+        loop {
+            let mut is_finite = true;
+            sum.reset(&rows, FLOOR);
+            for terms in pieces(0..inner, SIDE_MAX) {
+                right.reset(&terms, FLOOR);
+                right.add(&mut b, matrix, [&terms, &cols], &x, blobs)?;
+                is_finite &= right.sizes.iter().all(|size| size.is_finite());
+                sum.add(&mut a, matrix, [&rows, &terms], &right, blobs)?;
+            }
+            if is_finite || !x.skipped.is_empty() {
+                break;
+            }
+            has_skipped = true;
+            x.skipped.resize(length(&cols) as usize, false);
+            b.scan(matrix, [&(0..inner), &cols], blobs, &mut |run| {
+                columns(run).for_each(|(col, entry)| x.skipped[col] |= !entry.is_finite());
+            })?;
         }
         added.reset(&rows, FLOOR);
         if let Some(c) = &mut c {
             added.add(c, matrix, [&rows, &cols], &x, blobs)?;
         }
         found.reset(&rows, 0.0);
-        found.add(&mut target, matrix, [&rows, &cols], &x, blobs)?;
-        // The unit roundoff is half of `EPSILON`, and every term is rounded once by a shard and once here.
-        let gamma = 1.01 * f64::EPSILON * (inner + length(&cols) + 8) as f64;
+        let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
+        found.add(&mut target, matrix - tile.matrices.start, place, &x, blobs)?;
         for (at, index) in rows.enumerate() {
             let expected_size = alpha.abs() * sum.sizes[at] + beta.abs() * added.sizes[at];
             let row = Row {
@@ -140,19 +195,17 @@ fn each_row(
                 sum_size: sum.sizes[at],
                 found: found.values[at],
                 found_size: found.sizes[at],
-                rounding: gamma * expected_size,
+                rounding: gamma(inner, length(&cols)) * expected_size,
             };
-            if !accepts(&row) {
-                let of = if count > 1 { format!(" of matrix {matrix}") } else { "".into() };
-                let detail = format!(
-                    "the output failed its final check at row {index}{of}, so an agent returned a wrong tile; submit \
-                     the job again with `critical` verification, which finds the agent"
-                );
-                return Err(Fault::new(WRONG_OUTPUT, detail));
-            }
+            visit(matrix, index, &row);
         }
     }
-    Ok(())
+    Ok(has_skipped)
+}
+
+/// Yields the entries of a run, each with its column.
+fn columns(run: Run<'_>) -> impl Iterator<Item = (usize, f64)> {
+    run.values.iter().enumerate().map(move |(at, entry)| (if run.is_column { run.col } else { run.col + at }, *entry))
 }
 
 /// A vector, and the sums of the absolute values of its entries' terms.
@@ -160,6 +213,8 @@ fn each_row(
 struct Probe {
     values: Vec<f64>,
     sizes: Vec<f64>,
+    /// The columns that count as zero in a matrix that is multiplied by this vector. Empty if there are none.
+    skipped: Vec<bool>,
 }
 
 impl Probe {
@@ -171,7 +226,7 @@ impl Probe {
             let uniform = (f64::from(rng.next_u32().cast_signed()) + 0.5) / f64::from(1u32 << 31);
             *value = uniform + uniform.signum();
         }
-        Probe { sizes: values.iter().map(|value| value.abs()).collect(), values }
+        Probe { sizes: values.iter().map(|value| value.abs()).collect(), values, skipped: Vec::new() }
     }
 
     fn reset(&mut self, indices: &Range<u64>, size: f64) {
@@ -191,6 +246,9 @@ impl Probe {
         blobs: &dyn Blobs,
     ) -> Result<(), Fault> {
         reader.scan(matrix, block, blobs, &mut |run| {
+            let keep = |(col, entry): (usize, f64)| if x.skipped[col] { 0.0 } else { entry };
+            let kept: Option<Vec<f64>> = (!x.skipped.is_empty()).then(|| columns(run).map(keep).collect());
+            let run = Run { values: kept.as_deref().unwrap_or(run.values), ..run };
             if run.is_column {
                 let (factor, factor_size) = (x.values[run.col], x.sizes[run.col]);
                 let sums = self.values[run.row..].iter_mut().zip(&mut self.sizes[run.row..]);

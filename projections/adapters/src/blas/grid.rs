@@ -22,6 +22,9 @@ const SIDE_MAX: u64 = 2048;
 const SIDE_MIN: u64 = 256;
 /// Target number of tiles per slot.
 const TILES_PER_SLOT: u64 = 4;
+/// Limits on a *small* product: the number of its tiles, and the entries in all of their panels together.
+const SMALL_TILES_MAX: u64 = 64;
+const SMALL_PANEL_ENTRIES_MAX: u64 = 1 << 22;
 
 /// The tiling of a batch of products. Small products are grouped, several to a tile.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -74,6 +77,18 @@ impl Grid {
 
     pub fn tile_count(&self) -> u64 {
         if self.lower_only { self.band_lengths().sum() } else { self.counts().iter().product() }
+    }
+
+    /// Whether it takes the hub only milliseconds to check every tile in full.
+    pub fn is_small(&self) -> bool {
+        let ([group, height, width], count) = (self.tile_shape, self.tile_count());
+        let entries = (count * group * (height + width)).saturating_mul(self.product.inner);
+        count <= SMALL_TILES_MAX && entries <= SMALL_PANEL_ENTRIES_MAX
+    }
+
+    /// Returns the band that holds a row of a matrix.
+    pub fn band_of(&self, matrix: u64, row: u64) -> u64 {
+        matrix / self.tile_shape[0] * self.counts()[1] + row / self.tile_shape[1]
     }
 
     /// Returns the position of the tile in column `across` of a band.

@@ -16,6 +16,7 @@ pub mod gemm;
 pub mod grid;
 pub mod memory;
 pub mod payload;
+mod repair;
 pub mod result;
 mod shape;
 pub mod spec;
@@ -41,6 +42,7 @@ use forge_projections::adapter::{
 };
 use grid::Grid;
 use payload::{Payload, TileResult};
+use repair::Checked;
 use result::BlasResult;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -57,6 +59,7 @@ pub struct Blas;
 enum Stage {
     Product(Grid),
     Factor(CholeskyStage),
+    Repair(Checked),
 }
 
 impl Stage {
@@ -75,6 +78,7 @@ impl Stage {
         match self {
             Stage::Product(grid) => grid.tile_count(),
             Stage::Factor(level) => level.tile_count(),
+            Stage::Repair(checked) => checked.shard_count(),
         }
     }
 
@@ -82,6 +86,7 @@ impl Stage {
         match self {
             Stage::Product(grid) => Payload::Product(grid.work(shard.into())),
             Stage::Factor(level) => Payload::Factor(level.work(shard.into())),
+            Stage::Repair(checked) => Payload::Product(checked.work(shard.into())),
         }
     }
 }
@@ -92,6 +97,28 @@ fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
     Operands::read(spec, blobs, &mut faults).ok_or_else(|| {
         let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
         Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
+    })
+}
+
+/// Returns the checked output of a product whose stages are all complete.
+fn finished_product(
+    grid: Grid,
+    done: &[FinishedStage<'_>],
+    shape: &[u64],
+    blobs: &dyn Blobs,
+) -> Result<Checked, Fault> {
+    let (mut tiles, last) = (assemble::tiles_of(&done[0]), &done[done.len() - 1]);
+    match Stage::decode(last.plan) {
+        Stage::Repair(checked) if checked.is_right() => return Ok(checked),
+        Stage::Repair(checked) => {
+            checked.suspects().zip(assemble::tiles_of(last)).for_each(|(index, tile)| tiles[index as usize] = tile);
+        }
+        _ => {}
+    }
+    Some(Checked::new(grid, tiles, shape, blobs)?).filter(Checked::is_right).ok_or_else(|| {
+        let detail = "the output failed its final check, so an agent returned a wrong tile; submit the job again with \
+                      `critical` verification, which finds the agent";
+        Fault::new("wrong-output", detail)
     })
 }
 
@@ -145,9 +172,16 @@ impl Adapter for Blas {
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?;
+        let stage = match past.stages.first().map(|done| (Stage::decode(done.plan), done)) {
+            Some((Stage::Product(grid), done)) => {
+                let shape = spec.op.shape(grid.product.shape());
+                Stage::Repair(Checked::new(grid, assemble::tiles_of(done), &shape, blobs)?)
+            }
+            _ => Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?,
+        };
         let last = match &stage {
-            Stage::Product(_) => true,
+            Stage::Product(grid) => grid.is_small(),
+            Stage::Repair(_) => true,
             Stage::Factor(level) => level.is_last(),
         };
         Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
@@ -161,12 +195,13 @@ impl Adapter for Blas {
         match Stage::decode(&plan.body) {
             Stage::Product(grid) => grid.costs(),
             Stage::Factor(level) => level.costs(),
+            Stage::Repair(checked) => checked.costs(),
         }
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
         crate::memory::shard_resources(match Stage::decode(&plan.body) {
-            Stage::Product(grid) => grid.kernel_bytes(),
+            Stage::Product(grid) | Stage::Repair(Checked { grid, .. }) => grid.kernel_bytes(),
             Stage::Factor(level) => memory::factor_bytes(level.side),
         })
     }
@@ -176,7 +211,8 @@ impl Adapter for Blas {
         let mut known = json::object([("op", spec.op.name().into())]);
         let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
             None => return known,
-            Some(Stage::Product(Grid { product, tile_shape: [_, height, width], .. })) => {
+            Some(Stage::Product(grid) | Stage::Repair(Checked { grid, .. })) => {
+                let Grid { product, tile_shape: [_, height, width], .. } = grid;
                 (product.dtype, product.shape(), product.a.shape()[2], [height, width])
             }
             Some(Stage::Factor(level)) => (level.dtype, level.a.shape(), level.order, [level.side; 2]),
@@ -209,7 +245,8 @@ impl Adapter for Blas {
 
     fn stage_count(&self, _spec: &[u8], first: &[u8]) -> u32 {
         match Stage::decode(first) {
-            Stage::Product(_) => 1,
+            Stage::Product(grid) if grid.is_small() => 1,
+            Stage::Product(_) | Stage::Repair(_) => 2,
             Stage::Factor(level) => level.stage_count(),
         }
     }
@@ -249,7 +286,9 @@ impl Adapter for Blas {
         if blobs.bytes(&result.blob)? != work.tile_bytes() {
             return Ok(verify::CHECK_LENGTH);
         }
+        let is_deferred = matches!(&stage, Stage::Product(grid) if !grid.is_small());
         match work {
+            Payload::Product(work) if is_deferred => verify::sample(&work, result.blob, stage.tile_count(), blobs),
             Payload::Product(work) => verify::product(&work, result.blob, stage.tile_count(), blobs),
             Payload::Factor(work) => verify::factor(&work, result.blob, blobs),
         }
@@ -262,15 +301,13 @@ impl Adapter for Blas {
         let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
         let last = past.stages.last().expect("a job that is reduced has a stage");
         let (output, warnings) = match Stage::decode(last.plan) {
-            Stage::Product(grid) => {
-                let output = assemble::product(&grid, assemble::tiles_of(last), &shape, blobs)?;
-                let findings = freivalds::product(&grid.product, view(output), blobs)?;
+            Stage::Product(grid) | Stage::Repair(Checked { grid, .. }) => {
+                let Checked { grid, output, findings, .. } = finished_product(grid, past.stages, &shape, blobs)?;
                 (output, caveats::of_product(&grid.product, &operands.used(&spec), view(output), findings, blobs)?)
             }
             Stage::Factor(level) => {
                 let output = cholesky::factor(&level, past.stages, blobs)?;
                 let conditioning = Conditioning::of(view(output), blobs)?;
-                freivalds::factor(level.a, view(output), dtype, conditioning.diagonal_max, blobs)?;
                 (output, caveats::of_factor(level.a, dtype, conditioning, blobs)?)
             }
         };

@@ -1,15 +1,17 @@
-//! Checks a tile as it arrives, by recomputing a few of its entries bit for bit.
+//! Checks a tile as it arrives, so that another agent computes it if it is wrong.
 //!
-//! This catches an agent whose tiles are mostly wrong, in time to have another agent compute them. The entries are
-//! chosen from the tile's digest, so an agent could search for a wrong tile that passes. Errors in a few entries are
-//! left to spot checks and to [`super::freivalds`].
+//! A few entries are recomputed bit for bit, which catches an agent whose tiles are mostly wrong, however slightly.
+//! [`super::freivalds`] finds errors in any entry, but reads the tile's panels, so a large product leaves it to
+//! [`super::repair`].
 
+use super::freivalds::{self, Verdict};
 use super::gemm::{Gemm, ReferenceGemm, length, pieces};
 use super::payload::{FactorTile, ProductTile, SUM_TERMS};
 use super::view::MatrixView;
 use crate::check_rng::CheckRng;
 use crate::npy::Dtype;
 use alloc::vec;
+use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
@@ -22,6 +24,8 @@ pub const CHECK_LENGTH: u32 = 1 << 1;
 pub const CHECK_BITS: u32 = 1 << 2;
 /// A factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and finite.
 pub const CHECK_TRIANGLE: u32 = 1 << 3;
+/// A row fails Freivalds' check.
+pub const CHECK_RESIDUAL: u32 = 1 << 4;
 
 /// Side of the block that is recomputed in a product, and the number of entries recomputed in a factor.
 const SAMPLE_SIDE: u64 = 4;
@@ -30,11 +34,22 @@ const ENTRIES_PER_SAMPLE: u64 = 1 << 20;
 /// …or this often, whichever is more. Smaller tiles then add nothing to the total.
 const SAMPLES_MIN: u64 = 8;
 
-/// Checks one of the `tile_count` tiles of a product, and returns a bit mask of the failed checks.
+/// Checks every row of a tile of a product, and a sample as [`sample`] does.
 ///
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn product(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let mut bits = sample(work, blob, tile_count, blobs)?;
+    let view = MatrixView::tile(blob, work.product.dtype, work.tile.shape());
+    freivalds::product(&work.product, &work.tile, view, blobs, &mut |_, _| bits |= CHECK_RESIDUAL)?;
+    Ok(bits)
+}
+
+/// Samples one of the `tile_count` tiles of a product, and returns a bit mask of the failed checks.
+///
+/// # Errors
+/// If a blob cannot be read, which does not imply that the result is wrong.
+pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let ProductTile { product, tile, .. } = work;
     let rng = &mut CheckRng::new(&blob, work.index, 0);
     let shape @ [count, height, width] = tile.shape();
@@ -77,9 +92,17 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
     let row_of = |view: MatrixView, row: u64| view.reader().block(0, [&(row..row + 1), &(0..view.shape()[2])], blobs);
     let subtract = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
     let rng = &mut CheckRng::new(&blob, work.index, 0);
-    for _ in 0..SAMPLE_SIDE {
+    let draw = |_| {
         let row = below(rng, height);
-        let col = below(rng, if is_diagonal { row + 1 } else { width });
+        (row, below(rng, if is_diagonal { row + 1 } else { width }))
+    };
+    let mut entries: Vec<(u64, u64)> = (0..SAMPLE_SIDE).map(draw).collect();
+    match freivalds::factor(work, tile, blobs)? {
+        Verdict::Right => {}
+        Verdict::Wrong => return Ok(CHECK_RESIDUAL),
+        Verdict::Overflow => entries.push(largest_entry(tile, blobs)?),
+    }
+    for (row, col) in entries {
         let place = [&shift(row..row + 1, &work.rows), &shift(col..col + 1, &work.cols)];
         let mut sum = work.a.reader().block(0, place, blobs)?[0];
         for [left, above] in work.finished() {
@@ -93,6 +116,22 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
         }
     }
     Ok(0)
+}
+
+/// Returns the row and column of a tile's first entry that is not finite, or else of its largest.
+fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Fault> {
+    let ([_, rows, cols], mut largest, mut place) = (tile.shape(), 0.0, (0, 0));
+    tile.reader().scan(0, [&(0..rows), &(0..cols)], blobs, &mut |run| {
+        for (at, entry) in run.values.iter().enumerate() {
+            // `min` turns NaN into infinity.
+            let size = entry.abs().min(f64::INFINITY);
+            if size > largest {
+                largest = size;
+                place = if run.is_column { (run.row + at, run.col) } else { (run.row, run.col + at) };
+            }
+        }
+    })?;
+    Ok((place.0 as u64, place.1 as u64))
 }
 
 /// Returns whether a square tile has a positive, finite diagonal and `+0` above it.

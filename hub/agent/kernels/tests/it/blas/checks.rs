@@ -15,19 +15,29 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Outcome {
     Succeeded,
+    /// The tile was accepted, and replaced by a later stage.
+    Repaired,
     /// The tile was rejected on arrival, so another agent would compute it.
     TileRejected,
     Failed(&'static str),
 }
 
-/// Runs a job in which `alter` changes the encoded tile of one stage and shard.
-fn run(spec: &Value, place: (usize, u32), blobs: &MemoryBlobs, alter: &dyn Fn(Vec<u8>) -> Vec<u8>) -> Outcome {
-    let spec = &Blas.check_spec(spec, None).expect("valid spec").spec;
+/// Runs a job in which `alter` changes the encoded tiles of these stages and shards.
+fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn(Vec<u8>) -> Vec<u8>) -> Outcome {
+    let (spec, mut is_altered) = (&Blas.check_spec(job, None).expect("valid spec").spec, false);
     let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
     loop {
         let past = JobProgress { spec, stages: &forge_conformance::finished_stages(&done) };
         if done.last().is_some_and(|(plan, _)| plan.last) {
-            return Blas.reduce(&past, blobs).map_or_else(|fault| Outcome::Failed(fault.code), |_| Outcome::Succeeded);
+            let document = match Blas.reduce(&past, blobs) {
+                Ok(document) => document,
+                Err(fault) => return Outcome::Failed(fault.code),
+            };
+            if !is_altered {
+                return Outcome::Succeeded;
+            }
+            let is_right = Ok(document) == test_job(job.clone(), blobs).job(None, false);
+            return if is_right { Outcome::Repaired } else { Outcome::Failed("a wrong output") };
         }
         let plan = Blas.plan(&past, PlanHints::default(), blobs).expect("a plan");
         let mut accumulator = Blas.new_accumulator(spec, &plan.body);
@@ -36,9 +46,10 @@ fn run(spec: &Value, place: (usize, u32), blobs: &MemoryBlobs, alter: &dyn Fn(Ve
             else {
                 return Outcome::Failed("a later shard");
             };
-            if (done.len(), shard) == place {
+            if places.contains(&(done.len(), shard)) {
                 let honest: TileResult = decode(&result).expect("a tile");
                 let tile = alter(blobs.get(&honest.blob).expect("the tile exists").to_vec());
+                is_altered |= blobs.keep(&tile) != honest.blob;
                 result = encode(&TileResult { blob: blobs.keep(&tile), ..honest });
                 if Blas.check_blobs(spec, &plan.body, shard, &result, blobs) != Ok(0) {
                     return Outcome::TileRejected;
@@ -53,19 +64,18 @@ fn run(spec: &Value, place: (usize, u32), blobs: &MemoryBlobs, alter: &dyn Fn(Ve
 type Change<'a> = &'a dyn Fn(&mut [f64]);
 
 fn run_changed<T: Real>(spec: &Value, place: (usize, u32), blobs: &MemoryBlobs, change: Change<'_>) -> Outcome {
-    run(spec, place, blobs, &|raw| {
+    run(spec, &[place], blobs, &|raw| {
         let mut tile: Vec<f64> = numbers::<T>(&raw).into_iter().map(T::into).collect();
         change(&mut tile);
         bytes(&tile.into_iter().map(T::from_f64).collect::<Vec<T>>())
     })
 }
 
-/// Asserts that a tile with `cols` columns is rejected on arrival if it is all wrong, and at the latest by the final
-/// check if a few entries are.
+/// Asserts that a tile with `cols` columns is rejected on arrival, whether all or a few of its entries are wrong.
 fn assert_errors_are_detected<T: Real>(spec: &Value, place: (usize, u32), cols: usize, blobs: &MemoryBlobs) {
     let outcome = |change: Change<'_>| run_changed::<T>(spec, place, blobs, change);
     assert_eq!(outcome(&|_| {}), Outcome::Succeeded, "{spec}");
-    assert_eq!(run(spec, place, blobs, &|raw| raw[1..].to_vec()), Outcome::TileRejected, "wrong length");
+    assert_eq!(run(spec, &[place], blobs, &|raw| raw[1..].to_vec()), Outcome::TileRejected, "wrong length");
     let everywhere: [Change<'_>; 2] = [&|t| t.fill(0.0), &|t| t.iter_mut().for_each(|x| *x += *x * T::DTYPE.epsilon())];
     for (at, change) in everywhere.into_iter().enumerate() {
         assert_eq!(outcome(change), Outcome::TileRejected, "change {at} at {place:?} of {spec}");
@@ -80,10 +90,7 @@ fn assert_errors_are_detected<T: Real>(spec: &Value, place: (usize, u32), cols: 
         &|t| t[row + 3] = T::DTYPE.max_finite(),
     ];
     for (at, change) in locally.into_iter().enumerate() {
-        let found = outcome(change);
-        let is_factor = spec["op"] == "cholesky" && found == Outcome::Failed("a later shard");
-        let is_detected = is_factor || [Outcome::TileRejected, Outcome::Failed("wrong-output")].contains(&found);
-        assert!(is_detected, "{found:?} after change {at} at {place:?} of {spec}");
+        assert_eq!(outcome(change), Outcome::TileRejected, "change {at} at {place:?} of {spec}");
     }
 }
 
@@ -122,6 +129,39 @@ fn a_row_with_nan_does_not_hide_errors_in_other_rows() {
     a[5 * 12 + 2] = f64::NAN;
     let spec = json!({"A": npy(blobs, &[20, 12], &a), "B": npy(blobs, &[12, 16], &rng.matrix::<f64>(12 * 16))});
     assert_errors_are_detected::<f64>(&spec, (0, 0), 16, blobs);
+}
+
+#[test]
+fn a_column_with_nan_does_not_hide_errors_in_other_columns() {
+    let (rng, blobs) = (&mut SplitMix64(14), &MemoryBlobs::default());
+    let (a, mut b) = (npy(blobs, &[20, 12], &rng.matrix::<f64>(20 * 12)), rng.matrix::<f64>(12 * 16));
+    (b[5 * 16 + 7], b[9]) = (f64::NAN, f64::INFINITY);
+    let flipped = npy(blobs, &[16, 12], &super::transposed(12, 16, &b));
+    for spec in [json!({"A": a, "B": npy(blobs, &[12, 16], &b)}), json!({"A": a, "B": flipped, "transB": true})] {
+        assert_errors_are_detected::<f64>(&spec, (0, 0), 16, blobs);
+    }
+}
+
+#[test]
+fn wrong_tiles_of_a_large_product_are_computed_again() {
+    let (rng, blobs) = (&mut SplitMix64(15), &MemoryBlobs::default());
+    let mut random = |shape: &[u64]| npy(blobs, shape, &rng.matrix::<f64>(shape.iter().product::<u64>() as usize));
+    // The sign of one entry below the diagonal of a tile with five columns.
+    let negate = |mut raw: Vec<u8>| {
+        raw[5 * 8 + 7] ^= 0x80;
+        raw
+    };
+    for spec in [
+        json!({"A": random(&[45, 3]), "B": random(&[3, 40]), "tile": [5, 5]}),
+        json!({"op": "syrk", "A": random(&[55, 3]), "tile": [5, 5]}),
+        json!({"op": "gemm_batched", "A": random(&[17, 10, 3]), "B": random(&[17, 3, 10]), "tile": [5, 5]}),
+    ] {
+        // A sample may find the error first.
+        let outcome = |shard: &u32| run(&spec, &[(0, 7), (0, *shard)], blobs, &negate);
+        let missed = (40..64).find(|shard| outcome(shard) != Outcome::TileRejected).expect("few tiles are sampled");
+        assert_eq!(outcome(&missed), Outcome::Repaired, "{spec}");
+        assert_eq!(run(&spec, &[(0, missed), (1, 0)], blobs, &negate), Outcome::TileRejected, "{spec}");
+    }
 }
 
 /// Runs a product and a factorization of data that is hard on error bounds.
