@@ -62,6 +62,25 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
     assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("--work-memory")), "{problem}");
 }
 
+/// Runs only with `FORGE_FULL=1`, because no smaller grid needs more memory than the smallest node has.
+#[tokio::test]
+async fn result_check_that_can_never_fit_fails_its_job() {
+    if std::env::var("FORGE_FULL").is_err() {
+        return;
+    }
+    let mut cluster = small_node().await;
+    cluster.start_agents(1, 1).await;
+    let client = cluster.client();
+    // The catalog fits, but not together with the means of all points.
+    let points = 2_100_000;
+    let mut job = pca(vec![upload(&client, Number::BigI16, false, &[2, points], |at| (at % 7) as u8).await]);
+    job["shard_cells"] = points.into();
+    let job = Job::submit(&client, job).await.finished(&client).await;
+    assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
+    let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
+    assert!(detail.contains("/spec/members: checking a result needs") && detail.contains("256 MiB; use a"), "{detail}");
+}
+
 #[tokio::test]
 async fn check_that_was_running_at_two_crashes_fails_only_its_own_job() {
     let mut cluster = LocalCluster::start().await;

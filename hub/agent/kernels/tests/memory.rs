@@ -166,6 +166,9 @@ fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
     }
     assert!((1..=16).contains(&sampled), "{sampled} of {} tiles were sampled", plan.shard_count);
     let stages = [FinishedStage { plan: &plan.body, shard_count: plan.shard_count, accumulator: accumulator.as_ref() }];
+    let closing = adapter.plan(&JobProgress { spec, stages: &stages }, PlanHints::default(), &hub).expect("a plan");
+    assert!(closing.last && closing.shard_count == 1 && adapter.shard_blobs(spec, &closing.body, 0).is_empty());
+    let stages = [stages[0], FinishedStage { plan: &closing.body, shard_count: 1, ..stages[0] }];
     adapter.reduce(&JobProgress { spec, stages: &stages }, &hub).expect("the job has a result");
     // A, B, the tiles, the output and a few headers.
     assert!(hub.read.get() <= 4 * 8 * SIDE * SIDE + 1024, "read {} bytes", hub.read.get());
@@ -221,6 +224,21 @@ fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
         [b"CDF\x01".to_vec(), dimensions, attributes, words(&[11, 2]), name("v"), v, name("lon"), lon].concat();
     file.resize((begin + 2 * points) as usize, 1);
     file
+}
+
+#[test]
+fn headers_are_read_up_to_a_limit_at_submission() {
+    let (adapter, blobs) = (Registry.newest("climate_pca").expect("a built-in kind"), MemoryBlobs::default());
+    let mut file = netcdf(4, 1);
+    // Turn the only attribute into a long text.
+    let (at, extra) = (60, 1u32 << 20);
+    file[at - 4..at].copy_from_slice(&extra.to_be_bytes());
+    file[at - 5] = 2;
+    file.splice(at..at, vec![b' '; extra as usize]);
+    let spec = pca(vec![blobs.keep(&file).to_string(); 100], "netcdf");
+    let (spec, recorder) = (adapter.check_spec(&spec, None).expect("the spec is valid").spec, Recorder::new(&blobs));
+    adapter.check_inputs(&spec, &recorder).expect("the files are valid");
+    assert!((32 * MIB..34 * MIB).contains(&recorder.read.get()), "read {} bytes", recorder.read.get());
 }
 
 #[test]

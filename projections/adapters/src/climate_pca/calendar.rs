@@ -11,6 +11,8 @@ const DAY: i64 = 86_400;
 /// Maximum magnitude of a time: about 300,000 years.
 pub const TIME_MAX: i64 = 10_000_000_000_000;
 const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
+/// The units of CDO's absolute time axes, in lowercase, by the number of parts of the date that they omit.
+const ABSOLUTE_UNITS: [&str; 3] = ["day as %y%m%d.%f", "month as %y%m.%f", "year as %y.%f"];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Calendar {
@@ -90,6 +92,16 @@ impl Calendar {
         (year, month, (time - self.start_of(year, month, 1)) / DAY + 1)
     }
 
+    /// Returns the time of a number such as 20000131.75, whose digits may omit the day, or the month and the day.
+    fn absolute(self, value: f64, omitted: u32) -> Option<i64> {
+        let whole = libm::floor(Some(value).filter(|value| (0.0..1e10).contains(value))?);
+        let digits = (0..omitted).fold(whole as i64, |digits, _| digits * 100 + 1);
+        let (year, month, day) = (digits / 10_000, digits / 100 % 100, digits % 100);
+        let start = ((1..=12).contains(&month) && (1..=31).contains(&day)).then(|| self.start_of(year, month, day))?;
+        let period = [DAY, 28 * DAY, 360 * DAY][omitted as usize] as f64;
+        Some(start + libm::round((value - whole) * period) as i64).filter(|time| *time <= TIME_MAX)
+    }
+
     /// Formats the date of a time as in ISO 8601.
     pub fn format(self, time: i64) -> String {
         let (year, month, day) = self.date(time);
@@ -104,6 +116,10 @@ impl Times {
     pub fn decode(units: &str, calendar: &str, values: &[f64]) -> Option<Times> {
         let calendar = Calendar::parse(calendar)?;
         let units = units.to_ascii_lowercase();
+        if let Some(omitted) = ABSOLUTE_UNITS.iter().position(|known| *known == units) {
+            let seconds = values.iter().map(|value| calendar.absolute(*value, omitted as u32));
+            return Some(Times { calendar, seconds: seconds.collect::<Option<_>>()? });
+        }
         let (unit, reference) = units.split_once(" since ")?;
         let ([year, month, day], clock) = parse_reference(reference.trim())?;
         let (unit_months, unit_seconds) = match unit.trim().trim_end_matches('s') {

@@ -94,7 +94,8 @@ fn text<'a>(variable: &'a Variable, attribute: &str) -> &'a str {
 }
 
 fn has_dates(variable: &Variable) -> bool {
-    text(variable, "units").to_ascii_lowercase().contains(" since ")
+    let units = text(variable, "units").to_ascii_lowercase();
+    units.contains(" since ") || units.contains(" as %y")
 }
 
 impl Role {
@@ -147,7 +148,8 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
     let header = Header { dimensions, variables: vec![variable], record_bytes: 0, file_bytes: array.file_bytes() };
     let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
     let (member, decoding) = (Member { samples: array.shape[0], ..Member::default() }, Decoding::plain(array.number));
-    Ok((header, Source { grid, member, decoding, variable: 0, axis: Some(axis), runs, is_fortran: array.fortran }))
+    let (axis, is_fortran) = (Some(axis), array.fortran);
+    Ok((header, Source { grid, member, decoding, variable: 0, axis, runs, is_fortran, version_stride: None }))
 }
 
 fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
@@ -167,7 +169,10 @@ fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
 /// If there is no such variable, or it is not a numeric field within the limits.
 pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFault> {
     let header = file.header();
-    let index = name.map_or_else(|| only_field(header), |name| named_field(header, name))?;
+    let (index, passed_over) = match name {
+        Some(name) => (named_field(header, name)?, Vec::new()),
+        None => main_field(header)?,
+    };
     let variable = &header.variables[index];
     let (shape, name) = (header.shape(variable), excerpt(&variable.name));
     let wrong_rank = |what: &str, fix| file_fault("wrong-rank", format!("`{name}` has shape {shape:?}: {what}"), fix);
@@ -180,7 +185,18 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
     let spanned: Vec<usize> = latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
     let sample = field.sample_dimension(&spanned, &mut warnings);
-    let is_spatial = |dimension: &usize| Some(*dimension) != sample && field.length(*dimension) > 1;
+    // Fields that do not vary in time, such as a land mask, are no alternative.
+    if let Some(other) = passed_over.iter().find(|other| sample.is_some_and(|at| other.dimensions.contains(&at))) {
+        let other = excerpt(&other.name);
+        let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
+        warnings.push(format!("{guess}; choose one, as in `var={name}`"));
+    }
+    let versions = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)));
+    let version_stride = versions.map(|at| {
+        let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
+        inner.fold(1, |stride: u64, dimension| stride.saturating_mul(field.length(*dimension)))
+    });
+    let is_spatial = |at: &usize| Some(*at) != sample && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
     if !(1..=AXES_MAX).contains(&space.len()) {
         return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), other));
@@ -214,7 +230,12 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let (units, level) = (excerpt(text(variable, "units")), level.map(|found| found.values[0]));
     let member = Member { samples, variable: name, units, times, level, resolution: 0.0, warnings };
     let runs = shape[..axis.unwrap_or(0)].iter().product();
-    Ok(Source { grid, member, decoding, variable: index, axis, runs, is_fortran: false })
+    Ok(Source { grid, member, decoding, variable: index, axis, runs, is_fortran: false, version_stride })
+}
+
+/// Whether a dimension separates final ERA5 data from preliminary ERA5T data. Each time step has only one of them.
+fn is_versions(dimension: &Dimension) -> bool {
+    dimension.name == "expver" && dimension.length == 2
 }
 
 fn has_repeats(dimensions: &[usize]) -> bool {
@@ -254,8 +275,8 @@ fn named_field(header: &Header, name: &str) -> Result<usize, SpecFault> {
     })
 }
 
-/// Finds the only variable with the most dimensions that does not describe another one.
-fn only_field(header: &Header) -> Result<usize, SpecFault> {
+/// Finds the only variable with the most dimensions that does not describe another one, and the fields with fewer.
+fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
     const REFERENCES: [&str; 5] = ["coordinates", "bounds", "climatology", "cell_measures", "ancillary_variables"];
     let references = header.variables.iter().flat_map(|variable| REFERENCES.map(|name| text(variable, name)));
     let auxiliary: BTreeSet<&str> = references.flat_map(str::split_whitespace).collect();
@@ -268,7 +289,9 @@ fn only_field(header: &Header) -> Result<usize, SpecFault> {
     let highest = header.variables.iter().map(rank).max().unwrap_or(0).max(2);
     let fields: Vec<usize> = (0..header.variables.len()).filter(|at| rank(&header.variables[*at]) == highest).collect();
     let (detail, fix) = match fields[..] {
-        [only] => return Ok(only),
+        [only] => {
+            return Ok((only, header.variables.iter().filter(|other| (2..highest).contains(&rank(other))).collect()));
+        }
         [] => ("there is no numeric field".into(), "use a file with a variable over time and space".into()),
         [first, ..] => (
             format!("there are several fields: {}", listed(fields.iter().map(|at| &header.variables[*at]))),
@@ -295,6 +318,7 @@ impl<'a> Field<'a> {
                 && variable.name.starts_with(split_path(other).0)
                 && other.dimensions.iter().all(|dimension| variable.dimensions.contains(dimension))
                 && !has_repeats(&other.dimensions)
+                && !other.dimensions.iter().any(|dimension| is_versions(&file.header().dimensions[*dimension]))
         };
         let mut candidates: Vec<&Variable> = file.header().variables.iter().filter(is_candidate).collect();
         candidates.sort_by_key(|other| {
@@ -347,7 +371,7 @@ impl<'a> Field<'a> {
 
     /// Returns the dimension that counts samples, or `None` if the variable is a single sample.
     fn sample_dimension(&self, spanned: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
-        let all = || self.variable.dimensions.iter().copied();
+        let all = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
         let is_long = |dimension: &usize| self.length(*dimension) > 1;
         let times = || all().filter(|dimension| self.is_time(*dimension));
         let free =

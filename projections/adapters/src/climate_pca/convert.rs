@@ -13,9 +13,10 @@ use crate::encoding::{at_most, decode};
 use crate::faults::FileFault;
 use alloc::format;
 use alloc::vec::Vec;
+use core::cell::Cell;
 use core::ops::Range;
 use forge_event::Digest;
-use forge_projections::adapter::{Blobs, Fault, SpecFault, UploadLimit};
+use forge_projections::adapter::{Blobs, Fault, MemoryCause, SpecFault, UploadLimit};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a piece. An agent holds one in memory.
@@ -41,8 +42,10 @@ const RUN_SHARES: usize = 128;
 const RUN_FILES_MAX: usize = FILES_MAX / RUN_SHARES;
 /// Maximum number of files per stage, which its plan lists.
 const STAGE_FILES_MAX: usize = 1024;
-/// The hub stops reading headers at submission after this many coordinate values.
-const CHECKED_COORDINATES_MAX: usize = 1 << 22;
+/// At submission, the hub opens no further file once it has read this many bytes of headers and coordinates.
+pub const CHECKED_BYTES_MAX: u64 = 32 << 20;
+/// A read counts as at least this many bytes.
+const READ_BYTES_MIN: u64 = 64;
 
 /// What a conversion shard found.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -99,7 +102,37 @@ fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     Ok(sizes)
 }
 
-/// Checks at submission what the headers reveal. NetCDF-4 files are only checked when they are converted.
+/// Counts the bytes that are read from a store.
+struct Metered<'a> {
+    blobs: &'a dyn Blobs,
+    read_bytes: Cell<u64>,
+}
+
+impl Blobs for Metered<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        self.blobs.bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        self.read_bytes.set(self.read_bytes.get() + READ_BYTES_MIN.max(buffer.len() as u64));
+        self.blobs.read(digest, first, buffer)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        self.blobs.put(parts)
+    }
+
+    fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
+        self.blobs.reserve(bytes, cause)
+    }
+
+    fn ensure_wanted(&self) -> Result<(), Fault> {
+        self.blobs.ensure_wanted()
+    }
+}
+
+/// Checks at submission what the headers reveal. NetCDF-4 files, and those beyond [`CHECKED_BYTES_MAX`], are only
+/// checked when they are converted.
 ///
 /// # Errors
 /// The first error found.
@@ -107,15 +140,13 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     let (members, selection) = (Members::of(spec, blobs)?, spec.selection());
     sizes(&members, blobs)?;
     let (mut first, mut files): (Option<Grid>, Vec<Member>) = (None, Vec::new());
-    let (mut coordinates, mut held) = (0, memory::members_bytes(&members));
+    let (metered, mut held) = (Metered { blobs, read_bytes: Cell::new(0) }, memory::members_bytes(&members));
     for (index, (blob, _)) in members.files.iter().enumerate() {
         let format = Format::of(blobs, blob, spec.layout).map_err(unreadable(&members, index))?;
-        if format == Format::Hdf5 || coordinates > CHECKED_COORDINATES_MAX {
+        if format == Format::Hdf5 || metered.read_bytes.get() > CHECKED_BYTES_MAX {
             return Ok(());
         }
-        let (_, source) = cf::open(blobs, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
-        coordinates += source.grid.coordinates().map(|found| found.values.len()).sum::<usize>();
-        coordinates += source.member.times.as_ref().map_or(0, |times| times.seconds.len());
+        let (_, source) = cf::open(&metered, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
         held += source.member.memory_bytes();
         let grid_bytes = memory::POINT_BYTES * source.grid.points();
         memory::reserve(blobs, held + grid_bytes).map_err(unreadable(&members, index))?;

@@ -27,7 +27,7 @@ pub fn describe() -> Kind {
                 Type::Enum(&["npy", "netcdf"]),
                 "File format, detected by default. `netcdf` covers both classic NetCDF and NetCDF-4.",
             ),
-            optional("var", Type::String, "NetCDF variable. Defaults to the file's only field."),
+            optional("var", Type::String, "NetCDF variable. Defaults to the field with the most dimensions."),
             optional(
                 "lat",
                 Type::AnyOf(vec![Type::Enum(&["from_file"]), Type::Blob]),

@@ -21,7 +21,7 @@ const HEADER: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "remove
 /// Maximum number of dimensions of a variable: `NC_MAX_VAR_DIMS`.
 const RANK_MAX: u64 = 1024;
 /// Block size for reading the header.
-const PIECE_BYTES: u64 = 16 * 1024;
+const PIECE_BYTES: u64 = 4096;
 
 pub const TAG_DIMENSION: u32 = 10;
 pub const TAG_VARIABLE: u32 = 11;

@@ -28,14 +28,18 @@ pub const TILES_MAX: u64 = 16;
 const SHARD_MEANS_MAX: u64 = 1 << 23;
 /// Maximum side of a tile.
 const EDGE_MAX: u64 = 512;
-/// Unless the client chooses the shard size, shards are at least this large, so that they do not mostly read.
+/// Shards are at least this large, because smaller ones mostly read, which the price does not cover.
 const MEAN_POINTS_MIN: u64 = 2048;
 const EDGE_MIN: u64 = 192;
+/// Up to this many entries of Y, reading takes no time to speak of, and the client may choose smaller shards.
+const SMALL_ENTRIES_MAX: u64 = 1 << 16;
 
 /// Conversion time per byte of a file, and per NetCDF-4 file for starting its sandbox.
 const PLAIN_BYTE_NS: u64 = 4;
 const HDF5_BYTE_NS: u64 = 10;
 const HDF5_FILE_NS: u64 = 10_000_000;
+/// The least conversion time per value of a NetCDF-4 file, however well it is compressed.
+const HDF5_VALUE_NS: u64 = 20;
 /// Time to read one entry of Y.
 const READ_NS: u64 = 2;
 /// Terms of a matrix product per nanosecond.
@@ -79,12 +83,31 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
     let (catalog, pieces) = convert::combine(spec, &converted, blobs)?;
     let size = catalog.size;
+    // The hub does not parse NetCDF-4 files, so the number of their values was unknown when the conversion was priced.
+    let runs = past.stages.iter().flat_map(|done| match Stage::decode(done.plan) {
+        Stage::Convert(conversion) => conversion.runs,
+        Stage::Compute(..) => Vec::new(),
+    });
+    let files = runs.flat_map(|(_, run)| run).zip(&catalog.spans);
+    let unpaid_ns: u64 = files.map(|(input, span)| unpaid_ns(&input, span.samples * size.points)).sum();
     let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
     let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
-        .max(hints.shard_cells.map_or(MEAN_POINTS_MIN, |_| 1))
+        .max(least(MEAN_POINTS_MIN, size, hints))
         .min(SHARD_MEANS_MAX / size.groups)
         .clamp(size.points.div_ceil(MEAN_SHARDS_MAX), size.points);
-    Ok(Matrix { size, catalog, pieces, means: Vec::new(), mean_points })
+    Ok(Matrix {
+        size,
+        catalog,
+        pieces,
+        means: Vec::new(),
+        mean_points,
+        decompression_ns: unpaid_ns.div_ceil(size.points),
+    })
+}
+
+/// Returns the lower limit on the extent of a shard, which is `usual` unless a client splits a small problem.
+fn least(usual: u64, size: Size, hints: PlanHints) -> u64 {
+    if hints.shard_cells.is_some() && size.samples * size.points <= SMALL_ENTRIES_MAX { 1 } else { usual }
 }
 
 fn next(
@@ -106,7 +129,7 @@ fn next(
         Step::Mean => {
             check_mask(spec, &anomalies, blobs)?;
             let cells = cells_per_shard(order * (order + 1) / 2, size.terms().div_ceil(TERMS_PER_NS), hints);
-            let edge = cells.isqrt().max(hints.shard_cells.map_or(EDGE_MIN, |_| 1)).min(EDGE_MAX);
+            let edge = cells.isqrt().max(least(EDGE_MIN, size, hints)).min(EDGE_MAX);
             let tiles = order.div_ceil(edge).min(TILES_MAX);
             if order <= ORDER_MAX { Step::Gram { edge: order.div_ceil(tiles) } } else { solve(None) }
         }
@@ -165,7 +188,9 @@ pub fn costs(stage: &Stage) -> ShardCosts {
     };
     let size = matrix.size;
     match step {
-        Step::Mean => ShardCosts::even(size.points, matrix.mean_points, size.samples * READ_NS),
+        Step::Mean => {
+            ShardCosts::even(size.points, matrix.mean_points, size.samples * READ_NS + matrix.decompression_ns)
+        }
         Step::Gram { edge } => {
             let entry_ns = size.terms().div_ceil(TERMS_PER_NS);
             matrix.tiles(*edge).iter().map(|[rows, columns]| lower_entries(rows, columns) * entry_ns).collect()
@@ -183,6 +208,11 @@ fn conversion_ns(run: &[Input]) -> u64 {
         Format::Classic | Format::Npy => input.bytes * PLAIN_BYTE_NS,
     };
     run.iter().map(file_ns).sum()
+}
+
+/// Returns the time for converting a file with this many values that [`conversion_ns`] does not cover.
+fn unpaid_ns(input: &Input, values: u64) -> u64 {
+    if input.format == Format::Hdf5 { (values * HDF5_VALUE_NS).saturating_sub(input.bytes * HDF5_BYTE_NS) } else { 0 }
 }
 
 fn solver_ns(size: Size, has_gram: bool) -> u64 {

@@ -75,12 +75,28 @@ pub struct Source {
     pub runs: u64,
     /// Whether the first axis of the grid varies fastest.
     pub is_fortran: bool,
+    /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between those of a value.
+    pub version_stride: Option<u64>,
 }
 
 impl Source {
     /// Returns the size of one sample as it is stored.
     pub fn sample_bytes(&self) -> u64 {
-        self.grid.points() * self.decoding.number.bytes()
+        self.sample_values() * self.decoding.number.bytes()
+    }
+
+    /// Returns the number of stored values of one sample.
+    pub fn sample_values(&self) -> u64 {
+        self.grid.points() * if self.version_stride.is_some() { 2 } else { 1 }
+    }
+
+    /// Moves one value per point to the start of a decoded sample: the first version, unless it is missing.
+    pub fn merge_versions(&self, sample: &mut [f64]) {
+        let Some(stride) = self.version_stride.map(|stride| stride as usize) else { return };
+        for point in 0..sample.len() / 2 {
+            let first = point + point / stride * stride;
+            sample[point] = sample[if sample[first].is_finite() { first } else { first + stride }];
+        }
     }
 
     /// Reads the stored values of some samples, in the file's order.

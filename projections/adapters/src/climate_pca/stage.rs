@@ -89,6 +89,8 @@ pub struct Matrix {
     /// The results of the mean stage: groups × `mean_points` doubles each, and fewer in the last.
     pub means: Vec<Digest>,
     pub mean_points: u64,
+    /// The time per point for decompressing the files that their size did not pay for. The mean stage charges it.
+    pub decompression_ns: u64,
 }
 
 impl Matrix {

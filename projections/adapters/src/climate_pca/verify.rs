@@ -6,7 +6,7 @@
 use super::anomalies::{Anomalies, PARTLY_MISSING, bits_of, dot, doubles, restored};
 use super::convert::{Listing, RUN_PIECES_MAX};
 use super::memory;
-use super::solution::{self, Solution};
+use super::solution::{self, NEGLIGIBLE, Solution};
 use super::source::{Format, Member};
 use super::stage::{Input, ShardResult, Stage, Step};
 use crate::check_rng::CheckRng;
@@ -25,7 +25,7 @@ pub const CHECK_LENGTH: u32 = 1 << 8;
 pub const CHECK_FINITE: u32 = 1 << 9;
 /// A recomputed value does not match.
 pub const CHECK_RECOMPUTED: u32 = 1 << 10;
-/// The EOFs are not orthonormal, or the eigenvalues are out of order or not those of the PCs.
+/// The EOFs are not orthonormal, or the eigenvalues are out of order, not the largest or not those of the PCs.
 pub const CHECK_MODES: u32 = 1 << 11;
 
 /// Relative tolerance for the norms of a solution, far above the rounding error of the longest sums.
@@ -137,7 +137,8 @@ impl Check<'_> {
             | fails(is_dot(entry, &line(row)?, &line(column)?, 0.0), CHECK_RECOMPUTED))
     }
 
-    /// Checks `PC = Y v` at one sample and `Yᵀ PC = λ v`, within the claimed residual, at one point.
+    /// Checks `PC = Y v` at one sample and `Yᵀ PC = λ v`, within the claimed residual, at one point, and that
+    /// the modes leave no more variance than the leading ones would.
     fn solution(&mut self) -> Result<u32, Fault> {
         let size = self.anomalies.matrix.size;
         let solution = Solution::open(self.blobs, self.blob, size)?;
@@ -150,10 +151,9 @@ impl Check<'_> {
         let total = solution.total()?;
         let (mut previous, mut sum, mut earlier) = (f64::INFINITY, 0.0, vec![0.0; row.len()]);
         let mut bits = fails(total.is_finite(), CHECK_FINITE);
-        // An empty solution would blame the input for having no variance.
-        let row_variance: f64 = row.iter().map(|entry| entry * entry).sum();
-        let is_complete = row_variance <= total * (1.0 + NORM_TOLERANCE) && (solution.modes > 0 || total == 0.0);
-        bits |= fails(is_complete || row_variance < VARIANCE_MIN, CHECK_MODES);
+        // The variance that the modes do not explain, in the sample and at the point.
+        let (mut row_rest, mut column_rest) = (dot(&row, &row), dot(&column, &column));
+        let mut slack = NORM_TOLERANCE * total + VARIANCE_MIN;
         for mode in 0..solution.modes {
             let ((value, residual), pc, eof) = (solution.eigenvalue(mode)?, solution.pc(mode)?, solution.eof(mode)?);
             bits |= fails(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
@@ -164,7 +164,15 @@ impl Check<'_> {
             bits |= fails(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
             earlier.iter_mut().zip(&eof).for_each(|(sum, entry)| *sum += entry);
             (previous, sum) = (value, sum + value);
+            row_rest -= pc[sample as usize] * pc[sample as usize];
+            column_rest -= value * eof[point as usize] * eof[point as usize];
+            slack += 2.0 * residual;
         }
+        // No omitted eigenvalue exceeds the last one, and modes may be missing only if the others are negligible.
+        let omitted_max = if solution.modes == size.modes { previous } else { 2.0 * NEGLIGIBLE * sum };
+        let is_leading = total - sum <= (size.order() - solution.modes) as f64 * omitted_max + slack
+            && row_rest.max(column_rest) <= omitted_max.min(total - sum) + slack;
+        bits |= fails(is_leading, CHECK_MODES);
         // Squares that underflow have an absolute error.
         Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
     }

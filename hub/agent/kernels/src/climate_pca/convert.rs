@@ -108,23 +108,25 @@ impl Output {
         }
         let marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
         let (order, samples) = (source.grid.order(source.is_fortran), source.member.samples);
-        let mut row = vec![0.0; order.len()];
+        let mut stored = vec![0.0; source.sample_values() as usize];
         let (run_points, run_bytes) =
-            (row.len() / source.runs as usize, (source.sample_bytes() / source.runs) as usize);
+            (stored.len() / source.runs as usize, (source.sample_bytes() / source.runs) as usize);
         let (mut sample, mut low, mut high) = (0, 0.0, 0.0);
         while sample < samples {
             let slab = slabs(sample, host)?;
             let count = slab.len() / source.sample_bytes() as usize;
             for at in 0..count {
                 host.progress(part.0 * samples + sample, part.1 * samples)?;
-                for (out, run) in row.chunks_exact_mut(run_points).zip(slab.chunks_exact(count * run_bytes)) {
+                for (out, run) in stored.chunks_exact_mut(run_points).zip(slab.chunks_exact(count * run_bytes)) {
                     source.decoding.decode(&run[at * run_bytes..][..run_bytes], marker, out);
                 }
-                (low, high) = extremes(&row, low, high);
+                source.merge_versions(&mut stored);
+                let row = &stored[..order.len()];
+                (low, high) = extremes(row, low, high);
                 if high > VALUE_MAX || low < -VALUE_MAX {
-                    return Err(invalid_value(&source, sample, &row, &order));
+                    return Err(invalid_value(&source, sample, row, &order));
                 }
-                self.push(&row, &order, host)?;
+                self.push(row, &order, host)?;
                 sample += 1;
             }
         }

@@ -59,7 +59,8 @@ fn read_slab(scratch: &Scratch, task: Task, file_bytes: u64, host: &mut dyn Host
     let is_valid = |source: &Source| {
         source.grid.is_consistent()
             && source.member.is_consistent()
-            && source.grid.points().is_multiple_of(source.runs)
+            && source.sample_values().is_multiple_of(source.runs)
+            && source.version_stride.is_none_or(|stride| source.grid.points().is_multiple_of(stride))
             && !slab.is_empty()
             && (slab.len() as u64).is_multiple_of(source.sample_bytes())
     };

@@ -3,7 +3,9 @@
 use super::files::*;
 use super::{outcome, run, spec_of};
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::stage::{Payload, ShardResult, Stage, Step};
+use forge_adapters::climate_pca::source::Format;
+use forge_adapters::climate_pca::stage::{Input, Payload, ShardResult, Stage, Step};
+use forge_adapters::climate_pca::verify::CHECK_MODES;
 use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_kernels::host::Host;
@@ -85,10 +87,52 @@ fn every_stage_detects_wrong_results() {
         let solution = numbers(&blobs, &stages[3].1[0]);
         let first = &solution[1..][..(2 + samples + points) as usize];
         let second = &solution[1 + first.len()..];
-        for (what, modes) in [("repeated", [second, second]), ("swapped", [second, first])] {
+        for (what, modes) in [("repeated", [second, second]), ("swapped", [second, first]), ("too few", [first, &[]])] {
             assert_ne!(check(3, 0, &result_of(&blobs, &[&solution[..1], &modes.concat()].concat())), 0, "{what}");
         }
     }
+}
+
+#[test]
+fn modes_that_are_not_the_leading_ones_are_rejected() {
+    let blobs = MemoryBlobs::default();
+    let solve = |modes: u64| {
+        let spec = spec_of(&blobs, &[npy(&[9, 30], &field(9, 6, 5, 3))], json!({"modes": modes}));
+        let spec = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
+        (stages(&blobs, &spec, 1000).remove(3), spec)
+    };
+    let (all, ((plan, _), spec)) = (numbers(&blobs, &solve(8).0.1[0]), solve(1));
+    let modes: Vec<&[f64]> = all[1..].chunks(2 + 9 + 30).collect();
+    let check = |total: f64, mode: &[f64]| {
+        ClimatePca.check_blobs(&spec, &plan.body, 0, &result_of(&blobs, &[&[total], mode].concat()), &blobs)
+    };
+    let last = modes[modes.len() - 1];
+    assert_eq!(check(all[0], modes[0]), Ok(0));
+    assert_eq!(check(all[0], last), Ok(CHECK_MODES));
+    assert_eq!(check(last[0], last), Ok(CHECK_MODES), "the total is understated to match");
+}
+
+#[test]
+fn prices_cover_decompression_and_clients_cannot_make_shards_mostly_read() {
+    let (blobs, (samples, points)) = (MemoryBlobs::default(), (20, 4000));
+    let hints = PlanHints { shard_cells: Some(1), slots: 1 };
+    let spec = spec_of(&blobs, &[npy(&[samples, points], &vec![0.0; (samples * points) as usize])], json!({}));
+    let spec = &ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
+    let first = ClimatePca.plan(&JobProgress::new(spec), hints, &blobs).expect("a plan");
+    let mut accumulator = ClimatePca.new_accumulator(spec, &first.body);
+    let result = run(&ClimatePca.payload(spec, &first.body, 0), &mut MemoryHost::new(&blobs));
+    accumulator.fold(0, &result.expect("an honest agent"));
+    // The cost of the first two stages, had the same values come from a NetCDF-4 file of this size.
+    let cost_ns = |bytes: u64| {
+        let Stage::Convert(mut conversion) = Stage::decode(&first.body) else { panic!("not a conversion") };
+        conversion.runs[0].1[0] = Input { bytes, format: Format::Hdf5, ..conversion.runs[0].1[0] };
+        let first = Plan { body: encode(&Stage::Convert(conversion)), ..first.clone() };
+        let stages = &[FinishedStage { plan: &first.body, shard_count: 1, accumulator: accumulator.as_ref() }];
+        let second = ClimatePca.plan(&JobProgress { spec, stages }, hints, &blobs).expect("a plan");
+        assert_eq!(second.shard_count, 2, "`shard_cells` has a lower limit");
+        ClimatePca.shard_costs(spec, &first).total() + ClimatePca.shard_costs(spec, &second).total()
+    };
+    assert_eq!(cost_ns(points), cost_ns(2 * samples * points), "compression does not lower the price");
 }
 
 /// Runs a job whose solve stage gets another Gram matrix, or none.

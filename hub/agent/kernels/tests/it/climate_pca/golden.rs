@@ -56,6 +56,7 @@ fn largest_plan_and_payload_fit_inline() {
         pieces: vec![Piece { blob, samples: SAMPLES_MAX, dtype: Dtype::F64 }; PIECES_MAX],
         means: vec![blob; MEAN_SHARDS_MAX as usize],
         mean_points: most,
+        decompression_ns: most,
     };
     let axis = Coordinates::new(0, &[0.0; CELLS_MAX]);
     let outline = Outline { shape: vec![most; 3], latitudes: axis.clone(), longitudes: axis };

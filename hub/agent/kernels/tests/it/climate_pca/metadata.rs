@@ -186,3 +186,51 @@ fn poles_are_reconstructed_although_their_weight_vanishes() {
     let error = restored.iter().zip(&values).map(|(found, value)| (found - value).abs()).fold(0.0, f64::max);
     assert!(error < 1e-9 && restored.iter().all(|value| value.is_finite()), "{error}");
 }
+
+#[test]
+fn era5_versions_are_merged() {
+    let (blobs, values) = (MemoryBlobs::default(), masked(field(8, 4, 5, 1), 4, 5, f64::NAN));
+    let result = |dimensions: &[usize], values: Vec<f64>| {
+        let variables = [north(), Variable::new("t2m", dimensions, DOUBLE, values)];
+        let file = netcdf(false, &[("time", 8), ("lat", 4), ("lon", 5), ("expver", 2)], 0, &variables);
+        outcome(&blobs, spec_of(&blobs, &[file], json!({"strict": true}))).expect("the job succeeds")
+    };
+    let expected = result(&[0, 1, 2], values.clone());
+    for (dimensions, stride) in [([0, 3, 1, 2], 20), ([3, 0, 1, 2], 160), ([0, 1, 2, 3], 1)] {
+        // The last three time steps are preliminary.
+        let stored = |at: usize| {
+            let index = at / (2 * stride) * stride + at % stride;
+            if (at / stride % 2 == 1) == (index >= 100) { values[index] } else { f64::NAN }
+        };
+        assert_eq!(result(&dimensions, (0..320).map(stored).collect()), expected, "{dimensions:?}");
+    }
+}
+
+#[test]
+fn absolute_time_axes_are_decoded() {
+    let blobs = MemoryBlobs::default();
+    let result = |units: &'static str, times: [f64; 8]| {
+        let time = Variable::new("time", &[0], DOUBLE, times.into()).text("units", units);
+        let file = netcdf(false, GRID, 0, &[time, north(), variable(&[0, 1, 2], DOUBLE)]);
+        outcome(&blobs, spec_of(&blobs, &[file], json!({"deseasonalize": "monthly"})))
+    };
+    let days = [0.0, 31.0, 60.0, 91.0, 366.0, 397.0, 425.0, 456.0];
+    let months = [200_001.0, 200_002.0, 200_003.0, 200_004.0, 200_101.0, 200_102.0, 200_103.0, 200_104.0];
+    let dates = months.map(|month| month * 100.0 + 1.75);
+    let relative = |units| Ok(result(units, days).expect("the job succeeds"));
+    assert_eq!(result("day as %Y%m%d.%f", dates), relative("days since 2000-01-01 18:00"));
+    assert_eq!(result("month as %Y%m.%f", months), relative("days since 2000-01-01"));
+}
+
+#[test]
+fn a_guess_between_fields_is_reported() {
+    let blobs = MemoryBlobs::default();
+    let found = |name: &'static str, dimensions: &[usize], values: Vec<f64>| {
+        let variables = [north(), variable(&[0, 3, 1, 2], DOUBLE), Variable::new(name, dimensions, DOUBLE, values)];
+        let spec = spec_of(&blobs, &[netcdf(false, GRID, 0, &variables)], json!({}));
+        warnings(&outcome(&blobs, spec).expect("the job succeeds"))
+    };
+    let expected = "member 0: analysed `t`, not `sp`, because it has the most dimensions; choose one, as in `var=t`";
+    assert_eq!(found("sp", &[0, 1, 2], field(8, 4, 5, 2)), [expected]);
+    assert_eq!(found("lsm", &[1, 2], vec![1.0; 20]), [""; 0]);
+}
