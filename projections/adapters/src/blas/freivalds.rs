@@ -2,8 +2,9 @@
 //!
 //! Compares `C·x` with `A·(B·x)` row by row, for a random vector `x`. A residual above the worst-case rounding error
 //! proves the output wrong, so a correct one always passes. `x` is derived from the digest of what is checked, so an
-//! agent cannot fix it in advance. Its entries have random signs and magnitudes in [1, 2), so one vector is enough: a wrong
-//! entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability below 1/t.
+//! agent cannot fix it in advance. Its entries have random signs and magnitudes in [1, 2), so one vector is enough: a
+//! wrong entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability
+//! below 1/t.
 //!
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3.
 
