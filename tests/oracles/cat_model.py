@@ -1,21 +1,20 @@
 """Reference event losses and simulated years for three tracks, computed from the published formulas in plain Python.
 
 Reads `data/cat_model_tracks.csv` (the public best track of Hurricane Andrew and two synthetic storms, one of which crosses
-the antimeridian in the southern hemisphere) and the synthetic `data/cat_model_exposure.csv`. NumPy only provides Philox.
+the antimeridian in the southern hemisphere) and the synthetic `data/cat_model_exposure.csv`.
 """
 
 import bisect
 import csv
+import itertools
 import json
 import math
+import statistics
 from fractions import Fraction
 
-import numpy
+import draws
+from oracle import DATA, publish, rounded
 
-from oracle import DATA, publish, rounded, uniform
-import statistics
-
-NORMAL = statistics.NormalDist()
 KM, NM, KN, RHO, OMEGA = 111.12, 1.852, 1852 / 3600, 1.15, 7.29e-5
 PERTURB = {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3, "max_ddirection": 0.00873, "autocorr_dspeed": 0.85, "autocorr_ddirection": 0.5}
 ANALYTIC = {"kind": "analytic", "v_threshold": 25.7, "v_half": 74.7}
@@ -30,10 +29,9 @@ def emanuel(v):
 TABLE = {"kind": "table", "v": TABLE_V, "mdr": [emanuel(v) for v in TABLE_V]}
 
 
-def philox(seed, stream, second, third, purpose, count):
-    key = numpy.array([seed, stream], dtype=numpy.uint64)
-    counter = numpy.array([0, second, third, purpose], dtype=numpy.uint64)
-    return [uniform(int(w)) for w in numpy.random.Philox(key=key, counter=counter).random_raw(count)]
+def uniforms(seed, stream, position):
+    a, b, c, d = draws.philox(seed, stream, position)
+    return [((word >> 12) + 0.5) / 2**52 for word in (a + 2**32 * b, c + 2**32 * d)]
 
 
 def wrap(x):
@@ -118,8 +116,7 @@ def arc(a, b):
 
 def chain(fresh, steps, correlation):
     z, found = None, []
-    for u, dt in zip(fresh, steps):
-        e = NORMAL.inv_cdf(u)
+    for e, dt in zip(fresh, steps):
         rho = correlation**dt
         z = e if z is None else rho * z + math.sqrt(1 - rho * rho) * e
         found.append(0.5 * math.erfc(-z / math.sqrt(2)))
@@ -128,11 +125,12 @@ def chain(fresh, steps, correlation):
 
 def perturb(track, j, member, seed, stream):
     p, n = PERTURB, len(track)
-    draw = lambda purpose, count: philox(seed, stream, member, j, purpose, count)
-    east, north = (p["max_shift_ini"] * (2 * u - 1) for u in draw(2, 2))
+    start, *pairs = (uniforms(seed, stream, 2**40 * j + 2**20 * member + i) for i in range(n))
+    normals = lambda wave: [math.sqrt(-2 * math.log(u)) * wave(2 * math.pi * v) for u, v in pairs]
+    east, north = (p["max_shift_ini"] * (2 * u - 1) for u in start)
     steps = [node["dt"] for node in track[1:]]
-    turns = chain(draw(3, n), steps, p["autocorr_ddirection"])
-    speeds = chain(draw(4, n), steps, p["autocorr_dspeed"])
+    turns = chain(normals(math.cos), steps, p["autocorr_ddirection"])
+    speeds = chain(normals(math.sin), steps, p["autocorr_dspeed"])
     lat, lon, turned = track[0]["lat"] + north, track[0]["lon"] + east, 0.0
     moved = [track[0] | {"lat": lat, "lon": lon}]
     for a, b, dt, u, w in zip(track, track[1:], steps, turns, speeds):
@@ -239,14 +237,14 @@ def simulate(events, case):
         summed.append(all_rates)
     found = []
     for year in range(case["years_simulated"]):
-        draws = philox(case["seed"], case["stream"], year, 0, 5, 64)
+        drawn = (u for i in itertools.count() for u in uniforms(case["seed"], case["stream"], 2**63 + 2**20 * year + i))
         count, p = 0, math.exp(-all_rates)
-        below = p
-        while draws[0] > below:
+        below, first = p, next(drawn)
+        while first > below:
             count += 1
             p *= all_rates / count
             below += p
-        found.append(sum(events[bisect.bisect_right(summed, u * all_rates)][0] for u in draws[1 : count + 1]))
+        found.append(sum(events[bisect.bisect_right(summed, u * all_rates)][0] for u in itertools.islice(drawn, count)))
     return found
 
 

@@ -8,10 +8,6 @@ import sys
 import mpmath
 import numpy
 
-# The C version of the normal quantile calls the platform's logarithm; the Python version calls ours.
-sys.modules["_statistics"] = None
-import statistics  # noqa: E402
-
 mpmath.mp.prec = 200
 DATA = pathlib.Path(__file__).parent / "data"
 
@@ -47,15 +43,12 @@ def function(name):
 
 sin, cos, tanh, power = (function(name) for name in ("sin", "cos", "tanh", "power"))
 
-statistics.log = ln
-_standard = statistics.NormalDist()
 
-
-def words(seed, stream, sample, count, purpose=0):
-    """The first words of a sample. NumPy increments the counter before its first block."""
+def words(seed, stream, sample, count):
+    """Random words for test inputs."""
     # A plain list of large and small integers would be converted to floats.
     key = numpy.array([seed, stream], dtype=numpy.uint64)
-    counter = numpy.array([0, sample, 0, purpose], dtype=numpy.uint64)
+    counter = numpy.array([0, sample, 0, 0], dtype=numpy.uint64)
     generator = numpy.random.Philox(key=key, counter=counter)
     return [int(w) for w in generator.random_raw(count)]
 
@@ -63,10 +56,6 @@ def words(seed, stream, sample, count, purpose=0):
 def uniform(word):
     u = ((word >> 11) + 0.5) * 2.0**-53
     return u if u < 1.0 else 1.0 - 2.0**-53
-
-
-def normal(u):
-    return _standard.inv_cdf(u)
 
 
 def rounded(value):

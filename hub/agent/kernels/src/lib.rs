@@ -11,7 +11,7 @@
 //!
 //! let payload = Payload {
 //!     format: 1, model: Model::Pi, seed: 42, stream: 0, antithetic: false,
-//!     first: 0, count: 10_000, edges: None, sketch: false, keep: None,
+//!     first: 0, count: 10_000, edges: None, sketch: false, keep: [0; 2],
 //! };
 //! let result = monte_carlo::run(&payload.encode(), &mut Bare).expect("a valid payload");
 //! let summary = Summary::decode(&result).expect("a valid result");
@@ -28,3 +28,4 @@ pub mod climate_pca;
 pub mod host;
 pub mod math;
 pub mod monte_carlo;
+pub mod random;

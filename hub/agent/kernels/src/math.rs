@@ -45,6 +45,17 @@ impl Simd {
     }
 }
 
+/// Evaluates an expression inside [`Simd::run`].
+macro_rules! vectorized {
+    ($simd:expr, $work:expr) => {
+        $simd.run(
+            #[inline(always)]
+            || $work,
+        )
+    };
+}
+pub(crate) use vectorized;
+
 /// Adding 1.5·2⁵² rounds a number below 2⁵¹ to an integer, and leaves that integer in the low bits of the sum.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 /// ln 2 in two parts. The first has 32 significant bits, so its product with an exponent is exact.

@@ -25,7 +25,12 @@ pub trait FormatReader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault>;
 
     /// Called after the last row.
-    fn end(&mut self, _builder: &mut Builder) {}
+    ///
+    /// # Errors
+    /// Fails if the rows do not fit together.
+    fn end(&mut self, _builder: &mut Builder) -> Result<(), Fault> {
+        Ok(())
+    }
 }
 
 /// The time of a node.

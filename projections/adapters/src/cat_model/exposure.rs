@@ -6,6 +6,7 @@ use super::elt::floats;
 use super::formats::POINT_BYTES;
 use super::geo::wrapped;
 use super::header::Header;
+use super::perils::Scope;
 use super::table::{Row, each_row, fault, is_missing};
 use super::terms::{self, STEPS_MAX, Step, VALUE_MAX};
 use crate::exact_sum::total;
@@ -20,8 +21,9 @@ pub const POINTS_MAX: usize = 1 << 21;
 /// Number of points in a leaf of the k-d tree.
 pub const LEAF_POINTS: usize = 32;
 
-/// OED's peril codes that include tropical cyclone wind.
-const WIND_PERILS: [&str; 4] = ["WTC", "WW1", "WW2", "AA1"];
+/// The code of the warning about locations without wind cover, which are not a defect of the file.
+pub const OTHER_PERIL: &str = "other-peril";
+
 /// Endings of the names of columns that only identify a location, and so can be ignored without a warning.
 const LABELS: [&str; 16] = [
     "id",
@@ -43,6 +45,10 @@ const LABELS: [&str; 16] = [
 ];
 /// Parts of the names of columns that hold policy terms.
 const TERMS: [&str; 9] = ["ded", "lim", "cover", "attach", "excess", "layer", "share", "partici", "isaggregate"];
+
+fn is_term(column: &str) -> bool {
+    TERMS.iter().any(|part| column.contains(part))
+}
 
 /// An exposure point.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -81,6 +87,7 @@ pub struct Location {
     first_step: u32,
     /// A hash of OED's portfolio, account and location number, or the line number.
     key: u64,
+    scope: Scope,
 }
 
 /// Returns the maximum number of locations and of steps in a file of this size.
@@ -115,6 +122,7 @@ impl Exposure {
             Some(reader) => reader.row(row, &mut exposure),
             None => Reader::new(Header::new(row)).map(|new| reader = Some(new)),
         })?;
+        exposure.merge_rows();
         if is_whole && exposure.locations.is_empty() {
             let none = Fault::new("no-points", "the exposure file has no data rows");
             return Err(exposure.warnings.faults().next().unwrap_or(none));
@@ -122,7 +130,6 @@ impl Exposure {
         if let Some(reader) = reader {
             reader.report_ignored(&mut exposure.warnings);
         }
-        exposure.drop_repeats();
         exposure.total_value = total(exposure.locations.iter().map(|location| location.point.value));
         if exposure.total_value > VALUE_MAX {
             return Err(Fault::new("out-of-range", format!("the total exposure value exceeds {VALUE_MAX:e}")));
@@ -131,21 +138,26 @@ impl Exposure {
         Ok(exposure)
     }
 
-    /// OED repeats a location for each peril or condition that has its own terms. Keeps the first row with wind terms.
-    fn drop_repeats(&mut self) {
-        let identity = |l: &Location| (l.key, [l.point.lat, l.point.lon, l.point.value].map(f64::to_bits));
-        self.locations.sort_unstable_by_key(|l| (identity(l), l.point.steps == 0, l.line));
-        let mut lines = Vec::new();
+    /// OED has a row for each peril with its own terms. Keeps a location's row for wind, if it is covered.
+    fn merge_rows(&mut self) {
+        let site = |l: &Location| (l.key, l.point.lat.to_bits(), l.point.lon.to_bits());
+        self.locations
+            .sort_unstable_by_key(|l| (site(l), l.scope, l.point.value.to_bits(), l.point.steps == 0, l.line));
+        let mut skipped = Vec::new();
         self.locations.dedup_by(|later, kept| {
-            let is_repeat = identity(later) == identity(kept);
-            lines.extend(is_repeat.then_some(later.line));
+            let is_for_wind = later.scope == Scope::Terms;
+            let is_repeat = site(later) == site(kept) && (!is_for_wind || later.point.value == kept.point.value);
+            skipped.extend((is_repeat && is_for_wind).then_some(later.line));
             is_repeat
         });
-        lines.sort_unstable();
-        for line in lines {
-            let what = ("exposure row", "skipped for repeating a location");
-            self.warnings.count("duplicate-location", what, format_args!("on line {line}"));
-        }
+        let mut warn = |lines: &mut Vec<u32>, code, what| {
+            lines.sort_unstable();
+            lines.drain(..).for_each(|line| self.warnings.count(code, what, format_args!("on line {line}")));
+        };
+        warn(&mut skipped, "duplicate-location", ("exposure row", "skipped for repeating a location and peril"));
+        skipped.extend(self.locations.extract_if(.., |l| l.scope == Scope::Uncovered).map(|l| l.line));
+        let what = ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind");
+        warn(&mut skipped, OTHER_PERIL, what);
     }
 
     pub fn step_count(&self) -> u32 {
@@ -187,9 +199,8 @@ struct Reader {
     terms: terms::Columns,
     /// The columns that together identify an OED location.
     key: Vec<usize>,
-    perils_covered: Option<usize>,
-    /// The perils to which the row's terms apply.
-    peril: Option<usize>,
+    /// The perils that are covered, and those to which the row's terms apply.
+    perils: [Option<usize>; 2],
     currency: Option<usize>,
     first_currency: String,
     /// The other columns, and whether each has had a value other than 0.
@@ -205,15 +216,15 @@ impl Reader {
             Some(at) => [Some(at), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
             None => [None; 3],
         };
-        let (perils_covered, peril) = (header.find(&["locperilscovered"])?, header.find(&["locperil"])?);
+        let perils = [header.find(&["locperilscovered"])?, header.find(&["locperil"])?];
         let currency = header.find(&["loccurrency", "currency"])?;
         let used: Vec<usize> =
-            terms.used().chain([lat, lon]).chain(perils_covered).chain(peril).chain(currency).collect();
+            terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency).collect();
         let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
         let ignored = header.names().iter().enumerate().filter(|(at, name)| !used.contains(at) && !is_label(name));
         let (ignored, key) = (ignored.map(|(at, _)| (at, false)).collect(), key.into_iter().flatten().collect());
         let (first_currency, steps) = (String::new(), Vec::new());
-        Ok(Reader { header, lat, lon, terms, key, perils_covered, peril, currency, first_currency, ignored, steps })
+        Ok(Reader { header, lat, lon, terms, key, perils, currency, first_currency, ignored, steps })
     }
 
     fn row(&mut self, row: &Row<'_>, exposure: &mut Exposure) -> Result<(), Fault> {
@@ -222,40 +233,37 @@ impl Reader {
         }
         self.header.fits(row)?;
         let (lat, lon) = (row.optional("lat", self.lat, -90.0, 90.0)?, row.optional("lon", self.lon, -180.0, 360.0)?);
-        let value = self.terms.read(&self.header, row, &mut self.steps, &mut exposure.warnings)?;
+        let scope = Scope::read(&self.header, row, self.perils)?;
+        let warnings = if scope == Scope::Terms { &mut exposure.warnings } else { &mut Warnings::default() };
+        let value = self.terms.read(&self.header, row, &mut self.steps, warnings)?;
         let mut warn = |code, what| exposure.warnings.count(code, what, format_args!("on line {}", row.line));
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
             warn("missing-value", ("exposure point", "skipped because `lat`, `lon` or `value` is missing"));
             return Ok(());
         };
-        let is_wind = |code: &str| WIND_PERILS.iter().any(|wind| code.trim().eq_ignore_ascii_case(wind));
-        let excludes_wind =
-            |at: usize| !is_missing(row.field(at)) && !row.field(at).split([';', ',', ' ']).any(is_wind);
-        if self.perils_covered.is_some_and(excludes_wind) {
-            warn("other-peril", ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind"));
-            return Ok(());
-        }
-        if self.peril.is_some_and(excludes_wind) {
+        if scope != Scope::Terms {
             self.steps.clear();
         }
-        match self.currency.map_or("", |at| row.field(at)) {
+        match self.currency.filter(|_| scope != Scope::Uncovered).map_or("", |at| row.field(at)) {
             currency if self.first_currency.is_empty() => self.first_currency.push_str(currency),
             currency if currency.is_empty() || currency.eq_ignore_ascii_case(&self.first_currency) => {}
             _ => warn("mixed-currencies", ("location", "in another currency than the first, added without conversion")),
         }
         for (at, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
             let text = row.field(*at);
-            *has_value = !is_missing(text) && !text.bytes().all(|byte| b"0.,".contains(&byte));
+            *has_value = !is_missing(text)
+                && !text.bytes().all(|byte| b"0.,".contains(&byte))
+                && (scope == Scope::Terms || !is_term(&self.header.names()[*at]));
         }
         let Exposure { locations, steps, .. } = exposure;
         if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
-            let detail =
-                format!("the exposure exceeds the limit of {POINTS_MAX} locations or {STEPS_MAX} policy terms");
+            let detail = format!("the exposure exceeds the limit of {POINTS_MAX} rows or {STEPS_MAX} policy terms");
             return Err(fault(row.line, "too-many-points", &detail));
         }
         // `+ 0.0` turns -0 into 0.
         let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8 };
-        locations.push(Location { point, line: row.line as u32, first_step: steps.len() as u32, key: self.key(row) });
+        let (line, first_step) = (row.line as u32, steps.len() as u32);
+        locations.push(Location { point, line, first_step, key: self.key(row), scope });
         steps.extend_from_slice(&self.steps);
         Ok(())
     }
@@ -270,8 +278,7 @@ impl Reader {
 
     fn report_ignored(&self, warnings: &mut Warnings) {
         let ignored = self.ignored.iter().filter(|(_, has_value)| *has_value).map(|(at, _)| *at);
-        let (terms, others): (Vec<usize>, Vec<usize>) =
-            ignored.partition(|at| TERMS.iter().any(|part| self.header.names()[*at].contains(part)));
+        let (terms, others): (Vec<usize>, Vec<usize>) = ignored.partition(|at| is_term(&self.header.names()[*at]));
         if !terms.is_empty() {
             let names = self.header.listed(&terms);
             warnings

@@ -30,7 +30,12 @@ pub fn describe() -> Kind {
         ),
     ];
     let analytic = vec![
-        required("kind", Type::Enum(&["analytic"]), "Sigmoidal damage function of Emanuel (2011)."),
+        with_default(
+            "kind",
+            Type::Enum(&["analytic"]),
+            "analytic",
+            "Sigmoidal damage function of Emanuel (2011). Implied unless `v` or `mdr` is given.",
+        ),
         with_default("v_threshold", between(0.0, 200.0), 25.7, "Wind speed below which there is no damage.")
             .unit("m/s"),
         with_default(
@@ -42,7 +47,12 @@ pub fn describe() -> Kind {
         .unit("m/s"),
     ];
     let table = vec![
-        required("kind", Type::Enum(&["table"]), "Piecewise linear curve, constant beyond its end points."),
+        with_default(
+            "kind",
+            Type::Enum(&["table"]),
+            "table",
+            "Piecewise linear curve, constant beyond its end points. Implied by `v` and `mdr`.",
+        ),
         required("v", list(between(0.0, 1000.0), 1..=TABLE_MAX), "1-minute sustained wind speeds, in ascending order.")
             .unit("m/s"),
         required("mdr", list(between(0.0, 1.0), 1..=TABLE_MAX), "Mean damage ratio at each wind speed."),

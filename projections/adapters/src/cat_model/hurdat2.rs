@@ -28,7 +28,7 @@ pub struct Reader {
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
         if row.field(0).starts_with(|c: char| c.is_ascii_alphabetic()) {
-            self.end(builder);
+            self.end(builder)?;
             let Ok(count) = row.field(2).parse::<u64>() else {
                 let detail = "expected a storm header such as `AL041992, ANDREW, 66,`";
                 return Err(fault(row.line, "bad-header", detail));
@@ -62,11 +62,12 @@ impl FormatReader for Reader {
         builder.node(row.line, Time::At(at), found)
     }
 
-    fn end(&mut self, builder: &mut Builder) {
+    fn end(&mut self, builder: &mut Builder) -> Result<(), Fault> {
         if self.found != self.declared {
             let what = ("storm", "with a row count that does not match the header");
             builder.warnings.count("row-count-mismatch", what, format_args!("on line {}", self.header));
         }
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 //! The hub never parses more than [`HUB_BYTES_MAX`] of a file. If either is larger, a shard calls [`parse`] instead.
 
 use super::builder::{Builder, FormatReader};
-use super::exposure::Exposure;
+use super::exposure::{Exposure, OTHER_PERIL};
 use super::formats::{Files, Parsed};
 use super::header::Header;
 use super::spec::Format;
@@ -119,16 +119,20 @@ fn read(
     });
     (parsed.work, parsed.track_nodes_max, parsed.tracks.wind_max) =
         (survey.work, survey.track_nodes_max, survey.wind_max);
-    // The warnings about a part of the tracks may not hold for all of them.
-    let is_complete = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole) && exposure.is_ok();
-    let outcomes = [("/spec/tracks", tracks.map(|(warnings, _)| warnings)), ("/spec/exposure", exposure)];
+    // The warnings about the start of the tracks may not hold for the whole file. Those about the exposure do.
+    let is_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
+    let outcomes = [
+        ("/spec/tracks", tracks.map(|(warnings, _)| warnings), files.strict && is_whole),
+        ("/spec/exposure", exposure, files.strict),
+    ];
     let mut faults = Faults::default();
-    for ((pointer, file), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value)) {
+    for ((pointer, file, is_strict), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value))
+    {
         match file {
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
-                // What the survey finds is a caveat about the model rather than damage to a file.
-                for fault in warnings.faults().filter(|_| files.strict && is_complete) {
+                // Other perils, and what the survey finds, are caveats about the model rather than damage to a file.
+                for fault in warnings.faults().filter(|fault| is_strict && fault.code != OTHER_PERIL) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
                 parsed.warnings.extend([warnings.texts(), surveyed.texts()].concat());
@@ -181,7 +185,7 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
         }
     })?;
     if let Some((mut reader, _)) = reader {
-        reader.end(&mut builder);
+        reader.end(&mut builder)?;
     }
     Ok((builder, is_whole))
 }
@@ -201,7 +205,7 @@ fn detected(first: &Row<'_>) -> Format {
     let header = Header::new(first);
     let has = |name: &str| header.names().iter().any(|column| column == name);
     let is_number = |at: usize| first.field(at).parse::<f64>().is_ok();
-    if (0..storm::FIELDS_MIN).all(is_number) || storm::NUMBER.into_iter().any(has) {
+    if (storm::INDEXES_MAX..storm::FIELDS_MIN).all(is_number) || storm::NUMBER.into_iter().any(has) {
         Format::Storm
     } else if !is_number(0) && !is_number(1) && is_number(2) {
         Format::Hurdat2

@@ -19,6 +19,7 @@ mod hurdat2;
 mod ibtracs;
 pub mod inputs;
 mod memory;
+mod perils;
 mod plan;
 mod rates;
 pub mod result;
@@ -98,7 +99,7 @@ impl Adapter for CatModel {
         match (plan::stage(done.plan), spec.years_simulated) {
             (Stage::Parse { .. }, _) => {
                 let parsed = ShardResults::of(done).parts().next().and_then(formats::decode);
-                plan::events(&spec, parsed.expect("folded results have been checked"), hints)
+                plan::after_parsing(&spec, parsed.expect("folded results have been checked"), hints, blobs)
             }
             (Stage::Events(events), Some(years)) => {
                 plan::years(&spec.with_span(events.parsed.span()), years, done, hints, blobs)

@@ -49,40 +49,52 @@ pub fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>
     let stopped = |fault| vec![FileFault::from(fault).at("/spec")];
     memory::reserve_inputs(spec, blobs).map_err(stopped)?;
     let parsed = inputs::check(&Files::of(spec), blobs)?;
-    if blobs.bytes(&spec.tracks).map_err(stopped)? <= HUB_BYTES_MAX {
-        check_limits(spec, &parsed)?;
-    }
-    // A job whose result this hub could never compute is rejected before it costs anything.
-    let events = (u64::from(parsed.tracks.count) * spec.cells_per_track()).min(CELLS_MAX);
-    memory::reserve_document(spec, events, &parsed, blobs).map_err(stopped)
+    check_limits(spec, &parsed, blobs.bytes(&spec.tracks).map_err(stopped)? <= HUB_BYTES_MAX)?;
+    reserve_document(spec, &parsed, blobs).map_err(stopped)
 }
 
-/// Checks the limits that depend on all tracks.
-fn check_limits(spec: &Spec, parsed: &Parsed) -> Result<(), Vec<SpecFault>> {
-    let (mut faults, count, spec) = (Faults::default(), parsed.tracks.count as usize, spec.with_span(parsed.span()));
+/// Returns a lower bound on the number of tracks, of which only the first may have been parsed. Each rate has one.
+fn tracks_min(spec: &Spec, parsed: &Parsed) -> u64 {
+    spec.rates.as_ref().map_or(0, Rates::count).max(parsed.tracks.count.into())
+}
+
+/// Stops a job whose result this hub could never compute, before it pays for any event.
+fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
+    memory::reserve_document(spec, tracks_min(spec, parsed) * spec.cells_per_track(), parsed, blobs)
+}
+
+/// Checks the limits that depend on the tracks. Unless `is_whole`, `parsed` describes the start of the file, and only
+/// what no further track could put right is a fault.
+fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<SpecFault>> {
+    let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
+    let count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
+    let (mut faults, spec) = (Faults::default(), spec.with_span(parsed.span()));
+    let at_least = if is_whole { "" } else { "at least " };
     if count as u64 * spec.cells_per_track() > CELLS_MAX {
         let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
-        let detail = format!("{count} tracks with their members exceed the limit of {CELLS_MAX} events");
+        let detail = format!("{at_least}{count} tracks with their members exceed the limit of {CELLS_MAX} events");
         faults.add("/spec/members", "out-of-range", detail, &format!("use `members={most}` or fewer"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
         && rates.len() != count
     {
-        let detail = format!("got {} rates for {count} tracks", rates.len());
+        let detail = format!("got {} rates for {at_least}{count} tracks", rates.len());
         faults.add("/spec/rates", "length-mismatch", detail, "provide one rate per track, in file order");
-    } else if spec.years_simulated.is_some() {
+    } else if spec.years_simulated.is_some() && are_rates_known {
         let rate = total((0..count).map(|track| spec.cell_rate(track) * spec.cells_per_track() as f64));
         if rate > RATE_MAX {
             let pointer = if spec.years.is_some() { "/spec/years" } else { "/spec/rates" };
-            let detail =
-                format!("the total rate of {rate:?} events per year exceeds the simulation limit of {RATE_MAX}");
+            let detail = format!(
+                "the total rate of {at_least}{rate:?} events per year exceeds the simulation limit of {RATE_MAX}"
+            );
             faults.add(pointer, "out-of-range", detail, "lower the rates, increase `years`, or omit `years_simulated`");
         }
     }
     if parsed.track_nodes_max > TRACK_NODES_MAX as u64 {
         let nodes = parsed.track_nodes_max;
-        let detail =
-            format!("a resampled track would have {nodes} points, which exceeds the limit of {TRACK_NODES_MAX}");
+        let detail = format!(
+            "a resampled track would have {at_least}{nodes} points, which exceeds the limit of {TRACK_NODES_MAX}"
+        );
         let step = spec.dt_h.unwrap_or(1.0) * nodes as f64 / (TRACK_NODES_MAX - 1) as f64;
         let fix = format!("use `dt_h={}` or more", libm::ceil(100.0 * step) / 100.0);
         faults.add("/spec/dt_h", "out-of-range", detail, &fix);
@@ -103,12 +115,19 @@ pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, F
     events(spec, inputs::parse(&files, blobs)?, hints)
 }
 
-/// Plans the ELT stage.
+/// Plans the ELT stage from the result of the shard that parsed the files.
 ///
 /// # Errors
-/// Fails if the tracks exceed a limit.
-pub fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
-    check_limits(spec, &parsed).map_err(|faults| {
+/// Fails if the job exceeds a limit that [`check_inputs`] could not check in full.
+pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+    let plan = events(spec, parsed.clone(), hints)?;
+    reserve_document(spec, &parsed, blobs)?;
+    Ok(plan)
+}
+
+/// Plans the ELT stage, unless the tracks exceed a limit.
+fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
+    check_limits(spec, &parsed, true).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
         Fault::new(code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;

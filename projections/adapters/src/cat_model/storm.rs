@@ -1,10 +1,11 @@
 //! Parser for the STORM synthetic catalogue, with or without a header.
 //!
 //! The columns are year, month, storm number, time step, basin, latitude, longitude, pressure in hPa, 10-minute wind in
-//! m/s and radius of maximum wind in km; further ones are ignored. A time step is three hours.
+//! m/s and radius of maximum wind in km; further ones are ignored. A time step is three hours. Index
+//! columns may come first, and the header may be the numbers of the columns, as pandas writes them.
 //!
-//! Every published file counts its years from 0. In concatenated files, those of one basin follow each other, and
-//! different basins cover the same years.
+//! Every published file counts its years from 0. In concatenated files, those of one basin add up their years, and
+//! different basins cover the same years. The storms may be in any order; see [`Reader::file_count`].
 //!
 //! Source: N. Bloemendaal et al., "Generation of a global synthetic tropical cyclone hazard dataset using STORM",
 //! Scientific Data 7 (2020) 40.
@@ -16,9 +17,12 @@ use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
 use super::units::TEN_MINUTES;
 use super::wind::{KNOT_MS, NAUTICAL_KM};
 use alloc::format;
+use alloc::vec::Vec;
 use forge_projections::adapter::Fault;
 
 pub const FIELDS_MIN: usize = 10;
+/// Maximum number of index columns before the year.
+pub const INDEXES_MAX: usize = 2;
 /// Names of the storm number, by which a header is recognized.
 pub const NUMBER: [&str; 2] = ["tc_number", "tc_num"];
 /// A word that each column's name must contain, in case a header shows that they were rearranged.
@@ -39,55 +43,118 @@ const STEP_S: i64 = 3 * 3600;
 const PENV: [f64; 6] = [1010.0, 1010.0, 1005.0, 1005.0, 1004.0, 1005.0];
 const YEAR_MAX: f64 = 1e6;
 
+/// The first row of a track.
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    /// Basin, year and storm number, which are unique within a published file.
+    id: [i32; 3],
+    step: i32,
+    /// How often the years of the basin have gone back before this row.
+    restarts: u32,
+}
+
 /// Parses the format row by row.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// Basin, year, storm number and time step of the previous row.
-    previous: Option<[i32; 4]>,
-    /// For each basin: the years in earlier files, and the latest year in the current one.
-    years: [(i32, i32); PENV.len()],
+    /// Number of index columns, once the first row has been read.
+    indexes: Option<usize>,
+    /// Storm ID and time step of the previous row.
+    previous: Option<([i32; 3], i32)>,
+    /// For each basin: the year of the previous storm, and how often the years have gone back.
+    basins: [(i32, u32); PENV.len()],
+    starts: Vec<Start>,
 }
 
-fn check_header(header: &Header) -> Result<(), Fault> {
-    let has = |at: usize| header.names().get(at).is_some_and(|name| NAMES[at].iter().any(|word| name.contains(word)));
+/// Returns the number of index columns if the row is a header, or `None` if it holds data.
+fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
+    let is_numbered = |first: &usize| (0..FIELDS_MIN).all(|at| row.field(first + at).parse() == Ok(at));
+    if row.field(INDEXES_MAX).starts_with(|c: char| c.is_ascii_digit()) {
+        return Ok((0..=INDEXES_MAX).find(is_numbered));
+    }
+    let header = Header::new(row);
+    let indexes = header.names().iter().take(INDEXES_MAX + 1).position(|name| name.contains("year")).unwrap_or(0);
+    let names = &header.names()[indexes..];
+    let has = |at: usize| names.get(at).is_some_and(|name| NAMES[at].iter().any(|word| name.contains(word)));
     match (0..FIELDS_MIN).find(|at| !has(*at)) {
         Some(at) => {
-            let detail = format!("column {} of a STORM file must be `{}`", at + 1, NAMES[at][0]);
+            let detail = format!("column {} of a STORM file must be `{}`", indexes + at + 1, NAMES[at][0]);
             Err(Fault::new("missing-column", detail))
         }
-        None => Ok(()),
+        None => Ok(Some(indexes)),
+    }
+}
+
+/// Returns the number of index columns in a row of data. The pressure shows it, since no column before it is as large.
+fn data_indexes(row: &Row<'_>) -> usize {
+    let is_pressure = |at| matches!(row.optional("pressure", at, PRESSURE.0, PRESSURE.1), Ok(Some(_)));
+    (0..=INDEXES_MAX).find(|indexes| is_pressure(indexes + 7)).unwrap_or(0)
+}
+
+impl Reader {
+    /// Returns how many published files of one basin were concatenated.
+    ///
+    /// In any order, there are as many as there are copies of a storm ID. A regional selection may have fewer copies,
+    /// so the restarts of the years count too, but only if IDs recur across every one of them.
+    ///
+    /// # Errors
+    /// Fails with `not-ascending` if the rows are so shuffled that most tracks are fragments of storms.
+    fn file_count(&mut self) -> Result<usize, Fault> {
+        self.starts.sort_unstable_by_key(|start| (start.id, start.step));
+        let copies = self.starts.chunk_by(|a, b| (a.id, a.step) == (b.id, b.step)).map(<[_]>::len).max().unwrap_or(1);
+        if self.starts.len() > 2 * copies * self.starts.chunk_by(|a, b| a.id == b.id).count() {
+            let detail = "the rows of each storm must be contiguous and in the order of their time steps";
+            return Err(Fault::new("not-ascending", detail));
+        }
+        self.starts.sort_unstable_by_key(|start| (start.id, start.restarts));
+        let recurs = |pair: &&[Start]| pair[0].id == pair[1].id && pair[0].restarts + 1 == pair[1].restarts;
+        let mut crossed: Vec<_> = self.starts.windows(2).filter(recurs).map(|p| (p[0].id[0], p[0].restarts)).collect();
+        crossed.sort_unstable();
+        crossed.dedup();
+        let by_basin = crossed.chunk_by(|a, b| a.0 == b.0);
+        let complete = by_basin.filter(|crossed| crossed.len() == self.basins[crossed[0].0 as usize].1 as usize);
+        Ok(complete.map(|crossed| crossed.len() + 1).fold(copies, usize::max))
     }
 }
 
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        if !row.field(0).starts_with(|c: char| c.is_ascii_digit()) {
-            return check_header(&Header::new(row));
+        if let Some(indexes) = header_indexes(row)? {
+            self.indexes = Some(indexes);
+            return Ok(());
         }
-        if row.len() < FIELDS_MIN {
-            let detail = format!("expected at least {FIELDS_MIN} fields, found {}", row.len());
+        let first = *self.indexes.get_or_insert_with(|| data_indexes(row));
+        if row.len() < first + FIELDS_MIN {
+            let detail = format!("expected at least {} fields, found {}", first + FIELDS_MIN, row.len());
             return Err(fault(row.line, "bad-line", &detail));
         }
-        let integer = |name, at, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);
+        let integer = |name, at: usize, max| {
+            row.within(name, row.number(name, row.field(first + at))?, 0.0, max).map(|n| n as i32)
+        };
         let (year, basin) = (integer("year", 0, YEAR_MAX)?, integer("basin", 4, 5.0)?);
-        let key = [basin, year, integer("storm number", 2, 1e9)?, integer("time step", 3, 1e9)?];
-        if self.previous.replace(key).is_none_or(|previous| previous[..3] != key[..3] || previous[3] >= key[3]) {
+        let (id, step) = ([basin, year, integer("storm number", 2, 1e9)?], integer("time step", 3, 1e9)?);
+        if self.previous.replace((id, step)).is_none_or(|previous| previous.0 != id || previous.1 >= step) {
             builder.start_unnamed(row.line)?;
-            let (earlier, latest) = &mut self.years[basin as usize];
-            if year < *latest {
-                *earlier = earlier.saturating_add(*latest + 1);
-            }
-            *latest = year;
-            builder.starts_in(Some(earlier.saturating_add(year)));
+            builder.starts_in(Some(year));
+            let (previous_year, restarts) = &mut self.basins[basin as usize];
+            *restarts += u32::from(year < *previous_year);
+            *previous_year = year;
+            self.starts.push(Start { id, step, restarts: *restarts });
         }
         let fields = [
-            row.optional("lat", 5, -90.0, 90.0)?,
-            row.optional("lon", 6, -360.0, 540.0)?,
-            row.optional("wind", 8, 0.0, VMAX_KN_MAX * KNOT_MS)?.map(|ms| ms / KNOT_MS / TEN_MINUTES),
-            row.optional("pressure", 7, PRESSURE.0, PRESSURE.1)?,
+            row.optional("lat", first + 5, -90.0, 90.0)?,
+            row.optional("lon", first + 6, -360.0, 540.0)?,
+            row.optional("wind", first + 8, 0.0, VMAX_KN_MAX * KNOT_MS)?.map(|ms| ms / KNOT_MS / TEN_MINUTES),
+            row.optional("pressure", first + 7, PRESSURE.0, PRESSURE.1)?,
             Some(PENV[basin as usize]),
-            row.optional("radius of maximum wind", 9, 0.0, RMAX_NM_MAX)?.map(|km| km / NAUTICAL_KM),
+            row.optional("radius of maximum wind", first + 9, 0.0, RMAX_NM_MAX)?.map(|km| km / NAUTICAL_KM),
         ];
-        builder.node(row.line, Time::At(i64::from(key[3]) * STEP_S), fields)
+        builder.node(row.line, Time::At(i64::from(step) * STEP_S), fields)
+    }
+
+    fn end(&mut self, builder: &mut Builder) -> Result<(), Fault> {
+        let files = self.file_count()? as i32;
+        let last = |(first, last): (i32, i32)| (last - first + 1).saturating_mul(files).saturating_add(first - 1);
+        builder.starts_in(builder.years.map(last));
+        Ok(())
     }
 }

@@ -115,6 +115,7 @@ pub enum Type {
     /// An object with arbitrary keys.
     Map(Box<Entries>),
     /// One of several types. Objects are distinguished by their first field, an [`Type::Enum`] with a single value.
+    /// If that field has a default, it may be omitted: the first object that has the most of the given fields applies.
     AnyOf(Vec<Type>),
 }
 

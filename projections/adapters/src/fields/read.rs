@@ -311,8 +311,10 @@ impl<'a> Node<'a> {
         if let Some(name) = names.first().filter(|_| self.value.is_object()) {
             let tag = self.child(name, &self.value[name]);
             if tag.value.is_null() {
-                faults.missing(&tag.pointer, &alternatives(&tags));
-                return None;
+                return self.implied(types).or_else(|| {
+                    faults.missing(&tag.pointer, &alternatives(&tags));
+                    None
+                });
             }
             return tag.index_in(&tags, faults).map(|index| &types[index]);
         }
@@ -322,6 +324,17 @@ impl<'a> Node<'a> {
             _ => false,
         });
         found.or(types.first())
+    }
+
+    /// Of the objects whose tag has a default, returns the first that has the most of the given fields.
+    fn implied<'t>(&self, types: &'t [Type]) -> Option<&'t Type> {
+        let matches = types.iter().filter_map(|alternative| match alternative {
+            Type::Object(fields) if matches!(fields.first()?.presence, Presence::Default(_)) => {
+                Some((alternative, fields.iter().filter(|field| !self.value[field.name].is_null()).count()))
+            }
+            _ => None,
+        });
+        matches.rev().max_by_key(|(_, given)| *given).map(|(alternative, _)| alternative)
     }
 }
 

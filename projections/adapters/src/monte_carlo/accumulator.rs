@@ -22,12 +22,12 @@ use forge_projections::adapter::{Accumulator, Estimate};
 #[derive(Clone, Debug)]
 pub(super) struct SampleAccumulator {
     spec: Arc<Spec>,
-    /// Everything except the sums and the tail, which are kept in forms that merge faster.
+    /// Everything except the sums and the tails, which are kept in forms that merge faster.
     merged: Summary,
     sum: Sum,
     squares: SquareSum,
-    /// The tail's maximum length and its values in descending order.
-    tail: Option<(usize, BTreeSet<TailValue>)>,
+    /// Each tail's maximum length and its values in descending order.
+    tails: [(usize, BTreeSet<TailValue>); 2],
 }
 
 /// Approximate size of an accumulator and its spec, excluding heap memory.
@@ -41,8 +41,7 @@ pub(super) fn bytes_max(spec: &Spec) -> u64 {
     let hist = spec.edges().map_or(0, |edges| 8 * edges.len() as u64);
     let buckets = [sketch::BUCKETS_MAX, fine_sketch::BUCKETS_MAX].map(|most| spec.samples.min(most as u64));
     let sketch = if spec.wants(Output::Quantiles) { 16 * (buckets[0] + buckets[1]) } else { 0 };
-    let tail = plan::keep(spec).map_or(0, |keep| 24 * keep);
-    FIXED_BYTES as u64 + hist + sketch + tail
+    FIXED_BYTES as u64 + hist + sketch + 24 * plan::keep(spec).iter().sum::<u64>()
 }
 
 impl SampleAccumulator {
@@ -53,8 +52,8 @@ impl SampleAccumulator {
             sketch: spec.wants(Output::Quantiles).then(Sketch::default),
             ..Summary::default()
         };
-        let tail = plan::keep(&spec).map(|keep| (keep as usize, BTreeSet::new()));
-        SampleAccumulator { spec: Arc::new(spec), merged, sum: Sum::default(), squares: SquareSum::default(), tail }
+        let tails = plan::keep(&spec).map(|keep| (keep as usize, BTreeSet::new()));
+        SampleAccumulator { spec: Arc::new(spec), merged, sum: Sum::default(), squares: SquareSum::default(), tails }
     }
 
     pub(super) fn decode(spec: Spec, bytes: &[u8]) -> Option<Self> {
@@ -62,8 +61,7 @@ impl SampleAccumulator {
         let mut accumulator = SampleAccumulator::new(spec);
         let bins = |hist: &Option<Histogram>| hist.as_ref().map(|h| h.counts.len());
         let parts = bins(&summary.hist) == bins(&accumulator.merged.hist)
-            && summary.sketch.is_some() == accumulator.merged.sketch.is_some()
-            && summary.tail.is_some() == accumulator.tail.is_some();
+            && summary.sketch.is_some() == accumulator.merged.sketch.is_some();
         let sums = summary.sum.is_canonical(SUM_LIMBS) && summary.squares.is_canonical(SQUARE_LIMBS);
         // Each value must be counted exactly once, which also keeps later sums from overflowing.
         let finite = verify::finite_count(&summary)?;
@@ -80,7 +78,7 @@ impl SampleAccumulator {
         self.merged.merge(more);
         self.sum.add_sum(&more.sum);
         self.squares.add_sum(&more.squares);
-        if let (Some((keep, tail)), Some(more)) = (&mut self.tail, &more.tail) {
+        for ((keep, tail), more) in self.tails.iter_mut().zip(&more.tails) {
             tail::merge(tail, *keep, more);
         }
     }
@@ -89,7 +87,7 @@ impl SampleAccumulator {
         Summary {
             sum: self.sum.canonical(),
             squares: self.squares.canonical(),
-            tail: self.tail.as_ref().map(|(_, tail)| tail.iter().copied().collect()),
+            tails: self.tails.each_ref().map(|(_, tail)| tail.iter().copied().collect()),
             fine_sketch: self.merged.fine_sketch.clone().filter(|fine| fine.len() > 1),
             ..self.merged.clone()
         }
@@ -115,9 +113,9 @@ impl Accumulator for SampleAccumulator {
     fn bytes(&self) -> usize {
         let hist = self.merged.hist.as_ref().map_or(0, |h| 8 * h.counts.len());
         let sketch = self.merged.sketch.as_ref().map_or(0, |s| 16 * s.len());
-        let tail = self.tail.as_ref().map_or(0, |(_, tail)| 24 * tail.len());
+        let tails: usize = self.tails.iter().map(|(_, tail)| 24 * tail.len()).sum();
         let fine = self.merged.fine_sketch.as_ref().map_or(0, |n| 16 * n.len());
-        FIXED_BYTES + hist + sketch + tail + fine
+        FIXED_BYTES + hist + sketch + tails + fine
     }
 
     fn finish(&self) -> Option<Vec<u8>> {
@@ -128,7 +126,7 @@ impl Accumulator for SampleAccumulator {
     fn estimate(&self) -> Option<Estimate> {
         let Summary { count, nan, positive_infinite, negative_infinite, .. } = self.merged;
         let (sum, squares) = (self.sum.canonical(), self.squares.canonical());
-        // Skip the histogram, sketches and tail, which may be large.
+        // Skip the histogram, sketches and tails, which may be large.
         let summary = Summary { count, nan, positive_infinite, negative_infinite, sum, squares, ..Summary::default() };
         let value = document::mean(&summary);
         let error = document::standard_error(document::variance(&summary)?, summary.count);

@@ -193,8 +193,8 @@ pub fn describe() -> Kind {
                 "exact_tail",
                 Type::Boolean,
                 false,
-                "Compute quantiles above 0.5 exactly if fewer than a million samples lie above them. \
-                 Other quantiles have a relative error of at most 2⁻⁸, unless the samples span dozens of orders of magnitude.",
+                "Compute quantiles in either tail, and their expected shortfalls, exactly if fewer than a million samples lie beyond them. \
+                 The median and other quantiles have a relative error of at most 2⁻⁸, unless the samples span dozens of orders of magnitude.",
             ),
             with_default("strict", Type::Boolean, false, "Treat warnings about the spec as errors."),
         ],

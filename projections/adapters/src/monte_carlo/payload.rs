@@ -23,8 +23,8 @@ pub struct Payload {
     pub edges: Option<Vec<f64>>,
     /// Whether to build quantile sketches.
     pub sketch: bool,
-    /// Length of the exact upper tail, if one is requested.
-    pub keep: Option<u64>,
+    /// Lengths of the exact lower and upper tail, or 0 if one is not needed.
+    pub keep: [u64; 2],
 }
 
 impl Payload {
@@ -37,7 +37,7 @@ impl Payload {
         let (payload, rest) = postcard::take_from_bytes::<Payload>(bytes).ok()?;
         let edges = payload.edges.as_ref().is_none_or(|e| e.len() >= 2 && e.is_sorted_by(|a, b| a < b));
         let counts = payload.count >= 1 && payload.first.checked_add(payload.count).is_some();
-        let keep = payload.keep.is_none_or(|k| (1..=super::tail::TAIL_LENGTH_MAX).contains(&k));
+        let keep = payload.keep.iter().all(|k| *k <= super::tail::TAIL_LENGTH_MAX);
         let pairs = !(payload.antithetic && matches!(payload.model, Model::Bootstrap { .. }));
         (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && pairs && payload.model.is_valid())
             .then_some(payload)

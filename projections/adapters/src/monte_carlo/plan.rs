@@ -53,7 +53,8 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
 /// Returns the estimated run time per sample, including the requested outputs.
 pub fn sample_cost_ns(spec: &Spec, values: u64) -> u64 {
     let hist = spec.edges().map_or(0, |edges| 1 + u64::from(edges.len().ilog2()));
-    let quantiles = if spec.wants(Output::Quantiles) { 4 + u64::from(spec.exact_tail) } else { 0 };
+    let tails = keep(spec).into_iter().filter(|length| *length > 0).count() as u64;
+    let quantiles = if spec.wants(Output::Quantiles) { 4 + tails } else { 0 };
     cell_cost_ns(&spec.model(), spec.antithetic, values) + hist + quantiles
 }
 
@@ -128,14 +129,22 @@ pub fn rank(q: f64, count: u64) -> u64 {
     ((q * last as f64) as u64).min(last)
 }
 
-/// Returns the length of the exact upper tail, or `None` if no tail is needed.
-pub fn keep(spec: &Spec) -> Option<u64> {
-    if !spec.exact_tail {
-        return None;
+/// Returns the tail that quantile `q` is in, 0 for the lower or 1 for the upper, and its zero-based rank from that end.
+/// The median is in neither.
+pub fn place_in_tail(q: f64, count: u64) -> Option<(usize, u64)> {
+    let rank = rank(q, count);
+    (q != 0.5).then_some(if q < 0.5 { (0, rank) } else { (1, count.saturating_sub(1 + rank)) })
+}
+
+/// Returns the lengths of the exact lower and upper tail, or 0 for one that is not needed.
+pub fn keep(spec: &Spec) -> [u64; 2] {
+    let mut lengths = [0; 2];
+    let places = spec.quantiles().iter().filter(|_| spec.exact_tail).filter_map(|q| place_in_tail(*q, spec.samples));
+    // The expected shortfall may include part of the next sample.
+    for (tail, length) in places.map(|(tail, rank)| (tail, rank + 2)).filter(|(_, length)| *length <= TAIL_LENGTH_MAX) {
+        lengths[tail] = length.min(spec.samples).max(lengths[tail]);
     }
-    let needed = |q: &f64| spec.samples - rank(*q, spec.samples) + 1;
-    let kept = spec.quantiles().iter().filter(|q| **q > 0.5).map(needed).filter(|k| *k <= TAIL_LENGTH_MAX).max()?;
-    Some(kept.min(spec.samples))
+    lengths
 }
 
 /// Returns the largest shard size whose result is guaranteed to fit inline, or `None` if not even one sample does.
@@ -152,10 +161,10 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
     let inline = INLINE_BYTES_MAX;
     let most = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
     let Some(most) = most else {
-        let (pointer, fix) = match (keep(spec), spec.edges()) {
-            (Some(_), _) => ("/spec/exact_tail", "use `exact_tail=false`, or request quantiles closer to 1"),
-            (None, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
-            (None, None) => ("/spec/quantiles", "use fewer samples, or omit `quantiles`"),
+        let (pointer, fix) = match (keep(spec) != [0; 2], spec.edges()) {
+            (true, _) => ("/spec/exact_tail", "use `exact_tail=false`, or request quantiles closer to 0 or 1"),
+            (false, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
+            (false, None) => ("/spec/quantiles", "use fewer samples, or omit `quantiles`"),
         };
         let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
         faults.add(pointer, "too-large-inline", detail, fix);
@@ -174,12 +183,12 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
 
 /// Returns an upper bound on the size of a shard's result.
 pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
-    // Six numbers of at most six bytes, two doubles, three tags, and the two sums with their headers.
+    // Six numbers of at most six bytes, two doubles, two tags, and the two sums with their headers.
     let fixed = 64 + 4 * (SUM_LIMBS + SQUARE_LIMBS) as u64 + 16;
     let hist = spec.edges().map_or(0, |edges| 4 + (edges.len() as u64 + 1) * number_bytes(cells));
     let sketch = if spec.wants(Output::Quantiles) { sketch_bytes_max(&spec.model(), cells) } else { 0 };
-    let tail = keep(spec).map_or(0, |k| 4 + k.min(cells) * (8 + number_bytes(spec.samples)));
-    fixed + hist + sketch + tail
+    let tails = keep(spec).map(|k| number_bytes(k) + k.min(cells) * (8 + number_bytes(spec.samples)));
+    fixed + hist + sketch + tails[0] + tails[1]
 }
 
 fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {

@@ -1,30 +1,34 @@
-//! Computes quantiles and expected shortfalls from the sketches and the exact tail.
+//! Computes quantiles and expected shortfalls from the sketches and the exact tails.
 
 use super::plan;
 use super::result::Quantile;
 use super::spec::Spec;
 use super::summary::Summary;
+use super::tail::SIGNS;
 use crate::results::Float;
 use alloc::vec::Vec;
+use core::cmp::{max_by, min_by};
 
 /// Returns the requested quantiles of the samples that are not NaN.
 pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     let count = summary.count - summary.nan;
     let (buckets, sketch_error) = sketched(summary);
-    let tail = summary.tail.iter().flatten().map(|kept| (kept.value(), 1));
-    let (lowest, highest, exact) =
-        (Side::new(buckets.iter().copied()), Side::new(buckets.iter().rev().copied()), Side::new(tail));
-    let from_top = |q: f64| count.saturating_sub(1 + plan::rank(q, count));
-    let in_tail = |q: f64| exact.at(from_top(q)).filter(|_| q > 0.5);
-    // A sketched quantile must not exceed the lowest exact one, which has a higher rank.
-    let ceiling = spec.quantiles().iter().filter_map(|q| in_tail(*q)).fold(f64::INFINITY, f64::min);
+    let (lowest, highest) = (Side::new(buckets.iter().copied()), Side::new(buckets.iter().rev().copied()));
+    let exact = [0, 1].map(|tail| Side::new(summary.tails[tail].iter().map(|kept| (SIGNS[tail] * kept.value(), 1))));
+    let in_tail = |q: f64| plan::place_in_tail(q, count).and_then(|(tail, rank)| Some((tail, exact[tail].at(rank)?)));
+    // By rank, a sketched quantile lies between the exact ones of the two tails, and so must its value.
+    let of_tail = |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
+    let floor = of_tail(0).map(|(_, value)| value).max_by(f64::total_cmp).unwrap_or(f64::NEG_INFINITY);
+    let ceiling = of_tail(1).map(|(_, value)| value).min_by(f64::total_cmp).unwrap_or(f64::INFINITY);
     let quantile = |&q: &f64| {
+        let beyond = q.min(1.0 - q) * count as f64;
         let (value, error, shortfall) = match in_tail(q) {
-            Some(value) => (value, 0.0, exact.mean((1.0 - q) * count as f64)),
+            Some((tail, value)) => (value, 0.0, exact[tail].mean(beyond)),
             None => {
-                let value = lowest.at(plan::rank(q, count)).map_or(f64::NAN, |value| value.min(ceiling));
-                let (side, share) = if q > 0.5 { (&highest, 1.0 - q) } else { (&lowest, q) };
-                (value, sketch_error, side.mean(share * count as f64))
+                let value = lowest
+                    .at(plan::rank(q, count))
+                    .map_or(f64::NAN, |value| max_by(min_by(value, ceiling, f64::total_cmp), floor, f64::total_cmp));
+                (value, sketch_error, if q > 0.5 { &highest } else { &lowest }.mean(beyond))
             }
         };
         Quantile {

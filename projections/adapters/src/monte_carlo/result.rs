@@ -74,7 +74,11 @@ impl Document for MonteCarloResult {
                  0.5, and the highest fraction 1 − `q` otherwise. Like `value`, it is negative for a portfolio's loss.",
             ),
             required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
-            required("exact", Type::Boolean, "Whether `value` is an exact order statistic or comes from a sketch."),
+            required(
+                "exact",
+                Type::Boolean,
+                "Whether `value` and `expected_shortfall` come from exact order statistics rather than a sketch.",
+            ),
             required(
                 "relative_error",
                 float(),

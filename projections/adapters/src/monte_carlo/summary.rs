@@ -53,15 +53,15 @@ pub struct Summary {
     pub hist: Option<Histogram>,
     /// Quantile sketch of the finite values.
     pub sketch: Option<Sketch>,
-    /// The largest non-NaN values, in descending order.
-    pub tail: Option<Vec<TailValue>>,
+    /// The lower and upper [tail](super::tail) of the non-NaN values, each in descending order.
+    pub tails: [Vec<TailValue>; 2],
     /// Present if the values are clustered but span several fine buckets. Appended to the encoding only if present.
     #[serde(skip)]
     pub fine_sketch: Option<FineSketch>,
 }
 
 impl Summary {
-    /// Merges another summary, except for its sums and tail.
+    /// Merges another summary, except for its sums and tails.
     pub(super) fn merge(&mut self, more: &Summary) {
         // Whether each side has any non-NaN values.
         let (before, new) = (self.count > self.nan, more.count > more.nan);

@@ -1,4 +1,6 @@
-//! The top order statistics, for exact quantiles in the upper tail.
+//! The extreme order statistics, for exact quantiles and expected shortfalls.
+//!
+//! A tail holds the largest values. The lower tail is that of the negated samples.
 
 use super::order;
 use alloc::collections::BTreeSet;
@@ -7,6 +9,9 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum tail length. Quantiles that would need a longer tail are estimated from the sketch.
 pub const TAIL_LENGTH_MAX: u64 = 1_000_000;
+
+/// What the samples are multiplied by in the lower and the upper tail. Every pair of tails is in this order.
+pub const SIGNS: [f64; 2] = [-1.0, 1.0];
 
 /// A tail value, tagged with its sample index so that the tails of different shards are disjoint.
 ///

@@ -28,7 +28,7 @@ pub const CHECK_RANGE: u32 = 1 << 5;
 pub const CHECK_SUM_BOUNDS: u32 = 1 << 6;
 /// `n·Σx² ≥ (Σx)²` does not hold.
 pub const CHECK_CAUCHY_SCHWARZ: u32 = 1 << 7;
-/// The tail is missing, was not requested, is unsorted, or belongs to another shard.
+/// A tail is missing, was not requested, is unsorted, or belongs to another shard.
 pub const CHECK_TAIL: u32 = 1 << 8;
 /// A value is outside the model's range.
 pub const CHECK_MODEL: u32 = 1 << 9;
@@ -53,7 +53,7 @@ pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8])
     check(CHECK_RANGE, range_is_consistent(&summary, finite));
     check(CHECK_SUM_BOUNDS, sum_is_bounded(&summary, finite));
     check(CHECK_CAUCHY_SCHWARZ, cauchy_schwarz_holds(&summary, finite));
-    check(CHECK_TAIL, tail_is_consistent(spec, &summary, first));
+    check(CHECK_TAIL, tails_are_consistent(spec, &summary, first));
     check(CHECK_MODEL, model_allows(&spec.model(), &summary));
     bits
 }
@@ -150,17 +150,15 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     bounded && squares * finite >= IBig::from(sum.sqr())
 }
 
-fn tail_is_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
-    let (keep, tail) = match (plan::keep(spec), &summary.tail) {
-        (None, None) => return true,
-        (Some(keep), Some(tail)) => (keep, tail),
-        _ => return false,
-    };
+fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
     let own = |sample: u64| sample >= first && sample - first < summary.count;
-    let valid = tail.iter().all(|k| !k.value().is_nan() && own(k.sample()));
-    let starts_at_max = tail.first().is_none_or(|k| k.value().to_bits() == summary.max.value().to_bits());
-    let length = tail.len() as u64 == keep.min(summary.count - summary.nan);
-    valid && length && starts_at_max && tail.is_sorted_by(|a, b| a < b)
+    let extremes = [-summary.min.value(), summary.max.value()];
+    summary.tails.iter().zip(plan::keep(spec)).zip(extremes).all(|((tail, keep), extreme)| {
+        let valid = tail.iter().all(|k| !k.value().is_nan() && own(k.sample()));
+        let starts_at_extreme = tail.first().is_none_or(|k| k.value().to_bits() == extreme.to_bits());
+        let length = tail.len() as u64 == keep.min(summary.count - summary.nan);
+        valid && length && starts_at_extreme && tail.is_sorted_by(|a, b| a < b)
+    })
 }
 
 fn model_allows(model: &Model, summary: &Summary) -> bool {

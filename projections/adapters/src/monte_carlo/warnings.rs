@@ -160,9 +160,9 @@ impl Found {
                           pairs, which are less spread out than the model's values";
             self.add("/antithetic", "antithetic-distribution", detail, "use `antithetic=false`");
         }
-        if spec.exact_tail && plan::keep(spec).is_none() {
-            let detail = "`exact_tail` has no effect: it applies to quantiles above 0.5 with fewer than a million \
-                          samples above them";
+        if spec.exact_tail && plan::keep(spec) == [0; 2] {
+            let detail = "`exact_tail` has no effect: it applies to quantiles other than the median with fewer \
+                          than a million samples beyond them";
             self.add("/exact_tail", "no-exact-tail", detail, "use `exact_tail=false`");
         }
         let tail = |q: &f64| q.min(1.0 - q);

@@ -176,6 +176,7 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
         ("auto", String::from("sid,iso_time,lat,lon,usa_wind\n,,degrees_north,,beaufort\n"), "unknown-unit"),
         ("auto", String::from("0,8,0,0,9,25,280,950,50,30,3,0,100\n"), "out-of-range"),
         ("auto", String::from("year,month,tc_number,time_step,basin,lon,lat,pressure,wind,rmw\n"), "missing-column"),
+        ("storm", [2, 1, 0].map(|step| format!("0,8,0,{step},1,25,280,950,50,30\n")).concat(), "not-ascending"),
         ("storm", String::from("0,8,0,0,1,25,280\n"), "bad-line"),
     ] {
         let tracks = cases.keep(text.as_bytes());
@@ -200,6 +201,9 @@ fn exposures(cases: &mut Cases, good: &Value) {
         ("numbers out of range", "lat,lon,value\n90.5,2,5\n", "out-of-range"),
         ("numbers out of range", "lat,lon,value\n1,400,5\n", "out-of-range"),
         ("numbers out of range", "lat,lon,value\n1,2,1e300\n", "out-of-range"),
+        ("unknown perils", "lat,lon,value,LocDed6All,LocPeril\n1,2,5,1,WCT\n", "unknown-peril"),
+        ("unknown perils", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ;wind\n", "unknown-peril"),
+        ("no exposure", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ\n", "other-peril"),
         ("invalid terms", "lat,lon,value,deductible\n1,2,5,-1\n", "out-of-range"),
         ("invalid terms", "lat,lon,value,deductible\n1,2,5,2%\n", "bad-number"),
         ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,2,2\n", "out-of-range"),

@@ -1,10 +1,8 @@
 //! The `cat_model` kernel: parses the input files, computes rows of the event loss table, or simulates years.
 
-pub mod as241;
 mod footprint;
 mod geo;
 mod perturb;
-pub mod philox;
 mod portfolio;
 mod resample;
 mod wind;
@@ -12,6 +10,7 @@ mod years;
 
 use crate::host::{Host, Stop};
 use crate::math::Simd;
+use crate::random::Generator;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::cell::{Cell, RefCell};
@@ -26,7 +25,6 @@ use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
 use forge_event::Digest;
 use forge_projections::adapter::{Blobs, Fault};
 use perturb::Walk;
-use philox::Key;
 use portfolio::Portfolio;
 
 /// Runs a shard.
@@ -61,7 +59,7 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
             if !(1..=SHARD_CELLS_MAX).contains(&count) || first.checked_add(count).is_none() {
                 return Err(Stop::BadPayload);
             }
-            years::run(&events, event_count, Key::new(seed, stream), first, count, host)
+            years::run(&events, event_count, Generator::new(seed, stream), first, count, host)
         }
     }
 }
@@ -110,7 +108,7 @@ struct Shard {
 
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let Shard { simd, hazard, grid, tracks, portfolio } = shard;
-    let key = Key::new(hazard.seed, hazard.stream);
+    let generator = Generator::new(hazard.seed, hazard.stream);
     let mut rows = Vec::with_capacity(count as usize * ROW_BYTES);
     let mut footprint = Footprint::new(*simd, portfolio, hazard);
     let (mut nodes, mut walk) = (Vec::new(), None);
@@ -122,7 +120,7 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
         }
         let moved = match (&walk, member) {
             (_, 0) => None,
-            (Some(walk), _) => Some(walk.member(&key, track, member)),
+            (Some(walk), _) => Some(walk.member(&generator, track, member)),
             (None, _) => return Err(Stop::BadPayload),
         };
         footprint.add_track(moved.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;

@@ -3,36 +3,32 @@
 //! The first node is shifted. Each step's heading then changes by a running sum of small random turns, and its length
 //! by a random factor.
 //!
-//! Random numbers come from Philox with key `[seed, stream]` and counter `[1 + block, member, track, purpose]`. For
-//! [`PURPOSE_START`], words 0 and 1 are the east and north shifts. For [`PURPOSE_DIRECTION`] and [`PURPOSE_SPEED`],
-//! word `i - 1` perturbs the step to node `i`.
+//! Node `i` uses the Philox block at position `2⁴⁰·track + 2²⁰·member + i`. The two uniforms of node 0 are the east and
+//! north shifts. The two normals of any other node perturb the direction and the speed of the step to it.
 
-use super::as241::normal;
 use super::geo;
-use super::philox::{Key, Words};
+use crate::random::{Generator, normals};
 use alloc::vec::Vec;
 use forge_adapters::cat_model::formats::Perturb;
 use forge_adapters::cat_model::geo::wrapped;
-use forge_adapters::cat_model::tracks::Node;
+use forge_adapters::cat_model::spec::MEMBERS_MAX;
+use forge_adapters::cat_model::tracks::{Node, TRACK_NODES_MAX, TRACKS_MAX};
 
-/// Values of the counter's purpose word.
-pub const PURPOSE_START: u64 = 2;
-pub const PURPOSE_DIRECTION: u64 = 3;
-pub const PURPOSE_SPEED: u64 = 4;
+// No two nodes share a position, and the upper half of the positions is left to the simulated years.
+const _: () = assert!(TRACKS_MAX <= 1 << 23 && MEMBERS_MAX < 1 << 20 && TRACK_NODES_MAX <= 1 << 20);
 
 /// Perturbed tracks are cut off poleward of this latitude.
 pub const LAT_MAX: f64 = 70.0;
 
 /// Autocorrelated uniform variates, from an AR(1) Gaussian process.
-struct CorrelatedUniforms<'a> {
-    words: Words<'a>,
+#[derive(Default)]
+struct CorrelatedUniforms {
     last: Option<f64>,
 }
 
-impl CorrelatedUniforms<'_> {
-    /// Returns the next variate, whose correlation with the previous one is `rho`.
-    fn uniform(&mut self, rho: f64) -> f64 {
-        let fresh = normal(self.words.uniform());
+impl CorrelatedUniforms {
+    /// Returns the next variate, given a `fresh` standard normal. Its correlation with the previous one is `rho`.
+    fn uniform(&mut self, fresh: f64, rho: f64) -> f64 {
         let z = self.last.map_or(fresh, |last| rho * last + libm::sqrt(1.0 - rho * rho) * fresh);
         self.last = Some(z);
         // Standard normal CDF.
@@ -70,24 +66,23 @@ impl Walk {
     }
 
     /// Returns the track of one ensemble member, or no nodes if it starts beyond [`LAT_MAX`]. Only positions change.
-    pub fn member(&self, key: &Key, track: u32, member: u32) -> Vec<Node> {
-        let words = |purpose| Words::new(key, [member.into(), track.into(), purpose]);
+    pub fn member(&self, generator: &Generator, track: u32, member: u32) -> Vec<Node> {
+        let uniforms = |node: u64| generator.uniforms(u64::from(track) << 40 | u64::from(member) << 20 | node);
         let mut moved = Vec::with_capacity(self.legs.len() + 1);
         let Some(first) = self.first else { return moved };
-        let mut start = words(PURPOSE_START);
-        let mut shift = || self.perturb.max_shift_ini * (2.0 * start.uniform() - 1.0);
-        let (east, north) = (shift(), shift());
+        let [east, north] = uniforms(0).map(|u| self.perturb.max_shift_ini * (2.0 * u - 1.0));
         let mut position = (first.lat + north, wrapped(first.lon + east));
         if position.0.abs() > LAT_MAX {
             return moved;
         }
         moved.push(Node { lat: position.0, lon: position.1, ..first });
-        let chain = |purpose| CorrelatedUniforms { words: words(purpose), last: None };
-        let (mut directions, mut speeds) = (chain(PURPOSE_DIRECTION), chain(PURPOSE_SPEED));
+        let (mut directions, mut speeds) = (CorrelatedUniforms::default(), CorrelatedUniforms::default());
         let mut heading_change = 0.0;
-        for Leg { to, bearing, arc, correlations: [direction, speed] } in &self.legs {
-            heading_change += to.dt_h * self.perturb.max_ddirection * (2.0 * directions.uniform(*direction) - 1.0);
-            let longer = 1.0 + self.perturb.max_dspeed_rel * (2.0 * speeds.uniform(*speed) - 1.0);
+        for (Leg { to, bearing, arc, correlations: [direction, speed] }, node) in self.legs.iter().zip(1..) {
+            let fresh = normals(uniforms(node));
+            let (turn, stretch) = (directions.uniform(fresh[0], *direction), speeds.uniform(fresh[1], *speed));
+            heading_change += to.dt_h * self.perturb.max_ddirection * (2.0 * turn - 1.0);
+            let longer = 1.0 + self.perturb.max_dspeed_rel * (2.0 * stretch - 1.0);
             position = geo::destination(position, bearing + heading_change, arc * longer);
             if position.0.abs() > LAT_MAX {
                 break;

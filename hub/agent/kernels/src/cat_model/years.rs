@@ -1,19 +1,17 @@
 //! Simulates annual losses: a Poisson number of events, each sampled in proportion to its rate.
 //!
-//! Random numbers come from Philox with key `[seed, stream]` and counter `[1 + block, year, 0, 5]`. Word 0 determines
-//! the event count by inverting the Poisson CDF. Word `k` selects event `k`: the first whose cumulative rate exceeds
+//! A year's uniforms come in pairs from the Philox blocks at positions `2⁶³ + 2²⁰·year + block`. Uniform 0 determines
+//! the event count by inverting the Poisson CDF. Uniform `k` selects event `k`: the first whose cumulative rate exceeds
 //! `u · total rate`.
 
-use super::philox::{Key, Words};
 use super::{checkpoint, unreadable};
 use crate::host::{Host, Stop};
+use crate::random::Generator;
 use alloc::vec::Vec;
 use forge_adapters::cat_model::elt::{floats, pieces};
 use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, YEAR_BYTES, encode};
 use forge_event::Digest;
 
-/// Value of the counter's purpose word.
-pub const PURPOSE_YEARS: u64 = 5;
 /// Number of years between progress reports.
 const BATCH: u64 = 1024;
 
@@ -24,7 +22,7 @@ const BATCH: u64 = 1024;
 pub fn run(
     events: &Digest,
     count: u64,
-    key: Key,
+    generator: Generator,
     first: u64,
     years: u64,
     host: &mut dyn Host,
@@ -48,7 +46,7 @@ pub fn run(
                 checkpoint(host, year - first, years, &losses)?;
             }
         }
-        losses.extend_from_slice(table.year(&key, year).map(f64::to_le_bytes).as_flattened());
+        losses.extend_from_slice(table.year(&generator, year).map(f64::to_le_bytes).as_flattened());
     }
     host.progress(years, years)?;
     let blob = host.put(&losses)?;
@@ -75,14 +73,15 @@ impl Table {
     }
 
     /// Returns one year's aggregate gross and ground-up loss, summed in sampling order.
-    pub fn year(&self, key: &Key, year: u64) -> [f64; 2] {
-        let mut words = Words::new(key, [year, 0, PURPOSE_YEARS]);
-        let u = words.uniform();
+    pub fn year(&self, generator: &Generator, year: u64) -> [f64; 2] {
+        let first = 1 << 63 | year << 20;
+        let [u, first_event] = generator.uniforms(first);
+        let later_events = (1..).flat_map(|block| generator.uniforms(first | block));
         let count = self.counts.partition_point(|p| *p < u).min(self.counts.len() - 1);
         let all = self.rates.last().copied().unwrap_or(0.0);
         let mut sum = [0.0; 2];
-        for _ in 0..count {
-            let mark = words.uniform() * all;
+        for u in core::iter::once(first_event).chain(later_events).take(count) {
+            let mark = u * all;
             // If the draw rounds up to the total, pick the last event with a nonzero rate.
             let event = if mark < all {
                 self.rates.partition_point(|rate| *rate <= mark)
@@ -129,15 +128,15 @@ mod tests {
     #[test]
     fn zero_total_rate_produces_no_loss() {
         let table = Table::new(Vec::new(), Vec::new()).expect("rates");
-        let key = Key::new(1, 2);
-        assert!((0..100).all(|year| table.year(&key, year) == [0.0; 2]));
+        let generator = Generator::new(1, 2);
+        assert!((0..100).all(|year| table.year(&generator, year) == [0.0; 2]));
     }
 
     #[test]
     fn event_with_zero_rate_is_never_sampled() {
         let table = Table::new([[5.0; 2], [1.0; 2], [7.0; 2]].into(), [0.0, 3.0, 3.0].into()).expect("rates");
-        let key = Key::new(1, 2);
-        let years: Vec<f64> = (0..2000).map(|year| table.year(&key, year)[0]).collect();
+        let generator = Generator::new(1, 2);
+        let years: Vec<f64> = (0..2000).map(|year| table.year(&generator, year)[0]).collect();
         let mean = years.iter().sum::<f64>() / 2000.0;
         assert!((mean - 3.0).abs() < 0.2, "{mean}");
         assert!(years.iter().all(|y| *y <= 20.0));

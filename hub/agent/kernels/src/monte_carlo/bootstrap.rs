@@ -8,7 +8,8 @@
 //! middle two.
 
 use super::draws::Draws;
-use super::evaluator::{Engine, vectorized};
+use super::evaluator::Engine;
+use crate::math::vectorized;
 use alloc::vec;
 use alloc::vec::Vec;
 

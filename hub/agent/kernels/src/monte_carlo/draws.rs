@@ -2,12 +2,11 @@
 //!
 //! Samples 2j and 2j + 1 share one Philox block per random variable, so no word is wasted. Its position is
 //! `2⁴⁰·2k + j` for uniform k, and `2⁴⁰·(2k + 1) + j` for normal k. The block's two words give uniforms u and v, which
-//! are the two samples' values. For normals, the Box–Muller transform turns them into `sqrt(−2 ln u)·cos 2πv` and
-//! `sqrt(−2 ln u)·sin 2πv`, which are independent. Unlike an inverse CDF or a ziggurat, it has no branches.
+//! are the two samples' values. For normals, the two values are [`normals`] of u and v.
 
-use super::evaluator::{LANES, vectorized};
-use super::philox32::Generator;
-use crate::math::{Simd, ln_positive, sin_cos_turns, sqrt};
+use super::evaluator::LANES;
+use crate::math::{Simd, vectorized};
+use crate::random::{Generator, normals, uniform};
 use forge_adapters::monte_carlo::spec::SAMPLES_MAX;
 
 /// A batch may start and end inside a block.
@@ -26,12 +25,6 @@ pub struct Draws {
     pub count: usize,
     words: [[u64; BLOCKS_MAX]; 2],
     pairs: [[f64; 2]; BLOCKS_MAX],
-}
-
-/// Maps a word to (0, 1), as the midpoint of one of 2⁵² equal subintervals. `1 − u` is another such midpoint.
-#[inline(always)]
-fn uniform(word: u64) -> f64 {
-    f64::from_bits(1f64.to_bits() | word >> 12) - (1.0 - f64::EPSILON / 2.0)
 }
 
 impl Draws {
@@ -61,8 +54,7 @@ impl Draws {
             for ((pair, low), high) in self.pairs[..blocks].iter_mut().zip(low.iter()).zip(high.iter()) {
                 *pair = [uniform(*low), uniform(*high)];
                 if NORMAL {
-                    let (radius, (sin, cos)) = (sqrt(-2.0 * ln_positive(pair[0])), sin_cos_turns(pair[1]));
-                    *pair = [radius * cos, radius * sin];
+                    *pair = normals(*pair);
                 }
             }
             plain.copy_from_slice(&self.pairs.as_flattened()[offset..][..plain.len()]);
@@ -70,16 +62,5 @@ impl Draws {
                 *mirrored = if NORMAL { -*value } else { 1.0 - *value };
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn uniform_is_symmetric_and_never_zero_or_one() {
-        assert_eq!([uniform(0), uniform(u64::MAX)], [f64::EPSILON / 2.0, 1.0 - f64::EPSILON / 2.0]);
-        assert_eq!(1.0 - uniform(0x1234_5678_9abc_def0), uniform(!0x1234_5678_9abc_def0));
     }
 }

@@ -21,17 +21,6 @@ pub const LANES: usize = 256;
 /// One value per sample in a batch.
 pub type Lanes = [f64; LANES];
 
-/// Evaluates an expression inside [`Simd::run`].
-macro_rules! vectorized {
-    ($simd:expr, $work:expr) => {
-        $simd.run(
-            #[inline(always)]
-            || $work,
-        )
-    };
-}
-pub(super) use vectorized;
-
 /// A model prepared for evaluation.
 pub trait Engine: Debug {
     /// Writes the value of every lane of the batch that `draws` describes.

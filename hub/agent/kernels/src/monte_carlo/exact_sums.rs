@@ -4,8 +4,8 @@
 //! with vectorized integer arithmetic. In any other batch, each exponent gets a slot that sums values and squares in 128
 //! bits, and the slots are periodically flushed to the superaccumulators. Both ways are exact, so they agree.
 
-use super::evaluator::{LANES, vectorized};
-use crate::math::Simd;
+use super::evaluator::LANES;
+use crate::math::{Simd, vectorized};
 use alloc::boxed::Box;
 use alloc::vec;
 use forge_adapters::exact_sum::{SquareSum, Sum, decompose};

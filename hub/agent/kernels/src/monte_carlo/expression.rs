@@ -1,8 +1,8 @@
 //! A stack machine that evaluates an expression for a whole batch of samples at once.
 
-use super::evaluator::{LANES, Lanes, vectorized};
+use super::evaluator::{LANES, Lanes};
 use super::functions;
-use crate::math::{Simd, exp, ln, sqrt};
+use crate::math::{Simd, exp, ln, sqrt, vectorized};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::{Op, Program};

@@ -9,9 +9,9 @@
 //! Computational Finance 11 (2008) 1-42, with γ₁ = γ₂ = ½.
 
 use super::draws::Draws;
-use super::evaluator::{Engine, LANES, vectorized};
+use super::evaluator::{Engine, LANES};
 use super::paths::Payoff;
-use crate::math::{exp, ln, sqrt};
+use crate::math::{exp, ln, sqrt, vectorized};
 use forge_adapters::monte_carlo::model::Heston;
 
 /// The value of ψ at which the scheme switches from the quadratic to the exponential branch.

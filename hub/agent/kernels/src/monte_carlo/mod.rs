@@ -10,17 +10,16 @@ mod formula;
 pub mod functions;
 mod heston;
 mod paths;
-pub mod philox32;
 mod portfolio;
 mod sketch;
 mod tail;
 
 use crate::host::{Host, Stop};
-use crate::math::Simd;
+use crate::math::{Simd, vectorized};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use draws::Draws;
-use evaluator::{Evaluator, LANES, vectorized};
+use evaluator::{Evaluator, LANES};
 use exact_sums::ExactSums;
 use fine_sketch::FineSketchBuilder;
 use forge_adapters::monte_carlo::bootstrap as column;
@@ -30,6 +29,7 @@ use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::plan;
 use forge_adapters::monte_carlo::summary::{FORMAT, MinMax, Summary};
+use forge_adapters::monte_carlo::tail::SIGNS;
 use sketch::SketchBuilder;
 use tail::TailBuilder;
 
@@ -52,7 +52,7 @@ pub struct ShardRun {
     range: MinMax,
     hist: Option<Histogram>,
     sketch: Option<SketchBuilder>,
-    tail: Option<TailBuilder>,
+    tails: [Option<TailBuilder>; 2],
     fine_sketch: FineSketchBuilder,
 }
 
@@ -82,7 +82,7 @@ impl ShardRun {
             _ => {}
         }
         let cost = plan::cell_cost_ns(&payload.model, payload.antithetic, column.len() as u64);
-        let keep = |k: u64| k.min(payload.count) as usize;
+        let keep = payload.keep.map(|k| k.min(payload.count) as usize);
         // The bootstrap computes one sample at a time.
         let step = if column.is_empty() { BATCH_SAMPLES_MIN } else { 1 };
         let draws = Draws::new(payload.seed, payload.stream, simd);
@@ -94,7 +94,7 @@ impl ShardRun {
             range: MinMax::default(),
             hist: payload.edges.as_ref().map(|edges| Histogram::new(edges.len())),
             sketch: payload.sketch.then(SketchBuilder::default),
-            tail: payload.keep.map(|k| TailBuilder::new(keep(k))),
+            tails: [0, 1].map(|tail| (keep[tail] > 0).then(|| TailBuilder::new(keep[tail], SIGNS[tail]))),
             fine_sketch: FineSketchBuilder::default(),
             payload,
         })
@@ -125,7 +125,7 @@ impl ShardRun {
             sketch.add(values);
             self.fine_sketch.add(values);
         }
-        if let Some(tail) = &mut self.tail {
+        for tail in self.tails.iter_mut().flatten() {
             tail.add(first, values);
         }
     }
@@ -146,7 +146,7 @@ impl ShardRun {
             max: self.range.max(),
             hist: self.hist.clone(),
             sketch: self.sketch.as_ref().map(SketchBuilder::sketch),
-            tail: self.tail.clone().map(TailBuilder::finish),
+            tails: self.tails.clone().map(|tail| tail.map(TailBuilder::finish).unwrap_or_default()),
             fine_sketch: self.fine_sketch.clone().finish(),
         };
         summary.encode()

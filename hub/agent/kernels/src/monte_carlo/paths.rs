@@ -4,8 +4,8 @@
 //! and step i uses normal i.
 
 use super::draws::Draws;
-use super::evaluator::{Engine, LANES, vectorized};
-use crate::math::{exp, ln, sqrt};
+use super::evaluator::{Engine, LANES};
+use crate::math::{exp, ln, sqrt, vectorized};
 use forge_adapters::monte_carlo::model::{self, Gbm, Monitoring, Right};
 
 /// The discounted payoff of a vanilla option.

@@ -1,27 +1,28 @@
-//! Collects the exact upper tail of a shard.
+//! Collects an exact tail of a shard.
 
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::tail::TailValue;
 
-/// Selects the largest values of a shard.
+/// Selects the largest values of a shard, after multiplying them by a sign.
 #[derive(Clone, Debug)]
 pub struct TailBuilder {
     keep: usize,
+    sign: f64,
     kept: Vec<TailValue>,
     /// The smallest value retained, once the tail is full.
     worst: Option<TailValue>,
 }
 
 impl TailBuilder {
-    /// Keeps the `keep` largest values.
-    pub fn new(keep: usize) -> Self {
-        TailBuilder { keep, kept: Vec::with_capacity(2 * keep), worst: None }
+    /// Keeps the `keep` largest values, at least one.
+    pub fn new(keep: usize, sign: f64) -> Self {
+        TailBuilder { keep, sign, kept: Vec::with_capacity(2 * keep), worst: None }
     }
 
     /// Adds consecutive samples starting at `first`, ignoring NaN.
     pub fn add(&mut self, first: u64, values: &[f64]) {
         for (i, value) in values.iter().enumerate() {
-            let kept = TailValue::new(*value, first + i as u64);
+            let kept = TailValue::new(self.sign * value, first + i as u64);
             if self.worst.is_some_and(|worst| kept > worst) || value.is_nan() {
                 continue;
             }
@@ -59,7 +60,7 @@ mod tests {
 
     #[test]
     fn ties_keep_the_lower_sample() {
-        let mut tail = TailBuilder::new(3);
+        let mut tail = TailBuilder::new(3, 1.0);
         tail.add(10, &[1.0, 5.0, 5.0, f64::NAN, 5.0, 5.0, 2.0, 5.0]);
         assert_eq!(samples(&tail.finish()), vec![11, 12, 14]);
     }
@@ -68,7 +69,7 @@ mod tests {
     fn merged_tails_equal_the_tail_of_the_union() {
         let values: Vec<f64> = (0..200).map(|i| f64::from((i * 7919) % 31)).collect();
         let tail = |first: usize, values: &[f64]| {
-            let mut tail = TailBuilder::new(20);
+            let mut tail = TailBuilder::new(20, -1.0);
             tail.add(first as u64, values);
             tail.finish()
         };

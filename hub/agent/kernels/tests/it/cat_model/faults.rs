@@ -38,6 +38,20 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
 }
 
 #[test]
+fn kind_of_vulnerability_curve_is_implied_by_its_fields() {
+    for (given, expected) in [
+        (json!({}), r#"{"kind":"analytic","v_threshold":25.7,"v_half":74.7}"#),
+        (json!({"v_half": 60}), r#"{"kind":"analytic","v_threshold":25.7,"v_half":60.0}"#),
+        (json!({"v": [30], "mdr": [1]}), r#"{"kind":"table","v":[30.0],"mdr":[1.0]}"#),
+    ] {
+        let spec = check(&with("/vulnerability", given)).expect("a valid spec");
+        assert!(spec.contains(expected), "{spec}");
+    }
+    let faults = check(&with("/vulnerability", json!({"v": [30]}))).expect_err("half a table");
+    assert_eq!((faults[0].pointer.as_str(), faults[0].code), ("/spec/vulnerability/mdr", "missing-field"));
+}
+
+#[test]
 fn file_errors_include_the_line_number() {
     for (rows, line) in [("a,0,0,20,-70,60,98,1010,\n", "line 2"), ("a,0,0,20,-70,60,980,1010,\na,1,,20\n", "line 3")] {
         let faults = check(&Job::new(&format!("{HEADER}{rows}"), EXPOSURE, base_spec())).expect_err("a bad line");

@@ -5,11 +5,12 @@ use forge_adapters::Registry;
 use forge_adapters::cat_model::formats::{Parsed, Payload, decode, encode};
 use forge_adapters::cat_model::inputs::HUB_BYTES_MAX;
 use forge_adapters::cat_model::verify;
-use forge_conformance::MemoryHost;
+use forge_conformance::{MemoryHost, TestJob};
 use forge_kernels::cat_model as kernel;
-use forge_kernels::host::Stop;
+use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapters, JobProgress, PlanHints};
 use serde_json::{Value, json};
+use std::ops::Range;
 
 /// Appends comments to a table until it is longer than the hub parses.
 fn padded(table: &str) -> String {
@@ -38,6 +39,39 @@ fn hub_validates_the_start_of_a_large_file_and_a_shard_the_rest() {
     let late = Job::new(TRACKS, &(padded("lat,lon,value\n1,2,3\n") + "1,2,x\n"), base_spec());
     let (code, detail) = late.bench(&[None]).job(None, false).expect_err("a bad line");
     assert!(adapter.is_permanent(code) && detail.starts_with("/spec/exposure: line 67: `value`"), "{code}: {detail}");
+}
+
+#[test]
+fn limits_are_checked_at_submission_if_they_can_be_and_otherwise_before_any_event() {
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let storms = |ids: Range<u32>| -> String {
+        ids.map(|id| format!("{id},0,0,25,-80,950,{id}\n{id},1,200,26,-81,950,{id}\n")).collect()
+    };
+    // The hub sees five of six storms, which span 5 of 6 years.
+    let tracks = padded(&format!("track,node,dt_h,lat,lon,pcen_mb,year\n{}", storms(2000..2005))) + &storms(2005..2006);
+    let job = |spec: Value| Job::new(&tracks, "lat,lon,value\n25,-80,1\n25,-80,\n", spec);
+    for (spec, pointer) in [
+        (json!({"members": 1_000_000}), Some("/spec/members")),
+        (json!({"members": 700_000, "rates": vec![1; 6]}), Some("/spec/members")),
+        (json!({"rates": vec![1; 4]}), Some("/spec/rates")),
+        (json!({"rates": vec![110; 6], "years_simulated": 1}), Some("/spec/rates")),
+        (json!({"years": 0.001, "years_simulated": 1}), Some("/spec/years")),
+        (json!({"dt_h": 0.01}), Some("/spec/dt_h")),
+        (json!({"strict": true}), Some("/spec/exposure")),
+        (json!({"rates": vec![1; 6], "years_simulated": 1}), None),
+    ] {
+        let job = job(spec);
+        let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
+        let faults = adapter.check_inputs(&spec, &job.blobs).err().unwrap_or_default();
+        assert_eq!(faults.first().map(|fault| fault.pointer.as_str()), pointer, "{}: {faults:?}", job.spec);
+    }
+    let late = job(json!({"members": 700_000}));
+    let run = &|payload: &[u8], host: &mut dyn Host| {
+        assert!(matches!(decode(payload), Some(Payload::Parse(_))), "only the parsing stage runs");
+        kernel::run(payload, host)
+    };
+    let (_, detail) = TestJob { run, ..late.bench(&[None]) }.job(None, false).expect_err("too many events");
+    assert!(detail.starts_with("/spec/members: 6 tracks"), "{detail}");
 }
 
 #[test]

@@ -128,7 +128,20 @@ fn storm_catalogue_has_its_own_units_and_years() {
     let loss = aal(&run(&native, json!({"wind": "H80"})));
     let file = storm(0, 3) + &storm(999, 3);
     let header = "Year,Month,TC_number,Time_step,Basin_ID,Latitude,Longitude,Min_pres,MaxWindSpd,RMW,Cat,Land,Dist\n";
+    let of_years = |years: &[u32]| years.iter().map(|year| storm(*year, 3)).collect::<String>();
+    let indexed: String = file.lines().enumerate().map(|(index, row)| format!("{index},{row}\n")).collect();
+    let numbers = "0,1,2,3,4,5,6,7,8,9,10,11,12\n";
     for (text, storms, years) in [
+        // What pandas writes, with and without names, a header and an index.
+        (format!(",{header}{indexed}"), 2.0, 1000.0),
+        (format!(",{numbers}{indexed}"), 2.0, 1000.0),
+        (format!("{numbers}{file}"), 2.0, 1000.0),
+        (indexed, 2.0, 1000.0),
+        // One file out of order, two files sorted together and shuffled, and a regional selection from three.
+        (of_years(&[999, 500, 0, 700]), 4.0, 1000.0),
+        (of_years(&[0, 0, 999, 999]), 4.0, 2000.0),
+        (of_years(&[999, 500, 0, 999, 0, 500]), 6.0, 2000.0),
+        (of_years(&[0, 999, 0, 500, 7, 500]), 6.0, 3000.0),
         (file.clone(), 2.0, 1000.0),
         (format!("{header}{file}{header}{file}"), 4.0, 2000.0),
         (format!("{file}{}{}", storm(0, 5), storm(999, 5)), 4.0, 1000.0),

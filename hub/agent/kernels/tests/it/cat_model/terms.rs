@@ -8,10 +8,14 @@ const ANDREW: &str = "AL041992, ANDREW, 2,\n\
 
 /// Runs a storm that occurs once a year and destroys a quarter of every location, all of which are in Miami.
 fn run(columns: &str, rows: &[&str]) -> Value {
+    job(columns, rows).run()
+}
+
+fn job(columns: &str, rows: &[&str]) -> Job {
     let rows: String = rows.iter().map(|row| format!("25.77,-80.19,{row}\n")).collect();
     let spec = json!({"years": 1, "return_periods": [], "wind_threshold": 0,
         "vulnerability": {"kind": "table", "v": [0], "mdr": [0.25]}});
-    Job::new(ANDREW, &format!("Latitude,Longitude,{columns}\n{rows}"), spec).run()
+    Job::new(ANDREW, &format!("Latitude,Longitude,{columns}\n{rows}"), spec)
 }
 
 #[test]
@@ -50,12 +54,21 @@ fn oed_terms_apply_by_coverage_then_to_property_damage_then_to_the_site() {
 
 #[test]
 fn oed_location_counts_once_and_only_if_it_is_covered_for_wind() {
-    let rows = ["A,1,400,AA1,QEQ,90", "A,1,400,AA1,WW1,10", "B,1,400,WTC;WSS,,", "B,2,400,QQ1,,"];
-    let document = run("AccNumber,LocNumber,BuildingTIV,LocPerilsCovered,LocPeril,LocDed6All", &rows);
-    assert_eq!((aal(&document), aal(&document["ground_up"])), (190.0, 200.0));
-    for text in ["1 location skipped because `LocPerilsCovered`", "1 exposure row skipped for repeating"] {
-        assert!(warning(&document, text).is_some(), "{document}");
-    }
+    let columns = "AccNumber,LocNumber,BuildingTIV,LocPerilsCovered,LocPeril,LocDed6All,LocMinDed6All";
+    let rows = [
+        ["A,1,400,AA1,QEQ,90,5", "A,1,400,AA1,WW1,10,0", "A,1,300,AA1,ORF,20,0"].as_slice(),
+        &["B,1,400,QQ1,QQ1,50,0", "B,1,400,wtc; WSS,,,"],
+        &["B,2,400,QQ1,,,", "B,2,400,OO1,,,"],
+        &["B,3,400,AA1,QEQ,50,0", "B,3,400,AA1,WSS,50,0"],
+    ];
+    let mut strict = job(columns, &rows.concat());
+    strict.spec["strict"] = json!(true);
+    let document = strict.run();
+    assert_eq!((aal(&document), aal(&document["ground_up"])), (90.0 + 100.0 + 100.0, 300.0));
+    let text = "1 location skipped because `LocPerilsCovered`";
+    assert!(warning(&document, text).is_some() && document["warnings"][1].is_null(), "{document}");
+    let twice = run(columns, &["A,1,400,AA1,WW1,10,0", "A,1,400,AA1,WTC,20,0"]);
+    assert!(aal(&twice) == 90.0 && warning(&twice, "1 exposure row skipped for repeating").is_some(), "{twice}");
 }
 
 #[test]

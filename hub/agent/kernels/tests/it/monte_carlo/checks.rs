@@ -20,7 +20,7 @@ const CELLS: ShardLayout = ShardLayout { cells: 300, values: 0, part: None };
 fn spec() -> Spec {
     let spec = json!({"model": "european", "samples": 1000, "seed": 1, "params": {"spot": 100, "strike": 100,
         "rate": 0.05, "dividend_yield": 0, "volatility": 0.2, "maturity": 1, "option": "call"},
-        "outputs": ["hist", "quantiles"], "quantiles": [0.99], "exact_tail": true, "hist": {"edges": [0.0, 10.0, 20.0]}});
+        "outputs": ["hist", "quantiles"], "quantiles": [0.01, 0.99], "exact_tail": true, "hist": {"edges": [0.0, 10.0, 20.0]}});
     Spec::read(&spec, &mut Faults::default()).expect("valid spec")
 }
 
@@ -56,7 +56,7 @@ fn each_manipulation_sets_its_bit() {
     assert_eq!(manipulated(|t| t.sketch.iter_mut().for_each(|s| s.zero += 1)), CHECK_SKETCH);
     assert_ne!(manipulated(|t| t.sketch.iter_mut().for_each(|s| s.shift = 1)), 0);
     assert_eq!(manipulated(|t| t.sketch = None), CHECK_SKETCH);
-    assert_eq!(manipulated(|t| t.min = FloatBits::new(0.5)), CHECK_RANGE);
+    assert_eq!(manipulated(|t| t.min = FloatBits::new(0.5)), CHECK_RANGE | CHECK_TAIL);
     assert_ne!(manipulated(|t| t.max = FloatBits::new(1e6)) & CHECK_RANGE, 0);
     assert_ne!(manipulated(|t| t.max = FloatBits::new(f64::INFINITY)) & CHECK_RANGE, 0);
     let large = |t: &mut Summary| {
@@ -67,11 +67,13 @@ fn each_manipulation_sets_its_bit() {
     assert_ne!(manipulated(large) & CHECK_SUM_BOUNDS, 0);
     assert_eq!(manipulated(|t| t.sum = t.squares.clone()), CHECK_SUM_FORM);
     assert_eq!(manipulated(|t| t.squares = t.sum.clone()), CHECK_CAUCHY_SCHWARZ);
-    assert_eq!(manipulated(|t| t.tail = None), CHECK_TAIL);
-    assert_eq!(manipulated(|t| t.tail.iter_mut().for_each(|t| t.reverse())), CHECK_TAIL);
-    assert_eq!(manipulated(|t| t.tail.iter_mut().for_each(|t| t.truncate(1))), CHECK_TAIL);
-    let foreign = |t: &mut Summary| t.tail.iter_mut().for_each(|t| t[0] = TailValue::new(t[0].value(), 299));
-    assert_eq!(manipulated(foreign), CHECK_TAIL);
+    for tail in [0, 1] {
+        assert_eq!(manipulated(|t| t.tails[tail].clear()), CHECK_TAIL);
+        assert_eq!(manipulated(|t| t.tails[tail].reverse()), CHECK_TAIL);
+        assert_eq!(manipulated(|t| t.tails[tail].truncate(1)), CHECK_TAIL);
+        assert_eq!(manipulated(|t| t.tails[tail][0] = TailValue::new(t.tails[tail][0].value(), 299)), CHECK_TAIL);
+    }
+    assert_eq!(manipulated(|t| t.tails.reverse()), CHECK_TAIL);
     assert_ne!(manipulated(|t| t.min = FloatBits::new(-1.0)) & CHECK_MODEL, 0);
 }
 

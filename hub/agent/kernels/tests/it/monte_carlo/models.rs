@@ -259,7 +259,7 @@ fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>)
     let test_job =
         TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
     let document = test_job.job(None, false).expect("the job succeeds");
-    assert_eq!(test_job.job(Some(3_000), false).as_ref(), Ok(&document), "sharding does not affect the result");
+    assert_eq!(test_job.job(Some(2_500), false).as_ref(), Ok(&document), "sharding does not affect the result");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let field = |name: &str| {
         let list = document["quantiles"].as_array().expect("a list");

@@ -1,39 +1,14 @@
-//! Compares random numbers, elementary functions and statistics with Python.
+//! Compares elementary functions and statistics with Python.
 
 use super::{bits, double, rows};
 use forge_adapters::monte_carlo::document::{mean, standard_error, variance};
 use forge_adapters::monte_carlo::summary::{FORMAT, Summary};
-use forge_kernels::cat_model::{as241, philox};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::exact_sums::ExactSums;
 use serde_json::Value;
 
 fn text<'a>(row: &'a Value, field: &str) -> &'a str {
     row[field].as_str().expect("the field is a string")
-}
-
-#[test]
-fn streams_match_numpy_philox() {
-    for row in rows(include_str!("../../../../../../tests/oracles/data/streams.json")) {
-        let number = |field| text(&row, field).parse::<u64>().expect("a u64");
-        let (key, sample) =
-            (philox::Key::new(number("seed"), number("stream")), row["sample"].as_u64().expect("a u64"));
-        for (w, word) in row["words"].as_array().expect("words").iter().enumerate() {
-            let block = philox::block(&key, [w as u64 / 4 + 1, sample, 0, 0]);
-            assert_eq!(block[w % 4], bits(word.as_str().expect("hex")), "word {w} of {row}");
-        }
-    }
-}
-
-#[test]
-fn uniforms_and_normals_match_cpython() {
-    let rows = include_str!("../../../../../../tests/oracles/data/normals.csv").lines().skip(1);
-    let rows: Vec<Vec<u64>> = rows.map(|row| row.split(',').map(bits).collect()).collect();
-    assert!(rows.len() > 1000);
-    for row in &rows {
-        let uniform = philox::uniform(row[0]);
-        assert_eq!([uniform.to_bits(), as241::normal(uniform).to_bits()], [row[1], row[2]], "word {:x}", row[0]);
-    }
 }
 
 /// Checks each CSV row `name,arguments…,result` against `function`, and returns the number of rows.

@@ -25,9 +25,9 @@ fn every_sample_matches_an_independent_recomputation() {
         assert_eq!(quantiles.len(), 7);
         for (i, found) in quantiles.iter().enumerate() {
             let q = found["q"]["value"].as_f64().expect("a number");
-            assert_eq!(found["exact"], q > 0.5, "the upper tail is exact");
+            assert_eq!(found["exact"], q != 0.5, "both tails are exact");
             let allowed = found["relative_error"]["value"].as_f64().expect("a number");
-            assert!(allowed <= 1.0 / 256.0 && (allowed == 0.0) == (q > 0.5));
+            assert!(allowed <= 1.0 / 256.0 && (allowed == 0.0) == (q != 0.5));
             for (field, list) in [("value", "quantiles"), ("expected_shortfall", "shortfalls")] {
                 let (value, wanted) = (double(hex(&found[field])), doubles(&expected[list][i])[0]);
                 let is_within_bound = (value - wanted).abs() <= allowed * wanted.abs();

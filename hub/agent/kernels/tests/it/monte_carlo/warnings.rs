@@ -52,7 +52,7 @@ fn doubtful_jobs_get_a_warning() {
         (call(json!({"antithetic": true, "quantiles": [0.99]})), "the averages of pairs"),
         (call(json!({"quantiles": [0.5, 0.9999]})), "use at least `samples=250000`"),
         (call(json!({"samples": 10})), "use at least `samples=100`"),
-        (call(json!({"quantiles": [0.01], "exact_tail": true})), "`exact_tail` has no effect"),
+        (call(json!({"quantiles": [0.5], "exact_tail": true})), "`exact_tail` has no effect"),
         (portfolio(json!([[1, 0.3], [0.3, 1]])), "looks like a correlation matrix"),
         (merged(portfolio(json!([[0.04], [0, 0.09]])), json!({"quantiles": [0.99]})), "use `quantiles=0.01`"),
         (expression("z0 / z1"), "a single sample accounts for"),

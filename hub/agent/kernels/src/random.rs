@@ -1,10 +1,10 @@
-//! Philox4x32-10, a counter-based random number generator whose 32-bit multiplications vectorize across counters.
+//! The random numbers of all kernels: Philox4x32-10, and uniform and normal variates from its words.
 //!
+//! Philox is a counter-based generator that passes BigCrush, and whose 32-bit multiplications vectorize across counters.
 //! The key is the seed. The counter's high half is the stream, and its low half a position that the caller assigns.
 //! Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC11, §3.3 and the Random123 known-answer tests.
 
-use super::evaluator::vectorized;
-use crate::math::Simd;
+use crate::math::{Simd, ln_positive, sin_cos_turns, sqrt, vectorized};
 
 const MULTIPLIERS: [u64; 2] = [0xD251_1F53, 0xCD9E_8D57];
 const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
@@ -38,6 +38,12 @@ impl Generator {
         [c[0] & LOW | c[1] << 32, c[2] & LOW | c[3] << 32]
     }
 
+    /// Returns the two independent uniform variates at `position`.
+    #[inline]
+    pub fn uniforms(&self, position: u64) -> [f64; 2] {
+        self.block(position).map(uniform)
+    }
+
     /// Writes the low and the high words of consecutive positions, starting at `first`.
     pub fn fill(&self, simd: Simd, first: u64, low: &mut [u64], high: &mut [u64]) {
         vectorized!(simd, {
@@ -50,9 +56,30 @@ impl Generator {
     }
 }
 
+/// Maps a word to (0, 1), as the midpoint of one of 2⁵² equal subintervals. `1 − u` is another such midpoint.
+#[inline(always)]
+pub fn uniform(word: u64) -> f64 {
+    f64::from_bits(1f64.to_bits() | word >> 12) - (1.0 - f64::EPSILON / 2.0)
+}
+
+/// Turns two uniform variates into the independent standard normals `sqrt(−2 ln u)·cos 2πv` and `sqrt(−2 ln u)·sin 2πv`.
+///
+/// This is the Box–Muller transform. Unlike an inverse CDF or a ziggurat, it has no branches.
+#[inline(always)]
+pub fn normals([u, v]: [f64; 2]) -> [f64; 2] {
+    let (radius, (sin, cos)) = (sqrt(-2.0 * ln_positive(u)), sin_cos_turns(v));
+    [radius * cos, radius * sin]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn uniform_is_symmetric_and_never_zero_or_one() {
+        assert_eq!([uniform(0), uniform(u64::MAX)], [f64::EPSILON / 2.0, 1.0 - f64::EPSILON / 2.0]);
+        assert_eq!(1.0 - uniform(0x1234_5678_9abc_def0), uniform(!0x1234_5678_9abc_def0));
+    }
 
     #[test]
     fn output_matches_random123_known_answers() {

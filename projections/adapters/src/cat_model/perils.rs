@@ -1,0 +1,56 @@
+//! The peril codes of Open Exposure Data (OED), up to version 5.
+
+use super::header::Header;
+use super::table::{Row, fault, is_missing};
+use crate::faults::excerpt;
+use alloc::format;
+use forge_projections::adapter::Fault;
+
+/// The codes that include tropical cyclone wind.
+const WIND: [&str; 4] = ["WTC", "WW1", "WW2", "AA1"];
+const OTHERS: [&str; 43] = [
+    "BB1", "BBF", "BFR", "BSK", "CC1", "CPD", "CSB", "GG1", "MM1", "MNT", "MTR", "OO1", "ORF", "OSF", "PNF", "PP1",
+    "QEQ", "QFF", "QLF", "QLS", "QQ1", "QSL", "QTS", "SBU", "SSD", "VV1", "VVA", "VVE", "VVL", "WEC", "WSS", "XCH",
+    "XHL", "XLT", "XSL", "XTD", "XX1", "XZ1", "ZFZ", "ZIC", "ZSN", "ZST", "ZZ1",
+];
+
+/// What a row of a location file says about tropical cyclone wind, from most to least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Scope {
+    /// The location is covered, and the row's terms apply.
+    Terms,
+    /// The location is covered, but the row's terms are for other perils.
+    Covered,
+    Uncovered,
+}
+
+impl Scope {
+    /// Reads a row, given the columns `LocPerilsCovered` and `LocPeril`. Without codes, either includes all perils.
+    ///
+    /// # Errors
+    /// Fails with `unknown-peril`, because a guess would drop or invent a location or its terms.
+    pub fn read(header: &Header, row: &Row<'_>, columns: [Option<usize>; 2]) -> Result<Scope, Fault> {
+        let [is_covered, has_terms] = columns.map(|at| at.map_or(Ok(true), |at| includes_wind(header, row, at)));
+        Ok(match (is_covered?, has_terms?) {
+            (true, true) => Scope::Terms,
+            (true, false) => Scope::Covered,
+            (false, _) => Scope::Uncovered,
+        })
+    }
+}
+
+fn includes_wind(header: &Header, row: &Row<'_>, at: usize) -> Result<bool, Fault> {
+    if is_missing(row.field(at)) {
+        return Ok(true);
+    }
+    let is_in = |known: &[&str], code: &str| known.iter().any(|known| code.eq_ignore_ascii_case(known));
+    let mut codes = row.field(at).split([';', ',', ' ']).filter(|code| !code.is_empty());
+    if let Some(code) = codes.clone().find(|code| !is_in(&WIND, code) && !is_in(&OTHERS, code)) {
+        let (column, code, wind) = (header.given(at), excerpt(code), WIND.join(", "));
+        let detail = format!(
+            "`{column}` has `{code}`, which is not an OED peril code; those that include tropical cyclone wind are {wind}"
+        );
+        return Err(fault(row.line, "unknown-peril", &detail));
+    }
+    Ok(codes.any(|code| is_in(&WIND, code)))
+}
