@@ -115,6 +115,14 @@ mod tests {
     }
 
     #[test]
+    fn encoder_option_in_the_wrong_object_is_corrected() {
+        let kind = spec_arguments::describe("ffmpeg").expect("a built-in kind");
+        let (pointer, code) = ("#/spec/video/bitrate".into(), "unknown-field".into());
+        let errors = [FieldError { pointer, code, detail: String::new() }];
+        assert_eq!(corrected(&kind, &["video.bitrate=200k".into()], &errors).expect("a correction"), ["bitrate=200k"]);
+    }
+
+    #[test]
     fn other_errors_are_left_to_the_hub() {
         assert_eq!((correct("samples=0"), correct("samples=9 zzzzzz=1")), (None, None));
     }

@@ -6,6 +6,7 @@ use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
 use forge_api::arguments::value;
 use forge_api::readable::digest;
 use forge_event::Digest;
+use forge_projections::adapter::Adapters;
 use serde_json::{Map, Number, Value};
 use std::path::Path;
 
@@ -49,16 +50,39 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
         // The comma in a file name such as `Paris, 2026.mov` is not a list separator.
         let is_upload = text.strip_prefix('@').is_some_and(|file| Path::new(file).is_file());
         let parsed = if is_upload { Value::from(text) } else { value(text) };
-        let value = match parsed {
+        let may_be_empty = |(_, field): &(&str, &Field)| {
+            field.name == key && matches!(&field.value, Type::List(_, count) if count.contains(&0))
+        };
+        let mut value = match parsed {
+            _ if text == "none" && fields.iter().any(may_be_empty) => Value::Array(Vec::new()),
             // The comma in a formula such as `max(z0, 0)` is not a list separator.
             _ if path.last() == Some(&"expression") => text.into(),
             // A single value is accepted where a list is expected.
             one if !one.is_array() && fields.iter().any(is_list) => vec![one].into(),
             value => value,
         };
+        expand_bitrates(path.last().unwrap_or(&key), &mut value);
         insert(&mut spec, &path, value).map_err(|()| Failure::usage(format!("`{key}` is set more than once")))?;
     }
     Ok(spec)
+}
+
+/// Replaces each `bitrate` that has an SI suffix, such as `200k` or `2.5M`, with a number.
+fn expand_bitrates(name: &str, value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| expand_bitrates(name, item)),
+        Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| expand_bitrates(name, value)),
+        Value::String(text) if name == "bitrate" => {
+            let expand = |(suffix, factor): (char, f64)| {
+                let number: f64 = text.to_ascii_lowercase().strip_suffix(suffix)?.parse().ok()?;
+                Some((number * factor).round() as u64)
+            };
+            if let Some(bitrate) = [('k', 1e3), ('m', 1e6), ('g', 1e9)].into_iter().find_map(expand) {
+                *value = bitrate.into();
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Returns the variant that a spec selects.
@@ -79,14 +103,44 @@ fn takes_blob(value: &Type) -> bool {
     }
 }
 
-/// Formats a spec as `key=value` pairs, omitting defaults and abbreviating digests.
+/// Formats a job's spec as `key=value` pairs, omitting what the hub filled in and abbreviating digests.
 pub fn pairs(kind: &str, spec: &Map<String, Value>) -> Vec<String> {
-    let described = describe(kind);
+    let whole = Value::Object(spec.clone());
+    let mut shown = whole.clone();
+    if let Some(adapter) = forge_adapters::Registry.newest(kind)
+        && let Ok(checked) = adapter.check_spec(&whole, None)
+    {
+        let is_same = |other: &Value| adapter.check_spec(other, None).is_ok_and(|other| other.spec == checked.spec);
+        remove_implied(&mut shown, "", &is_same);
+    }
+    pairs_of(kind, &shown, &whole)
+}
+
+/// Formats the fields of `shown` that differ from their declared defaults. `spec` selects the variants.
+fn pairs_of(kind: &str, shown: &Value, spec: &Value) -> Vec<String> {
     let mut pairs = Vec::new();
-    if let Some(kind) = described {
-        add_pairs(&kind, &kind.fields, "", spec, &Value::Object(spec.clone()), &mut pairs);
+    if let (Some(kind), Value::Object(shown)) = (describe(kind), shown) {
+        add_pairs(&kind, &kind.fields, "", shown, spec, &mut pairs);
     }
     pairs
+}
+
+/// Removes each field below JSON pointer `at` that the hub would fill in, which covers the defaults that depend
+/// on other fields.
+fn remove_implied(spec: &mut Value, at: &str, is_same: &dyn Fn(&Value) -> bool) {
+    let fields = spec.pointer(at).and_then(Value::as_object).into_iter().flatten();
+    let names: Vec<String> = fields.map(|(name, _)| name.clone()).collect();
+    for name in names {
+        let mut without = spec.clone();
+        if let Some(fields) = without.pointer_mut(at).and_then(Value::as_object_mut) {
+            fields.retain(|other, _| *other != name);
+        }
+        if is_same(&without) {
+            *spec = without;
+        } else {
+            remove_implied(spec, &format!("{at}/{name}"), is_same);
+        }
+    }
 }
 
 /// Appends the fields of the object at JSON pointer `at`.
@@ -130,8 +184,7 @@ fn add_pairs(
 
 /// Formats an example spec as a command line.
 pub fn example(kind: &str, spec: &Value) -> String {
-    let pairs = with_files(spec).as_object().map(|spec| pairs(kind, spec)).unwrap_or_default();
-    format!("forge submit {kind} {}", pairs.join(" "))
+    format!("forge submit {kind} {}", pairs_of(kind, &with_files(spec), spec).join(" "))
 }
 
 /// Replaces the digests in an example with `@FILE`.
@@ -204,7 +257,6 @@ fn insert(map: &mut Map<String, Value>, path: &[&str], value: Value) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_projections::adapter::Adapters;
     use serde_json::json;
 
     #[test]
@@ -240,6 +292,23 @@ mod tests {
     }
 
     #[test]
+    fn defaults_that_the_hub_filled_in_are_not_shown() {
+        let blob = format!("blake3:{}", "ab".repeat(32));
+        for (kind, line) in [
+            ("monte_carlo", "model=pi samples=9"),
+            ("cat_model", "tracks=BLOB exposure=BLOB"),
+            ("ffmpeg", "input=BLOB video.codec=ffv1"),
+            ("ffmpeg", "input=BLOB crf=20 container=webm"),
+        ] {
+            let typed: Vec<String> = line.split(' ').map(|pair| pair.replace("BLOB", &blob)).collect();
+            let adapter = forge_adapters::Registry.newest(kind).expect("a built-in kind");
+            let checked = adapter.check_spec(&spec(kind, &typed).expect(line).into(), None).expect(line);
+            let shown = pairs(kind, &serde_json::from_slice(&checked.spec).expect("JSON"));
+            assert_eq!(shown.join(" "), line.replace("BLOB", "blake3:abababab…"));
+        }
+    }
+
+    #[test]
     fn formula_stays_a_string_and_model_defaults_only_without_parameters() {
         let read = |pairs: [&str; 2]| spec("monte_carlo", &pairs.map(String::from)).expect("valid arguments");
         assert_eq!(read(["model=expr", "expression=max(z0, 0)"])["params"], json!({"expression": "max(z0, 0)"}));
@@ -255,6 +324,15 @@ mod tests {
         assert_eq!(read["outputs"], json!(["quantiles"]));
         assert_eq!(read["params"], json!({"v0": 0.04}));
         assert_eq!(spec("cat_model", &["members=9".into()]).expect("valid arguments")["members"], json!(9));
+    }
+
+    #[test]
+    fn bitrates_take_a_suffix_and_none_is_an_empty_list() {
+        let read = |pair: &str| Value::Object(spec("ffmpeg", &[pair.into()]).expect("valid arguments"));
+        assert_eq!(read("bitrate=200k"), json!({"video": {"args": {"bitrate": 200_000}}}));
+        assert_eq!(read("video.args.bitrate=2.5M"), json!({"video": {"args": {"bitrate": 2_500_000}}}));
+        assert_eq!(read(r#"audio={"bitrate":"96K"}"#), json!({"audio": [{"bitrate": 96_000}]}));
+        assert_eq!(read("audio=none"), json!({"audio": []}));
     }
 
     #[test]

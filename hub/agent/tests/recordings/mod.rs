@@ -92,6 +92,19 @@ fn lost_packets_lose_only_their_own_frames() {
 }
 
 #[test]
+fn a_single_undecodable_frame_is_reported_where_packets_come_in_pairs() {
+    let Some(dir) = MediaDir::open() else { return };
+    // Packet 40 is the first of the second segment.
+    let cases = [("mpeg4", 40), ("libx264 -flags +ildct", 45), ("libvpx", 13)];
+    for (codec, packet) in cases.into_iter().take(if is_full() { 3 } else { 1 }) {
+        dir.ffmpeg(&format!("-f lavfi -i testsrc2=s=96x64:d=2 -c:v {codec} -g 25 -bf 0 whole.mkv"));
+        dir.ffmpeg(&format!(r"-i whole.mkv -c copy -bsf:v noise=amount=eq(n\,{packet}) source.mkv"));
+        let document = transcode(&dir, "source.mkv", spec(EXACT, "mov"), &[None]);
+        assert!(document["frames"] == 49 && warned(&document, "decoding errors"), "{codec}: {document}");
+    }
+}
+
+#[test]
 fn audio_gaps_become_silence() {
     let Some(dir) = MediaDir::open() else { return };
     record(&dir, "whole.ts", 3, 440, "-streamid 1:300");

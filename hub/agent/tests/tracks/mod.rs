@@ -111,6 +111,20 @@ fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
 }
 
 #[test]
+fn the_range_warning_appears_only_if_the_levels_change() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i color=0xe0e0e0:s=64x48:d=0.08 -vf scale=out_range=pc -pix_fmt yuv420p10le -color_range pc full.mp4");
+    let level = |name: &str| {
+        dir.ffmpeg(&format!("-i {name} -frames:v 1 -pix_fmt rgb24 -f rawvideo raw"));
+        dir.read("raw")[0]
+    };
+    for spec in [json!({"video": {"height": 24}}), json!({"video": {"codec": "ffv1"}, "container": "mov"})] {
+        let document = transcode(&dir, "full.mp4", spec, &[None]);
+        assert_eq!(warned(&document, "full-range"), level("out").abs_diff(0xe0) > 8, "{document}");
+    }
+}
+
+#[test]
 fn hdr_metadata_and_rotation_survive_scaling() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(

@@ -7,7 +7,7 @@ use super::codec::{AudioCodec, Filter, VideoCodec};
 use super::outline::{AudioEncoding, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
 use super::source_size::SourceSize;
 use super::spec::{Deinterlace, Video};
-use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, SegmentFile, Stage, Summary, group};
+use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
 use alloc::vec::Vec;
 use forge_event::{Resources, ShardIndex};
 use forge_projections::adapter::{ShardCosts, UploadLimit};
@@ -37,7 +37,7 @@ const SMALL_SOURCE_BYTES: u64 = 16 * MIB;
 const ASSUMED_FORMAT: &str = "yuv420p10le";
 
 /// Starting ffmpeg or ffprobe.
-const PROCESS_NS: u64 = 150_000_000;
+const PROCESS_NS: u64 = 200_000_000;
 /// The probe's processes and its trial.
 const PROBE_NS: u64 = 2_000_000_000;
 /// Transferring a byte, and demuxing or muxing it.
@@ -46,7 +46,9 @@ const BYTE_NS: u64 = 8;
 const PACKET_NS: u64 = 10_000;
 /// Passing a frame through decoder, filters and encoder, however small.
 const FRAME_NS: u64 = 100_000;
-/// Decoding, including the frames between a keyframe and the start of a segment.
+/// Setting up an encoder and encoding a keyframe, in frames. Measured at 720p: up to 2 for x264 and VP9, 3 for x265 and
+/// 6 for SVT-AV1.
+const START_FRAMES: u64 = 4;
 const DECODE_PIXEL_NS: u64 = 4;
 const DEINTERLACE_PIXEL_NS: u64 = 3;
 /// Opening a segment's file, which decodes its first frame.
@@ -93,14 +95,18 @@ pub fn audio_ns(outline: &Outline) -> u64 {
     }))
 }
 
-/// Returns the size of those output tracks that is known before encoding: PCM, and video with a target bitrate.
-pub fn known_output_bytes(video: &Video, outline: &Outline) -> u64 {
-    let pcm = outline.audio().map(|(_, audio)| match audio.codec {
+/// Returns the size of the output's PCM tracks.
+pub fn pcm_bytes(outline: &Outline) -> u64 {
+    total(outline.audio().map(|(_, audio)| match audio.codec {
         AudioCodec::PcmS16 => samples(audio).saturating_mul(2),
         AudioCodec::PcmS24 => samples(audio).saturating_mul(3),
         _ => 0,
-    });
-    total(pcm.chain([u64::from(video.args.bitrate.unwrap_or(0) / 8) * (outline.duration_us / 1_000_000)]))
+    }))
+}
+
+/// Returns the size of the output's video without compression.
+pub fn uncompressed_bytes(video: &Video, outline: &Outline) -> u64 {
+    (outline.frame_count() * u64::from(video.frames_per_frame())).saturating_mul(bytes_of(&outline.output))
 }
 
 /// Returns an upper bound on the size of everything in the output but the video.
@@ -133,8 +139,13 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
         Stage::Encode { summary, segments, group_len } => {
             // The output is taken to be as large as the source.
             let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
-            let frame = frame_ns(video, &summary.source, &summary.output) + transfer;
-            let segment = |frames: &u32| frame.saturating_mul((*frames).into()).saturating_add(2 * PROCESS_NS);
+            let frame = frame_ns(video, &summary.source, &summary.output);
+            // Each segment starts ffmpeg and ffprobe, and decodes from the previous keyframe.
+            let decoding = FRAME_NS + summary.source.pixels() * DECODE_PIXEL_NS;
+            let preroll = (summary.preroll_frames / summary.segment_count).saturating_mul(decoding);
+            let start = preroll.saturating_add(2 * PROCESS_NS + START_FRAMES * frame);
+            let segment =
+                |own: &Segment| (frame + transfer).saturating_mul(own.frame_count.into()).saturating_add(start);
             return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment))).collect();
         }
         Stage::Mux { summary, files } => {
@@ -229,7 +240,8 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
                 + filter_bytes(video, (summary.source.width, summary.source.height))
                 + encoder_frames(video) * bytes_of(&summary.output);
             let tables = PACKET_BYTES * summary.packet_count + FRAME_ENTRY_BYTES * summary.frame_count;
-            (frames + tables, 2 * segment_bytes(video, summary, segments.iter().copied().max().unwrap_or(0)))
+            let longest = segments.iter().map(|segment| segment.frame_count).max().unwrap_or(0);
+            (frames + tables, 2 * segment_bytes(video, summary, longest))
         }
         Stage::Mux { summary, files } => {
             let inputs = (summary.track_count + 1) * (INPUT_BYTES + PACKET_BYTES * summary.packet_count);
@@ -250,8 +262,8 @@ pub fn uploads(video: &Video, stage: &Stage, shard: ShardIndex) -> UploadLimit {
             UploadLimit { bytes: OUTLINE_BYTES_MAX + INDEX_BYTES_MAX + remuxed_bytes(source), blobs: 3 }
         }
         Stage::Encode { summary, segments, group_len } => {
-            let own = &segments[group(segments, *group_len, shard)];
-            let bytes = total(own.iter().map(|frames| segment_bytes(video, summary, *frames)));
+            let own = group(segments, *group_len, shard);
+            let bytes = total(own.iter().map(|segment| segment_bytes(video, summary, segment.frame_count)));
             UploadLimit { bytes, blobs: own.len() as u64 }
         }
         Stage::Mux { summary, files } => UploadLimit::one_blob(output_bytes(summary, files)),

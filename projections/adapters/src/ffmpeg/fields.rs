@@ -20,7 +20,7 @@ pub fn describe() -> Kind {
         with_default("codec", Type::Enum(&VideoCodec::NAMES), "libx264", "Video encoder. For `webm`, the default is `libvpx-vp9`."),
         optional("args", Type::Variants, "Encoder options. They depend on the codec; see below."),
         optional("width", side(), "Scales to this width after `filters`, keeping the aspect ratio. With `height`, scales to the largest size that fits both.").unit("pixels"),
-        optional("height", side(), "Scales to this height after `filters`, keeping the aspect ratio.").unit("pixels"),
+        optional("height", side(), "Scales to this height after `filters`, keeping the aspect ratio. H.264, HEVC and AV1 need an even size, unless `pix_fmt` has no chroma subsampling.").unit("pixels"),
         with_default("deinterlace", Type::Enum(&["off", "frame", "field"]), "off", "Deinterlaces with `bwdif` before `filters`. `frame` keeps the frame rate; `field` outputs a frame per field, which doubles it."),
         with_default("filters", list(Type::Choice(filters()), 0..=FILTERS_MAX), json!([]), "Filter chain, applied in order. Each item is an object with exactly one filter."),
         optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments, each of which starts with a keyframe. Defaults to a multiple of the encoder's keyframe interval, at least 250 frames. A video has at most 1,000 segments.").unit("frames"),
@@ -49,7 +49,7 @@ pub fn describe() -> Kind {
             optional(
                 "audio",
                 list(Type::Object(track), 0..=TRACKS_MAX),
-                "Audio tracks to include; `[]` for none. Defaults to every source track, as AAC, as Opus in `webm`, or \
+                "Audio tracks to include; `[]` (in the CLI also `none`) for no audio. Defaults to every source track, as AAC, as Opus in `webm`, or \
                 with lossless video as FLAC (PCM in `mov`).",
             ),
             optional(
@@ -116,7 +116,8 @@ fn args(codec: VideoCodec) -> Variant {
     if let Some((default, max)) = codec.crf() {
         let meaning = "Constant rate factor; lower means higher quality.";
         fields.push(with_default("crf", Type::Integer(0..=max), default, meaning));
-        let meaning = "Target average bitrate, encoded in one pass. Replaces `crf`.";
+        let meaning =
+            "Target average bitrate, encoded in one pass. Replaces `crf`. The CLI also accepts `200k` or `2.5M`.";
         fields.push(optional("bitrate", Type::Integer(10_000..=2_000_000_000), meaning).unit("bit/s"));
         if codec != VideoCodec::Vp9 {
             fields.push(optional("qp", Type::Integer(0..=max), "Constant quantization parameter. Replaces `crf`."));

@@ -4,7 +4,8 @@
 //!
 //! 1. **Probe.** One agent lists the source's packets without decoding them, and cuts the video into segments. It also
 //!    runs the *trial*, the whole job on the first few frames, in which ffmpeg decides what it accepts.
-//! 2. **Encode.** Agents encode the segments, and compare their frames with the packet list.
+//! 2. **Encode.** Agents encode the segments, and compare their frames with the packet list. If the output could exceed
+//!    its size limit, a sample of the segments is encoded first, as a stage of its own, to estimate that size.
 //! 3. **Mux.** One agent joins the segments, encodes the audio, copies everything else from the source, and checks the
 //!    timestamps of the output.
 //!
@@ -128,7 +129,7 @@ impl Adapter for Ffmpeg {
         let spec = parse_checked::<Spec>(spec);
         let mut known =
             json::object([("codec", spec.video.codec.name().into()), ("container", spec.container.name().into())]);
-        if let Some(Stage::Encode { summary, segments, group_len }) = plans.get(1).map(|plan| Stage::of(plan)) {
+        if let Some(Stage::Encode { summary, group_len, .. }) = plans.get(1).map(|plan| Stage::of(plan)) {
             let seconds = summary.duration_us as f64 / 1e6;
             let names = |codecs: &[Word]| codecs.iter().map(Word::as_str).collect::<Value>();
             known.extend(json::object([
@@ -139,7 +140,7 @@ impl Adapter for Ffmpeg {
                 ("pix_fmt", summary.source.pix_fmt.as_str().into()),
                 ("audio_streams", names(&summary.audio_codecs)),
                 ("subtitle_streams", names(&summary.subtitle_codecs)),
-                ("segments", segments.len().into()),
+                ("segments", summary.segment_count.into()),
                 ("shard_cells", group_len.into()),
                 ("agent_class", summary.agent_class.into()),
             ]));

@@ -47,6 +47,9 @@ pub struct Outline {
     /// Number of source frames in each segment.
     #[serde(deserialize_with = "at_most::<_, _, SEGMENTS_MAX>")]
     pub segments: Vec<u32>,
+    /// Number of frames between the start of a segment and the keyframe before it, summed over all segments. They are
+    /// decoded but not encoded.
+    pub preroll_frames: u64,
     /// The output's streams, in order.
     #[serde(deserialize_with = "at_most::<_, _, STREAMS_MAX>")]
     pub tracks: Vec<Track>,
@@ -137,6 +140,7 @@ impl Outline {
             && self.packet_count <= u32::MAX.into()
             && (1..=FRAMES_MAX as u64).contains(&self.frame_count())
             && !self.segments.contains(&0)
+            && self.preroll_frames <= self.frame_count() * self.segments.len() as u64
             && self.tracks.iter().filter(|track| matches!(track.role, Role::Video(_))).count() == 1
             && self.tracks.iter().filter(|track| track.role != Role::Attachment).count() <= TRACKS_MAX
     }

@@ -6,13 +6,15 @@ use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::source_size::SourceSize;
 use super::spec::{Spec, Subtitle};
 use super::stages::{
-    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Payload, ProbeResult, SegmentFile, Stage, Summary, Task, group,
+    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Payload, ProbeResult, Segment, SegmentFile, Stage, Summary,
+    Task, group,
 };
 use crate::canonical::parse_checked;
 use crate::encoding;
 use crate::results::Document;
 use crate::results::format::{counted, grouped};
 use crate::shard_results::ShardResults;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -21,29 +23,54 @@ use forge_projections::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan,
 
 /// Maximum number of segments in a shard. Each is a blob of its result.
 const GROUP_LEN_MAX: u64 = 64;
+/// The sample that estimates the output's size has one segment in this many, but at least [`SAMPLE_LEN_MIN`].
+const SAMPLE_STEP: usize = 16;
+const SAMPLE_LEN_MIN: usize = 4;
 /// How far the video's bitrate may be from the target without a warning, in percent.
 const BITRATE_TOLERANCE_PERCENT: u128 = 15;
 
 /// Plans the next stage.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
-    let (stage, shard_count) = match past.stages {
-        [] => (Stage::Probe(SourceSize::read(&spec.input, blobs)?), 1),
-        [probe] => {
-            let (probed, outline) = outline(probe, blobs)?;
-            check_size(estimates::known_output_bytes(&spec.video, &outline))?;
-            let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
-            // A segment takes seconds, so by default each is a shard.
-            let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
-            let shard_count = (outline.segments.len() as u64).div_ceil(group_len);
-            (Stage::Encode { summary, segments: outline.segments, group_len: group_len as u32 }, shard_count)
-        }
-        [_, encode, ..] => {
-            let Stage::Encode { summary, .. } = Stage::of(encode.plan) else { panic!("the second stage encodes") };
-            (Stage::Mux { summary, files: joinable_files(&spec, &encoded_segments(encode))? }, 1)
-        }
+    let Some(probe) = past.stages.first() else {
+        return Ok(Plan {
+            shard_count: 1,
+            last: false,
+            body: Stage::Probe(SourceSize::read(&spec.input, blobs)?).encode(),
+        });
     };
-    Ok(Plan { shard_count, last: matches!(stage, Stage::Mux { .. }), body: stage.encode() })
+    let ((probed, outline), encoded) = (outline(probe, blobs)?, encoded_segments(past.stages));
+    let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
+    check_size(&spec, &outline, &encoded)?;
+    let all = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment { position, frame_count });
+    let mut segments: Vec<Segment> = all.filter(|segment| !encoded.contains_key(&segment.position)).collect();
+    if segments.is_empty() {
+        let files = joinable_files(&spec, &encoded.into_values().collect::<Vec<_>>())?;
+        return Ok(Plan { shard_count: 1, last: true, body: Stage::Mux { summary, files }.encode() });
+    }
+    if encoded.is_empty() && needs_sample(&spec, &outline) {
+        segments = sample(&segments);
+    }
+    // A segment takes seconds, so by default each is a shard.
+    let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
+    let shard_count = (segments.len() as u64).div_ceil(group_len);
+    Ok(Plan {
+        shard_count,
+        last: false,
+        body: Stage::Encode { summary, segments, group_len: group_len as u32 }.encode(),
+    })
+}
+
+/// Whether only encoding can tell if the output fits its limit.
+fn needs_sample(spec: &Spec, outline: &Outline) -> bool {
+    let bytes = estimates::uncompressed_bytes(&spec.video, outline).saturating_add(estimates::pcm_bytes(outline));
+    spec.video.args.bitrate.is_none() && bytes > OUTPUT_BYTES_MAX
+}
+
+/// Divides the segments into equal runs, and returns the middle one of each.
+fn sample(segments: &[Segment]) -> Vec<Segment> {
+    let len = segments.len().div_ceil(SAMPLE_STEP).max(SAMPLE_LEN_MIN).min(segments.len());
+    (0..len).map(|run| segments[(2 * run + 1) * segments.len() / (2 * len)]).collect()
 }
 
 /// Decodes the results of a stage, in shard order.
@@ -58,8 +85,16 @@ fn outline(probe: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(ProbeResult,
     Ok((probed, outline.ok_or_else(|| Fault::new("blob-unreadable", "the probe's outline is invalid"))?))
 }
 
-fn encoded_segments(encode: &FinishedStage<'_>) -> Vec<EncodedSegment> {
-    results::<Vec<EncodedSegment>>(encode).concat()
+/// Returns the results of all encode stages, by position.
+fn encoded_segments(stages: &[FinishedStage<'_>]) -> BTreeMap<usize, EncodedSegment> {
+    let mut encoded = BTreeMap::new();
+    for stage in stages {
+        if let Stage::Encode { segments, .. } = Stage::of(stage.plan) {
+            let positions = segments.iter().map(|segment| segment.position);
+            encoded.extend(positions.zip(results::<Vec<EncodedSegment>>(stage).concat()));
+        }
+    }
+    encoded
 }
 
 fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summary {
@@ -70,6 +105,8 @@ fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summa
         source: outline.source.clone(),
         output: outline.output.clone(),
         frame_count: outline.frame_count(),
+        segment_count: outline.segments.len() as u64,
+        preroll_frames: outline.preroll_frames,
         duration_us: outline.duration_us,
         packet_count: outline.packet_count,
         track_count: outline.tracks.iter().filter(|track| track.role != Role::Attachment).count() as u64,
@@ -80,13 +117,20 @@ fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summa
     }
 }
 
-fn check_size(bytes: u64) -> Result<(), Fault> {
+/// Checks the size of the video and the PCM tracks. The video's is extrapolated from the segments encoded so far, or
+/// else follows from its target bitrate.
+fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedSegment>) -> Result<(), Fault> {
+    let frames: u128 = encoded.keys().map(|position| u128::from(outline.segments[*position])).sum();
+    let bytes: u128 = encoded.values().filter_map(|segment| segment.file).map(|file| u128::from(file.blob.bytes)).sum();
+    let target = u128::from(spec.video.args.bitrate.unwrap_or(0)) * u128::from(outline.duration_us) / 8_000_000;
+    let video = (bytes * u128::from(outline.frame_count())).checked_div(frames).unwrap_or(target);
+    let bytes = u64::try_from(video).unwrap_or(u64::MAX).saturating_add(estimates::pcm_bytes(outline));
     if bytes <= OUTPUT_BYTES_MAX {
         return Ok(());
     }
     let detail = format!(
-        "the output would be {} GiB, which exceeds the limit of {} GiB; lower the bitrate or the resolution, use a \
-        compressed audio codec, or split the input",
+        "the output would be about {} GiB, which exceeds the limit of {} GiB; lower the quality, the bitrate or the \
+        resolution, use a compressed audio codec, or split the input",
         bytes.div_ceil(1 << 30),
         OUTPUT_BYTES_MAX >> 30
     );
@@ -105,9 +149,7 @@ fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<Segmen
     if let Some(warning) = damage(segments).first().filter(|_| spec.strict) {
         return Err(Fault::new("input-damaged", format!("{warning}; upload an intact copy, or use `strict=false`")));
     }
-    let files: Vec<SegmentFile> = encoded.iter().filter_map(|segment| segment.file).collect();
-    check_size(files.iter().map(|file| file.blob.bytes).sum())?;
-    Ok(files)
+    Ok(encoded.iter().filter_map(|segment| segment.file).collect())
 }
 
 /// Returns warnings about the frames that were lost or decoded with errors.
@@ -122,7 +164,7 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
     let mut damaged = segments.iter().filter(|segment| segment.is_damaged);
     if let Some(first) = damaged.next() {
         warnings.push(format!(
-            "the video has decoding errors in {} (first near {}); affected frames may show artifacts",
+            "the video has decoding errors in {} (first near {}); affected frames may be missing or show artifacts",
             counted(1 + damaged.count() as u64, "segment"),
             time(first)
         ));
@@ -144,9 +186,10 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
 pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
     let (agent_class, task) = match stage {
         Stage::Probe(_) => (String::new(), Task::Probe),
-        Stage::Encode { summary, segments, group_len } => {
-            (summary.agent_class, Task::Encode { probed: summary.probed, segments: group(&segments, group_len, shard) })
-        }
+        Stage::Encode { summary, segments, group_len } => (
+            summary.agent_class,
+            Task::Encode { probed: summary.probed, segments: group(&segments, group_len, shard).into() },
+        ),
         Stage::Mux { summary, files } => (summary.agent_class, Task::Mux { probed: summary.probed, files }),
     };
     Payload { format: FORMAT, spec: spec.into(), agent_class, task }
@@ -168,8 +211,9 @@ pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
 /// Writes the result document.
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
-    let [probe, encode, mux] = past.stages else { panic!("a job has three stages") };
-    let ((_, outline), segments) = (outline(probe, blobs)?, encoded_segments(encode));
+    let [probe, encode @ .., mux] = past.stages else { panic!("a job has at least three stages") };
+    let (_, outline) = outline(probe, blobs)?;
+    let segments: Vec<EncodedSegment> = encoded_segments(encode).into_values().collect();
     let files: Vec<SegmentFile> = segments.iter().filter_map(|segment| segment.file).collect();
     let muxed: MuxResult = results(mux).remove(0);
     let mut warnings = [outline.warnings.clone(), damage(&segments)].concat();

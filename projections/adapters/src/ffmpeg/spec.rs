@@ -1,6 +1,6 @@
 //! The spec of an `ffmpeg` job.
 //!
-//! Only rules that hold for every source and every ffmpeg release are checked here. The probe's trial decides the rest.
+//! Only rules that need no knowledge of the source are checked here. The probe's trial decides the rest.
 
 use super::codec::{AudioCodec, Container, Filter, VideoCodec, Word};
 use super::fields::describe;
@@ -107,9 +107,15 @@ impl Spec {
                 fault.code = "out-of-range";
             }
         }
+        for fault in faults.iter_mut().filter(|fault| fault.code == "wrong-type") {
+            if ["/spec/audio", "/spec/audio/0"].contains(&fault.pointer.as_str()) {
+                fault.fix = Some(r#"use `audio=[]` for no audio, or `'audio=[{"track":0,"codec":"copy"}]'`"#.into());
+            }
+        }
         let mut spec: Spec = read?;
         spec.video.args.check(spec.video.codec, &value["video"]["args"], faults);
         spec.video.check_filters(faults);
+        spec.video.check_size(faults);
         spec.check_audio(faults);
         if spec.container == Container::Webm {
             spec.check_webm(faults);
@@ -183,6 +189,26 @@ impl Video {
             Filter::Scale(width, height) => Some((*width, *height)),
             _ => None,
         })
+    }
+
+    /// Rejects an odd `width` or `height` that the encoder cannot subsample. If both are given, they are only bounds.
+    fn check_size(&self, faults: &mut Faults) {
+        let filtered = self.filters.iter().rev().find_map(|filter| match filter {
+            Filter::Format(format) => Some(format),
+            _ => None,
+        });
+        let format = self.args.pix_fmt.as_ref().or(filtered).map_or("yuv420p", Word::as_str);
+        let (name, side, is_subsampled) = match (self.width, self.height) {
+            (Some(width), None) => ("width", width, format.starts_with("yuv42")),
+            (None, Some(height)) => ("height", height, format.starts_with("yuv420")),
+            _ => return,
+        };
+        if side % 2 == 1 && is_subsampled && !matches!(self.codec, VideoCodec::Vp9 | VideoCodec::Ffv1) {
+            let detail = format!("`{}` needs an even {name} with chroma subsampling, got {side}", self.codec.name());
+            let has_444 = self.codec.pixel_formats().contains(&"yuv444p");
+            let fix = format!("use `video.{name}={}`{}", side - 1, if has_444 { " or `pix_fmt=yuv444p`" } else { "" });
+            faults.add(format!("/spec/video/{name}"), "out-of-range", detail, &fix);
+        }
     }
 
     fn check_filters(&self, faults: &mut Faults) {

@@ -6,7 +6,6 @@ use super::source_size::SourceSize;
 use crate::encoding;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +28,8 @@ pub struct BlobRef {
 pub enum Stage {
     /// One shard lists the source's packets and runs the trial.
     Probe(SourceSize),
-    /// Each shard encodes `group_len` consecutive segments. `segments` has the frame count of each.
-    Encode { summary: Summary, segments: Vec<u32>, group_len: u32 },
+    /// Each shard encodes `group_len` of `segments`, which are all of the video's, a sample of them, or the rest.
+    Encode { summary: Summary, segments: Vec<Segment>, group_len: u32 },
     /// One shard joins the segments and adds all other tracks.
     Mux { summary: Summary, files: Vec<SegmentFile> },
 }
@@ -50,10 +49,19 @@ impl Stage {
     }
 }
 
-/// Returns the positions of the segments that an encode shard works on.
-pub fn group(segments: &[u32], group_len: u32, shard: ShardIndex) -> Range<usize> {
+/// A span of the video that is encoded on its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Segment {
+    /// Index into [`Outline::segments`](super::outline::Outline::segments).
+    pub position: usize,
+    /// Number of source frames.
+    pub frame_count: u32,
+}
+
+/// Returns the segments that an encode shard works on.
+pub fn group(segments: &[Segment], group_len: u32, shard: ShardIndex) -> &[Segment] {
     let first = shard as usize * group_len as usize;
-    first..segments.len().min(first + group_len as usize)
+    &segments[first..segments.len().min(first + group_len as usize)]
 }
 
 /// The part of the outline that prices, reservations and metadata need, since they cannot read blobs.
@@ -65,6 +73,9 @@ pub struct Summary {
     pub source: FrameFormat,
     pub output: FrameFormat,
     pub frame_count: u64,
+    pub segment_count: u64,
+    /// See [`Outline::preroll_frames`](super::outline::Outline::preroll_frames).
+    pub preroll_frames: u64,
     pub duration_us: u64,
     pub packet_count: u64,
     /// Number of output streams other than attachments.
@@ -104,7 +115,7 @@ pub enum Task {
     /// Result: [`ProbeResult`].
     Probe,
     /// Result: a list of [`EncodedSegment`].
-    Encode { probed: ProbeResult, segments: Range<usize> },
+    Encode { probed: ProbeResult, segments: Vec<Segment> },
     /// Result: [`MuxResult`].
     Mux { probed: ProbeResult, files: Vec<SegmentFile> },
 }
@@ -128,7 +139,7 @@ pub struct EncodedSegment {
     /// Source frames minus decoded frames. Where packets have no PTS, the decoder's delay moves frames into the next
     /// segment, so only the sum over all segments is meaningful.
     pub frames_lost: i32,
-    /// Whether the decoder concealed errors.
+    /// Whether the decoder concealed errors, or rejected a packet that `frames_lost` may not count.
     pub is_damaged: bool,
     /// Output time of the first lost frame, or else of the segment's start.
     pub time_ms: u64,

@@ -2,7 +2,9 @@
 
 use super::outline::{FRAMES_MAX, Outline};
 use super::source_size::{BOXES_MAX, boxes};
-use super::stages::{BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Stage, group};
+use super::stages::{
+    BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Segment, Stage, group,
+};
 use crate::encoding::decode;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
@@ -68,14 +70,14 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
         Stage::Probe(_) => bit(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
         Stage::Encode { segments, group_len, .. } => {
             let Some(encoded) = decode::<Vec<EncodedSegment>>(result) else { return CHECK_FORM };
-            let planned = &segments[group(segments, *group_len, shard)];
-            let adds_up = |(segment, planned): (&EncodedSegment, &u32)| {
+            let planned = group(segments, *group_len, shard);
+            let adds_up = |(segment, planned): (&EncodedSegment, &Segment)| {
                 let frames = segment.file.map_or(0, |file| i64::from(file.frame_count));
                 // Two packets may be the fields of one frame, but any other missing frame must be reported.
                 let accounted = 2 * frames + 1 + 2 * i64::from(segment.frames_lost);
                 (frames > 0) == segment.file.is_some()
                     && frames <= 4 * FRAMES_MAX as i64
-                    && accounted >= i64::from(*planned)
+                    && accounted >= i64::from(planned.frame_count)
             };
             let is_too_large = encoded.iter().filter_map(|s| s.file).any(|file| file.blob.bytes > OUTPUT_BYTES_MAX);
             bit(encoded.len() != planned.len() || !encoded.iter().zip(planned).all(adds_up), CHECK_FRAMES)

@@ -91,6 +91,13 @@ fn specs(cases: &mut Cases, good: &Value) {
             ("/video/args", json!("-crf 20"), "", "wrong-type"),
         ],
     );
+    cases.of(KIND, &x264).fields(
+        "odd frame size",
+        [("/video/height", json!(721), "", "out-of-range"), ("/video/width", json!(641), "", "out-of-range")],
+    );
+    cases.of(KIND, good).accepted("an odd height in ffv1", "/video/height", json!(721));
+    let full_chroma = with(&x264, "/video/args", json!({"pix_fmt": "yuv444p"}));
+    cases.of(KIND, &full_chroma).accepted("an odd height in 4:4:4", "/video/height", json!(721));
     let lossy = with(good, "/video/args", json!({"lossless": false}));
     cases.of(KIND, good).spec("lossy ffv1", lossy, "/video/args/lossless", "out-of-range");
 }

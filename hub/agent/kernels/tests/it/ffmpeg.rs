@@ -4,7 +4,7 @@ use forge_adapters::encoding::{decode, encode};
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
-use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, ProbeResult, SegmentFile};
+use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Payload, ProbeResult, SegmentFile, Stage, Task};
 use forge_conformance::MemoryBlobs;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_projections::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints};
@@ -50,12 +50,19 @@ impl Job {
         bits
     }
 
-    /// Finishes the encode stage, and plans the mux stage.
-    fn encode(&mut self, segment: impl Fn(u64) -> EncodedSegment) -> Result<Plan, Fault> {
-        let plan = self.plan()?;
-        let results = (0..plan.shard_count).map(|shard| encode(&vec![segment(shard)])).collect();
-        self.stages.push((plan, results));
-        self.plan()
+    /// Finishes the encode stages with a result for each segment's position, and plans the mux stage.
+    fn encode(&mut self, segment: impl Fn(usize) -> EncodedSegment) -> Result<Plan, Fault> {
+        let mut plan = self.plan()?;
+        while !plan.last {
+            let Stage::Encode { segments, .. } = Stage::of(&plan.body) else { panic!("expected an encode stage") };
+            self.stages.push((plan, segments.iter().map(|own| encode(&vec![segment(own.position)])).collect()));
+            plan = self.plan()?;
+        }
+        Ok(plan)
+    }
+
+    fn shard_counts(&self) -> Vec<u64> {
+        self.stages.iter().map(|(plan, _)| plan.shard_count).collect()
     }
 }
 
@@ -90,6 +97,7 @@ fn outline(others: Vec<Track>) -> Outline {
         last_frame_us: None,
         packet_count: 250_000,
         segments: vec![250; SEGMENTS_MAX],
+        preroll_frames: 0,
         tracks: [vec![track(Role::Video(Vec::new()))], others].concat(),
         warnings: Vec::new(),
     }
@@ -138,8 +146,45 @@ fn an_output_that_is_known_to_be_too_large_fails_before_encoding() {
 }
 
 #[test]
+fn at_constant_quality_an_output_that_is_too_large_fails_after_a_sample() {
+    let mut job = Job::new(json!({}));
+    job.probe(&outline(Vec::new()));
+    // Only the second half is hard to compress.
+    let fault = job.encode(|position| segment(if position < 500 { 9 } else { 150 << 20 })).expect_err("73 GiB");
+    assert_eq!((fault.code, job.shard_counts()), ("output-too-large", vec![1, 63]));
+}
+
+#[test]
+fn a_sample_is_taken_only_if_needed_and_becomes_part_of_the_output() {
+    let bitrate = json!({"video": {"args": {"bitrate": 1_000_000}}});
+    for (spec, count, shards) in
+        [(json!({}), 100, &[1, 7, 93][..]), (json!({}), 50, &[1, 50]), (bitrate, 100, &[1, 100])]
+    {
+        let mut job = Job::new(spec);
+        job.probe(&Outline { segments: vec![250; count], ..outline(Vec::new()) });
+        let plan = job.encode(|position| segment(position as u64)).expect("a plan");
+        let Stage::Mux { files, .. } = Stage::of(&plan.body) else { panic!("expected the mux stage") };
+        assert!(files.iter().map(|file| file.blob.bytes).eq(0..count as u64), "{files:?}");
+        assert_eq!(job.shard_counts(), shards);
+        let payload = Payload::decode(&Ffmpeg.payload(&job.spec, &job.stages[1].0.body, 0)).expect("a payload");
+        let Task::Encode { segments, .. } = payload.task else { panic!("expected an encode task") };
+        assert_eq!(segments[0].position, if shards.len() == 3 { 7 } else { 0 });
+    }
+}
+
+#[test]
+fn a_segment_of_one_frame_pays_for_its_start_and_its_preroll() {
+    let seconds = |preroll: u64| {
+        let mut job = Job::new(json!({}));
+        job.probe(&Outline { segments: vec![1; 250], preroll_frames: 250 * preroll, ..outline(Vec::new()) });
+        Ffmpeg.shard_cost_ns(&job.spec, &job.plan().expect("a plan")) as f64 / 1e9
+    };
+    assert!(seconds(0) > 0.8 && seconds(125) > seconds(0) + 1.0, "{} {}", seconds(0), seconds(125));
+}
+
+#[test]
 fn segments_that_cannot_be_joined_fail_the_job() {
-    let code = |segment: &dyn Fn(u64) -> EncodedSegment| {
+    let code = |segment: &dyn Fn(usize) -> EncodedSegment| {
         let mut job = Job::new(json!({"strict": true}));
         job.probe(&outline(Vec::new()));
         job.encode(segment).err().map(|fault| fault.code)
@@ -150,7 +195,7 @@ fn segments_that_cannot_be_joined_fail_the_job() {
     );
     assert_eq!(code(&|shard| EncodedSegment { frames_lost: (shard == 7).into(), ..segment(9) }), Some("input-damaged"));
     assert_eq!(code(&|_| EncodedSegment { file: None, ..segment(9) }), Some("no-frames"));
-    assert_eq!(code(&|_| segment(1 << 30)), Some("output-too-large"));
+    assert_eq!(code(&|position| segment(if position == 0 { 64 << 30 } else { 9 })), Some("output-too-large"));
 }
 
 #[test]
@@ -159,6 +204,7 @@ fn invalid_results_are_rejected() {
     for bad in [
         Outline { segments: vec![250, 0], ..good.clone() },
         Outline { segments: vec![251; SEGMENTS_MAX], ..good.clone() },
+        Outline { preroll_frames: u64::MAX, ..good.clone() },
         Outline { duration_us: 0, ..good.clone() },
         Outline { tracks: Vec::new(), ..good.clone() },
         Outline { warnings: vec!["\u{1b}[2J".into()], ..good.clone() },

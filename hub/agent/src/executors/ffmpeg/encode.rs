@@ -6,13 +6,13 @@
 use super::ffprobe::Written;
 use super::index::{Access, Index};
 use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
-use super::tool::{self, INPUT, Meter, ToolError};
+use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
 use crate::runner::Scratch;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::outline::{Outline, Role};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
-use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, SegmentFile};
+use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use serde::{Deserialize, Serialize};
@@ -40,20 +40,21 @@ pub fn run(
     spec: &Spec,
     outline: &Outline,
     probed: &ProbeResult,
-    segments: Range<usize>,
+    segments: &[Segment],
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
     let source: Option<SourceVideo> = encoding::decode(&host.blobs().whole(&probed.index, INDEX_BYTES_MAX)?);
     let source = source.filter(|source| source.index.is_valid()).ok_or(Stop::BadPayload)?;
     let encoder = Encoder::new(spec, outline, &source);
-    if encoder.times.len() as u64 != outline.frame_count() || segments.end > outline.segments.len() {
+    let is_outlined = |segment: &Segment| outline.segments.get(segment.position) == Some(&segment.frame_count);
+    if encoder.times.len() as u64 != outline.frame_count() || !segments.iter().all(is_outlined) {
         return Err(Stop::BadPayload);
     }
     let (scratch, input) = (Scratch::for_shard(host)?, probed.remuxed.unwrap_or(spec.input));
     let (mut encoded, count) = (Vec::new(), segments.len() as u64);
     for (done, segment) in (0..).zip(segments) {
-        let first = outline.segments[..segment].iter().sum::<u32>() as usize;
-        let frames = first..first + outline.segments[segment] as usize;
+        let first = outline.segments[..segment.position].iter().sum::<u32>() as usize;
+        let frames = first..first + segment.frame_count as usize;
         let total = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
         let meter = Meter::frames(total, 950 * done / count..950 * (done + 1) / count);
         encoded.push(encoder.encode(frames, &input, &meter, &scratch, host)?);
@@ -159,8 +160,14 @@ impl<'a> Encoder<'a> {
         scratch: &Scratch,
         host: &mut dyn Host,
     ) -> Result<Attempt, Stop> {
-        let ended = tool::ffmpeg(&self.command(frames, seek_us, "-v warning"), scratch, meter.clone(), host)?;
-        let is_damaged = tool::is_logged(&["corrupt decoded frame"], scratch)?;
+        let command = self.command(frames, seek_us, "-v level+info -nostats");
+        let ended = tool::ffmpeg(&command, scratch, meter.clone(), host)?;
+        // A seek can cause errors in an intact stream. Real ones before the first frame are seen by the previous
+        // segment, which decodes up to that frame.
+        let is_logged = if frames.start == 0 { tool::is_logged } else { tool::is_logged_during_output };
+        // Where packets come in pairs, the timestamps cannot show that a single frame is missing.
+        let has_rejected_packets = self.source.has_packet_pairs && is_logged(&DECODING_ERRORS, scratch)?;
+        let is_damaged = has_rejected_packets || tool::is_logged(&["corrupt decoded frame"], scratch)?;
         let mut attempt = Attempt { is_damaged, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
             ended.map_err(|error| error.into_stop("encode-failed"))?;

@@ -118,13 +118,7 @@ impl Index {
     /// Unless `is_exact`, there is no cut long after a keyframe, and a short remainder joins the last segment.
     pub fn segments(&self, length: usize, is_exact: bool) -> Vec<u32> {
         let times = self.times();
-        let mut keys: Vec<i64> = self.entries.iter().filter(|entry| entry.is_key).map(|entry| entry.time).collect();
-        keys.sort_unstable();
-        let position = |time: i64| times.partition_point(|other| *other < time);
-        let preroll = |cut: usize| {
-            let before = &keys[..keys.partition_point(|key| *key <= times[cut])];
-            cut - before.last().map_or(0, |key| position(*key))
-        };
+        let (position, preroll) = (|time: i64| times.partition_point(|other| *other < time), self.preroll(&times));
         let is_worthwhile =
             |cut: &usize| times.len() - cut > length / 4 && preroll(*cut) <= PREROLL_SEGMENTS_MAX * length;
         let candidates = (length..times.len()).step_by(length).filter(|_| self.access != Access::Sequential);
@@ -133,6 +127,23 @@ impl Index {
         let mut bounds: Vec<usize> = [0].into_iter().chain(cuts.take(SEGMENTS_MAX - 1)).chain([times.len()]).collect();
         bounds.dedup();
         bounds.windows(2).map(|pair| (pair[1] - pair[0]) as u32).collect()
+    }
+
+    /// Returns how many frames are decoded only to reach the starts of segments with these frame counts.
+    pub fn preroll_frames(&self, segments: &[u32]) -> u64 {
+        let times = self.times();
+        let starts = segments.iter().scan(0, |next, frames| Some(std::mem::replace(next, *next + *frames as usize)));
+        starts.map(self.preroll(&times)).map(|frames| frames as u64).sum()
+    }
+
+    /// Returns a function from a position in `times` to the number of frames since the previous keyframe.
+    fn preroll<'t>(&self, times: &'t [i64]) -> impl Fn(usize) -> usize + use<'t> {
+        let mut keys: Vec<i64> = self.entries.iter().filter(|entry| entry.is_key).map(|entry| entry.time).collect();
+        keys.sort_unstable();
+        move |frame| {
+            let before = &keys[..keys.partition_point(|key| *key <= times[frame])];
+            frame - before.last().map_or(0, |key| times.partition_point(|time| time < key))
+        }
     }
 
     /// Returns the position in the file of the last keyframe that is shown at or before `time`, unless it is the first.
@@ -202,6 +213,7 @@ mod tests {
         assert_eq!(with_gop(310, 7).segments(100, false), [100, 100, 110]);
         assert_eq!(with_gop(310, 7).segments(100, true), [100, 100, 100, 10]);
         assert_eq!(with_gop(140, 120).segments(10, false), [10, 10, 10, 10, 10, 10, 10, 10, 40, 10, 10]);
+        assert_eq!(with_gop(310, 7).preroll_frames(&[100, 100, 110]), 100 % 7 + 200 % 7);
         assert_eq!(index((0..8).map(|frame| (frame / 2, true))).segments(3, true), [2, 4, 2]);
     }
 

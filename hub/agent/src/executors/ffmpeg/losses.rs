@@ -44,11 +44,14 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     let (video, before, after) = (&spec.video, source.1, output.1);
     let (from, to) = (before.pix_fmt.as_str(), after.pix_fmt.as_str());
     let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
+    // The scaler converts the samples to limited range, so the output is right without the flag.
+    let is_scaled = (video.width.or(video.height).is_some() || video.scaled_sizes().next().is_some())
+        && u64::from(before.width) * u64::from(before.height) != u64::from(after.width) * u64::from(after.height);
     let side_data = SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
     let is_specified = |value: &str| !["", "unknown", "reserved"].contains(&value);
     let is_lost = |before: &str, after: &str| is_specified(before) && !is_specified(after);
     let colour = [
-        (loses_range && from == to, "full-range flag"),
+        (loses_range && from == to && !is_scaled, "full-range flag"),
         (is_lost(&before.color_primaries, &after.color_primaries), "colour primaries"),
         (is_lost(&before.color_transfer, &after.color_transfer), "transfer characteristics"),
     ];

@@ -47,7 +47,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     }
     match payload.task {
         Task::Probe => probe::run(&spec, own_class, host),
-        Task::Encode { probed, segments } => encode::run(&spec, &outline(&probed, host)?, &probed, segments, host),
+        Task::Encode { probed, segments } => encode::run(&spec, &outline(&probed, host)?, &probed, &segments, host),
         Task::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::ffprobe::Written;
 use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
-use super::tool::{self, INPUT, Meter, ToolError};
+use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use crate::runner::Scratch;
 use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
@@ -17,9 +17,6 @@ pub const OUTPUT: &str = "output";
 const LIST: &str = "list";
 /// The layouts that Opus supports. ffmpeg fails to negotiate one by itself.
 const OPUS_LAYOUTS: &str = "mono|stereo|3.0|quad|5.0|5.1|6.1|7.1";
-/// How ffmpeg releases report a packet that cannot be decoded.
-const DECODING_ERRORS: [&str; 4] =
-    ["Error while decoding stream", "Error submitting packet to decoder", "Decoding error", "Error decoding subtitles"];
 /// Segments are placed to the microsecond, which can round them by a tick if there are this many per second.
 const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
 

@@ -91,6 +91,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
             .map(|duration_us| (index.us(last).abs_diff(origin_us), duration_us)),
         packet_count: source.listing.streams.values().map(|packets| packets.count).sum(),
         segments: Vec::new(),
+        preroll_frames: 0,
         tracks: wanted.iter().map(Wanted::preferred).collect(),
         warnings: Vec::new(),
     };
@@ -111,6 +112,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
     (outline.tracks, outline.output) = (tracks, format_of(output_frame));
     outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
+    outline.preroll_frames = video.index.preroll_frames(&outline.segments);
     outline.warnings = findings.into_warnings();
     if !outline.is_valid() {
         return Err(Stop::failed("unsupported-input", "the frame size, duration or packet count exceeds its limit"));

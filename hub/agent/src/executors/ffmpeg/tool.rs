@@ -30,6 +30,14 @@ const LINE_BYTES_MAX: u64 = 4096;
 /// `strerror` messages for `ENOSPC` and `EDQUOT`.
 const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
+/// How ffmpeg releases report a packet that cannot be decoded.
+pub const DECODING_ERRORS: [&str; 4] =
+    ["Error while decoding stream", "Error submitting packet to decoder", "Decoding error", "Error decoding subtitles"];
+/// How `-v level+info` marks a line that reports no problem. Such lines quote the source's tags.
+const INFO: &str = "[info]";
+/// The line that `-v level+info` prints when the first frame reaches the encoder.
+const OUTPUT_STARTED: &str = "[info] Output #0";
+
 /// Demuxers and devices that open other files or URLs, or run scripts.
 const REFERENCING_DEMUXERS: [&str; 16] = [
     "avisynth",
@@ -118,12 +126,24 @@ pub fn lines(name: &str, scratch: &Scratch) -> Result<impl Iterator<Item = Strin
     }))
 }
 
-/// Whether the last run's log contains one of `messages`.
+/// Whether the last run's warnings and errors contain one of `messages`.
 ///
 /// # Errors
 /// Fails if the log cannot be opened.
 pub fn is_logged(messages: &[&str], scratch: &Scratch) -> Result<bool, Stop> {
-    Ok(lines(LOG, scratch)?.any(|line| messages.iter().any(|message| line.contains(message))))
+    Ok(lines(LOG, scratch)?.any(|line| reports(&line, messages)))
+}
+
+/// Like [`is_logged`], but only after the first frame of the output. The run must have used `-v level+info`.
+///
+/// # Errors
+/// Fails if the log cannot be opened.
+pub fn is_logged_during_output(messages: &[&str], scratch: &Scratch) -> Result<bool, Stop> {
+    Ok(lines(LOG, scratch)?.skip_while(|line| !line.starts_with(OUTPUT_STARTED)).any(|line| reports(&line, messages)))
+}
+
+fn reports(line: &str, messages: &[&str]) -> bool {
+    !line.contains(INFO) && messages.iter().any(|message| line.contains(message))
 }
 
 /// Translates ffmpeg's progress reports into the progress of the shard.
@@ -247,7 +267,7 @@ fn run(
 /// Returns a deduplicated log excerpt that keeps the end and the beginning, where the root cause usually is.
 pub fn summarize_log(scratch: &Scratch) -> String {
     let mut lines: Vec<String> = Vec::new();
-    for line in scratch.head(LOG, LOG_BYTES_MAX).lines().map(without_address) {
+    for line in scratch.head(LOG, LOG_BYTES_MAX).lines().filter(|line| !line.contains(INFO)).map(without_address) {
         if !line.is_empty() && !line.starts_with("Last message repeated") && !lines.contains(&line) {
             lines.push(line);
         }
