@@ -2,7 +2,7 @@
 
 use crate::files::Files;
 use crate::log::Fault;
-use crate::machine::{CommittedBatch, Machine};
+use crate::machine::{CommittedBatch, FrozenState, Machine};
 use crate::options::Executor;
 use crate::snapshot::{self, SnapshotFile, SnapshotHead};
 use crate::store::LogStore;
@@ -22,8 +22,6 @@ use tokio::sync::watch;
 const SLICE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of entries per slice.
 const SLICE_ENTRIES_MAX: usize = 512;
-
-type Freeze = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
 /// The last applied entry and the chain head at that point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -193,8 +191,8 @@ impl Applier {
         let (file, head, state) =
             self.executor.offload("forge-snapshot-read", work).await.map_err(|error| self.fail_store(error))?;
         let machine = &self.machine;
-        let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&state)))
-            .unwrap_or_else(|_| Err("the state machine panicked".into()));
+        let restored = catch_unwind(AssertUnwindSafe(|| machine.restore(&mut state.as_slice())))
+            .unwrap_or_else(|_| Err(io::Error::other("the state machine panicked")));
         restored.map_err(|reason| self.halt(format!("cannot restore {}: {reason}", file.name)))?;
         if self.machine.head() != head.head {
             return Err(self.halt(format!("the state in {} does not match its header", file.name)));
@@ -276,7 +274,7 @@ pub fn as_snapshot(file: SnapshotFile, head: SnapshotHead) -> openraft::alias::S
 /// Writes a point-in-time snapshot while later batches continue to be applied.
 pub struct Builder {
     /// The mutex exists only because openraft requires `Sync`.
-    freeze: Mutex<Option<Freeze>>,
+    freeze: Mutex<Option<FrozenState>>,
     meta: SnapshotMeta,
     head: Head,
     store: LogStore,
@@ -293,7 +291,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
         let (head, files, space) = (self.head, self.files.clone(), self.store.space());
         let work = move || {
-            let state = freeze();
+            let mut state = Vec::new();
+            freeze(&mut state)?;
             let head = SnapshotHead::new(log_id, members, head, state.len() as u64);
             snapshot::make_room(&files, head.state_bytes)?;
             let file = space.write(head.state_bytes, || SnapshotFile::write(files.clone(), &head, &state))?;

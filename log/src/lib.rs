@@ -42,7 +42,7 @@ pub const RAFT_TARGET: &str = "openraft";
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
 };
-pub use crate::machine::{CommittedBatch, Machine};
+pub use crate::machine::{CommittedBatch, FrozenState, Machine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options, Timing};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
 pub use crate::role::{PeerStatus, Role, RoleState, Status};

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use forge_event::codec::EventSpans;
 use forge_event::{EventBatch, Head, Term};
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 /// A batch that was committed and extends the hash chain.
@@ -19,7 +20,14 @@ pub struct CommittedBatch {
     pub term: Term,
 }
 
+/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered.
+pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+
 /// The replicated state, implemented by the hub.
+///
+/// It has two parts. The *state* is in memory and goes into every snapshot. The *projection* is on disk and grows with
+/// history, so only snapshots that leave the node carry it. The methods that take a reader or a writer block, and are
+/// called off the Raft thread. Each reader is buffered and ends where the corresponding writer's output ended.
 ///
 /// An error or panic while applying a batch halts the node, because a batch can never be skipped.
 pub trait Machine: Send + Sync + 'static {
@@ -33,11 +41,23 @@ pub trait Machine: Send + Sync + 'static {
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String>;
 
     /// Takes a cheap immutable copy of the state and returns a closure that serializes it on another thread.
-    fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send>;
+    fn freeze(&self) -> FrozenState;
 
     /// Replaces the state with one serialized by [`Machine::freeze`].
     ///
     /// # Errors
-    /// If the bytes cannot be decoded. The node then halts.
-    fn restore(&self, bytes: &[u8]) -> Result<(), String>;
+    /// If the state cannot be read or decoded. The node then halts.
+    fn restore(&self, state: &mut dyn Read) -> io::Result<()>;
+
+    /// Writes a consistent dump of the projection that is at least as new as every local snapshot.
+    ///
+    /// # Errors
+    /// On I/O errors.
+    fn export_projection(&self, out: &mut dyn Write) -> io::Result<()>;
+
+    /// Replaces the projection, atomically and durably, with a dump written by [`Machine::export_projection`].
+    ///
+    /// # Errors
+    /// If the dump cannot be read, decoded or stored. The node then halts.
+    fn import_projection(&self, dump: &mut dyn Read) -> io::Result<()>;
 }

@@ -208,12 +208,20 @@ impl Machine for ObservedMachine {
         Ok(())
     }
 
-    fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn freeze(&self) -> forge_log::FrozenState {
         self.inner.freeze()
     }
 
-    fn restore(&self, bytes: &[u8]) -> Result<(), String> {
-        self.inner.restore(bytes)?;
+    fn export_projection(&self, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+        self.inner.export_projection(out)
+    }
+
+    fn import_projection(&self, dump: &mut dyn std::io::Read) -> std::io::Result<()> {
+        self.inner.import_projection(dump)
+    }
+
+    fn restore(&self, state: &mut dyn std::io::Read) -> std::io::Result<()> {
+        self.inner.restore(state)?;
         let head = self.inner.head();
         let from_peer = self.up.load(Ordering::Relaxed);
         self.trace.count_fault(if from_peer { "snapshot installed" } else { "restart from snapshot" });

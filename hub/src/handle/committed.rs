@@ -2,10 +2,11 @@
 
 use forge_adapters::Registry;
 use forge_event::{Credits, Event, EventIndex, Head};
-use forge_log::{CommittedBatch, Machine};
+use forge_log::{CommittedBatch, FrozenState, Machine};
 use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RecordedBatch, World};
 use std::cell::Cell;
+use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::{broadcast, watch};
 
@@ -107,13 +108,23 @@ impl CommittedWorld {
     }
 }
 
+/// Encodes the state for a snapshot.
+///
+/// # Errors
+/// Fails if `out` does.
+pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
+    out.write_all(&postcard::to_stdvec(world).map_err(io::Error::other)?)
+}
+
 /// Decodes the state from a snapshot.
 ///
 /// # Errors
 /// Fails if the snapshot is malformed.
-pub fn decode(bytes: &[u8]) -> Result<World, String> {
-    let world: World = postcard::from_bytes(bytes).map_err(|e| format!("failed to decode snapshot: {e}"))?;
-    world.check_open_jobs(&Registry).map_err(|error| error.to_string())?;
+pub fn decode(state: &mut dyn Read) -> io::Result<World> {
+    let mut bytes = Vec::new();
+    state.read_to_end(&mut bytes)?;
+    let world: World = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
+    world.check_open_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(world)
 }
 
@@ -150,13 +161,21 @@ impl Machine for CommittedWorld {
         Ok(())
     }
 
-    fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn freeze(&self) -> FrozenState {
         let world = self.read(World::clone);
-        Box::new(move || postcard::to_stdvec(&world).expect("postcard can encode every state"))
+        Box::new(move |out| encode(&world, out))
     }
 
-    fn restore(&self, bytes: &[u8]) -> Result<(), String> {
-        let world = decode(bytes)?;
+    fn export_projection(&self, _out: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn import_projection(&self, _dump: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn restore(&self, state: &mut dyn Read) -> io::Result<()> {
+        let world = decode(state)?;
         let last = EventIndex(world.head.events);
         *self.world.write().unwrap_or_else(PoisonError::into_inner) = world;
         self.applied.send_replace(last);

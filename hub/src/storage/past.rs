@@ -298,7 +298,7 @@ async fn load_snapshot(past: &PastStates, moment: Moment, near: u64) -> Option<W
     };
     let saved = hub.log().state_between(EventIndex(near + SNAPSHOT_EVENTS), upto);
     let saved = saved.inspect_err(|error| warn!(%error, "failed to read snapshot; replaying from an earlier state"));
-    let world = committed::decode(&saved.ok()??).ok()?;
+    let world = committed::decode(&mut saved.ok()??.as_slice()).ok()?;
     let copy = world.clone();
     // A state loaded from disk shares no memory with the cached ones, so drop them.
     let empty = Cache::new(past.budget.memory().past_bytes());

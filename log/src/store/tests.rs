@@ -37,10 +37,16 @@ impl Machine for Nothing {
     fn fold(&self, _batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         Ok(())
     }
-    fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
-        Box::new(Vec::new)
+    fn freeze(&self) -> crate::FrozenState {
+        Box::new(|_| Ok(()))
     }
-    fn restore(&self, _bytes: &[u8]) -> Result<(), String> {
+    fn restore(&self, _state: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+    fn export_projection(&self, _out: &mut dyn io::Write) -> io::Result<()> {
+        Ok(())
+    }
+    fn import_projection(&self, _dump: &mut dyn io::Read) -> io::Result<()> {
         Ok(())
     }
 }

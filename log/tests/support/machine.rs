@@ -2,7 +2,8 @@
 
 use forge_event::codec::encode_batch;
 use forge_event::{Digest, EventBatch, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
-use forge_log::{CommittedBatch, Machine};
+use forge_log::{CommittedBatch, FrozenState, Machine};
+use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Counts events, and optionally runs a callback after each fold.
@@ -53,25 +54,35 @@ impl Machine for Tally {
         Ok(())
     }
 
-    fn freeze(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+    fn freeze(&self) -> FrozenState {
         let counted = self.counted();
-        Box::new(move || {
+        Box::new(move |out| {
             let mut bytes = counted.head.batches.to_le_bytes().to_vec();
             bytes.extend_from_slice(&counted.head.events.to_le_bytes());
             bytes.extend_from_slice(&counted.head.digest.0);
             bytes.extend_from_slice(&counted.events.to_le_bytes());
-            bytes
+            out.write_all(&bytes)
         })
     }
 
-    fn restore(&self, bytes: &[u8]) -> Result<(), String> {
+    fn restore(&self, state: &mut dyn Read) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        state.read_to_end(&mut bytes)?;
         let number = |at: usize| bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map(u64::from_le_bytes);
         let digest = bytes.get(16..48).and_then(|b| b.try_into().ok()).map(Digest);
         let (Some(batches), Some(events), Some(digest), Some(count)) = (number(0), number(8), digest, number(48))
         else {
-            return Err("the state is truncated".into());
+            return Err(io::Error::other("the state is truncated"));
         };
         *self.lock() = Counted { head: Head { batches, events, digest }, events: count };
+        Ok(())
+    }
+
+    fn export_projection(&self, _out: &mut dyn Write) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn import_projection(&self, _dump: &mut dyn Read) -> io::Result<()> {
         Ok(())
     }
 }
