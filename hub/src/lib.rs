@@ -9,8 +9,9 @@
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
 //! * [`telemetry`]: metrics and log lines
 //! * [`handle`]: [`Hub`] and the committed state
-//! * [`clock`]: time and randomness
+//! * [`blocking`], [`clock`]: threads for blocking work; time and randomness
 
+pub mod blocking;
 pub mod budget;
 pub mod clock;
 pub mod cluster;

@@ -5,7 +5,6 @@
 mod memory;
 
 use forge_event::*;
-use forge_hub::budget::Offload;
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
 use forge_hub::storage::history::{self, History, IndexKey, Search};
@@ -57,7 +56,6 @@ async fn start_core_with(segment_events: u64) -> (Core, Arc<MemoryLog>) {
         transport: Arc::new(NoPeers),
         inbox,
         resources: NodeResources::default(),
-        offload: Offload::Threads,
         stop: CancellationToken::new(),
     });
     (core, log)

@@ -13,6 +13,7 @@ mod tests;
 pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
+use crate::blocking::spawn_blocking;
 use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
 use forge_projections::jobs::Failure;
 use queue::{EXPRESS_BYTES, Queue};
@@ -24,15 +25,6 @@ use tokio_util::sync::CancellationToken;
 /// Maximum running time of one piece of work. Time in the queue does not count.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 const MIB: u64 = 1 << 20;
-
-/// Where work runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Offload {
-    /// On Tokio's blocking thread pool.
-    Threads,
-    /// On the current thread, for the single-threaded simulator.
-    Inline,
-}
 
 /// The size of a node's budget, in bytes.
 ///
@@ -115,21 +107,15 @@ impl WorkError {
 pub struct Budget {
     queue: Arc<Queue>,
     memory: WorkMemory,
-    offload: Offload,
 }
 
 impl Budget {
-    pub fn new(memory: WorkMemory, offload: Offload) -> Budget {
-        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory, offload }
+    pub fn new(memory: WorkMemory) -> Budget {
+        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory }
     }
 
     pub fn memory(&self) -> WorkMemory {
         self.memory
-    }
-
-    /// Returns whether work runs on threads of its own, where it may block.
-    pub fn has_threads(&self) -> bool {
-        self.offload == Offload::Threads
     }
 
     /// Waits for a lane's turn, for work that brings its own thread.
@@ -163,13 +149,8 @@ impl Budget {
                 // Discard the outcome of work that was stopped for lack of memory.
                 meter.shortfall().map_or(Ok(outcome), Err)
             };
-            let outcome = match self.offload {
-                Offload::Inline => attempt(),
-                Offload::Threads => {
-                    let finished = tokio::time::timeout(RUN_TIMEOUT, tokio::task::spawn_blocking(attempt)).await;
-                    finished.map_err(|_| WorkError::TimedOut)?.map_err(|_| WorkError::Panicked)?
-                }
-            };
+            let finished = tokio::time::timeout(RUN_TIMEOUT, spawn_blocking(attempt)).await;
+            let outcome = finished.map_err(|_| WorkError::TimedOut)?.map_err(|_| WorkError::Panicked)?;
             let bytes_max = self.queue.bytes_max();
             match outcome {
                 Ok(outcome) => return Ok(outcome),

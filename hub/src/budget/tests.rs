@@ -71,7 +71,7 @@ fn projects_take_turns_at_large_work() {
 
 #[test]
 fn only_the_project_with_a_full_lane_is_turned_away() {
-    let budget = Budget::new(WorkMemory::default(), Offload::Inline);
+    let budget = Budget::new(WorkMemory::default());
     let full = lane(1, Class::Replay);
     let _running = poll(budget.admit(full)).expect("the queue is empty");
     let mut waiting: Vec<_> = (0..Class::Replay.waiting_max()).map(|_| Box::pin(budget.admit(full))).collect();
@@ -80,9 +80,9 @@ fn only_the_project_with_a_full_lane_is_turned_away() {
     assert!(poll(budget.admit(lane(2, Class::Replay))).is_some_and(|permit| permit.is_ok()));
 }
 
-#[test]
-fn work_runs_again_once_its_reservation_is_free() {
-    let budget = Budget::new(WorkMemory::default(), Offload::Inline);
+#[tokio::test(start_paused = true)]
+async fn work_runs_again_once_its_reservation_is_free() {
+    let budget = Budget::new(WorkMemory::default());
     let other = admitted(&budget.queue, lane(1, Class::Effect), SHARED_BYTES);
     let runs = Arc::new(AtomicU32::new(0));
     let counted = runs.clone();
@@ -90,19 +90,21 @@ fn work_runs_again_once_its_reservation_is_free() {
         counted.fetch_add(1, Ordering::Relaxed);
         meter.watch(&NoBlobs).reserve(100 * MIB, CAUSE).is_ok()
     }));
-    assert_eq!((poll(&mut work), runs.load(Ordering::Relaxed)), (None, 1));
+    // The paused clock advances only when no blocking work is running.
+    let outcome = tokio::time::timeout(Duration::from_secs(1), &mut work).await.ok();
+    assert_eq!((outcome, runs.load(Ordering::Relaxed)), (None, 1));
     drop(other);
-    assert_eq!((poll(&mut work), runs.load(Ordering::Relaxed)), (Some(Ok(true)), 2));
+    assert_eq!((work.await, runs.load(Ordering::Relaxed)), (Ok(true), 2));
 }
 
-#[test]
-fn work_that_can_never_fit_names_the_field_and_the_fix() {
-    let budget = Budget::new(WorkMemory::default(), Offload::Inline);
+#[tokio::test]
+async fn work_that_can_never_fit_names_the_field_and_the_fix() {
+    let budget = Budget::new(WorkMemory::default());
     let work = budget.run(lane(1, Class::Effect), |meter| {
         meter.hold(300 * MIB, MemoryCause { pointer: "/shard_cells", fix: "use larger shards" })?;
         meter.watch(&NoBlobs).reserve(400 * MIB, CAUSE)
     });
-    let (code, detail) = poll(work).expect("nothing else runs").expect_err("the sum is too large").failure("planning");
+    let (code, detail) = work.await.expect_err("the sum is too large").failure("planning");
     assert_eq!(code, MEMORY_EXCEEDED);
     assert_eq!(
         detail,
@@ -113,7 +115,7 @@ fn work_that_can_never_fit_names_the_field_and_the_fix() {
 
 #[tokio::test]
 async fn abandoned_work_stops_and_frees_its_memory() {
-    let budget = Budget::new(WorkMemory::default(), Offload::Threads);
+    let budget = Budget::new(WorkMemory::default());
     let (started, mut has_started) = mpsc::channel(1);
     let endless = budget.run(lane(1, Class::Request), move |meter| {
         let blobs = meter.watch(&NoBlobs);

@@ -51,7 +51,7 @@ pub struct Dispatcher {
     budget: Budget,
     crashes: Arc<CheckCrashes>,
     metrics: Arc<Metrics>,
-    /// `None` on simulated nodes, which do not serve REST.
+    /// `None` if the node cannot grant access to blobs.
     rest: Option<RestAccess>,
     sessions: Sessions,
 }

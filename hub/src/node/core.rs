@@ -1,6 +1,6 @@
 //! The core of a node: the subsystems that also run under the simulator.
 
-use crate::budget::{Budget, Offload, WorkMemory};
+use crate::budget::{Budget, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
 use crate::cluster::upkeep;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of inbound peer links served concurrently.
 const LINKS_MAX: usize = 64;
 
-/// Resources that only a real node has. Simulated nodes use the default.
+/// A node's directories, stores and limits. Simulated nodes have only some of them.
 #[derive(Default)]
 pub struct NodeResources {
     pub log_dir: Option<PathBuf>,
@@ -46,7 +46,6 @@ pub struct CoreParts {
     pub transport: Arc<dyn Transport>,
     pub inbox: Inbox,
     pub resources: NodeResources,
-    pub offload: Offload,
     pub stop: CancellationToken,
 }
 
@@ -65,8 +64,7 @@ pub struct Core {
 
 /// Starts the sequencer, the planner, cluster maintenance and the peer RPC server on the current runtime.
 pub fn start(parts: CoreParts) -> Core {
-    let CoreParts { node, identity, log, committed, clock, metrics, transport, inbox, resources, offload, stop } =
-        parts;
+    let CoreParts { node, identity, log, committed, clock, metrics, transport, inbox, resources, stop } = parts;
     let mut tasks = JoinSet::new();
     let (requests, waiting) = mpsc::channel(sequencer::COMMANDS_WAITING_MAX);
     let (forwarder, forwarding) = peers::forwarder(transport.clone(), log.role());
@@ -88,7 +86,7 @@ pub fn start(parts: CoreParts) -> Core {
     let hub = Hub::new(node, log, committed, clock, adapters, requests, forwarder);
     let peers = Peers::new(hub.clone(), transport.clone(), resources.log_dir);
     let blobs = BlobStore::new(hub.clone(), identity, transport, resources.blobs, resources.bucket);
-    let budget = Budget::new(resources.work_memory, offload);
+    let budget = Budget::new(resources.work_memory);
     let dispatcher = Dispatcher::new(
         hub.clone(),
         blobs.clone(),

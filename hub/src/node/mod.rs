@@ -16,7 +16,6 @@ use self::config::{ConfigError, Listen, NodeFile};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
-use crate::budget::Offload;
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
@@ -337,7 +336,6 @@ async fn open(
         transport: transport.clone(),
         inbox,
         resources,
-        offload: Offload::Threads,
         stop,
     };
     Ok((transport, core::start(parts)))

@@ -6,7 +6,7 @@ use crate::handle::Hub;
 use crate::storage::blobs::View;
 use forge_api::text;
 use forge_event::*;
-use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, MemoryCause, NoBlobs};
+use forge_projections::adapter::{Adapter, Blobs, Fault, FinishedStage, JobProgress, MemoryCause};
 use tokio::runtime::Handle;
 
 /// Maximum length of a failure's message. The leader rejects a longer one, which would leave the effect running.
@@ -26,11 +26,10 @@ pub(super) struct Context<'a> {
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
     let Planner { hub, blobs: store, budget } = planner.clone();
-    // Effects on blocking threads use this runtime for network I/O. Others have no blobs.
-    let runtime = budget.has_threads().then(Handle::current);
+    let runtime = Handle::current();
     let work = move |meter: &Meter| {
-        let view = runtime.clone().map(|runtime| View::new(&store, runtime, meter.stop(), project, Some(effect.job())));
-        let blobs = meter.watch(view.as_ref().map_or(&NoBlobs as &dyn Blobs, |view| view));
+        let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(effect.job()));
+        let blobs = meter.watch(&view);
         let context = Context { hub: &hub, meter, blobs: &blobs };
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),

@@ -3,7 +3,7 @@
 mod log;
 
 use super::init::NoPeers;
-use crate::budget::{Budget, Offload, WorkMemory};
+use crate::budget::{Budget, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
 use crate::handle::Hub;
@@ -56,7 +56,7 @@ pub fn open(file: Bytes, mut world: World) -> Result<(Services, String), forge_e
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));
     let hub = Hub::new(log.status().node, log, committed, clock, &Registry, mpsc::channel(1).0, forwarder);
-    let budget = Budget::new(WorkMemory::default(), Offload::Threads);
+    let budget = Budget::new(WorkMemory::default());
     let services = Services {
         peers: Peers::new(hub.clone(), transport.clone(), None),
         blobs: BlobStore::new(hub.clone(), Arc::new(Identity::generate()), transport, None, None),

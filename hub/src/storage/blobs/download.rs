@@ -2,6 +2,7 @@
 
 use super::bucket::{Parts, StoreError};
 use super::{BlobDir, BlobError, BlobStore, transfer};
+use crate::blocking::spawn_blocking;
 use forge_event::Digest;
 use futures::StreamExt;
 use std::io;
@@ -60,7 +61,7 @@ fn stream_file(dir: Arc<BlobDir>, digest: Digest, range: Option<(u64, u64)>, byt
             let is_last = at + count == end;
             if is_last && hasher.as_ref().is_some_and(|hasher| hasher.finalize().as_bytes() != &digest.0) {
                 tracing::error!(%digest, "blob is corrupt; quarantining it and refetching from another node");
-                let moved = tokio::task::spawn_blocking(move || dir.quarantine(&digest));
+                let moved = spawn_blocking(move || dir.quarantine(&digest));
                 moved.await.map_err(io::Error::other)??;
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "blob is corrupt on disk"));
             }

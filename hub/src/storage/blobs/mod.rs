@@ -86,7 +86,7 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// `dir` is `None` for simulated nodes and exported logs. `bucket` is `None` if blobs are replicated across the nodes.
+    /// `dir` is `None` for exported logs. `bucket` is `None` if blobs are replicated across the nodes.
     pub fn new(
         hub: Hub,
         identity: Arc<Identity>,

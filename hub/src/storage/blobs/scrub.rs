@@ -2,6 +2,7 @@
 
 use super::verify_files::verify_files;
 use super::{BlobDir, BlobError, BlobStore, bucket_upkeep};
+use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
@@ -88,7 +89,7 @@ async fn fetch_missing(store: &BlobStore, dir: &Arc<BlobDir>) -> io::Result<u64>
             }
             Ok(missing)
         };
-        for digest in tokio::task::spawn_blocking(missing).await.map_err(io::Error::other)?? {
+        for digest in spawn_blocking(missing).await.map_err(io::Error::other)?? {
             match store.fetch(digest).await {
                 Ok(_) => fetched += 1,
                 Err(error) => debug!(%digest, %error, "failed to fetch missing blob"),
@@ -111,7 +112,7 @@ async fn remove_damaged(
         let indexed = kv.and_then(|kv| kv.blob_count().ok()).unwrap_or(0);
         Ok::<_, io::Error>((stats, indexed))
     };
-    let (stats, indexed) = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
+    let (stats, indexed) = spawn_blocking(work).await.map_err(io::Error::other)??;
     metrics.blobs_verified.inc_by(stats.verified);
     metrics.blobs_damaged.inc_by(stats.damaged);
     metrics.kv_blobs.set(i64::try_from(indexed).unwrap_or(i64::MAX));
@@ -126,7 +127,7 @@ async fn remove_unrecorded(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<u64> {
         let damaged = listing.damaged()?.into_iter().map(|digest| (digest, Duration::MAX));
         listing.list(now).map(|intact| intact.into_iter().chain(damaged).collect())
     };
-    let old: BTreeSet<Digest> = tokio::task::spawn_blocking(list)
+    let old: BTreeSet<Digest> = spawn_blocking(list)
         .await
         .map_err(io::Error::other)??
         .into_iter()

@@ -2,6 +2,7 @@
 
 use super::dir::Upload;
 use super::{BlobDir, UploadError};
+use crate::blocking::{block_on, spawn_blocking};
 use bytes::Bytes;
 use forge_event::Digest;
 use futures::{Stream, StreamExt};
@@ -9,8 +10,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// An upload arrives in chunks of a few KiB. They are collected into batches of exactly this size, because handing each
@@ -90,7 +91,7 @@ async fn write<T: Send + 'static>(
     let (dir, owner) = (dir.clone(), owner.to_owned());
     let writing = spawn_blocking(move || {
         let mut upload = dir.upload(&owner, digest, from)?;
-        while let Some(part) = queue.blocking_recv() {
+        while let Some(part) = block_on(&Handle::current(), queue.recv()) {
             match part {
                 Some(bytes) => upload.append(&bytes)?,
                 None => return finish(upload),

@@ -1,6 +1,7 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 
 use super::{BlobError, BlobStore, Reservation, StoreError, Writer};
+use crate::blocking::block_on;
 use bytes::Bytes;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
@@ -92,7 +93,7 @@ impl<'h> View<'h> {
     /// work anyway.
     fn retry<T>(&self, mut operation: impl AsyncFnMut() -> Result<T, BlobError>) -> Result<T, BlobError> {
         let deadline = Instant::now() + self.job.map_or(Duration::ZERO, |_| STORAGE_TIMEOUT);
-        self.runtime.block_on(async {
+        block_on(&self.runtime, async {
             loop {
                 match operation().await {
                     result if self.stop.is_cancelled() => return result,

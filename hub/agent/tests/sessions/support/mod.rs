@@ -8,7 +8,6 @@ pub mod memory;
 
 use forge_agent::Fleet;
 use forge_event::*;
-use forge_hub::budget::Offload;
 use forge_hub::cluster::genesis;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
 use forge_hub::{Clock, Hub, Metrics, dispatcher, handle::committed::CommittedWorld};
@@ -82,7 +81,6 @@ impl TestHub {
             transport: Arc::new(NoPeers),
             inbox,
             resources: NodeResources::default(),
-            offload: Offload::Threads,
             stop: stop.clone(),
         };
         let core::Core { hub, dispatcher, tasks, .. } = core::start(parts);

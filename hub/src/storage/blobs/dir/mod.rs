@@ -3,7 +3,7 @@
 //!
 //! All methods block.
 
-use crate::clock::changed_at;
+use crate::clock::{Clock, changed_at};
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
 use forge_protocol::blocks::{BlockHash, BlockHasher};
@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Abandoned uploads are deleted after this long.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -31,6 +31,7 @@ pub struct BlobDir {
     open: Mutex<BTreeSet<String>>,
     /// Recorded blobs with no intact copy on any reachable node.
     lost: Mutex<BTreeSet<Digest>>,
+    simulated: Option<Clock>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +55,14 @@ impl BlobDir {
     /// Fails if the directory cannot be created.
     pub fn open(root: PathBuf) -> io::Result<BlobDir> {
         private_folder(&root)?;
-        let dir = BlobDir { root, open: Mutex::default(), lost: Mutex::default() };
+        let dir = BlobDir { root, open: Mutex::default(), lost: Mutex::default(), simulated: None };
         dir.upload_dir()?;
         Ok(dir)
+    }
+
+    /// Makes the directory that of a simulated node: files are dated by its clock, and are not synced.
+    pub fn simulated(self, clock: Clock) -> BlobDir {
+        BlobDir { simulated: Some(clock), ..self }
     }
 
     /// Returns the directory for partial uploads, recreating it if it has been deleted.
@@ -205,14 +211,20 @@ impl BlobDir {
         Ok(NewBlob { dir: self, temp_file, file, hasher: BlockHasher::starting_at(0) })
     }
 
-    /// Moves a finished file to its final path.
-    fn publish(&self, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
+    /// Makes a finished file durable at its final path.
+    fn publish(&self, file: &GrowingFile, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
         let to = self.path(digest);
         let parent = to.parent().expect("blob paths have a parent");
+        match &self.simulated {
+            None => file.sync_all()?,
+            Some(clock) => File::open(from)?.set_modified(UNIX_EPOCH + Duration::from_millis(clock.now().0))?,
+        }
         fs::create_dir_all(parent)?;
         fs::rename(from, &to)?;
-        sync_folder(parent)?;
-        sync_folder(&self.root)?;
+        if self.simulated.is_none() {
+            sync_folder(parent)?;
+            sync_folder(&self.root)?;
+        }
         self.save_block_hashes(digest, hashes);
         self.lost().remove(digest);
         // The intact copy supersedes any quarantined one.
@@ -385,8 +397,7 @@ impl NewBlob<'_> {
     /// Fails on I/O errors.
     pub fn finish(self) -> io::Result<(Digest, u64)> {
         let (bytes, (digest, hashes)) = (self.bytes(), self.hasher.finish_blob());
-        self.file.sync_all()?;
-        self.dir.publish(&self.temp_file.0, &digest, &hashes)?;
+        self.dir.publish(&self.file, &self.temp_file.0, &digest, &hashes)?;
         Ok((digest, bytes))
     }
 }
@@ -445,8 +456,7 @@ impl Upload<'_> {
             fs::remove_file(&self.path)?;
             return Err(UploadError::Mismatch { found });
         }
-        self.file.sync_all()?;
-        self.lock.dir.publish(&self.path, &found, &hashes)?;
+        self.lock.dir.publish(&self.file, &self.path, &found, &hashes)?;
         Ok((found, bytes))
     }
 }

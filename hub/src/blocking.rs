@@ -1,0 +1,113 @@
+//! Runs blocking work, such as file I/O, off the async threads.
+//!
+//! Normally the work runs on Tokio's blocking pool, and the operating system decides when it finishes. In a simulation
+//! it gets a thread that runs in *lockstep* with the simulator's: exactly one of the two is running at any time, and
+//! they switch only when the work waits for a future or returns. The same code then behaves the same way in every run.
+//!
+//! Code that the simulator runs must use this module instead of `spawn_blocking`, `block_on` and `blocking_recv`.
+
+use std::cell::{Cell, OnceCell};
+use std::future::poll_fn;
+use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::task::{Context, Poll, Waker};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+thread_local! {
+    static IS_LOCKSTEP: Cell<bool> = const { Cell::new(false) };
+    /// Set on a thread that runs work in lockstep. The thread's exit drops it, which tells the task that it is done.
+    static TASK: OnceCell<Task> = const { OnceCell::new() };
+}
+
+/// A lockstep thread's link to the task that waits for it.
+struct Task {
+    paused: SyncSender<()>,
+    /// Yields the task's waker whenever the task is polled.
+    polled: Receiver<Waker>,
+    waker: Cell<Waker>,
+}
+
+impl Task {
+    /// Lets the runtime continue until it polls the task again.
+    fn pause(&self) {
+        match self.paused.send(()).ok().and_then(|()| self.polled.recv().ok()) {
+            Some(waker) => self.waker.set(waker),
+            // The runtime has shut down, so the future that the work is waiting for will never complete.
+            None => resume_unwind(Box::new("the simulation has ended")),
+        }
+    }
+}
+
+/// Chooses whether work that this thread spawns runs in lockstep with it. For simulations on a single-threaded runtime.
+pub fn set_lockstep(is_enabled: bool) {
+    IS_LOCKSTEP.set(is_enabled);
+}
+
+/// Starts `work` on a thread where it may block. It keeps running if the handle is dropped.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    if IS_LOCKSTEP.get() { tokio::spawn(run_in_lockstep(work)) } else { tokio::task::spawn_blocking(work) }
+}
+
+/// Waits for a future from within work that [`spawn_blocking`] started.
+pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
+    TASK.with(|task| {
+        let Some(task) = task.get() else { return runtime.block_on(future) };
+        let mut future = pin!(future);
+        loop {
+            let waker = task.waker.replace(Waker::noop().clone());
+            // Polling through the runtime seeds Tokio's random choices on this thread.
+            let polled = runtime.block_on(async { future.as_mut().poll(&mut Context::from_waker(&waker)) });
+            task.waker.set(waker);
+            match polled {
+                Poll::Ready(output) => return output,
+                Poll::Pending => task.pause(),
+            }
+        }
+    })
+}
+
+async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let ((paused, has_paused), (poll, polled)) = (sync_channel(1), sync_channel::<Waker>(1));
+    let runtime = Handle::current();
+    let thread = std::thread::spawn(move || {
+        let _runtime = runtime.enter();
+        let waker = Cell::new(polled.recv().expect("the task sends its waker before it can be dropped"));
+        TASK.with(|task| drop(task.set(Task { paused, polled, waker })));
+        set_lockstep(true);
+        work()
+    });
+    poll_fn(move |context| {
+        let is_paused = poll.send(context.waker().clone()).is_ok() && has_paused.recv().is_ok();
+        if is_paused { Poll::Pending } else { Poll::Ready(()) }
+    })
+    .await;
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn lockstep_work_waits_in_simulated_time() {
+        set_lockstep(true);
+        let order = Arc::new(Mutex::new(Vec::new()));
+        let workers = [2, 3].map(|hours| {
+            let order = order.clone();
+            spawn_blocking(move || {
+                for _ in 0..2 {
+                    block_on(&Handle::current(), tokio::time::sleep(Duration::from_secs(3600 * hours)));
+                    order.lock().expect("no worker panics").push(hours);
+                }
+            })
+        });
+        for worker in workers {
+            worker.await.expect("no worker panics");
+        }
+        assert_eq!(*order.lock().expect("no worker panics"), [2, 3, 2, 3]);
+    }
+}
