@@ -1,6 +1,8 @@
-//! Simulated clients that submit, cancel and read jobs, retrying with idempotency keys until they get a response.
+//! Simulated clients that upload blobs and submit, cancel and read jobs, retrying with idempotency keys until they get a response.
 
+use crate::blobs::{Access, Transfers};
 use crate::invariants::Observation;
+use crate::matrices::{self, Matrix};
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
@@ -18,6 +20,8 @@ use std::time::Duration;
 
 /// Time after which a client retries a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// One job in this many factors a matrix, in several stages.
+const MATRIX_JOB_EVERY: u64 = 7;
 
 pub(crate) struct Client {
     pub number: u64,
@@ -73,7 +77,8 @@ impl Client {
         let mut acked: Vec<AckedRequest> = Vec::new();
         for number in 0..self.jobs {
             tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
-            let (name, event) = (format!("c{} job {number}", self.number), self.job(number));
+            let matrix = self.upload_input(number).await;
+            let (name, event) = (format!("c{} job {number}", self.number), self.job(number, matrix));
             if let Response::Done(committed) = self.send(&name, &event).await {
                 acked.push(AckedRequest { name, event, index: committed.index });
             }
@@ -95,10 +100,26 @@ impl Client {
         }
     }
 
-    fn job(&mut self, number: u64) -> Event {
+    fn transfers(&mut self) -> Transfers {
+        let (cluster, network, trace) = (self.cluster.clone(), self.network.clone(), self.trace.clone());
+        Transfers { from: Endpoint::Client(self.number), cluster, network, trace, rng: self.rng.fork() }
+    }
+
+    /// Uploads a matrix if this job is to have one and the quota allows it.
+    async fn upload_input(&mut self, number: u64) -> Option<Matrix> {
+        if self.is_beside_long_shards || number % MATRIX_JOB_EVERY != self.number {
+            return None;
+        }
+        let matrix = Matrix(self.rng.below(matrices::COUNT));
+        self.transfers().upload(&Access::Key, matrix.file()).await.ok().map(|()| matrix)
+    }
+
+    fn job(&mut self, number: u64, matrix: Option<Matrix>) -> Event {
         let rng = &mut self.rng;
         let (kind, spec, shard_cells): (&str, Value, Option<u64>) = if self.is_beside_long_shards {
             ("null", json!({"shards": rng.between(1, 8), "sleep_us": 1_000_000}), None)
+        } else if let Some(matrix) = matrix {
+            ("blas", matrix.spec(rng.between(2, 3)), None)
         } else if rng.chance(250) {
             // Use few distinct specs and many shard sizes, because equal specs must produce equal results.
             let samples = 100 * rng.between(1, 3);
@@ -113,7 +134,7 @@ impl Client {
             ("monte_carlo", spec, rng.chance(800).then(|| rng.between(17, 130)))
         } else {
             let spec = json!({
-                "shards": rng.between(1, 14),
+                "shards": rng.between(1, 9),
                 "sleep_us": 1000 * rng.between(0, 120),
                 "payload_bytes": rng.between(0, 40)
             });

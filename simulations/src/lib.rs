@@ -9,6 +9,8 @@ compile_error!(
 );
 
 pub mod agents;
+mod blob_folder;
+mod blobs;
 pub mod churn;
 pub mod clients;
 pub mod clock;
@@ -17,6 +19,7 @@ mod faults;
 pub mod files;
 pub mod invariants;
 pub mod long_shards;
+mod matrices;
 pub mod network;
 mod node;
 mod oracle;

@@ -1,5 +1,6 @@
 //! Starts and crashes nodes. A node restarts from whatever survived in its storage.
 
+use crate::blob_folder::BlobFolder;
 use crate::clock::{self, Skew};
 use crate::disk::VirtualDisk;
 use crate::files::VirtualFiles;
@@ -12,13 +13,13 @@ use crate::rng::SimRng;
 use crate::storage::Storage;
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, EventIndex, LeaseId, NodeId, Runs};
-use forge_hub::budget::Offload;
-use forge_hub::dispatcher::{self, Dispatcher, SessionEvent, Sessions};
+use forge_hub::dispatcher::{self, Dispatcher, RestAccess, SessionEvent, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
+use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
 use forge_hub::{Hub, Metrics};
 use forge_log::{Disk, Executor, Log, Options, RaftLog, Timing};
-use forge_network::{INBOX_LINKS_MAX, Identity};
+use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -60,6 +61,7 @@ pub(crate) struct KnownAgent {
 
 struct NodeSlot {
     storage: Storage,
+    blob_folder: BlobFolder,
     identity: Arc<Identity>,
     skew: Skew,
     start_count: u64,
@@ -70,6 +72,7 @@ struct NodeSlot {
 struct Running {
     start_number: u64,
     hub: Hub,
+    blobs: BlobStore,
     log: Arc<RaftLog>,
     committed: Arc<CommittedWorld>,
     alive: Arc<AtomicBool>,
@@ -91,7 +94,18 @@ impl Cluster {
             rng.fill(&mut secret);
             let identity = Arc::new(Identity::from_seed(secret));
             let skew = plan.skews.get(node as usize - 1).copied().unwrap_or_default();
-            (node, NodeSlot { storage, identity, skew, start_count: 0, running: None, rng })
+            (
+                node,
+                NodeSlot {
+                    storage,
+                    blob_folder: BlobFolder::default(),
+                    identity,
+                    skew,
+                    start_count: 0,
+                    running: None,
+                    rng,
+                },
+            )
         });
         let nodes = nodes.collect();
         Cluster(Arc::new(Shared {
@@ -124,6 +138,10 @@ impl Cluster {
     /// Returns the hub of any running node.
     pub fn any_hub(&self) -> Option<Hub> {
         lock(&self.0.nodes).values().find_map(|slot| slot.running.as_ref()).map(|running| running.hub.clone())
+    }
+
+    pub fn blobs(&self, node: u64) -> Option<BlobStore> {
+        lock(&self.0.nodes)[&node].running.as_ref().map(|r| r.blobs.clone())
     }
 
     pub fn log(&self, node: u64) -> Option<Arc<RaftLog>> {
@@ -216,23 +234,29 @@ impl Cluster {
         shared.oracle.observe(&Observation::Recovered { node, term: log.role().borrow().term });
         shared.network.enter(node, start_number, links, agents);
         let stop = CancellationToken::new();
+        let folder = lock(&shared.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
+        let dir = BlobDir::open(folder).expect("the temporary directory is writable").simulated(clock.clone());
+        let resources =
+            NodeResources { blobs: Some(dir), rest: Some(RestAccess { ca_pem: None }), ..NodeResources::default() };
+        let metrics = Arc::new(Metrics::default());
         let core = core::start(CoreParts {
             node: NodeId(node),
             identity,
             log: log.clone(),
             committed: committed.clone(),
             clock,
-            metrics: Arc::new(Metrics::default()),
+            metrics: metrics.clone(),
             transport,
             inbox,
-            resources: NodeResources::default(),
-            offload: Offload::Inline,
+            resources,
             stop: stop.clone(),
         });
-        let core::Core { hub, dispatcher, mut tasks, .. } = core;
+        let core::Core { hub, blobs, dispatcher, mut tasks, blob_links, .. } = core;
+        tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
+        tasks.spawn(blobs::scrub(blobs.clone(), None, metrics, stop.clone()));
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
-        let running = Running { start_number, hub, log, committed, alive, stop, tasks };
+        let running = Running { start_number, hub, blobs, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true
@@ -311,6 +335,7 @@ impl Cluster {
         let (running, storage) = {
             let mut nodes = lock(&self.0.nodes);
             let slot = nodes.get_mut(&node).expect("the node exists");
+            slot.blob_folder.relocate();
             (slot.running.take(), slot.storage.clone())
         };
         let Some(running) = running else { return };
@@ -327,6 +352,15 @@ impl Cluster {
             let _ = tokio::time::timeout(Duration::from_secs(5), log.shutdown()).await;
             while tasks.join_next().await.is_some() {}
         });
+    }
+}
+
+/// Serves the blob transfers of other nodes until this one crashes.
+async fn serve_blob_links(store: BlobStore, mut links: mpsc::Receiver<Incoming>) {
+    let mut served = JoinSet::new();
+    while let Some(incoming) = links.recv().await {
+        while served.try_join_next().is_some() {}
+        served.spawn(blobs::serve(store.clone(), incoming.link));
     }
 }
 

@@ -162,6 +162,10 @@ impl Inner {
                 Event::CheckpointReceived(_) => self.trace.count_fault("checkpoint taken"),
                 Event::AgentJoined(e) if !e.crashed.is_empty() => self.trace.count_fault("crashed shards reported"),
                 Event::LeasesRenewed(_) => self.trace.count_fault("leases renewed"),
+                Event::StagePlanned(e) if e.stage > 0 => self.trace.count_workload("later stage planned"),
+                Event::JobSucceeded(e) if self.world.jobs.get(e.job).is_some_and(|job| job.stages.len() > 1) => {
+                    self.trace.count_workload("multi-stage job succeeded");
+                }
                 Event::ShardResumed(_) => self.trace.count_fault("shard resumed"),
                 _ => {}
             }

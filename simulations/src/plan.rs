@@ -120,6 +120,8 @@ pub struct Plan {
     /// Whether stalling agents never recover, so that their leases must expire.
     pub stall_forever: bool,
     pub segment_events: u64,
+    /// The project's quota of blobs, if it is small enough to be reached.
+    pub blob_count_max: Option<u64>,
     pub long_shards: Option<LongShards>,
 }
 
@@ -157,6 +159,7 @@ impl Plan {
             faults_ms,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
+            blob_count_max: rng.chance(300).then(|| rng.between(8, 16)),
             long_shards: None,
         }
     }

@@ -28,6 +28,7 @@ pub struct Report {
     pub events: u64,
     pub shards: u64,
     pub acknowledged: u64,
+    pub workloads: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<&'static str, u64>,
     /// The first failures of each invariant.
     pub failures: Vec<Failure>,
@@ -56,6 +57,7 @@ pub struct Corpus {
     pub shards: u64,
     pub events: u64,
     pub acknowledged: u64,
+    pub workloads: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<&'static str, u64>,
     /// Failures with their seeds.
     pub failures: Vec<(u64, Failure)>,
@@ -76,6 +78,9 @@ impl Corpus {
         self.shards += report.shards;
         self.events += report.events;
         self.acknowledged += report.acknowledged;
+        for (workload, count) in &report.workloads {
+            *self.workloads.entry(workload).or_default() += count;
+        }
         for (fault, count) in &report.faults {
             *self.faults.entry(fault).or_default() += count;
         }
@@ -91,9 +96,13 @@ impl Corpus {
         }
     }
 
-    /// Returns the fault types that were never triggered, and thus not tested.
+    /// Returns the workloads and fault types that were never triggered, and thus not tested.
     pub fn never_triggered(&self, known: &[&'static str]) -> Vec<&'static str> {
-        known.iter().copied().filter(|fault| !self.faults.contains_key(fault)).collect()
+        known
+            .iter()
+            .copied()
+            .filter(|name| !self.faults.contains_key(name) && !self.workloads.contains_key(name))
+            .collect()
     }
 }
 
@@ -116,9 +125,13 @@ impl fmt::Display for Corpus {
         writeln!(f, "shards accepted    {}", self.shards)?;
         writeln!(f, "events             {}", self.events)?;
         writeln!(f, "acknowledgements   {}", self.acknowledged)?;
+        writeln!(f, "workloads")?;
+        for (workload, count) in &self.workloads {
+            writeln!(f, "  {workload:<32} {count}")?;
+        }
         writeln!(f, "faults injected")?;
         for (fault, count) in &self.faults {
-            writeln!(f, "  {fault:<26} {count}")?;
+            writeln!(f, "  {fault:<32} {count}")?;
         }
         writeln!(f, "failures           {}", self.failures.len())?;
         for (seed, failure) in self.failures.iter().take(20) {

@@ -60,6 +60,8 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     }
     let credits = CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() };
     admin(cluster, "money", credits.into()).await?;
+    let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };
+    admin(cluster, "quota", QuotaSet { project: PROJECT, quota, replaces: None }.into()).await?;
     Ok(())
 }
 
@@ -138,6 +140,7 @@ pub async fn agents(
             slots,
             long_shards: plan.long_shards,
             is_dishonest,
+            cluster: cluster.clone(),
             network: network.clone(),
             oracle: oracle.clone(),
             trace: trace.clone(),

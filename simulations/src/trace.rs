@@ -32,6 +32,7 @@ struct Inner {
     /// The steps as text, if requested.
     lines: Option<Vec<String>>,
     faults: BTreeMap<&'static str, u64>,
+    workloads: BTreeMap<&'static str, u64>,
 }
 
 impl Trace {
@@ -43,6 +44,7 @@ impl Trace {
             steps: 0,
             lines: keep_lines.then(Vec::new),
             faults: BTreeMap::new(),
+            workloads: BTreeMap::new(),
         })))
     }
 
@@ -87,6 +89,15 @@ impl Trace {
 
     pub fn faults(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.0).faults.clone()
+    }
+
+    /// Counts one occurrence of a workload.
+    pub fn count_workload(&self, workload: &'static str) {
+        *lock(&self.0).workloads.entry(workload).or_default() += 1;
+    }
+
+    pub fn workloads(&self) -> BTreeMap<&'static str, u64> {
+        lock(&self.0).workloads.clone()
     }
 
     /// Returns the digest and the step count.

@@ -1,10 +1,11 @@
 //! Computes shards for simulated agents, and the expected result of a job.
 
+use crate::matrices::Matrix;
 use forge_adapters::Registry;
 use forge_adapters::null::Payload;
 use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo::{self, ShardRun};
-use forge_projections::adapter::{Adapters, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapters, CheckedSpec, JobProgress, NoBlobs, PlanHints};
 
 /// Computes a shard's result. Returns `None` if the payload is invalid.
 pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
@@ -30,7 +31,7 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
     }
 }
 
-/// Returns the result document of a job computed as a single shard.
+/// Returns the result document of a job computed as a single shard, or known in advance.
 ///
 /// # Panics
 /// Panics if the spec is invalid, which the hub prevents.
@@ -38,7 +39,10 @@ pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
     let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), slots: 1 };
-    let spec = adapter.check_spec(&value, None).expect("an admitted spec is valid").spec;
+    let CheckedSpec { spec, inputs } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
+    if let [input] = inputs[..] {
+        return Matrix::with_digest(input).expect("clients factor only known matrices").document();
+    }
     let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this adapter plans without blobs");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     for shard in 0..plan.shard_count as u32 {

@@ -172,6 +172,7 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
         trace: digest,
         steps,
         virtual_ms,
+        workloads: trace.workloads(),
         faults: trace.faults(),
         failures: oracle.failures(),
         lines: trace.lines(),

@@ -6,6 +6,7 @@ use crate::clock::sleep_until;
 use crate::invariants::Observation;
 use crate::long_shards::LongShards;
 use crate::network::Network;
+use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::{AGENT_MEMORY_BYTES, NODES};
 use crate::rng::SimRng;
@@ -30,6 +31,7 @@ pub(crate) struct SimAgent {
     pub long_shards: Option<LongShards>,
     /// Faulty nodes hand this agent other agents' leases, possibly repeatedly, so its computations are not checked.
     pub is_dishonest: bool,
+    pub cluster: Cluster,
     pub network: Network,
     pub oracle: Oracle,
     pub trace: Trace,

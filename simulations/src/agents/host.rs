@@ -1,14 +1,19 @@
 //! Runs an agent's shards in simulated time, in the order that the production queue allows.
 
-use super::SimAgent;
+use super::{SimAgent, blob_shard};
+use crate::blobs::Transfers;
 use crate::clock::sleep_until;
 use crate::invariants::Observation;
+use crate::network::Endpoint;
 use crate::trace::Kind;
 use crate::work;
 use forge_agent::session::{Host, ShardEvent};
 use forge_event::{LeaseId, Resources};
 use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue};
+use futures::future::BoxFuture;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,9 +24,11 @@ const UNFINISHED_MS: u64 = 200;
 struct Shard {
     assign: Assign,
     started: Instant,
-    /// `None` while the shard is stalled.
+    /// `None` while the shard is stalled or `transferring`.
     done_at: Option<Instant>,
     checkpoint_at: Option<Instant>,
+    /// Set once a shard with blobs has had its time. Yields its result, or the code of its failure.
+    transferring: Option<BoxFuture<'static, Result<Vec<u8>, &'static str>>>,
 }
 
 pub(super) struct SimHost {
@@ -46,7 +53,7 @@ impl SimHost {
     pub fn crash(&mut self) -> Vec<LeaseId> {
         let running: Vec<LeaseId> = self.running.keys().copied().collect();
         (self.queue, self.start_number) = (RunQueue::new(self.capacity), self.start_number + 1);
-        running.iter().for_each(|lease| drop(self.stop(*lease)));
+        running.iter().for_each(|lease| self.stop(*lease));
         running
     }
 
@@ -66,17 +73,18 @@ impl SimHost {
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
-            let shard = Shard { assign, started: Instant::now(), done_at: duration_ms.map(after_ms), checkpoint_at };
+            let done_at = duration_ms.map(after_ms);
+            let shard = Shard { assign, started: Instant::now(), done_at, checkpoint_at, transferring: None };
             self.running.insert(shard.assign.lease, shard);
         }
     }
 
     /// Frees the resources of a shard if it is running.
-    fn stop(&mut self, lease: LeaseId) -> Option<Assign> {
-        let shard = self.running.remove(&lease)?;
-        self.queue.finish(lease);
-        self.observe(&Observation::Stopped { agent: self.agent.id, lease });
-        Some(shard.assign)
+    fn stop(&mut self, lease: LeaseId) {
+        if self.running.remove(&lease).is_some() {
+            self.queue.finish(lease);
+            self.observe(&Observation::Stopped { agent: self.agent.id, lease });
+        }
     }
 
     fn take_due(&mut self) -> Option<ShardEvent> {
@@ -88,19 +96,36 @@ impl SimHost {
                 return Some(ShardEvent::Checkpoint { lease: *lease, cells, result });
             }
         }
-        let due = self.running.iter().find(|(_, shard)| shard.done_at.is_some_and(|at| at <= now));
-        let Assign { lease, kind, payload, .. } = self.stop(*due?.0)?;
+        for (lease, shard) in &mut self.running {
+            if shard.done_at.take_if(|at| *at <= now).is_none() {
+                continue;
+            }
+            let Assign { kind, payload, blobs, .. } = &shard.assign;
+            let Some(access) = blobs.clone() else {
+                let (lease, result) = (*lease, work::compute(kind, payload).ok_or("bad-payload"));
+                return Some(self.finish(lease, result));
+            };
+            let SimAgent { number, cluster, network, trace, rng, .. } = &mut self.agent;
+            let (cluster, network, trace) = (cluster.clone(), network.clone(), trace.clone());
+            let transfers = Transfers { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
+            shard.transferring = Some(Box::pin(blob_shard::run(transfers, access, payload.clone())));
+        }
+        None
+    }
+
+    fn finish(&mut self, lease: LeaseId, result: Result<Vec<u8>, &'static str>) -> ShardEvent {
+        self.stop(lease);
         self.start_waiting();
-        let outcome = match work::compute(&kind, &payload) {
-            Some(honest) => AttemptOutcome::of(self.agent.behaviour.result(honest, &mut self.agent.rng)),
-            None => AttemptOutcome::Failed { code: "bad-payload".into(), detail: String::new() },
+        let outcome = match result {
+            Ok(honest) => AttemptOutcome::of(self.agent.behaviour.result(honest, &mut self.agent.rng)),
+            Err(code) => AttemptOutcome::Failed { code: code.into(), detail: String::new() },
         };
-        Some(ShardEvent::Ended(lease, outcome))
+        ShardEvent::Ended(lease, outcome)
     }
 
     /// Resumes stalled shards once the faults are over.
     fn release(&mut self) {
-        for shard in self.running.values_mut().filter(|shard| shard.done_at.is_none()) {
+        for shard in self.running.values_mut().filter(|shard| shard.done_at.is_none() && shard.transferring.is_none()) {
             shard.done_at = self.agent.behaviour.duration_ms(0, true, &mut self.agent.rng).map(after_ms);
         }
     }
@@ -130,7 +155,15 @@ impl Host for SimHost {
                 return event;
             }
             let next = self.running.values().flat_map(|shard| [shard.done_at, shard.checkpoint_at]).flatten().min();
+            let transferred = poll_fn(|context| {
+                let mut done = self.running.iter_mut().filter_map(|(lease, shard)| {
+                    let Poll::Ready(result) = shard.transferring.as_mut()?.as_mut().poll(context) else { return None };
+                    Some((*lease, result))
+                });
+                done.next().map_or(Poll::Pending, Poll::Ready)
+            });
             tokio::select! { biased;
+                (lease, result) = transferred => return self.finish(lease, result),
                 () = sleep_until(next) => {}
                 Ok(()) = self.agent.released.changed() => self.release(),
             }

@@ -1,5 +1,6 @@
 //! Simulated agents: a driver around the production session logic, and one behaviour per file.
 
+mod blob_shard;
 mod dishonest;
 mod driver;
 mod duplicate;

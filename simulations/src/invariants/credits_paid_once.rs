@@ -13,11 +13,13 @@ type Paid = (AgentId, LeaseId);
 #[derive(Default)]
 pub struct CreditsPaidOnce {
     unpaid: BTreeSet<Paid>,
-    paid: BTreeMap<Paid, Purpose>,
-    /// Per job, the number of paid results that were not voided, and the credits held.
-    jobs: BTreeMap<JobId, (u64, u128)>,
-    /// Price per result. All shards of a job cost the same.
+    /// What each result cost its job, in micro-credits.
+    paid: BTreeMap<Paid, u128>,
+    /// Per job, the charges that were not voided or refunded, and the credits that it has reserved.
+    jobs: BTreeMap<JobId, (u128, u128)>,
+    /// The price per result of each job, unless its shards differ in cost.
     rates: BTreeMap<JobId, Rate>,
+    uneven_jobs: BTreeSet<JobId>,
 }
 
 fn leases(job: JobId, agent: AgentId, attempt: AttemptNumber, shards: &Runs) -> impl Iterator<Item = Paid> + '_ {
@@ -33,7 +35,7 @@ impl Invariant for CreditsPaidOnce {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let mut touched = BTreeSet::new();
         for (index, event) in batch.batch.events() {
-            self.event(event, &mut touched).map_err(|reason| format!("event {index}: {reason}"))?;
+            self.event(index, event, &mut touched).map_err(|reason| format!("event {index}: {reason}"))?;
         }
         let left = std::mem::take(&mut self.unpaid);
         ensure(left.is_empty(), || format!("batch {} leaves {} results unpaid", batch.head.batches, left.len()))?;
@@ -42,10 +44,16 @@ impl Invariant for CreditsPaidOnce {
 }
 
 impl CreditsPaidOnce {
-    fn event(&mut self, event: &Event, touched: &mut BTreeSet<JobId>) -> Result<(), String> {
+    fn event(&mut self, index: EventIndex, event: &Event, touched: &mut BTreeSet<JobId>) -> Result<(), String> {
         match event {
+            Event::JobSubmitted(e) if e.kind == "blas" => drop(self.uneven_jobs.insert(JobId::from_event(index))),
+            Event::CreditReleased(e) => self.jobs.entry(e.job).or_default().1 -= e.amount.0,
+            Event::CreditRefunded(e) => {
+                let (charged, reserved) = self.jobs.entry(e.job).or_default();
+                (*charged, *reserved) = (*charged - e.amount.0, *reserved - e.amount.0);
+            }
             Event::CreditHeld(e) => {
-                self.jobs.insert(e.job, (0, e.amount.0));
+                self.jobs.entry(e.job).or_default().1 += e.amount.0;
                 touched.insert(e.job);
             }
             Event::ResultAccepted(e) => self.unpaid.extend(leases(e.job, e.agent, e.attempt, &e.shards)),
@@ -54,13 +62,17 @@ impl CreditsPaidOnce {
                 let rate = *self.rates.entry(e.job).or_insert(e.rate);
                 // The verification budget may pay less than the job's rate.
                 let is_valid = e.rate == rate || e.purpose != Purpose::Result && e.rate.of(1) < rate.of(1);
-                ensure(is_valid, || format!("equal shards of {} are charged {rate:?} and {:?}", e.job, e.rate))?;
+                ensure(is_valid || self.uneven_jobs.contains(&e.job), || {
+                    format!("equal shards of {} are charged {rate:?} and {:?}", e.job, e.rate)
+                })?;
+                // The hub, not the job, pays for spot checks and recomputation. Prices are whole micro-credits per
+                // result, so rounding cannot hide a difference.
+                let charge = if e.purpose == Purpose::Result { e.rate.of(1) } else { 0 };
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
-                        let due = self.unpaid.remove(&paid) && self.paid.insert(paid, e.purpose).is_none();
+                        let due = self.unpaid.remove(&paid) && self.paid.insert(paid, charge).is_none();
                         ensure(due, || format!("{} was paid although nothing was due", paid.1))?;
-                        // The hub, not the job, pays for spot checks and recomputation.
-                        self.jobs.entry(e.job).or_default().0 += u64::from(e.purpose == Purpose::Result);
+                        self.jobs.entry(e.job).or_default().0 += charge;
                     }
                 }
             }
@@ -68,9 +80,9 @@ impl CreditsPaidOnce {
                 touched.insert(e.job);
                 for results in &e.results {
                     for paid in leases(e.job, results.agent, results.attempt, &results.shards) {
-                        let purpose = self.paid.remove(&paid);
-                        ensure(purpose.is_some(), || format!("{} was voided but never paid", paid.1))?;
-                        self.jobs.entry(e.job).or_default().0 -= u64::from(purpose == Some(Purpose::Result));
+                        let charge = self.paid.remove(&paid);
+                        let charge = charge.ok_or_else(|| format!("{} was voided but never paid", paid.1))?;
+                        self.jobs.entry(e.job).or_default().0 -= charge;
                     }
                 }
             }
@@ -80,17 +92,15 @@ impl CreditsPaidOnce {
     }
 
     fn check_ledger(&self, id: JobId, world: &World) -> Result<(), String> {
-        let (paid, held) = self.jobs.get(&id).copied().unwrap_or_default();
+        let (due, held) = self.jobs.get(&id).copied().unwrap_or_default();
         let Some(job) = world.jobs.get(id) else { return Err(format!("payment for unknown job {id}")) };
         ensure(job.hold.is_some(), || format!("payment for {id}, which has no hold"))?;
-        // Prices are whole micro-credits per result, so rounding cannot hide a difference.
-        let due = self.rates.get(&id).map_or(0, |rate| rate.of(u128::from(paid)));
-        ensure(job.charged == due, || format!("{id} was charged {} for {paid} results; expected {due}", job.charged))?;
+        ensure(job.charged == due, || format!("{id} was charged {}; expected {due}", job.charged))?;
         if job.ended.is_some() {
             return Ok(());
         }
         let escrow = world.ledger.balance(Account::JobEscrow(id));
         let left = held as i128 - due as i128;
-        ensure(escrow == left, || format!("{id} has {escrow} in escrow after {paid} results; expected {left}"))
+        ensure(escrow == left, || format!("{id} has {escrow} in escrow; expected {left}"))
     }
 }

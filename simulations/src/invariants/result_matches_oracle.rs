@@ -1,4 +1,5 @@
-//! Every job's result equals the result of computing it as a single shard.
+//! Every job's result equals the result of computing it as a single shard. A factorization must yield the factor from
+//! which its input was made.
 
 use super::{Invariant, Observation, ensure};
 use crate::work;

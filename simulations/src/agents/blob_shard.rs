@@ -1,0 +1,79 @@
+//! Computes a shard that reads and writes blobs, with the production kernel.
+
+use crate::blobs::{Access, TransferError, Transfers};
+use forge_event::{Digest, ShardReportedFailed};
+use forge_kernels::host::{Host, Stop};
+use forge_projections::adapter::{Blobs, Fault};
+use forge_protocol::BlobAccess;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+/// A shard's downloaded inputs, and the outputs that it has yet to upload.
+#[derive(Default)]
+struct ShardFiles {
+    inputs: BTreeMap<Digest, Vec<u8>>,
+    outputs: RefCell<Vec<Vec<u8>>>,
+}
+
+/// Downloads the inputs, runs the kernel and uploads the outputs. Returns the result, or the code of the failure.
+pub(super) async fn run(
+    mut transfers: Transfers,
+    access: BlobAccess,
+    payload: Vec<u8>,
+) -> Result<Vec<u8>, &'static str> {
+    let code = |error| match error {
+        TransferError::OverQuota => ShardReportedFailed::OVER_QUOTA,
+        TransferError::NotFound => "blob-missing",
+        TransferError::Denied | TransferError::Transient => "blob-denied",
+    };
+    let mut files = ShardFiles::default();
+    for grant in access.read {
+        let bytes = transfers.download(&Access::Signed(grant.query), grant.digest).await.map_err(code)?;
+        files.inputs.insert(grant.digest, bytes);
+    }
+    let result = forge_kernels::blas::run(&payload, &mut files).map_err(|stop| match stop {
+        Stop::Failed { code, .. } => code,
+        Stop::BadPayload | Stop::Cancelled => "bad-payload",
+    })?;
+    let write = Access::Signed(access.write_query);
+    for output in files.outputs.into_inner() {
+        transfers.upload(&write, output).await.map_err(code)?;
+    }
+    Ok(result)
+}
+
+impl ShardFiles {
+    fn input(&self, digest: &Digest) -> Result<&[u8], Fault> {
+        let input = self.inputs.get(digest).map(Vec::as_slice);
+        input.ok_or_else(|| Fault::new("blob-not-granted", format!("the shard has no access to {digest}")))
+    }
+}
+
+impl Blobs for ShardFiles {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        Ok(self.input(digest)?.len() as u64)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        let part = self.input(digest)?.get(first as usize..first as usize + buffer.len());
+        buffer.copy_from_slice(part.ok_or_else(|| Fault::new("blob-unreadable", format!("{digest} is too short")))?);
+        Ok(())
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        let bytes = parts.collect::<Result<Vec<_>, _>>()?.concat();
+        let stored = (Digest::of(&bytes), bytes.len() as u64);
+        self.outputs.borrow_mut().push(bytes);
+        Ok(stored)
+    }
+}
+
+impl Host for ShardFiles {
+    fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
+        Ok(())
+    }
+
+    fn blobs(&self) -> &dyn Blobs {
+        self
+    }
+}
