@@ -79,6 +79,7 @@ async fn result_check_that_can_never_fit_fails_its_job() {
     assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
     let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
     assert!(detail.contains("/spec/members: checking a result needs") && detail.contains("256 MiB; use a"), "{detail}");
+    assert!(!detail.contains("agent"), "the hub's limit is blamed on an agent: {detail}");
 }
 
 #[tokio::test]

@@ -60,7 +60,11 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<ReportedF
     if (permanent.is_some() || is_exhausted) && is_plan_in_doubt {
         d.emit(ShardSkipped { job: id, shards: e.shards });
     } else if let Some(ReportedFailure { code, .. }) = permanent {
-        let detail = format!("shard {id}.{first} failed {attempts} times{}. Hint: {}", log(), adapter.advice(code));
+        let mut detail = format!("shard {id}.{first} failed {attempts} times{}", log());
+        // The hub's own message already has the fix.
+        if code != Failure::HUB_MEMORY {
+            detail += &format!(". Hint: {}", adapter.advice(code));
+        }
         fail(d, id, Failure::new(code, detail));
     } else if is_exhausted || attempt >= LAST_ATTEMPT {
         let plural = if attempts == 1 { "" } else { "s" };
@@ -138,11 +142,13 @@ fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
 }
 
 /// Formats an attempt's log as a single line to append to a job's error. It is empty if there is no log.
+///
+/// The wording blames nobody, because the log is the hub's own if the hub could not check the result.
 fn quote_log(ReportedFailure { code, log }: &ReportedFailure) -> String {
     let mut quoted = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     if quoted.len() > QUOTED_BYTES_MAX {
         quoted.truncate(quoted.floor_char_boundary(QUOTED_BYTES_MAX));
         quoted.push('…');
     }
-    if quoted.is_empty() { quoted } else { format!(". The agent reported {code}: {quoted}") }
+    if quoted.is_empty() { quoted } else { format!(". Last error ({code}): {quoted}") }
 }
